@@ -42,8 +42,10 @@ unsafe extern "C" fn mcomp_create_array_on(
     handle: Out<'_, Option<Box<Cluster>>>,
 ) -> c_int {
     code_of(|| {
-        let (handle, cluster) = (required(handle.0, "handle")?.write(None), required(cluster, "cluster")?);
-        let (shape, servers) = (buffer(shape, ndim, "shape")?, buffer(servers, count, "servers")?);
+        let handle = required(handle.0, "handle")?.write(None);
+        let cluster = required(cluster, "cluster")?;
+        let shape = buffer(shape, ndim, "shape")?;
+        let servers = buffer(servers, count, "servers")?;
         // SAFETY: the caller keeps `ndim` lengths and `count` ids during this call.
         let (shape, servers) = unsafe { (shape.as_ref(), servers.as_ref()) };
         let layout = new_layout(&dtype, order, shape)?;
@@ -64,7 +66,9 @@ unsafe extern "C" fn mcomp_open_array(
 ) -> c_int {
     code_of(|| {
         let handle = required(handle.0, "handle")?.write(None);
-        let (name, dtype, order) = (name.required("name")?, dtype_of(&dtype)?, order_of(order)?);
+        let name = name.required("name")?;
+        let dtype = dtype_of(&dtype)?;
+        let order = order_of(order)?;
         let array = required(cluster, "cluster")?.open(name)?;
         let layout = layout_of(&array)?;
         check_layout(name, &layout, dtype, order, ndim)?;
@@ -114,7 +118,9 @@ fn parts_of(cluster: &Cluster, layout: &Layout, servers: &[u32]) -> Result<Vec<(
 }
 
 fn create(cluster: &Cluster, name: &Text, layout: &Layout, parts: Vec<(u32, u64)>) -> Result<Box<Cluster>, Error> {
-    let (size, name, labels) = (layout.size.max(1), Some(name.required("name")?.to_owned()), layout.labels());
+    let size = layout.size.max(1);
+    let name = Some(name.required("name")?.to_owned());
+    let labels = layout.labels();
     let spec = AllocationSpec { size, name, labels, parts, ..AllocationSpec::default() };
     // The end of the session leaves the allocation to the cluster.
     cluster.open_allocation(&cluster.session()?.allocate(spec)?).map(Box::new)

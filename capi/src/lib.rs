@@ -182,7 +182,8 @@ unsafe extern "C" fn mcomp_scatter(
     data: Option<NonNull<u8>>,
 ) -> c_int {
     with(cluster, |cluster| {
-        let (offsets, data) = (buffer(offsets, count, "offsets")?, buffer(data, count.saturating_mul(len), "data")?);
+        let offsets = buffer(offsets, count, "offsets")?;
+        let data = buffer(data, count.saturating_mul(len), "data")?;
         // SAFETY: the caller keeps both buffers during this call. Mapped ones are read before the call changes them.
         unsafe { cluster.scatter(offsets.as_ref(), len, data.as_ref()) }
     })
@@ -201,7 +202,8 @@ unsafe extern "C" fn mcomp_accumulate(
     with(cluster, |cluster| {
         let op = constant(op, AccumulateOp::from_wire, "op")?;
         let element = constant(element, ElementType::from_wire, "type")?;
-        let (offsets, data) = (buffer(offsets, count, "offsets")?, buffer(data, count.saturating_mul(len), "data")?);
+        let offsets = buffer(offsets, count, "offsets")?;
+        let data = buffer(data, count.saturating_mul(len), "data")?;
         // SAFETY: as in `mcomp_scatter`.
         unsafe { cluster.accumulate_runs(op, element, offsets.as_ref(), len, data.as_ref()) }
     })

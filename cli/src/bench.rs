@@ -101,7 +101,8 @@ fn finish(globals: &Globals, report: &BenchReport<'_>) -> anyhow::Result<Exit> {
         false => output::line(report.text())?,
     }
     if report.interrupted {
-        let (measured, all) = (report.runs.len(), report.plan.shapes.len());
+        let measured = report.runs.len();
+        let all = report.plan.shapes.len();
         globals.note(format_args!(
             "interrupted: {measured} of {all} runs were measured, the last one only up to the signal"
         ));

@@ -107,7 +107,8 @@ impl CliError {
 
     /// `name` has more bytes than the place.
     pub(crate) fn too_long(name: &str, place: &OpenPlace) -> CliError {
-        let (first, room) = (Position::of(place), place.len);
+        let first = Position::of(place);
+        let room = place.len;
         let text = format!("{name} is longer than the {room} bytes from {} to {}", first.phrase(), first.after(room));
         CliError::new(Exit::USAGE, "out_of_range", text)
     }

@@ -72,7 +72,8 @@ impl Repl<'_> {
     fn run_on_terminal(&self, session: &Arc<RenewedSession>) -> anyhow::Result<Exit> {
         let mut editor = Editor::new(session.cluster())?;
         let interrupts = Interrupts::catch(session)?;
-        let (n, size) = (session.cluster().space().n(), format_size(session.cluster().size()));
+        let n = session.cluster().space().n();
+        let size = format_size(session.cluster().size());
         self.globals.note_on_terminal(format_args!("{size} on {n} servers; h lists the commands, Ctrl-D ends"));
         while let EditorInput::Line(line) = editor.line()? {
             let command = interrupts.command();

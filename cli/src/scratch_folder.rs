@@ -256,7 +256,8 @@ mod tests {
 
     #[test]
     fn a_planted_link_is_neither_entered_nor_removed() {
-        let (folder, target) = (ScratchFolder::random().unwrap(), tempfile::tempdir().unwrap());
+        let folder = ScratchFolder::random().unwrap();
+        let target = tempfile::tempdir().unwrap();
         symlink(target.path(), folder.path()).unwrap();
         let entered = folder.enter();
         folder.remove_if_dead();

@@ -201,7 +201,9 @@ fn print_ready(
     supervisor: &Supervisor<'_>,
     problem: Option<String>,
 ) -> anyhow::Result<()> {
-    let (json, mut fields, text) = (globals.json, processes.json(supervisor.running()), processes.to_string());
+    let json = globals.json;
+    let mut fields = processes.json(supervisor.running());
+    let text = processes.to_string();
     if problem.is_some() {
         fields["ready"] = false.into();
     }
@@ -211,7 +213,8 @@ fn print_ready(
         (Some(problem), false) => output::line(format_args!("mcomp up: not ready yet: {text}: {problem}")),
     };
     if problem.is_some() {
-        let (config, servers) = (config.clone(), processes.server_ids().to_vec());
+        let config = config.clone();
+        let servers = processes.server_ids().to_vec();
         let print_later = move || {
             wait_ready::wait_without_limit(&config, &servers);
             fields["ready"] = true.into();

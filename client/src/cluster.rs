@@ -94,14 +94,16 @@ impl Cluster {
     /// - [`Error::File`]: the secret or the certificates cannot be read.
     pub fn with_options(options: Options) -> Result<Cluster, Error> {
         options.check()?;
-        let (k, replicas) = (options.space.k(), options.replicas);
+        let k = options.space.k();
+        let replicas = options.replicas;
         let largest = (1..=limits::MAX_SERVERS).rev().find_map(|n| Space::new(k, n)).expect("one server fits");
         let servers = PerProcess::new(Servers::new(options)?);
         Ok(Cluster::of(Arc::new(Inner { largest, replicas, servers })))
     }
 
     fn of(inner: Arc<Inner>) -> Cluster {
-        let (layout, prefix) = (Layout::whole(inner.largest), RequestPrefix::default());
+        let layout = Layout::whole(inner.largest);
+        let prefix = RequestPrefix::default();
         Cluster { inner, pinned_epoch: None, fence: None, handle: None, layout, prefix }
     }
 
@@ -427,7 +429,8 @@ impl Cluster {
         request: OutgoingRequest<'_>,
         parse: impl FnOnce(&[u8]) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let (mut parse, mut parsed) = (Some(parse), None);
+        let mut parse = Some(parse);
+        let mut parsed = None;
         self.call_into(server, request, &mut |_, _, body: &[u8]| {
             let parse = parse.take().expect("one request has one reply");
             parsed = Some(parse(body)?);

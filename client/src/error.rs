@@ -463,7 +463,8 @@ impl ServerLabel {
 
     /// Error for a server whose cluster is not that of `other`.
     pub(crate) fn other_cluster_than(&self, other: &ServerLabel) -> Error {
-        let (server, address) = (other.server, other.address());
+        let server = other.server;
+        let address = other.address();
         let message = format!(
             "the cluster of server {server} at {address} is another one with the same name: correct the addresses in mcomp.cfg"
         );

@@ -51,11 +51,13 @@ struct Part {
 impl Handle {
     /// `k` is the number of bytes on each server.
     pub(crate) fn new(allocation: Allocation, k: u64) -> Handle {
-        let (servers, is_ready) = (allocation.servers(k), allocation.ready_at == 0);
+        let servers = allocation.servers(k);
+        let is_ready = allocation.ready_at == 0;
         // A split allocation may leave out servers, for which no call waits.
         let is_ready_on = |server| is_ready || servers.binary_search(&server).is_err();
         let part = |server| Part { is_ready: is_ready_on(server).into(), confirmed: UNCONFIRMED.into() };
-        let (first_server, last_server) = (servers[0], servers[servers.len() - 1]);
+        let first_server = servers[0];
+        let last_server = servers[servers.len() - 1];
         let is_immutable = is_immutable(&allocation);
         Handle {
             is_immutable,

@@ -55,7 +55,8 @@ impl Layout {
         if generation == 0 || size > capacity || !are_extents(extents, addr, size, capacity) {
             return Err(Error::Usage(format!("no server has returned this allocation: {allocation:?}")));
         }
-        let (mut placed, mut offset) = (Vec::new(), 0);
+        let mut placed = Vec::new();
+        let mut offset = 0;
         for (addr, len) in allocation.ranges() {
             placed.push(PlacedExtent { offset, range: space.check(addr, len)? });
             offset += len;
@@ -132,7 +133,8 @@ impl Located<'_> {
     /// Pieces as for [`AddressRange::pieces`], in the order of the bytes. Their servers may come in any order.
     #[inline(always)]
     pub(crate) fn pieces(self, max: u64) -> impl Iterator<Item = ServerRange> + Clone {
-        let (mut ranges, mut pieces) = (self.ranges().skip(1), self.head.pieces(max));
+        let mut ranges = self.ranges().skip(1);
+        let mut pieces = self.head.pieces(max);
         std::iter::from_fn(move || {
             pieces.next().or_else(|| {
                 pieces = ranges.next()?.pieces(max);

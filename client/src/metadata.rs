@@ -94,7 +94,8 @@ impl Cluster {
 
     /// Returns all allocations by address. Allocations may change while a long list is fetched in several parts.
     pub fn allocations(&self) -> Result<Vec<Allocation>, Error> {
-        let (mut all, mut from) = (Vec::new(), Some(0));
+        let mut all = Vec::new();
+        let mut from = Some(0);
         while let Some(at) = from {
             let QueryResult::Allocations { allocations, next } = self.query(&Query::Allocations { from: at })? else {
                 return Err(self.unexpected_reply());
@@ -107,7 +108,8 @@ impl Cluster {
 
     /// Returns the allocations with names that begin with `prefix`, by name.
     pub fn allocations_with_prefix(&self, prefix: &str) -> Result<Vec<Allocation>, Error> {
-        let (mut all, mut from) = (Vec::new(), Some(String::new()));
+        let mut all = Vec::new();
+        let mut from = Some(String::new());
         while let Some(at) = from {
             let query = Query::Names { prefix: prefix.to_owned(), from: at };
             let QueryResult::Names { allocations, next } = self.query(&query)? else {
@@ -167,7 +169,8 @@ impl Cluster {
 
     /// Returns all locks, semaphores and barriers by name.
     pub fn locks(&self) -> Result<Vec<LockReport>, Error> {
-        let (mut all, mut from) = (Vec::new(), Some(String::new()));
+        let mut all = Vec::new();
+        let mut from = Some(String::new());
         while let Some(at) = from {
             let QueryResult::Locks { locks, next } = self.query(&Query::Locks { from: at })? else {
                 return Err(self.unexpected_reply());
@@ -180,7 +183,8 @@ impl Cluster {
 
     /// Returns all sessions by id.
     pub fn sessions(&self) -> Result<Vec<SessionReport>, Error> {
-        let (mut all, mut from) = (Vec::new(), Some(Uuid::nil()));
+        let mut all = Vec::new();
+        let mut from = Some(Uuid::nil());
         while let Some(at) = from {
             let QueryResult::Sessions { sessions, next } = self.query(&Query::Sessions { from: at })? else {
                 return Err(self.unexpected_reply());
@@ -247,7 +251,8 @@ impl Cluster {
         for attempt in 0.. {
             // A failed attempt may have renewed the list.
             let n = self.space().n();
-            let (server, untried) = ((first + attempt) % n, n - attempt % n);
+            let server = (first + attempt) % n;
+            let untried = n - attempt % n;
             // Each server gets its share of the time, so that a paused one leaves time for the others.
             let left = deadline.saturating_duration_since(Instant::now());
             match self.ask_server(server, kind, &encode(), TIMEOUT.min(left / untried)) {

@@ -139,7 +139,8 @@ impl Options {
 
     /// Rejects contradictory options.
     pub(crate) fn check(&self) -> Result<(), Error> {
-        let (listed, n) = (self.servers.len(), self.space.n());
+        let listed = self.servers.len();
+        let n = self.space.n();
         let problem = if listed != n as usize {
             format!("{listed} server addresses for {n} servers: list one address for each server")
         } else if n > limits::MAX_SERVERS {

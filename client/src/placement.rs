@@ -49,7 +49,8 @@ pub fn split_rows(space: Space, rows: u64, row_bytes: u64, servers: &[u32]) -> R
     let servers = if servers.is_empty() { (0..space.n()).collect() } else { servers.to_vec() };
     let blocks = size.div_ceil(BLOCK_SIZE);
     let shares = blocks.min(rows.max(1)).min(servers.len() as u64);
-    let (mut parts, mut start) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut start = 0;
     for (share, server) in (1..=shares).zip(servers) {
         let mut end = size;
         if share < shares {
@@ -179,7 +180,9 @@ mod tests {
         let mut random = fastrand::Rng::with_seed(1);
         let mut number = |bits: u32| 1 + (random.u64(..1 << bits) >> random.u32(..bits));
         for _ in 0..20_000 {
-            let (rows, row_bytes, n) = (number(16), number(16), number(4) as u32);
+            let rows = number(16);
+            let row_bytes = number(16);
+            let n = number(4) as u32;
             let sizes = sizes(rows, row_bytes, n);
             let share = rows * row_bytes / sizes.len() as u64;
             let case = format!("{rows} rows of {row_bytes} bytes: {sizes:?}");

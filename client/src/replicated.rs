@@ -43,7 +43,8 @@ impl Cluster {
     pub(crate) fn seems_to_reply(&self, server: u32) -> bool {
         let health = self.pool(server).health();
         if health.take_probe() {
-            let (cluster, helpers) = (self.clone(), HelperThreads::new(self.cancellation()));
+            let cluster = self.clone();
+            let helpers = HelperThreads::new(self.cancellation());
             let probe = move || {
                 helpers.join();
                 cluster.probe(server);
@@ -109,10 +110,14 @@ impl Cluster {
         let timeout = self.pool(home).timeout();
         let deadline = Instant::now() + timeout;
         may_be_done &= request.modifies;
-        let (mut unknown, mut expired_rounds, mut rounds) = (None, 0, 0);
+        let mut unknown = None;
+        let mut expired_rounds = 0;
+        let mut rounds = 0;
         let mut slow_servers = Vec::new();
         loop {
-            let (mut last, mut has_expired, mut expired_at) = (None, false, 0);
+            let mut last = None;
+            let mut has_expired = false;
+            let mut expired_at = 0;
             let end = |error: Error, may_be_done| {
                 if may_be_done { error.into_unknown(self.pool(home).label()) } else { error }
             };
@@ -161,7 +166,8 @@ impl Cluster {
                     }
                     Attempt::RetryExpired(error) => {
                         request.retry_id = None;
-                        (last, has_expired) = (Some(error), true);
+                        last = Some(error);
+                        has_expired = true;
                         // Starts again with the same replica and a new id. Another coordinator would compete for the block.
                         break;
                     }
@@ -296,7 +302,9 @@ impl Cluster {
         is_partly_done: &mut bool,
         sink: &mut impl ReplySink,
     ) -> Result<Vec<ReplicaShare<W>>, Error> {
-        let (mut started, mut pipelines, mut postponed) = (Vec::new(), Vec::new(), Vec::new());
+        let mut started = Vec::new();
+        let mut pipelines = Vec::new();
+        let mut postponed = Vec::new();
         for ReplicaShare { index, home, work } in shares {
             let is_in_use = |server| {
                 pipelines.iter().any(|pipeline: &Pipeline<'_, '_, W>| pipeline.pool().label().server == server)

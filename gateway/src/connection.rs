@@ -106,7 +106,8 @@ impl HttpConnection<'_> {
     /// Receives the body of a request, and executes the request.
     fn respond(&mut self, head: &RequestHead) -> io::Result<PreparedResponse> {
         let handler = &self.context.handler;
-        let (head_only, keep_alive) = (head.method == "HEAD", head.keep_alive);
+        let head_only = head.method == "HEAD";
+        let keep_alive = head.keep_alive;
         let len = head.body_len.unwrap_or(0);
         self.has_access = handler.check_access(head).is_ok();
         let route = match handler.admit(head) {

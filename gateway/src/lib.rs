@@ -97,7 +97,8 @@ impl Gateway {
         }
         let listener =
             Arc::new(listen(options.listen, &options.listeners, config.secret_file().is_some(), token.is_some())?);
-        let (limits, timeout) = (config.limits(), config.client().timeout);
+        let limits = config.limits();
+        let timeout = config.client().timeout;
         let watchdog = Watchdog::start(WatchdogLimits {
             handshake: limits.handshake_timeout,
             frame: limits.frame_timeout,
@@ -119,7 +120,8 @@ impl Gateway {
             },
         });
         let accept = {
-            let (listener, context) = (Arc::clone(&listener), Arc::clone(&context));
+            let listener = Arc::clone(&listener);
+            let context = Arc::clone(&context);
             move || accept(&listener, &context)
         };
         let acceptor = thread::Builder::new().name("accept-http".into()).spawn(accept).map_err(GatewayError::Thread)?;

@@ -200,7 +200,8 @@ fn exchange(
         condition.check(&current[at..at + body.len()])?;
         let mut new = current;
         new[at..at + body.len()].copy_from_slice(body);
-        let (expected, new) = (u128::from_le_bytes(current), u128::from_le_bytes(new));
+        let expected = u128::from_le_bytes(current);
+        let new = u128::from_le_bytes(new);
         let exchanged = memory.compare_exchange_16(offset, expected, new)?;
         if exchanged.swapped {
             return Ok(());

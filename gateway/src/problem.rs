@@ -161,7 +161,8 @@ mod tests {
     #[test]
     fn outcomes_and_statuses_follow_the_error() {
         let at_server = || {
-            let (address, message) = (String::from("127.0.0.1:7402"), String::from("message"));
+            let address = String::from("127.0.0.1:7402");
+            let message = String::from("message");
             Box::new(mcomp_client::ServerError { server: 1, address, message, cause: mcomp_client::Cause::Other })
         };
         for (error, status, outcome, retry) in [

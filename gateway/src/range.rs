@@ -46,7 +46,8 @@ pub fn parse_content_range(field: &str) -> Option<(u64, u64)> {
     let (unit, rest) = field.split_once(' ')?;
     let (bytes, size) = rest.trim().split_once('/')?;
     let (first, last) = bytes.split_once('-')?;
-    let (first, last) = (number(first)?, number(last)?);
+    let first = number(first)?;
+    let last = number(last)?;
     let fits = size == "*" || number(size)? > last;
     let len = last.checked_sub(first)?.checked_add(1)?;
     (unit.eq_ignore_ascii_case("bytes") && fits).then_some((first, len))

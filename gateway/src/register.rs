@@ -35,12 +35,14 @@ pub(crate) fn write(cluster: &Cluster, number: u64, text: &str, timeout: Duratio
     }
     let addr = addr_of(cluster, number)?;
     let start = Instant::now();
-    let (mut last_head, mut since) = (None, start);
+    let mut last_head = None;
+    let mut since = start;
     loop {
         let bytes = read_block(cluster, addr)?;
         let block = Block::parse(&bytes).ok_or_else(|| not_a_register(number))?;
         if last_head != Some(block.head()) {
-            (last_head, since) = (Some(block.head()), Instant::now());
+            last_head = Some(block.head());
+            since = Instant::now();
         }
         if !block.head().is_claimed() || since.elapsed() >= CLAIM_TIMEOUT {
             let plan = block.plan(text).ok_or_else(|| not_a_register(number))?;

@@ -159,7 +159,8 @@ mod tests {
     #[test]
     fn openapi_references_are_valid() {
         let description = description();
-        let (mut left, mut references) = (vec![&description], 0);
+        let mut left = vec![&description];
+        let mut references = 0;
         while let Some(value) = left.pop() {
             if let Some(reference) = value.get("$ref") {
                 let pointer = reference.as_str().and_then(|text| text.strip_prefix('#')).expect("a JSON pointer");

@@ -42,7 +42,8 @@ pub struct AllocatedRange {
 
 impl Catalog {
     pub(crate) fn fetch(cluster: &Cluster) -> Result<Catalog, Error> {
-        let (allocations, fetched) = (cluster.allocations()?, Some(Instant::now()));
+        let allocations = cluster.allocations()?;
+        let fetched = Some(Instant::now());
         let mut leased: Vec<usize> = (0..allocations.len()).filter(|at| allocations[*at].lease.is_some()).collect();
         leased.sort_by_key(|at| allocations[*at].lease.as_ref().map(|lease| lease.deadline_ms));
         let allocated_bytes = allocations.iter().map(|allocation| allocation.size).fold(0, u64::saturating_add);

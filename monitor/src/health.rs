@@ -373,7 +373,8 @@ fn has_none_of(status: &ServerStatus, kinds: &[ProblemKind]) -> bool {
 /// while the real ones are unknown.
 pub fn unavailable(topology: &Topology, servers: &[ProcessStatus<ServerStatus>], stopped: &[u32]) -> Vec<String> {
     let runs = |server: &u32| !stopped.contains(server);
-    let (n, replicas) = (servers.len() as u32, topology.replicas);
+    let n = servers.len() as u32;
+    let replicas = topology.replicas;
     let mut reasons = Vec::new();
     for home in 0..n {
         let mut copies = Copies::of(replicas, servers, home);

@@ -190,7 +190,8 @@ impl Held {
 }
 
 fn summary(config: &Config, health: &ClusterHealth, servers: &[LiveServer]) -> String {
-    let (replicas, size) = (config.replicas(), |parts: usize| format_size(parts as u64 * config.k()));
+    let replicas = config.replicas();
+    let size = |parts: usize| format_size(parts as u64 * config.k());
     let unusable = servers.iter().filter(|server| !server.is_usable).count();
     let short = servers.iter().filter(|server| server.whole_copies < replicas).count();
     let is_torn = health.has(ProblemKind::TornBlocks);

@@ -196,7 +196,8 @@ impl MonitorContext {
             }
             self.store(|results| {
                 let Some(server) = results.servers.get_mut(id as usize) else { return false };
-                let (state, problems) = (server.state_word(), server.problem_kinds());
+                let state = server.state_word();
+                let problems = server.problem_kinds();
                 let is_first = server.is_new();
                 server.update(present.cluster().address(id), slices(&present), reply);
                 if !is_first && server.state_word() != state {

@@ -31,7 +31,8 @@ pub(crate) struct WatchedServer {
 impl WatchedServer {
     pub(crate) fn new(id: u32, address: String, slices: u32) -> WatchedServer {
         let status = Err(NoStatus::not_yet(&format!("server {id}")));
-        let (process, slices) = (ProcessStatus { id, address, status }, slices as usize);
+        let process = ProcessStatus { id, address, status };
+        let slices = slices as usize;
         WatchedServer {
             process,
             rates: Rates::default(),
@@ -47,7 +48,8 @@ impl WatchedServer {
     pub(crate) fn update(&mut self, address: String, slices: u32, reply: Result<Activity, Error>) {
         if self.slices != slices as usize {
             // The counts of other slices cannot be compared.
-            (self.slices, self.reply) = (slices as usize, None);
+            self.slices = slices as usize;
+            self.reply = None;
         }
         let seconds = self.polled.replace(Instant::now()).map_or(0.0, |at| at.elapsed().as_secs_f64());
         self.process.address = address;

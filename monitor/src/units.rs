@@ -33,7 +33,8 @@ fn is_enabled(unit: &str) -> bool {
 /// The unit of this machine that runs a process with this mcomp.cfg. Its name begins with `mcomp`. The package has a plain unit
 /// and a template, so an enabled unit comes first, and then a plain one.
 pub(crate) fn installed(process: ClusterProcess, config: &str) -> Option<String> {
-    let (mut seen, mut units) = (Vec::new(), Vec::new());
+    let mut seen = Vec::new();
+    let mut units = Vec::new();
     for file in FOLDERS.iter().flat_map(fs::read_dir).flatten().flatten() {
         let file_name = file.file_name().to_string_lossy().into_owned();
         let Some(name) = file_name.strip_suffix(".service") else { continue };

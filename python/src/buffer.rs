@@ -197,7 +197,8 @@ impl Mapping {
 
     /// Pins the pages of a contiguous part of the memory.
     fn pin(&self, py: Python<'_>, part: &Bound<'_, PyAny>) -> PyResult<Pinned> {
-        let (addresses, first) = (Buffer::addresses(part)?, self.mapping.as_ptr().addr());
+        let addresses = Buffer::addresses(part)?;
+        let first = self.mapping.as_ptr().addr();
         let bytes = addresses.start.wrapping_sub(first)..addresses.end.wrapping_sub(first);
         self.call(py, |mapping| mapping.pin(bytes)).map(|pages| Pinned(Some(pages)))
     }
@@ -215,7 +216,8 @@ impl Mapping {
     unsafe fn __getbuffer__(slf: &Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
         let Mapping { mapping, views, .. } = slf.get();
         let length = isize::try_from(mapping.len()).expect("mapped memory is in the address space");
-        let (pointer, is_read_only) = (mapping.as_ptr().cast(), mapping.is_read_only().into());
+        let pointer = mapping.as_ptr().cast();
+        let is_read_only = mapping.is_read_only().into();
         // SAFETY: the view gets a reference to this object, which keeps the memory.
         match unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), pointer, length, is_read_only, flags) } {
             0 => {
@@ -253,7 +255,8 @@ impl ReleaseMapping {
     /// # Safety
     /// The interpreter gives a valid `view`.
     unsafe fn __getbuffer__(mut slf: PyRefMut<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
-        let (length, pointer) = (slf.0.len().cast_signed(), slf.0.as_mut_ptr().cast());
+        let length = slf.0.len().cast_signed();
+        let pointer = slf.0.as_mut_ptr().cast();
         // SAFETY: the view gets a reference to this object, whose bytes never move.
         match unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), pointer, length, 0, flags) } {
             0 => Ok(()),

@@ -279,7 +279,8 @@ impl Cluster {
         length: usize,
         data: &Bound<'_, PyAny>,
     ) -> PyResult<()> {
-        let (op, element) = (named(AccumulateOp::ALL, op)?, named(ElementType::ALL, dtype)?);
+        let op = named(AccumulateOp::ALL, op)?;
+        let element = named(ElementType::ALL, dtype)?;
         let buffer = Buffer::readable(data)?;
         let bytes = buffer.bytes();
         self.access(py, |client| client.accumulate_runs(op, element, &offsets.0, length, bytes))
@@ -292,7 +293,8 @@ impl Cluster {
         let mapping =
             self.access(py, |client| map_range(client, addr, length.map_or_else(|| client.present_size(), Ok)?))?;
         // The warning may raise, and the drop must release the interpreter lock then.
-        let (userfault, mapping) = (mapping.userfault_level(), Mapping::new(mapping));
+        let userfault = mapping.userfault_level();
+        let mapping = Mapping::new(mapping);
         if let (UserfaultLevel::Plain, Some(limit)) = (userfault, userfault.limit()) {
             let text = CString::new(format!("without userfaultfd, {limit}: see `mcomp doctor`"))?;
             PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &text, 1)?;
@@ -363,7 +365,8 @@ impl Cluster {
         signal: Counter<'_>,
     ) -> PyResult<()> {
         let buffer = Buffer::readable(data)?;
-        let (bytes, counter) = (buffer.bytes(), (signal.0.get(), signal.1));
+        let bytes = buffer.bytes();
+        let counter = (signal.0.get(), signal.1);
         self.signal(py, counter, |client, signal| client.scatter_and_signal(&offsets.0, length, bytes, signal))
     }
 
@@ -465,7 +468,8 @@ impl Cluster {
 
     /// Takes a lock, and waits for it at most for `wait` seconds.
     fn lock(slf: &Bound<'_, Self>, name: &str, wait: f64) -> PyResult<Lock> {
-        let (cluster, wait) = (slf.get(), duration(wait)?);
+        let cluster = slf.get();
+        let wait = duration(wait)?;
         let lock = cluster.command(slf.py(), |session| session.lock(name, wait))?;
         Ok(Lock::new(lock, slf.clone().unbind()))
     }

@@ -361,7 +361,8 @@ impl ServedConnection {
     /// Lends the encoder to a deferred reply to `request`. `on_timeout` is sent if there is no result.
     fn defer_reply(&mut self, request: Header, on_timeout: TimeoutReply) -> DeferredReply {
         let header = self.context.reply_header(&request, Status::Ok);
-        let (encoder, counters) = (std::mem::take(&mut self.encoder), Arc::clone(&self.context.counters));
+        let encoder = std::mem::take(&mut self.encoder);
+        let counters = Arc::clone(&self.context.counters);
         let (reply, lent) = DeferredReply::new(self.stream.handle(), header, encoder, on_timeout, counters);
         self.lent = Some((lent, request));
         reply

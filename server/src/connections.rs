@@ -84,7 +84,8 @@ impl Connections {
     /// Limits the connections of clients to `configured` in total and to `per_address` for each address, or to fewer if
     /// the process may not open so many files. `nodes` further ones are for other servers and snapshot processes.
     pub(crate) fn new(configured: u32, per_address: Option<u32>, nodes: u32) -> Arc<Connections> {
-        let (per_address, nodes) = (per_address.unwrap_or(configured) as usize, nodes as usize);
+        let per_address = per_address.unwrap_or(configured) as usize;
+        let nodes = nodes as usize;
         let max = preflight::max_connections(configured);
         Arc::new(Connections {
             all: ConnectionLimiter::new(max + nodes, per_address + nodes),

@@ -125,7 +125,8 @@ impl ServerContext {
         spawn: SpawnThread,
     ) -> Result<ServerContext, StartError> {
         let OpenedFiles { oplog, keyring, tls, log } = files;
-        let (id, limits) = (options.id, config.limits());
+        let id = options.id;
+        let limits = config.limits();
         let members = log.members().clone();
         let is_removed = log.is_removed(&segment);
         if is_removed {
@@ -152,7 +153,8 @@ impl ServerContext {
         let replicas = match config.replicas() {
             1 => None,
             count => {
-                let (segment, placement) = (Arc::clone(&segment), log.placement(count)?);
+                let segment = Arc::clone(&segment);
+                let placement = log.placement(count)?;
                 Some(Replicas::start(config, options, segment, &members, placement, &connector, spawn)?)
             }
         };
@@ -312,7 +314,8 @@ impl ServerContext {
 
     /// The values that this server tells as a seed.
     pub(crate) fn introduction(&self) -> Introduction {
-        let (cluster, address) = (self.cluster.clone(), self.connector.book.own_address().to_owned());
+        let cluster = self.cluster.clone();
+        let address = self.connector.book.own_address().to_owned();
         Introduction { cluster, k: self.space.k(), replicas: self.replica_count, address }
     }
 

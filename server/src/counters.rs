@@ -164,7 +164,8 @@ impl LiveCounters {
         drop(logged);
         let kinds = data_kinds().filter(|kind| burst.ops[*kind as usize] > 0);
         let requests: Vec<String> = kinds.map(|kind| format!("{} {kind}", burst.ops[kind as usize])).collect();
-        let (requests, took_us) = (requests.join(", "), duration.as_micros() as u64);
+        let requests = requests.join(", ");
+        let took_us = duration.as_micros() as u64;
         tracing::warn!(requests, took_us, client = origin.to_string(), total, "slow requests");
     }
 

@@ -109,8 +109,10 @@ impl CutParticipant {
         hold_max: Duration,
         time_limit: Duration,
     ) -> Arc<CutParticipant> {
-        let (control, hold) = (Mutex::default(), Mutex::default());
-        let (released, timer) = (Condvar::new(), Condvar::new());
+        let control = Mutex::default();
+        let hold = Mutex::default();
+        let released = Condvar::new();
+        let timer = Condvar::new();
         let stopping = AtomicBool::new(false);
         Arc::new(CutParticipant {
             segment,
@@ -304,7 +306,9 @@ impl CutParticipant {
         let cut = control.current_mut(connection, request.cut)?;
         // All servers have switched and none has released, so one position serves as both ends.
         let index = self.log_index.load(Ordering::SeqCst);
-        (cut.log.first, cut.log.last, cut.is_synced) = (index, index, true);
+        cut.log.first = index;
+        cut.log.last = index;
+        cut.is_synced = true;
         match (&self.replicas, cut.switched) {
             (Some(replicas), true) => replicas.sync_for_cut(&request.homes, self.hold_max / 2),
             (None, _) => Err(RequestError::new(Status::UnknownKind, "the blocks of this server are not replicated")),
@@ -559,7 +563,8 @@ mod tests {
     fn the_timeout_of_a_cut_does_not_end_the_next_one() {
         let scratch = Scratch::new();
         let cuts = cuts(&scratch);
-        let (first, second) = (prepare(&cuts, 1), prepare(&cuts, 2));
+        let first = prepare(&cuts, 1);
+        let second = prepare(&cuts, 2);
         cuts.end_overdue(first.cut, "timed out just before the second one began");
         cuts.switch(MASTER, &second).unwrap();
         cuts.end_overdue(second.cut, "timed out");
@@ -569,7 +574,8 @@ mod tests {
     #[test]
     fn a_drained_cut_switches_only_after_its_preparation() {
         let scratch = Scratch::new();
-        let (cuts, cut) = (cuts(&scratch), Uuid::from_u128(1));
+        let cuts = cuts(&scratch);
+        let cut = Uuid::from_u128(1);
         (0..2).for_each(|_| cuts.drain(MASTER, &CutPrepare { cut }).unwrap());
         assert_eq!(cuts.switch(MASTER, &CutSwitch { cut, epoch: 9 }).unwrap_err().status, Status::CutAborted);
         cuts.switch(MASTER, &prepare(&cuts, 1)).unwrap();

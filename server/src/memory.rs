@@ -148,7 +148,8 @@ impl Memory {
                 self.segment.fill(span, byte).map_err(|error| self.unusable(error))
             }
             Request::Copy { from, to, len, .. } => {
-                let (from, to) = (self.span(from, len)?, self.span(to, len)?);
+                let from = self.span(from, len)?;
+                let to = self.span(to, len)?;
                 self.segment.copy(from, to).map_err(|error| self.unusable(error))
             }
             Request::Compare { addr, data } => {
@@ -253,7 +254,8 @@ impl Memory {
         for (addr, len) in ranges.iter() {
             self.segment.reject_torn_edges(self.span(addr, len)?).map_err(|error| self.unusable(error))?;
         }
-        let (mut writer, mut rest) = (None, data);
+        let mut writer = None;
+        let mut rest = data;
         for (addr, len) in ranges.iter() {
             let (head, tail) = rest.split_at(len as usize);
             self.write(&mut writer, addr, head)?;
@@ -299,7 +301,8 @@ impl Memory {
         counters: &mut ConnectionCounters,
         out: &mut Vec<u8>,
     ) {
-        let (mut message_bytes, mut writer) = (0, None);
+        let mut message_bytes = 0;
+        let mut writer = None;
         counters.count(Kind::Batch, 0, 0);
         for (generation, request) in batch.owned_requests() {
             count_item(&request, counters);
@@ -376,7 +379,8 @@ impl Memory {
             }
             BlockError::Torn(Torn { block }) => addr(block),
             BlockError::Mapped { block } => {
-                let (addr, path) = (addr(block), self.segment.path().display());
+                let addr = addr(block);
+                let path = self.segment.path().display();
                 let message = format!(
                     "a program that maps the block at {addr} has not answered since this server started: continue or end \
                      it (`fuser {path}` shows its process id)"
@@ -442,7 +446,8 @@ pub(crate) fn check_elements(accumulation: Accumulation, ranges: Ranges<'_>) -> 
     let Some((addr, len)) = ranges.iter().find(|(addr, len)| !accumulation.is_aligned(*addr, *len)) else {
         return Ok(());
     };
-    let (element, size) = (accumulation.element, accumulation.element.size());
+    let element = accumulation.element;
+    let size = accumulation.element.size();
     let message = format!("address {addr} and length {len} must be multiples of {size} for elements of type {element}");
     Err(RequestError::new(Status::Unaligned, message))
 }

@@ -109,7 +109,8 @@ impl ServerContext {
 
     fn end_report(&self, is_lost: bool) {
         if is_lost {
-            let (id, remedy) = (self.id, Remedy::RestoreOrAcceptLoss(self.id));
+            let id = self.id;
+            let remedy = Remedy::RestoreOrAcceptLoss(self.id);
             tracing::error!(
                 "the memory of server {id} was lost, for example because its machine was restarted: {remedy}"
             );

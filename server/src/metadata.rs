@@ -333,7 +333,8 @@ impl Metadata {
         let (newest, failed_to_catch_up, threads) = Default::default();
         let (seeds_run, seeds_wakes) = sync_channel(1);
         let ask_seeds = {
-            let (status, events) = (Arc::clone(&status), events.clone());
+            let status = Arc::clone(&status);
+            let events = events.clone();
             move || seeds::run(&connector, &status, &events, &seeds_wakes, has_log)
         };
         let seeds_run = Mutex::new(Some(seeds_run));

@@ -120,7 +120,8 @@ impl MoveState {
     /// Takes the view after a batch of entries.
     pub(crate) fn follow(&self, _turn: &Turn<'_>, view: MoveView) {
         let (gate, mut known) = (self.segment.move_gate(), self.known.lock());
-        let (before, after) = (known.move_status.view.log, view.log);
+        let before = known.move_status.view.log;
+        let after = view.log;
         known.move_status.view = view;
         if after.is_target || after.is_server && !before.is_server {
             known.move_status.replaced_by = None;
@@ -149,10 +150,12 @@ impl MoveState {
         if (self.segment.move_gate().stage, gate.stage) == (Stage::Complete, Stage::Open) {
             let pause_us = known.paused_at.take().map(|at| at.elapsed().as_micros() as u64);
             let progress = known.progress_of(gate.attempt);
-            (progress.phase, progress.pause_us) = (MovePhase::Done, pause_us);
+            progress.phase = MovePhase::Done;
+            progress.pause_us = pause_us;
         }
         self.segment.set_move_gate(gate);
-        (known.move_status.since, known.move_status.replaced_by) = (Instant::now(), None);
+        known.move_status.since = Instant::now();
+        known.move_status.replaced_by = None;
         self.announce(&mut known);
         drop(known);
         tracing::info!(stage = ?gate.stage, attempt = gate.attempt, "the gate of a move has changed");

@@ -51,7 +51,8 @@ impl ServerContext {
 
     /// Progress of a move, for the status.
     pub(crate) fn move_progress(&self) -> Option<MoveProgress> {
-        let (progress, log) = (self.moves.progress()?, self.moves.log());
+        let progress = self.moves.progress()?;
+        let log = self.moves.log();
         let is_source = log.is_server && log.undecided.is_some();
         let in_place = if is_source { self.own_pager().in_place() } else { Vec::new() };
         Some(MoveProgress { in_place, ..progress })

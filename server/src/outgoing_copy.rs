@@ -88,7 +88,8 @@ impl OutgoingCopy {
         if has_bytes {
             bytes.extend_from_slice(&contents);
         }
-        let (is_allocated, is_freed) = (block_use == BlockUse::Allocated, block_use == BlockUse::Freed);
+        let is_allocated = block_use == BlockUse::Allocated;
+        let is_freed = block_use == BlockUse::Freed;
         let change_epoch = change_epoch.max(1);
         Ok(Some(CopiedBlock { block, change_epoch, is_torn, is_lost, is_allocated, is_freed, has_bytes }))
     }

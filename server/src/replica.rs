@@ -221,7 +221,8 @@ impl Replicas {
         connector: &PeerConnector,
         spawn: SpawnThread,
     ) -> Result<Arc<Replicas>, StartError> {
-        let (id, part) = (options.id, config.k() / BLOCK_SIZE);
+        let id = options.id;
+        let part = config.k() / BLOCK_SIZE;
         // Before the first entry of the log, the number of servers is only that of mcomp.cfg.
         if members.epoch > 0 && id < placement.shape().servers() {
             relocate::relocate_copies(&segment, id, placement.replicas(), members);
@@ -331,7 +332,8 @@ impl Replicas {
         self.transport.follow(members);
         self.local_peers.follow(&self.cluster, &self.segment, members, |server| self.transport.is_neighbour(server));
         let mut membership = self.membership.write();
-        let (own, own_before) = (members.members.get(&self.id), membership.own);
+        let own = members.members.get(&self.id);
+        let own_before = membership.own;
         let is_own = |memory: uuid::Uuid| memory.as_bytes() == &self.segment.segment_id();
         membership.own = own.filter(|member| is_own(member.memory)).map(|member| Incarnation(member.incarnation));
         self.is_last_closed.store(members.open_removal().is_some(), Ordering::Relaxed);
@@ -474,7 +476,8 @@ impl Replicas {
 impl OutgoingBatch<'_> {
     /// Suspected replicas of the blocks of `home`, except this server's, which has number `me`.
     fn suspected(&mut self, home: u32, me: u8) -> ReplicaSet {
-        let (replicas, began) = (self.replicas, self.began);
+        let replicas = self.replicas;
+        let began = self.began;
         let is_suspected = |replica| replicas.transport.suspects(replicas.server(home, replica), began);
         let known = self.suspected.filter(|(of, _)| *of == home);
         let (_, suspected) = known.unwrap_or_else(|| {

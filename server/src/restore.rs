@@ -125,7 +125,8 @@ impl Restores {
         if !self.has_written(connection) {
             return invalid("this restore has not written yet: write the blocks first");
         }
-        let (start, end) = (span.offset(), span.end());
+        let start = span.offset();
+        let end = span.end();
         if !start.is_multiple_of(BLOCK_SIZE) || !end.is_multiple_of(BLOCK_SIZE) || end - start > limits::MAX_SPAN {
             return invalid(&format!("a mark must cover whole blocks, and at most {} bytes", limits::MAX_SPAN));
         }
@@ -322,7 +323,8 @@ mod tests {
 
     #[test]
     fn a_restore_can_be_aborted_after_its_revocations() {
-        let (scene, request) = (Scene::new(), RestoreBegin { restore: RESTORE });
+        let scene = Scene::new();
+        let request = RestoreBegin { restore: RESTORE };
         scene.begin().unwrap();
         assert_eq!(scene.restores.revoke(Scene::OTHER, &request).unwrap_err().status, Status::Malformed);
         scene.restores.revoke(Scene::RESTORER, &request).unwrap();
@@ -381,15 +383,19 @@ mod tests {
         let scratch = Scratch::new();
         let connections = Connections::new(2, None, 0);
         let restores = Restores::new(Arc::clone(&scratch.segment), Arc::clone(&connections), None);
-        let (restorer, other) = (enter(&connections), enter(&connections));
+        let restorer = enter(&connections);
+        let other = enter(&connections);
         other.activity.begin();
         let (sender, results) = channel();
         std::thread::scope(|scope| {
             let epoch = scratch.segment.restore_epoch();
             let begin = RestoreBegin { restore: RESTORE };
-            let (restorer, begun) = (restorer.id, &restores);
+            let restorer = restorer.id;
+            let begun = &restores;
             let restore = scope.spawn(move || begun.begin(restorer, epoch, &begin).is_ok());
-            let (restores, scratch, other_id) = (&restores, &scratch, other.id);
+            let restores = &restores;
+            let scratch = &scratch;
+            let other_id = other.id;
             scope.spawn(move || {
                 while !scratch.segment.is_restoring() && !restore.is_finished() {
                     std::thread::yield_now();
@@ -406,7 +412,8 @@ mod tests {
     #[test]
     fn a_panicking_request_does_not_block_a_restore() {
         let connections = Connections::new(2, None, 0);
-        let (restorer, other) = (enter(&connections), enter(&connections));
+        let restorer = enter(&connections);
+        let other = enter(&connections);
         let activity = Arc::clone(&other.activity);
         activity.begin();
         drop(other);

@@ -110,7 +110,8 @@ impl Server {
             let context = Arc::new(ServerContext::new(&config, options, Arc::clone(&segment), files, spawn)?);
             context.close_new_memory();
             if let Some(pager) = &context.pager {
-                let (fences, first) = (Arc::clone(&context.metadata.fences), u64::from(id) * config.k());
+                let fences = Arc::clone(&context.metadata.fences);
+                let first = u64::from(id) * config.k();
                 pager.set_session_closer(context.metadata.session_closer());
                 let memory = Arc::clone(&segment);
                 pager.set_check(move |MappingSpec { bytes, fence, .. }| {
@@ -152,11 +153,15 @@ impl Server {
         let cuts = Arc::clone(&self.context.cuts);
         self.threads.push(spawn("cut-timer", Box::new(move || cuts.run_timer()))?);
         for (name, listener) in ["accept-unix", "accept-tcp"].into_iter().zip(&self.listeners) {
-            let (listener, context, pool) = (Arc::clone(listener), Arc::clone(&self.context), Arc::clone(&self.pool));
+            let listener = Arc::clone(listener);
+            let context = Arc::clone(&self.context);
+            let pool = Arc::clone(&self.pool);
             self.threads.push(spawn(name, Box::new(move || accept::run(&listener, context, pool)))?);
         }
-        let (context, config) = (Arc::clone(&self.context), config.clone());
-        let (is_invited, on_moved) = (options.is_invited, options.on_moved.clone());
+        let context = Arc::clone(&self.context);
+        let config = config.clone();
+        let is_invited = options.is_invited;
+        let on_moved = options.on_moved.clone();
         let join = move || match &context.replicas {
             _ if context.is_removed => context.end_mappings_of_removed(),
             Some(replicas) => replicas.run_membership(&context.metadata),
@@ -350,7 +355,8 @@ fn listen(
     tls: Option<&Tls>,
     scope: ListenScope,
 ) -> Result<Vec<Arc<Listener>>, StartError> {
-    let (id, kept) = (options.id, &options.listeners);
+    let id = options.id;
+    let kept = &options.listeners;
     let failed = |endpoint, error| StartError::listen(id, &endpoint, error);
     let unix = kept.open_unix(unix).map_err(|error| failed(Endpoint::Unix(unix.to_owned()), error.into()))?;
     let tcp = kept.open_tcp(tcp, tls, scope).map_err(|error| failed(Endpoint::Tcp(tcp.to_owned()), error))?;

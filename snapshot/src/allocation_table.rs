@@ -45,7 +45,8 @@ impl LogWindow {
     pub(crate) fn table(&self, history: AllocationHistory) -> SavedTable {
         let by_address = history.allocations.into_iter().map(|allocation| (allocation.addr, allocation));
         let mut table: BTreeMap<u64, Allocation> = by_address.collect();
-        let (mut changed, mut left_out) = (BTreeSet::new(), Vec::new());
+        let mut changed = BTreeSet::new();
+        let mut left_out = Vec::new();
         for AllocationChange { index, addr, before } in history.changes.into_iter().rev() {
             let after = table.remove(&addr);
             if index <= self.last && before.as_ref().map(identity) != after.as_ref().map(identity) {
@@ -106,7 +107,8 @@ mod tests {
 
     /// The allocation that entry `index` makes. Its time of creation tells it from others in a saved table.
     fn allocated(addr: u64, index: u64) -> Allocation {
-        let (name, labels) = (None, Vec::new());
+        let name = None;
+        let labels = Vec::new();
         let saved = SavedAllocation {
             addr,
             size: 1,
@@ -161,7 +163,8 @@ mod tests {
         let parts = [&tables[window.last as usize][0], &tables[COMMANDS as usize][1]];
         let mut changes = Vec::new();
         for index in window.first + 1..=COMMANDS {
-            let (before, after) = (&tables[index as usize - 1], &tables[index as usize]);
+            let before = &tables[index as usize - 1];
+            let after = &tables[index as usize];
             for at in (0..2).filter(|at| before[*at] != after[*at]) {
                 changes.push(AllocationChange { index, addr: at as u64 * K, before: before[at].clone() });
             }
@@ -188,7 +191,8 @@ mod tests {
     /// Whether exactly the allocations are saved that are right for every possible cut, and the others are reported.
     fn is_right(tables: &[Table], window: &LogWindow, saved: &SavedTable) -> bool {
         let possible = &tables[window.first as usize..=window.last as usize];
-        let (mut exact, mut missing) = (Vec::new(), BTreeSet::new());
+        let mut exact = Vec::new();
+        let mut missing = BTreeSet::new();
         for at in 0..2 {
             let is_stable = possible.iter().all(|table| table[at] == possible[0][at]);
             let versions = possible.iter().filter_map(|table| table[at].clone());

@@ -113,7 +113,8 @@ impl Backups {
             state.missing.drain(..excess);
             state.missing.push((created.name.clone(), PathBuf::from(&created.path)));
         }
-        (state.has_made, state.has_work) = (true, true);
+        state.has_made = true;
+        state.has_work = true;
         self.changed.notify_all();
     }
 
@@ -169,7 +170,8 @@ impl Backups {
     pub(crate) fn status(&self) -> Option<BackupStatus> {
         self.config.snapshot().backup.as_ref()?;
         let state = self.state.lock();
-        let (mut missing, is_unusable) = (state.missing.clone(), state.is_unusable);
+        let mut missing = state.missing.clone();
+        let is_unusable = state.is_unusable;
         let mut verified_us = newest(&state.receipts);
         let error = state.error.clone().or_else(|| state.slowness(self.config.snapshot().time_limit));
         drop(state);
@@ -240,7 +242,8 @@ pub fn had_copies(config: &Config, backup: &Path) -> bool {
 pub fn probe_backup(config: &Config, backup: &Path) -> Result<Result<(), FileError>, FileError> {
     let store = Store::install(config.snapshot());
     let failed = |source| FileError::Io { doing: "use", path: backup.to_owned(), source };
-    let (path, (sender, receiver)) = (backup.to_owned(), channel());
+    let path = backup.to_owned();
+    let (sender, receiver) = channel();
     let probe = move || drop(sender.send(Dir::open(path).and_then(|dir| dir.probe())));
     std::thread::Builder::new().name("probe".to_owned()).spawn(probe).map_err(failed)?;
     receiver.recv_timeout(PROBE_TIMEOUT).unwrap_or_else(|_| {

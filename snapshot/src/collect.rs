@@ -119,7 +119,8 @@ impl Collection {
         let work = Arc::new(CollectWork { reader, request, base, first, next, progress: Arc::clone(&progress) });
         let (sender, parts) = sync_channel(QUEUE);
         for index in 0..workers() {
-            let (work, sender) = (Arc::clone(&work), sender.clone());
+            let work = Arc::clone(&work);
+            let sender = sender.clone();
             let name = format!("copy-{index}");
             let copy = move || {
                 let mut copied = CopiedBlocks::new();
@@ -229,7 +230,8 @@ impl CollectWork {
         copied: &mut CopiedBlocks,
         parts: &SyncSender<CollectedItem>,
     ) -> Result<bool, CollectError> {
-        let (mut chunker, mut ranges) = (Chunker::new(), Vec::new());
+        let mut chunker = Chunker::new();
+        let mut ranges = Vec::new();
         for (block, meta) in blocks {
             ranges.extend(chunker.push(*block, meta.change_epoch >= self.request.since));
         }
@@ -344,7 +346,8 @@ impl CopiedBlocks {
             Some(block) if block > self.first => {
                 let removed = (block - self.first) as usize;
                 self.bytes.copy_within(removed * BLOCK..self.blocks * BLOCK, 0);
-                (self.first, self.blocks) = (block, self.blocks - removed);
+                self.first = block;
+                self.blocks = self.blocks - removed;
             }
             Some(_) => {}
         }

@@ -64,7 +64,8 @@ fn connect_with(
     to_error: impl FnOnce(ConnectError) -> SnapshotError,
 ) -> Result<Connection, SnapshotError> {
     let hello = Hello { n, features: features::CLUSTER_ID, ..Hello::new(config.name(), role, server, config.k()) };
-    let (keyring, tls) = (keyring(config)?, tls(config)?);
+    let keyring = keyring(config)?;
+    let tls = tls(config)?;
     let server_users: Vec<u32> = config.server_user().into_iter().chain(segment_owner(config.name(), server)).collect();
     let credentials = Credentials { keyring: keyring.as_ref(), tls: tls.as_ref(), server_users: &server_users };
     let mut dialer = Dialer::new(hello, credentials, timeouts);
@@ -136,7 +137,8 @@ pub(crate) fn connect_cancellable(
         }
         _ => SnapshotError::connect(&name, error),
     };
-    let (began, mut delay) = (Instant::now(), MIN_BUSY_DELAY);
+    let began = Instant::now();
+    let mut delay = MIN_BUSY_DELAY;
     loop {
         match connect_with(config, address.clone(), (id, config.n()), role, timeouts(config), cancellation, to_error) {
             Err(SnapshotError::Rejected { status: Status::Busy, .. }) if began.elapsed() < config.client().timeout => {

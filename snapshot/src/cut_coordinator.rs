@@ -97,8 +97,10 @@ impl CutCoordinator {
         limit: &Deadline<'_>,
         can_copy: impl Fn(u32) -> bool,
     ) -> Result<CutCoordinator, SnapshotError> {
-        let (servers, timeout) = (connect_all(config)?, config.client().timeout);
-        let (sources, hold) = (Vec::new(), Duration::ZERO);
+        let servers = connect_all(config)?;
+        let timeout = config.client().timeout;
+        let sources = Vec::new();
+        let hold = Duration::ZERO;
         let mut cut =
             CutCoordinator { id, epoch: 0, servers, sources, hold, window: None, log_index: 0, open: true, timeout };
         let result = cut.cut_all(config, metadata, limit, can_copy);
@@ -120,7 +122,8 @@ impl CutCoordinator {
             let reason = "they belong to two clusters of the same name: correct the addresses in mcomp.cfg".to_owned();
             return Err(SnapshotError::Unavailable { name: "the servers".to_owned(), reason });
         }
-        let (id, timeout) = (self.id, self.timeout);
+        let id = self.id;
+        let timeout = self.timeout;
         let prepare_timeout = config.snapshot().time_limit.min(PREPARE_TIMEOUT);
         // A server that has restarted may not know yet which entries are committed. A later restart ends its connection.
         let committed = log_index(metadata);
@@ -223,7 +226,8 @@ impl CutCoordinator {
 
     /// Makes each source update the replicated blocks that will be copied from it.
     fn sync_blocks(&mut self, timeout: Duration) -> Result<(), SnapshotError> {
-        let (cut, mut sent) = (self.id, Vec::new());
+        let cut = self.id;
+        let mut sent = Vec::new();
         for server in &mut self.servers {
             let copied = (0..).zip(&self.sources).filter(|(_, source)| source.server == server.id);
             let homes: Vec<u32> = copied.map(|(home, _)| home).collect();
@@ -357,7 +361,8 @@ fn sources(
     candidates: &[CopySource],
     can_copy: impl Fn(u32) -> bool,
 ) -> Result<Vec<CopySource>, SnapshotError> {
-    let (n, replicas) = (config.n(), config.replicas());
+    let n = config.n();
+    let replicas = config.replicas();
     let source_of = |home: u32| {
         let find = |replica: u32| candidates.iter().find(|candidate| candidate.server == (home + replica) % n);
         let present = (0..replicas).filter_map(find);

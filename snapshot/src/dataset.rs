@@ -140,7 +140,8 @@ impl Dataset {
         mut into: &mut [u8],
         cache: &mut ChunkCache,
     ) -> Result<(), SnapshotError> {
-        let (len, size) = (into.len() as u64, allocation.size);
+        let len = into.len() as u64;
+        let size = allocation.size;
         let end = offset.checked_add(len).filter(|end| *end <= size);
         let end = end.ok_or(Error::OutOfRange { addr: offset, len, size })?;
         for (addr, len) in addresses(allocation, offset..end) {
@@ -163,7 +164,8 @@ fn addresses(allocation: &Allocation, offsets: Range<u64>) -> impl Iterator<Item
     allocation.ranges().filter_map(move |(addr, size)| {
         let first = next;
         next += size;
-        let (from, to) = (offsets.start.max(first), offsets.end.min(next));
+        let from = offsets.start.max(first);
+        let to = offsets.end.min(next);
         (from < to).then(|| (addr + (from - first), to - from))
     })
 }

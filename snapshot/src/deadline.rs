@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn a_snapshot_ends_at_its_time_limit_and_at_a_stop() {
-        let (going, stopping) = (AtomicBool::new(false), AtomicBool::new(true));
+        let going = AtomicBool::new(false);
+        let stopping = AtomicBool::new(true);
         let long = Duration::from_secs(600);
         Deadline::new(&going, long).check().unwrap();
         let late = Deadline::new(&going, Duration::ZERO).check().unwrap_err();

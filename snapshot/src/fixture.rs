@@ -51,7 +51,9 @@ impl TestPeer {
     }
 
     pub(crate) fn connect(&mut self) -> Connection {
-        let (cluster, session, auth) = ("demo".to_owned(), Uuid::nil(), Vec::new());
+        let cluster = "demo".to_owned();
+        let session = Uuid::nil();
+        let auth = Vec::new();
         let hello = Hello { cluster, role: Role::Node, server: 0, k: 4096, n: 1, session, features: 0, auth };
         let timeouts = Timeouts { connect: DEADLOCK, request: DEADLOCK };
         Connection::open(&self.endpoint, &hello, timeouts, Credentials::default()).expect("the peer listens")

@@ -140,7 +140,8 @@ pub(crate) fn write_snapshot(
     std::thread::scope(|scope| {
         let start = || {
             for (copier, request) in copiers.into_iter().zip(requests) {
-                let (name, sender) = (format!("receive-{}", copier.server), sender.clone());
+                let name = format!("receive-{}", copier.server);
+                let sender = sender.clone();
                 let receive = move || copier.receive(k, request, &sender);
                 let thread = Builder::new().name(name).stack_size(256 << 10);
                 thread.spawn_scoped(scope, receive).map_err(SnapshotError::Thread)?;

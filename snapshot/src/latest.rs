@@ -129,7 +129,8 @@ impl<'a> Search<'a> {
         trigger: RestoreTrigger,
     ) -> Result<Search<'a>, SnapshotError> {
         let records = cluster.snapshot_records().map_err(no_majority)?;
-        let (recorded, restored) = (records.newest, records.ancestors.first().copied());
+        let recorded = records.newest;
+        let restored = records.ancestors.first().copied();
         let cluster_id = cluster.dedicated(0)?.welcome().cluster_id().ok_or_else(|| SnapshotError::Unavailable {
             name: "server 0".to_owned(),
             reason: "it does not have the metadata yet: try again".to_owned(),
@@ -140,7 +141,8 @@ impl<'a> Search<'a> {
 
     /// Lists a place. Returns the reason if its listing is missing or incomplete.
     pub(crate) fn list(&mut self, location: Location<'_>) -> Option<String> {
-        let (mut folder, mut listing) = (None, Vec::new());
+        let mut folder = None;
+        let mut listing = Vec::new();
         let listed = location.open(self.config).and_then(|opened| {
             folder = opened;
             let Some((entries, unread)) = folder.as_ref().map(Folder::scan).transpose()? else { return Ok(()) };

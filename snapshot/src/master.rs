@@ -178,7 +178,8 @@ impl SnapshotAttempt<'_> {
         let ((cut, table), copiers, folder, metadata) =
             begin().inspect_err(|error| report_failure(&self.config, error))?;
         let records = cut.window().and_then(|_| metadata.snapshot_records().ok());
-        let (cut_id, hold_us) = (cut.id(), cut.hold().as_micros() as u64);
+        let cut_id = cut.id();
+        let hold_us = cut.hold().as_micros() as u64;
         match self.save((&cut, table.as_ref(), records.as_ref()), copiers, &folder, &limit, progress) {
             Ok((finished, meta)) => {
                 if records.is_some() {
@@ -472,7 +473,8 @@ mod tests {
     #[test]
     fn a_request_is_rejected_when_the_queue_is_full() {
         let dir = tempfile::tempdir().unwrap();
-        let (master, stats) = (master(dir.path()), SnapshotStats::default());
+        let master = master(dir.path());
+        let stats = SnapshotStats::default();
         let create = || master.create(SnapshotRequest::Full, &stats, &mut |_| {}).unwrap_err().kind();
         let first = master.queue.take().expect("the queue is empty");
         std::thread::scope(|scope| {

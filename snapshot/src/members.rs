@@ -49,7 +49,8 @@ pub(crate) fn present(config: &Config) -> Config {
 
 /// Ids of the snapshot processes in the order in which they make snapshots: the master, then the others.
 pub(crate) fn order(config: &Config) -> impl Iterator<Item = u32> {
-    let (n, master) = (config.n(), config.snapshot().master);
+    let n = config.n();
+    let master = config.snapshot().master;
     (0..n).map(move |next| (master + next) % n)
 }
 

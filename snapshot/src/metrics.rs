@@ -16,7 +16,8 @@ pub(crate) fn serve(
     kept: &KeptListeners,
     spawn: impl FnOnce(&'static str, Box<dyn FnOnce() + Send>) -> io::Result<JoinHandle<()>>,
 ) -> Result<Option<MonitorEndpoint>, SnapshotError> {
-    let (config, id) = (&service.config, service.id);
+    let config = &service.config;
+    let id = service.id;
     let Some(address) = &config.servers()[id as usize].snapshot_http else { return Ok(None) };
     let scope = ListenScope::new(service.keyring.is_some());
     let listener = kept.open_tcp(address.as_str(), None, scope).map_err(|error| match error {
@@ -38,7 +39,9 @@ pub(crate) fn serve(
 }
 
 fn page(service: &Service) -> MetricsPage {
-    let (mut page, config, counts) = (MetricsPage::default(), &service.config, service.stats.counts());
+    let mut page = MetricsPage::default();
+    let config = &service.config;
+    let counts = service.stats.counts();
     let id = service.id.to_string();
     let build = [("version", env!("CARGO_PKG_VERSION")), ("cluster", config.name()), ("server", &id)];
     page.gauge("snapshotter_build_info", "Version and id of the snapshot process").info(&build);
@@ -58,7 +61,8 @@ fn page(service: &Service) -> MetricsPage {
     page.gauge("snapshotter_age_seconds", "Age of the newest snapshot").value(freshness.unsaved.as_secs_f64());
     page.gauge("snapshotter_overdue", "Whether that age is too high for the schedule").value(u8::from(is_overdue));
     let newest = freshness.newest.unwrap_or_default();
-    let (time, took) = (newest.created_us as f64 / 1e6, counts.last_took_us as f64 / 1e6);
+    let time = newest.created_us as f64 / 1e6;
+    let took = counts.last_took_us as f64 / 1e6;
     page.gauge("snapshotter_last_time_seconds", "Time of the last snapshot").value(time);
     page.gauge("snapshotter_last_duration_seconds", "Duration of the last snapshot").value(took);
     page.gauge("snapshotter_last_size_bytes", "File size of the last snapshot").value(newest.file_bytes);

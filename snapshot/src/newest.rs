@@ -230,7 +230,8 @@ struct Copies<'a, F, V> {
 impl<F, V: FnMut(usize, &SnapshotEntry) -> Result<F, FileError>> Copies<'_, F, V> {
     /// The files of the chain of a cut. None if one of them has no valid copy.
     fn chain_of(&mut self, cut: Uuid) -> Result<Option<Vec<F>>, FileError> {
-        let (mut cuts, mut next) = (Vec::new(), Some(cut));
+        let mut cuts = Vec::new();
+        let mut next = Some(cut);
         while let Some(cut) = next {
             if cuts.len() == MAX_CHAIN_FILES {
                 return Ok(None);

@@ -162,7 +162,9 @@ impl<'a> PrefixRestore<'a> {
         progress: ProgressFn<'_>,
         mut take: impl FnMut(usize, u64, &[u8]) -> Result<(), Error>,
     ) -> Result<(), SnapshotError> {
-        let (mut done, total, mut part) = (0, self.bytes(), Vec::new());
+        let mut done = 0;
+        let total = self.bytes();
+        let mut part = Vec::new();
         for (index, Item { source, saved, .. }) in self.items.iter().enumerate() {
             for offset in (0..saved.size).step_by(PART_BYTES as usize) {
                 part.resize(PART_BYTES.min(saved.size - offset) as usize, 0);
@@ -240,7 +242,9 @@ mod tests {
     }
 
     fn two_blocks(addr: u64, name: &str) -> SavedAllocation {
-        let (name, labels, extents) = (Some(name.to_owned()), Vec::new(), Vec::new());
+        let name = Some(name.to_owned());
+        let labels = Vec::new();
+        let extents = Vec::new();
         SavedAllocation { addr, size: 0x2000, capacity: 0x2000, created_ms: 0, name, labels, is_orphan: false, extents }
     }
 

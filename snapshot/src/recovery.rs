@@ -163,7 +163,8 @@ impl<'a> Recovery<'a> {
     fn restore(&mut self, config: &Config, cluster: &Cluster) -> Result<bool, SnapshotError> {
         let Some(Latest { restore, path, notes }) = self.find(config, cluster)? else { return Ok(false) };
         let RestorePlan { created_us, missing, poisoned_blocks, newest_unpoisoned, .. } = restore.plan().clone();
-        let (time, now) = (Timestamp::from_microsecond(created_us).unwrap_or_default(), Timestamp::now());
+        let time = Timestamp::from_microsecond(created_us).unwrap_or_default();
+        let now = Timestamp::now();
         let age_seconds = now.duration_since(time).as_secs().try_into().unwrap_or(0);
         let rollback = Rollback { time_us: now.as_microsecond(), age_seconds };
         let begin = |statuses: &[ServerStatus]| {

@@ -273,7 +273,8 @@ impl Restore {
 
 /// Records from which snapshot the memory continues. The memory is still closed, so each later snapshot knows its descent.
 fn begin_timeline(cluster: &Cluster, chain: &Chain, rollback: Option<Rollback>) -> Result<(), Error> {
-    let (timeline, ancestors) = (cluster.log_index()?, chain.meta().ancestors_after_restore());
+    let timeline = cluster.log_index()?;
+    let ancestors = chain.meta().ancestors_after_restore();
     cluster.record(SnapshotEvent::Restored { timeline, ancestors, rollback })
 }
 

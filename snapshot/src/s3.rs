@@ -75,7 +75,10 @@ impl Location {
     /// Sorted names of all objects directly below this prefix.
     pub(crate) fn list(&self) -> io::Result<Vec<String>> {
         let prefix = if self.key.is_empty() { String::new() } else { format!("{}/", self.key) };
-        let (mut names, mut token, mut bytes, began) = (Vec::new(), None, 0, Instant::now());
+        let mut names = Vec::new();
+        let mut token = None;
+        let mut bytes = 0;
+        let began = Instant::now();
         for _ in 0..MAX_PAGES {
             let page = self.list_page(&prefix, token.as_deref())?;
             bytes += page.bytes;

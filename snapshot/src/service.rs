@@ -98,8 +98,10 @@ impl From<io::Error> for RequestFailure {
 impl PeerConnection {
     pub(crate) fn new(stream: Stream, watch: Watch, service: Arc<Service>) -> PeerConnection {
         let unproven_bytes = UnprovenBytes::new(service.keyring.is_some());
-        let (input, encoder) = (ReceiveBuffer::new(limits::MAX_HELLO), FrameEncoder::default());
-        let (role, n) = (Role::Client, service.config.n());
+        let input = ReceiveBuffer::new(limits::MAX_HELLO);
+        let encoder = FrameEncoder::default();
+        let role = Role::Client;
+        let n = service.config.n();
         PeerConnection { stream, input, watch, role, n, has_handshake: false, encoder, unproven_bytes, service }
     }
 

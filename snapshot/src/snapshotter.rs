@@ -200,7 +200,8 @@ impl Snapshotter {
     }
 
     fn spawn_threads(&mut self, config: &Config) -> std::io::Result<()> {
-        let (listener, shared) = (Arc::clone(&self.listener), Arc::clone(&self.shared));
+        let listener = Arc::clone(&self.listener);
+        let shared = Arc::clone(&self.shared);
         self.threads.push(spawn("accept", move || mcomp_net::accept(&listener, &*shared))?);
         if let Some(every) = config.snapshot().every {
             let shared = Arc::clone(&self.shared);
@@ -253,7 +254,8 @@ impl SnapshotterContext {
             }
             let began = Instant::now();
             if self.make_scheduled() {
-                (last, retry_delay) = (Some(began), FIRST_DELAY);
+                last = Some(began);
+                retry_delay = FIRST_DELAY;
                 self.pause(every.saturating_sub(began.elapsed()));
             } else {
                 self.pause(retry_delay.min(every));

@@ -150,7 +150,8 @@ mod tests {
 
     #[test]
     fn a_new_request_does_not_overtake_waiting_ones() {
-        let (queue, order) = (SnapshotQueue::default(), Mutex::new(Vec::new()));
+        let queue = SnapshotQueue::default();
+        let order = Mutex::new(Vec::new());
         std::thread::scope(|scope| {
             let mut first = queue.take();
             let other = scope.spawn(|| {

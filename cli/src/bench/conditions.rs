@@ -104,7 +104,8 @@ fn is_on_this_machine(config: &Config, server: u32) -> bool {
 
 /// The paths of all runs as text: "unix", or "reads segment, batches unix".
 pub(super) fn paths_text(paths: &[Path], plan: &BenchPlan) -> String {
-    let (mut kinds, mut has_batches) = (Vec::new(), false);
+    let mut kinds = Vec::new();
+    let mut has_batches = false;
     for shape in &plan.shapes {
         has_batches |= shape.depth > 1;
         if shape.depth == 1 && kinds.is_empty() {

@@ -90,7 +90,8 @@ impl Measurements {
         self.warm_up_operations = self.operations() + self.errors();
         // Resetting keeps the allocated memory, so that no page fault disturbs the measurement.
         self.latencies_ns.reset();
-        (self.reads, self.writes) = (0, 0);
+        self.reads = 0;
+        self.writes = 0;
         self.errors.clear();
         self.first_error = None;
     }
@@ -125,13 +126,15 @@ mod tests {
     use super::*;
 
     fn error(server: u32) -> Error {
-        let (address, message) = ("127.0.0.1:1".into(), "gone".into());
+        let address = "127.0.0.1:1".into();
+        let message = "gone".into();
         Error::Unavailable(ServerError { server, address, message, cause: mcomp_client::Cause::Other }.into())
     }
 
     #[test]
     fn measurements_are_merged() {
-        let (mut a, mut b) = (Measurements::default(), Measurements::default());
+        let mut a = Measurements::default();
+        let mut b = Measurements::default();
         a.succeed(3, 1, Duration::from_micros(10));
         b.succeed(0, 1, Duration::from_micros(1000));
         b.fail(error(1));
@@ -139,7 +142,8 @@ mod tests {
         a.fail(Error::Usage("never".into()));
         let now = Instant::now();
         let later = now + Duration::from_secs(2);
-        (a.span, b.span) = (Some((now + Duration::from_secs(1), later)), Some((now, now)));
+        a.span = Some((now + Duration::from_secs(1), later));
+        b.span = Some((now, now));
         a.merge(b);
         assert_eq!((a.reads, a.writes, a.operations(), a.errors()), (3, 2, 5, 3));
         assert_eq!(a.errors["unavailable"].count, 2);

@@ -89,7 +89,8 @@ impl<'a> Worker<'a> {
     fn measure(&mut self) {
         let began = Instant::now();
         let deadline = self.task.time.map(|time| began + time);
-        let (mut now, mut left) = (began, self.task.count);
+        let mut now = began;
+        let mut left = self.task.count;
         let goes_on = |now: Instant, left: u64| left > 0 && deadline.is_none_or(|deadline| now < deadline);
         while goes_on(now, left) && !self.is_stopped() {
             let number = left.min(self.task.depth.into());
@@ -112,7 +113,8 @@ impl<'a> Worker<'a> {
     }
 
     fn send_one(&mut self) -> Instant {
-        let (addr, reads) = (self.task.places.draw(&mut self.random), self.next_reads());
+        let addr = self.task.places.draw(&mut self.random);
+        let reads = self.next_reads();
         let began = Instant::now();
         let result = match reads {
             true => self.cluster.read_at(addr, &mut self.buffer),
@@ -139,7 +141,8 @@ impl<'a> Worker<'a> {
         }
         let results = batch.run();
         let ended = Instant::now();
-        let (mut reads, mut writes) = (0, 0);
+        let mut reads = 0;
+        let mut writes = 0;
         for result in results {
             match result {
                 Ok(BatchOutcome::Bytes(_)) => reads += 1,

@@ -100,7 +100,8 @@ impl BundleMaker {
         let issued = self.authority.issue(name, hosts.unwrap_or_else(|| [name.to_owned()].into()), days)?;
         let mut draft = draft.clone();
         CREDENTIAL_KEYS.into_iter().zip(CREDENTIAL_FILES).for_each(|(key, file)| draft.set_text(key, file));
-        let (config, secret) = (draft.to_string(), keyring.to_text());
+        let config = draft.to_string();
+        let secret = keyring.to_text();
         let bundle = Bundle { host, config, secret, ca: issued.ca, cert: issued.cert, key: issued.key };
         self.folder.write(&file_name(name), &bundle.to_string(), Access::PRIVATE)
     }

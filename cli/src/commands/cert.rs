@@ -44,7 +44,8 @@ pub(crate) fn run(globals: &Globals, args: &CertArgs) -> anyhow::Result<Exit> {
     if machines.is_empty() {
         machines = self::machines(globals.config()?.servers());
     }
-    let (authority, days) = (Authority::open(&args.dir)?, args.validity.days);
+    let authority = Authority::open(&args.dir)?;
+    let days = args.validity.days;
     let mut folders = Vec::new();
     for (name, hosts) in machines {
         authority.issue(&name, hosts, days)?;
@@ -127,7 +128,8 @@ fn params(name: &str, hosts: Vec<String>, days: u32) -> Result<CertificateParams
     params.distinguished_name.push(DnType::CommonName, name);
     params.serial_number = Some(Uuid::new_v4().as_bytes().to_vec().into());
     let now = rcgen::date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed().unwrap_or_default();
-    (params.not_before, params.not_after) = (now - DAY, now + days * DAY);
+    params.not_before = now - DAY;
+    params.not_after = now + days * DAY;
     Ok(params)
 }
 

@@ -55,7 +55,8 @@ fn compare(
     mut progress: impl FnMut(u64),
 ) -> anyhow::Result<Option<Position>> {
     let mut reader = UntilEnd::new(reader);
-    let (mut part, mut done) = (Vec::new(), 0);
+    let mut part = Vec::new();
+    let mut done = 0;
     loop {
         part.clear();
         let read = reader.by_ref().take(PART_LEN).read_to_end(&mut part);

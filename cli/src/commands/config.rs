@@ -126,7 +126,9 @@ fn warning(exposed: &[String], path: &Path) -> Option<String> {
 }
 
 fn checked_text(config: &Config) -> String {
-    let (n, k, size) = (config.n(), format_size(config.k()), format_size(config.space()));
+    let n = config.n();
+    let k = format_size(config.k());
+    let size = format_size(config.space());
     let servers = if n == 1 { "server" } else { "servers" };
     format!("{} is valid: {n} {servers} x {k} = {size}", config.path().display())
 }

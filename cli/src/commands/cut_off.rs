@@ -88,7 +88,8 @@ impl Settings {
         }
         let others: Vec<Peer<'_>> = peers(&self.config).filter(|peer| Some(peer.address) != address).collect();
         let found = ask_all(&others, |peer| (self.try_on(peer, roles), next.try_on(peer, roles)));
-        let (mut lost, mut gained) = (Vec::new(), 0);
+        let mut lost = Vec::new();
+        let mut gained = 0;
         for (peer, acceptances) in others.iter().zip(&found) {
             match acceptances {
                 (Acceptance::Accepted, Acceptance::Denied(reason)) => lost.push(peer.denial(reason)),

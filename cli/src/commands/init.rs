@@ -69,7 +69,8 @@ fn draft(args: &InitArgs, path: &Path) -> Result<Draft, CliError> {
 /// The servers by id. All hosts get the same number, and the smallest zones get the rest. A zone gets no more
 /// than its share of the copies, if the others can take them.
 fn servers(args: &InitArgs) -> Result<Vec<ServerEntry>, CliError> {
-    let (hosts, zones) = (&args.hosts, zones(args)?);
+    let hosts = &args.hosts;
+    let zones = zones(args)?;
     let n = args.servers.map_or(hosts.len(), usize::from);
     if n < hosts.len() {
         let text = format!("--servers {n} leaves hosts without a server: it counts those of all {} hosts", hosts.len());
@@ -100,7 +101,8 @@ fn zones(args: &InitArgs) -> Result<Vec<String>, CliError> {
         0 => Ok(args.hosts.iter().map(HostPort::default_zone).collect()),
         zones if zones == args.hosts.len() => Ok(args.zones.clone()),
         zones => {
-            let (zones, hosts) = (count(zones, "zone"), count(args.hosts.len(), "host"));
+            let zones = count(zones, "zone");
+            let hosts = count(args.hosts.len(), "host");
             Err(CliError::usage(format!("--zones has {zones} for {hosts}: name the zone of each host")))
         }
     }
@@ -157,7 +159,8 @@ fn print(globals: &Globals, config: &Config, bundles: &[(String, PathBuf)]) -> a
             "client_bundle": client.display().to_string(), "commands": commands,
         }))?);
     }
-    let (servers, k) = (count(config.n() as usize, "server"), format_size(config.k()));
+    let servers = count(config.n() as usize, "server");
+    let k = format_size(config.k());
     let copies = count_of(config.replicas() as usize, "copy", "copies");
     let client = shell_quoted(client.strip_prefix(".").unwrap_or(client));
     Ok(output::line(format_args!(

@@ -24,7 +24,8 @@ impl InterruptGuard {
         let failed = |error: io::Error| CliError::io("listen for signals", &error);
         let mut signals = Signals::new([SIGINT, SIGTERM]).map_err(failed)?;
         let handle = signals.handle();
-        let (json, repl) = (globals.json, globals.repl.clone());
+        let json = globals.json;
+        let repl = globals.repl.clone();
         let end = move || {
             if signals.forever().next().is_some() {
                 report(json, &sentence());

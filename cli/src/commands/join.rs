@@ -70,7 +70,8 @@ fn place(
     contents: &Contents,
     destination: &Destination,
 ) -> Result<Vec<PathBuf>, CliError> {
-    let ([secret, ca, cert, key], bundle) = (CREDENTIAL_FILES, &contents.bundle);
+    let [secret, ca, cert, key] = CREDENTIAL_FILES;
+    let bundle = &contents.bundle;
     let files = [
         (secret, &bundle.secret, destination.key_access()),
         (key, &bundle.key, destination.key_access()),
@@ -100,7 +101,8 @@ fn print(
     changed: &[PathBuf],
     units: Option<&Units>,
 ) -> anyhow::Result<()> {
-    let (name, path) = (contents.config.name(), contents.config.path().display().to_string());
+    let name = contents.config.name();
+    let path = contents.config.path().display().to_string();
     let commands = if units.is_some() { Vec::new() } else { start_commands(contents, destination) };
     let units = units.map(Units::names).unwrap_or_default();
     if globals.json {

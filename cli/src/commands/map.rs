@@ -110,7 +110,8 @@ fn ls(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
             fields["server"] = json!(server);
             fields
         });
-        let (mappings, pagers) = (Vec::from_iter(mappings), Vec::from_iter(pagers));
+        let mappings = Vec::from_iter(mappings);
+        let pagers = Vec::from_iter(pagers);
         output::json(
             &json!({"outcome": "ok", "mappings": mappings, "pagers": pagers, "missing_servers": survey.missing_ids()}),
         )?;
@@ -199,7 +200,8 @@ fn top(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
 
 fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
     let cluster = Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(&globals.config()?) })?;
-    let (mut blocks, mut machines) = (0, BTreeSet::new());
+    let mut blocks = 0;
+    let mut machines = BTreeSet::new();
     for server in 0..cluster.present_space()?.n() {
         let writers = cluster.mappings(server)?.pagers.into_iter().filter(|pager| pager.poisoned_blocks > 0);
         let accepted = cluster.accept_lost_blocks(server)?;

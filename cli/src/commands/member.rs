@@ -129,7 +129,8 @@ impl StallTimer {
     /// Returns whether `state` has not changed for the time limit.
     fn has_expired(&mut self, state: &str) -> bool {
         if state != self.state {
-            (self.state, self.since) = (state.to_owned(), Instant::now());
+            self.state = state.to_owned();
+            self.since = Instant::now();
         }
         self.limit.is_some_and(|limit| self.since.elapsed() >= limit)
     }

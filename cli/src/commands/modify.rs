@@ -56,7 +56,8 @@ pub(crate) fn copy(globals: &Globals, args: &CopyArgs) -> anyhow::Result<Exit> {
     from.memory.copy_into(from.offset, &to.memory, to.offset, len)?;
     drop(guard);
     if globals.json {
-        let (from, to) = (Position::of(&from).addr(), Position::of(&to).addr());
+        let from = Position::of(&from).addr();
+        let to = Position::of(&to).addr();
         output::json(&json!({"outcome": "ok", "from": from, "to": to, "len": len}))?;
     }
     Ok(Exit::DONE)

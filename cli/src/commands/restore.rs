@@ -230,7 +230,8 @@ mod tests {
 
     fn plan() -> RestorePlan {
         let cut = "0f0e0d0c-0000-4000-8000-000000000001".parse().unwrap();
-        let (k_bytes, created_us) = (64 << 20, 1_700_000_000_000_000);
+        let k_bytes = 64 << 20;
+        let created_us = 1_700_000_000_000_000;
         RestorePlan {
             cluster: "demo".into(),
             cut,

@@ -50,7 +50,8 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
     }
     daemon.address = Some(daemon.config().server(id)?.address.clone());
     raise_open_files();
-    let (mut is_first, mut is_announced) = (true, false);
+    let mut is_first = true;
+    let mut is_announced = false;
     let mut listeners = KeptListeners::default();
     let is_invited = Arc::<AtomicBool>::default();
     loop {
@@ -223,7 +224,8 @@ impl Announcement {
 
 /// Stores the new address of the server, and ends the wait for signals.
 fn on_moved(moved_to: &Arc<OnceLock<String>>, signals: &StopSignals) -> OnMoved {
-    let (moved_to, waker) = (Arc::clone(moved_to), signals.waker());
+    let moved_to = Arc::clone(moved_to);
+    let waker = signals.waker();
     OnMoved::new(move |address| {
         // This is called again for each applied entry.
         let _ = moved_to.set(address.to_owned());
@@ -233,7 +235,8 @@ fn on_moved(moved_to: &Arc<OnceLock<String>>, signals: &StopSignals) -> OnMoved 
 
 /// Stores whether the server has seen its removal in its own log, and ends the wait for signals.
 fn on_removed(removed: &Arc<OnceLock<bool>>, signals: &StopSignals) -> OnRemoved {
-    let (removed, waker) = (Arc::clone(removed), signals.waker());
+    let removed = Arc::clone(removed);
+    let waker = signals.waker();
     OnRemoved::new(move |was_there| {
         // This is called again for each list of servers.
         let _ = removed.set(was_there);
@@ -243,7 +246,8 @@ fn on_removed(removed: &Arc<OnceLock<bool>>, signals: &StopSignals) -> OnRemoved
 
 /// Ends the wait for signals, so that the server restarts as the target of a move.
 fn on_invited(is_invited: &Arc<AtomicBool>, signals: &StopSignals) -> OnInvited {
-    let (is_invited, waker) = (Arc::clone(is_invited), signals.waker());
+    let is_invited = Arc::clone(is_invited);
+    let waker = signals.waker();
     OnInvited::new(move || {
         is_invited.store(true, Ordering::SeqCst);
         waker.wake();

@@ -49,7 +49,8 @@ fn ls(globals: &Globals) -> anyhow::Result<Exit> {
     }
     let rows = sessions.iter().map(|session| {
         let ttl = format_duration(std::time::Duration::from_millis(session.ttl_ms));
-        let (allocations, locks) = (session.allocations.to_string(), session.locks.to_string());
+        let allocations = session.allocations.to_string();
+        let locks = session.locks.to_string();
         vec![session.id.to_string(), origin(session), ttl, allocations, locks]
     });
     output::line(table(&["ID", "ORIGIN", "TIMEOUT", "ALLOCATIONS", "LOCKS"], rows))?;

@@ -115,7 +115,8 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
     let config = globals.config()?;
     let folder = folder_path(&config, which)?;
     let mut bar = progress::bar("Saving", globals);
-    let (began, mut has_noted) = (Instant::now(), false);
+    let began = Instant::now();
+    let mut has_noted = false;
     let created = create_snapshot(&config, args.incremental, &mut |SnapshotProgress { done, total }| {
         bar(done, total);
         if done == total && !has_noted && began.elapsed() > NOTE_AFTER {
@@ -237,7 +238,8 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
     let verified = chain.verify(&mut bar);
     drop(bar);
     verified?;
-    let (files, file_bytes) = (chain.files().len(), chain.file_bytes());
+    let files = chain.files().len();
+    let file_bytes = chain.file_bytes();
     match globals.json {
         true => output::json(&json!({
             "outcome": "ok",
@@ -286,7 +288,9 @@ fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Resu
         (true, _) => PruneScope::All,
         _ => PruneScope::Scheduled,
     };
-    let (mut removed, mut broken, mut unfinished) = (Vec::new(), Vec::new(), Vec::new());
+    let mut removed = Vec::new();
+    let mut broken = Vec::new();
+    let mut unfinished = Vec::new();
     if let Some(folder) = folder(&config, which)? {
         // Clusters with the same name may share a backup.
         let folder = if which.backup { folder.owned_by(cluster_id(&config)?) } else { folder };
@@ -294,7 +298,8 @@ fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Resu
         let mut bar = progress::bar("Verifying", globals);
         let pruned = folder.prune_verified(config.name(), keep as usize, scope, keys.as_ref(), &mut bar)?;
         drop(bar);
-        (removed, broken) = (pruned.removed, pruned.broken);
+        removed = pruned.removed;
+        broken = pruned.broken;
         unfinished = folder.sweep()?;
     }
     let names = |entries: &[SnapshotEntry]| entries.iter().map(|entry| entry.name.clone()).collect::<Vec<String>>();

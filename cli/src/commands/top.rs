@@ -33,7 +33,8 @@ enum TopEvent {
 
 pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     let monitor = Monitor::start(globals.config()?)?;
-    let (began, mut live) = (Instant::now(), monitor.live(0));
+    let began = Instant::now();
+    let mut live = monitor.live(0);
     if !globals.json && io::stdin().is_terminal() && io::stdout().is_terminal() {
         watch(&monitor, live)?;
         return Ok(Exit::DONE);
@@ -54,7 +55,8 @@ fn watch(monitor: &Monitor, mut live: Live) -> io::Result<()> {
     let (sender, events) = sync_channel(0);
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGQUIT, SIGHUP])?;
     let mut terminal = take_terminal()?;
-    let (source, mut seen) = (monitor.clone(), live.version);
+    let source = monitor.clone();
+    let mut seen = live.version;
     forward(&sender, move || {
         signals.forever().next();
         TopEvent::Quit

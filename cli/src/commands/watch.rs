@@ -19,7 +19,9 @@ pub(crate) fn run(globals: &Globals, args: &WatchArgs) -> anyhow::Result<Exit> {
     let cluster = globals.cluster()?;
     let one_word = matches!(args.addr, AddressArg::Addr(_)).then_some(8);
     let place = args.addr.open(&cluster, args.len.or(one_word))?;
-    let (memory, offset, len) = (place.padded_memory()?, place.offset, place.len);
+    let memory = place.padded_memory()?;
+    let offset = place.offset;
+    let len = place.len;
     if !(1..=MAX_LEN).contains(&len) {
         let text = format!("cannot watch {len} bytes: give a LEN of 1 to {MAX_LEN}");
         return Err(CliError::usage(text).into());

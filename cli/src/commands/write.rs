@@ -100,7 +100,8 @@ fn left_in(stdin: &mut StdinLock<'_>) -> Option<u64> {
 /// Writes all bytes of `reader`.
 fn from_stream(globals: &Globals, target: &OpenPlace, reader: impl Read, name: &str) -> anyhow::Result<u64> {
     let mut reader = UntilEnd::new(reader);
-    let (first, room) = (Position::of(target).phrase(), target.len);
+    let first = Position::of(target).phrase();
+    let room = target.len;
     let mut ahead = Vec::new();
     let look_ahead = reader.by_ref().take(LOOK_AHEAD.min(room + 1)).read_to_end(&mut ahead);
     look_ahead.map_err(|error| CliError::io(format!("read {name}"), &error))?;
@@ -198,7 +199,8 @@ mod tests {
     #[test]
     fn nothing_is_read_after_the_first_end() {
         let mut reader = UntilEnd::new(Lines(vec!["one", "two", "", "three"]));
-        let (mut first, mut rest) = (Vec::new(), String::new());
+        let mut first = Vec::new();
+        let mut rest = String::new();
         reader.by_ref().take(3).read_to_end(&mut first).unwrap();
         reader.read_to_string(&mut rest).unwrap();
         assert_eq!((first.as_slice(), rest.as_str()), (&b"one"[..], "two"));

@@ -52,7 +52,8 @@ impl Layout {
 
     /// Number of bytes of the file on each of the first servers.
     pub(super) fn shares(&self) -> impl Iterator<Item = (u32, u64)> {
-        let (start, end) = (self.file_addr, self.file_addr + self.file_bytes);
+        let start = self.file_addr;
+        let end = self.file_addr + self.file_bytes;
         (0..SERVERS_BEFORE).map(move |id| {
             let first = u64::from(id) * self.k_bytes;
             let last = first + self.k_bytes;

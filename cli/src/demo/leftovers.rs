@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn only_names_of_dead_demos_match() {
-        let (dead, alive) = (dead_pid(), std::process::id());
+        let dead = dead_pid();
+        let alive = std::process::id();
         assert!(is_dead_demo(&format!("demo-{dead}-0123abcd")));
         for name in [
             format!("demo-{alive}-0123abcd"),
@@ -102,8 +103,10 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let dead = dead_pid();
         let at = |name: String| temporary.path().join(name);
-        let (left, link) = (at(format!("mcomp-demo-{dead}-00000001")), at(format!("mcomp-demo-{dead}-00000002")));
-        let (living, other) = (at(format!("mcomp-demo-{}-00000001", std::process::id())), at("mcomp-demo".into()));
+        let left = at(format!("mcomp-demo-{dead}-00000001"));
+        let link = at(format!("mcomp-demo-{dead}-00000002"));
+        let living = at(format!("mcomp-demo-{}-00000001", std::process::id()));
+        let other = at("mcomp-demo".into());
         for folder in [&left, &living, &other] {
             fs::create_dir(folder).unwrap();
         }

@@ -33,7 +33,8 @@ pub(super) fn can_use_pagers() -> bool {
 
 /// Runs the programs, and returns their checked sums. `command` makes a command `mcomp demo`. Call this from the main thread.
 pub(super) fn run_all(config: &Config, cluster: &Cluster, command: impl Fn() -> Command) -> anyhow::Result<Vec<u64>> {
-    let (size, name) = (8 * (FIRST + PROGRAMS * NUMBERS_EACH) as u64, Some(NAME.to_owned()));
+    let size = 8 * (FIRST + PROGRAMS * NUMBERS_EACH) as u64;
+    let name = Some(NAME.to_owned());
     cluster.session()?.allocate(AllocationSpec { size, name, ..AllocationSpec::default() })?;
     let pagers = (0..PROGRAMS).map(|program| bind_pager(config, program)).collect::<anyhow::Result<Vec<_>>>()?;
     let sums = thread::scope(|scope| {

@@ -44,7 +44,8 @@ impl DemoReport {
         name: &'static str,
         work: impl FnOnce() -> anyhow::Result<StepResult>,
     ) -> anyhow::Result<()> {
-        let (number, began) = (self.steps.len() + 1, Instant::now());
+        let number = self.steps.len() + 1;
+        let began = Instant::now();
         let result = work().with_context(|| format!("step {number} of the demo ({name}) failed"))?;
         let took = began.elapsed();
         if !self.json {

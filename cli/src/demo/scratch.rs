@@ -93,7 +93,8 @@ fn configuration(cluster: &str, k_bytes: u64, ports: &[u16]) -> String {
     let n = ports.len() / 2;
     let mut text = format!("[cluster]\nname = \"{cluster}\"\nk = {k_bytes}\nn = {n}\n");
     for pair in ports.chunks_exact(2) {
-        let (server, snapshot) = (pair[0], pair[1]);
+        let server = pair[0];
+        let snapshot = pair[1];
         let _ = write!(text, "\n[[server]]\naddress = \"127.0.0.1:{server}\"\nsnapshot = \"127.0.0.1:{snapshot}\"\n");
     }
     let _ = write!(text, "\n[security]\nsecret_file = \"{}\"\n", secret_file::NAME);
@@ -108,7 +109,8 @@ mod tests {
 
     #[test]
     fn two_demos_share_nothing_and_leave_nothing() {
-        let (one, other) = (Scratch::create().unwrap(), Scratch::create().unwrap());
+        let one = Scratch::create().unwrap();
+        let other = Scratch::create().unwrap();
         assert_ne!((&one.folder, &one.cluster), (&other.folder, &other.cluster));
         assert_eq!(one.folder().metadata().unwrap().mode() & 0o777, 0o700);
         let config = one.configure(3, 1 << 20).unwrap();

@@ -88,7 +88,8 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
     fn start(&self, running: &mut Option<DemoCluster<'e>>) -> anyhow::Result<StepResult> {
         let k_bytes = self.layout.k_bytes;
         let started = running.insert(self.context.start(SERVERS_BEFORE, k_bytes)?);
-        let (name, processes) = (started.config.name(), started.processes());
+        let name = started.config.name();
+        let processes = started.processes();
         let text = format!(
             "{SERVERS_BEFORE} memory servers and {SERVERS_BEFORE} snapshot processes: {} of memory, {} on each server",
             BinaryBytes(u64::from(SERVERS_BEFORE) * k_bytes),
@@ -128,7 +129,8 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         let started = Writers::start(&cluster, self.layout.counters);
         let writers = started.map_err(|error| CliError::io("start a writer", &error))?;
         running.pause(WRITING)?;
-        let (before, increments) = (read_counts(&cluster, &self.layout.counters)?, writers.increments());
+        let before = read_counts(&cluster, &self.layout.counters)?;
+        let increments = writers.increments();
         let created = create(&running.config, false, &mut |_| {})?;
         let during = writers.increments() - increments;
         let after = read_counts(&cluster, &self.layout.counters)?;
@@ -257,7 +259,8 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
             }
             crc32.update(original);
         }
-        let (ours, theirs) = (crc32.finalize(), cluster.checksum(file_addr, file_bytes)?);
+        let ours = crc32.finalize();
+        let theirs = cluster.checksum(file_addr, file_bytes)?;
         match ours == theirs {
             true => Ok(ours),
             false => Err(wrong(format!("the CRC-32 is {ours:08x} here and {theirs:08x} on the servers")).into()),
@@ -300,7 +303,8 @@ fn check_between(taken: &TakenSnapshot, counts: &Counts) -> Result<(), CliError>
 fn check_free_memory(layout: &Layout) -> Result<(), CliError> {
     let folder = Path::new("/dev/shm");
     let stat = rustix::fs::statvfs(folder).map_err(|error| CliError::io("examine /dev/shm", &error.into()))?;
-    let (needed, free) = (layout.shared_memory_bytes(), stat.f_bavail.saturating_mul(stat.f_frsize));
+    let needed = layout.shared_memory_bytes();
+    let free = stat.f_bavail.saturating_mul(stat.f_frsize);
     // A tmpfs without a size limit reports 0 blocks.
     if stat.f_blocks == 0 || needed <= free {
         return Ok(());

@@ -67,7 +67,8 @@ impl Writers {
     pub(super) fn start(cluster: &Cluster, addrs: [u64; COUNTERS]) -> std::io::Result<Writers> {
         let mut writers = Writers { shared: Arc::default(), threads: Vec::new() };
         for number in 0..WRITERS {
-            let (cluster, shared) = (cluster.clone(), Arc::clone(&writers.shared));
+            let cluster = cluster.clone();
+            let shared = Arc::clone(&writers.shared);
             let thread = std::thread::Builder::new().name(format!("writer {number}"));
             writers.threads.push(thread.spawn(move || shared.write(&cluster, &addrs))?);
         }

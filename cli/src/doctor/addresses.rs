@@ -67,8 +67,11 @@ struct LocalProcess<'a> {
 impl<'a> LocalProcess<'a> {
     fn server(environment: &'a Environment, local: &'a Local) -> LocalProcess<'a> {
         let status = environment.status.servers[local.id as usize].status.as_ref().map(|status| status.pid);
-        let (endpoint, holder, installation) = (&local.entry.address, local.holder, &environment.installation);
-        let (role, key) = (Role::Server(local.id), "address");
+        let endpoint = &local.entry.address;
+        let holder = local.holder;
+        let installation = &environment.installation;
+        let role = Role::Server(local.id);
+        let key = "address";
         let difference = status.err().and_then(|error| ConfigDifference::from_error(environment, role, error));
         let has_secret = environment.config.secret_file().is_some();
         LocalProcess { role, key, endpoint, status, difference, holder, is_missed: false, has_secret, installation }
@@ -84,9 +87,11 @@ impl<'a> LocalProcess<'a> {
     fn snapshotter(environment: &'a Environment, local: &'a Local) -> Option<LocalProcess<'a>> {
         let process = environment.status.snapshotters.iter().find(|process| process.id == local.id)?;
         let status = process.status.as_ref().map(|status| status.pid);
-        let (endpoint, installation) = (local.entry.snapshot.as_ref()?, &environment.installation);
+        let endpoint = local.entry.snapshot.as_ref()?;
+        let installation = &environment.installation;
         let is_missed = environment.is_scheduled() && local.server_pid.is_some();
-        let (role, key) = (Role::Snapshotter(local.id), "snapshot");
+        let role = Role::Snapshotter(local.id);
+        let key = "snapshot";
         let difference = status.err().and_then(|error| ConfigDifference::from_error(environment, role, error));
         let has_secret = environment.config.secret_file().is_some();
         Some(LocalProcess {
@@ -147,7 +152,8 @@ impl<'a> LocalProcess<'a> {
 
     /// The fix if a running process has another secret than mcomp.cfg.
     fn share_secret(&self) -> String {
-        let (role, flags) = (self.role, self.installation.flags());
+        let role = self.role;
+        let flags = self.installation.flags();
         match self.has_secret {
             true => {
                 format!("mcomp secret show {flags}; compare the keys with those of the secret with which {role} runs")
@@ -197,7 +203,8 @@ impl<'a> LocalProcess<'a> {
     /// A process uses the address, but does not reply like the expected one.
     fn in_use(&self, address: SocketAddr, error: &NoStatus) -> Finding {
         let holder = holder_of_tcp(address);
-        let (role, text) = (self.role, &error.error);
+        let role = self.role;
+        let text = &error.error;
         if let Some(ConfigDifference { process, fix }) = &self.difference {
             let holder = holder.map_or("a process that this user cannot see".to_owned(), |holder| holder.to_string());
             return Finding::fail(ADDRESS, address, format!("it is used by {holder}, which is {process}"), fix);
@@ -263,7 +270,8 @@ fn unix_sockets(environment: &Environment) -> Vec<Finding> {
 
 /// The finding for the socket that has the name of a server. `None` if that may be the server's own.
 fn name_in_use(local: &Local, name: &str, inode: u64) -> Option<Finding> {
-    let (subject, id) = (format!("@{name}"), local.id);
+    let subject = format!("@{name}");
+    let id = local.id;
     let server = local.server_pid.or(local.holder);
     let substitute = format!("server {id} uses a substitute, which clients without mcomp's library may not find");
     match holder_of(inode) {
@@ -299,9 +307,11 @@ mod tests {
             let text = "cluster = { name = 'a', k = 4096, n = 1 }\n[[server]]\naddress = '192.0.2.1:1'\nsnapshot = '192.0.2.1:2'";
             Installation::new(&Config::parse(text, "mcomp.cfg".as_ref(), &Overrides::default()).unwrap(), &[])
         });
-        let (status, installation) = (Err(error), &*INSTALLATION);
+        let status = Err(error);
+        let installation = &*INSTALLATION;
         let key = if role.is_server() { "address" } else { "snapshot" };
-        let (difference, holder) = (None, None);
+        let difference = None;
+        let holder = None;
         LocalProcess {
             role,
             key,

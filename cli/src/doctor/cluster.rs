@@ -29,7 +29,9 @@ const REJECTIONS: [&str; 4] = [WRONG_CLUSTER, "protocol", "version", "denied"];
 /// Checks which servers belong to this machine, and whether the addresses are valid on all machines.
 pub(super) fn check_config(environment: &Environment) -> Vec<Finding> {
     let config = &environment.config;
-    let (n, k, size) = (config.n(), format_size(config.k()), format_size(config.space()));
+    let n = config.n();
+    let k = format_size(config.k());
+    let size = format_size(config.space());
     let valid = format!("cluster {} of {n} x {k} = {size} is valid", config.name());
     let mut findings = vec![Finding::ok(CONFIG, config.path().display(), valid), local_servers(environment)];
     findings.extend(other_members(environment));
@@ -43,7 +45,8 @@ fn other_members(environment: &Environment) -> Option<Finding> {
     let Environment { config, members, flags, .. } = environment;
     let is_member = |(id, listed): &(usize, &ServerEntry)| members.get(*id).is_some_and(|at| *at == listed.address);
     let (id, listed) = config.servers().iter().enumerate().find(|server| !is_member(server))?;
-    let (subject, address) = (config.path().display(), &listed.address);
+    let subject = config.path().display();
+    let address = &listed.address;
     Some(match members.get(id) {
         Some(present) => {
             let what = format!("server {id} has moved from {address} to {present}");
@@ -66,7 +69,8 @@ fn other_members(environment: &Environment) -> Option<Finding> {
 }
 
 fn local_servers(environment: &Environment) -> Finding {
-    let (ids, config) = (environment.local_ids(), &environment.config);
+    let ids = environment.local_ids();
+    let config = &environment.config;
     let subject = "this machine";
     match ids[..] {
         [] if environment.is_guest => {
@@ -107,7 +111,8 @@ fn mixed_loopback(config: &Config) -> Option<Finding> {
     let literals: Vec<(String, IpAddr)> =
         endpoints(config).filter_map(|(key, endpoint)| Some((key, endpoint.ip()?))).collect();
     let (loopback, others): (Vec<_>, Vec<_>) = literals.iter().partition(|(_, ip)| ip.is_loopback());
-    let ((key, ip), (other_key, other)) = (loopback.first()?, others.first()?);
+    let (key, ip) = loopback.first()?;
+    let (other_key, other) = others.first()?;
     let what = format!(
         "{ip} can be reached on this machine only, but {other_key} is {other}, so the cluster has several machines"
     );
@@ -125,7 +130,8 @@ pub(super) fn check_health(environment: &Environment) -> Vec<Finding> {
     let problems =
         problems.filter(|problem| !problem.is_unresponsive() && !is_one_of(problem, &[Certificate, CertificateExpires]));
     let finding = |problem: &ClusterProblem| {
-        let (subject, what) = (format!("server {}", problem.server), format!("{}: {}", problem.kind, problem.text));
+        let subject = format!("server {}", problem.server);
+        let what = format!("{}: {}", problem.kind, problem.text);
         if is_one_of(problem, &[Restoring, MemoryLost, LogFailed, SegmentUnlinked, SegmentStranded]) {
             Finding::fail(HEALTH, subject, what, &problem.remedy)
         } else {
@@ -289,7 +295,8 @@ mod tests {
     fn only_processes_of_this_cluster_are_described() {
         let names = |process: &str| Sides { process: process.to_owned(), client: "demo".to_owned() };
         let snapshotter = |id, cluster| {
-            let (id, k) = (Sides { process: id, client: 0 }, Sides { process: 8192, client: 4096 });
+            let id = Sides { process: id, client: 0 };
+            let k = Sides { process: 8192, client: 4096 };
             describe(Role::Snapshotter(0), &Mismatch::Snapshotter { id, cluster: names(cluster), k })
         };
         assert!(snapshotter(0, "demo").unwrap().ends_with("it has k = 8 KiB, and this file has k = 4 KiB"));

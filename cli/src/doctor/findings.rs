@@ -121,7 +121,8 @@ impl DoctorReport {
     /// without a fix.
     pub(super) fn text(&self, only_problems: bool) -> String {
         let width = |of: fn(&Finding) -> &'static str| self.findings.iter().map(|one| of(one).len()).max().unwrap_or(0);
-        let (level_width, check_width) = (width(|one| one.level.word()), width(|one| one.check));
+        let level_width = width(|one| one.level.word());
+        let check_width = width(|one| one.check);
         let mut text = String::new();
         for finding in self.findings.iter().filter(|finding| !only_problems || finding.fix.is_some()) {
             let Finding { check, level, subject, what, fix } = finding;

@@ -48,7 +48,8 @@ pub(super) fn check_writable(folder: &Path) -> Result<(), Errno> {
 
 /// The command that creates a folder for this user, or gives it to this user.
 pub(super) fn create_command(dir: &Path) -> String {
-    let (dir, user) = (shell_quoted(dir), geteuid().as_raw());
+    let dir = shell_quoted(dir);
+    let user = geteuid().as_raw();
     as_root(format_args!("install -d -m 700 -o {user} {dir}"))
 }
 

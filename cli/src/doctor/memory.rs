@@ -76,7 +76,8 @@ impl MemoryNeed {
 
     fn compare(&self, capacity: &Capacity) -> Finding {
         let check = if capacity.limiter == Limiter::Shm { SHM } else { MEMORY };
-        let (free, total) = (BinaryBytes(capacity.free_bytes), BinaryBytes(capacity.total_bytes));
+        let free = BinaryBytes(capacity.free_bytes);
+        let total = BinaryBytes(capacity.total_bytes);
         let what = format!("{free} free of {total}; {}", self.words());
         match capacity.free_bytes >= self.start_bytes {
             true => Finding::ok(check, &capacity.limiter, what),

@@ -75,7 +75,9 @@ fn existing(dir: &Path, other_disk: &str, flags: &str) -> Vec<Finding> {
             return vec![Finding::fail(METADATA, dir.display(), what, repair_command(dir, error, flags))];
         }
     };
-    let (mode, owner, user) = (facts.st_mode & 0o7777, facts.st_uid, geteuid().as_raw());
+    let mode = facts.st_mode & 0o7777;
+    let owner = facts.st_uid;
+    let user = geteuid().as_raw();
     if owner != user && owner != 0 {
         let what = format!(
             "it belongs to user {owner}, and servers run as user {user}: processes of user {owner} can delete the metadata"
@@ -143,7 +145,8 @@ fn wrong_folder(environment: &Environment, id: u32, path: &Path) -> Option<Findi
 
 /// Compares the cluster version of a server's files with those of this release.
 fn version(path: &Path) -> Option<Finding> {
-    let (active, own) = (noted_version(path)?, VersionRange::OWN);
+    let active = noted_version(path)?;
+    let own = VersionRange::OWN;
     Some(match check_noted_version(path, own) {
         Ok(()) => {
             Finding::ok(METADATA, path.display(), format!("it has version {active}, and this release runs {own}"))

@@ -76,7 +76,8 @@ fn words(roles: &[Role]) -> String {
 
 /// The fix for a secret that cannot be loaded.
 fn secret_fix(environment: &Environment, path: &Path, error: &SecretError) -> String {
-    let (file, flags) = (shell_quoted(path), &environment.flags);
+    let file = shell_quoted(path);
+    let flags = &environment.flags;
     // The servers may need the file as it is.
     let not_owned = || match environment.installation.other_user() {
         Some(user) => doctor_as(user, flags),

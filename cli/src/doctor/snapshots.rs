@@ -21,7 +21,8 @@ const SNAPSHOTS: &str = "snapshots";
 
 pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     let snapshot = environment.config.snapshot();
-    let (dir, master) = (&snapshot.dir, snapshot.master);
+    let dir = &snapshot.dir;
+    let master = snapshot.master;
     let reason = match environment.local(master) {
         None if environment.is_guest => NO_LOCAL_SERVER.to_owned(),
         None => format!("the machine of server {master} writes the snapshots"),
@@ -78,7 +79,9 @@ fn permissions(dir: &Path, flags: &str) -> Vec<Finding> {
         Ok(facts) => facts,
         Err(error) => return vec![Finding::fail(SNAPSHOT_DIR, dir.display(), error, create_command(dir))],
     };
-    let (mode, owner, user) = (facts.mode() & 0o7777, facts.uid(), geteuid().as_raw());
+    let mode = facts.mode() & 0o7777;
+    let owner = facts.uid();
+    let user = geteuid().as_raw();
     let mut findings = Vec::new();
     if mode & OTHERS_WRITE != 0 {
         let what = format!("its mode is {mode:04o}: any user can add and delete snapshots");
@@ -98,7 +101,8 @@ fn permissions(dir: &Path, flags: &str) -> Vec<Finding> {
 
 /// Compares the free space with the size of the next snapshot, and of all snapshots to keep.
 fn space(environment: &Environment, folder: &Path, ours: &[&SnapshotEntry]) -> Finding {
-    let (config, snapshot) = (shell_quoted(environment.config.path()), environment.config.snapshot());
+    let config = shell_quoted(environment.config.path());
+    let snapshot = environment.config.snapshot();
     let dir = snapshot.dir.display();
     let Disk { free_bytes, is_memory } = match Disk::of(folder) {
         Ok(disk) => disk,
@@ -181,7 +185,8 @@ impl SpaceEstimate {
 
 /// Finds damaged and unfinished files.
 fn contents(environment: &Environment, folder: &Folder, ours: &[&SnapshotEntry]) -> Vec<Finding> {
-    let (dir, flags) = (folder.dir().path(), &environment.flags);
+    let dir = folder.dir().path();
+    let flags = &environment.flags;
     let mut findings: Vec<Finding> = Vec::new();
     for entry in ours {
         if let SnapshotState::Broken(why) = &entry.state {

@@ -101,7 +101,8 @@ fn sysctl(name: &str, used: u64, needed: u64, minimum: u64) -> Option<ThreadLimi
 /// The limit of a cgroup. Without a limit, the file contains "max", which is not a number.
 fn cgroup(folder: &Path, needed: u64, minimum: u64) -> Option<ThreadLimit> {
     let file = folder.join("pids.max");
-    let (limit, used) = (number(&file)?, number(&folder.join("pids.current"))?);
+    let limit = number(&file)?;
+    let used = number(&folder.join("pids.current"))?;
     let name = file.display().to_string();
     let raise = Box::new(move |value| set_kernel_file(&file, value));
     Some(ThreadLimit { name, limit, used, needed, minimum, raise })

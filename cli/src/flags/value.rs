@@ -119,7 +119,8 @@ pub(super) fn duration_within(range: RangeInclusive<Duration>, text: &str) -> Re
     match duration {
         Ok(duration) if range.contains(&duration) => Ok(duration),
         Ok(_) | Err(QuantityError::TooLarge { .. }) => {
-            let (min, max) = (format_duration(*range.start()), format_duration(*range.end()));
+            let min = format_duration(*range.start());
+            let max = format_duration(*range.end());
             Err(format!("{text:?} is out of range: write {min} to {max}"))
         }
         Err(error) => Err(error.to_string()),
@@ -161,7 +162,8 @@ mod tests {
 
     #[test]
     fn length_of_a_name_is_limited() {
-        let (long, longest) = ("n".repeat(513), "n".repeat(512));
+        let long = "n".repeat(513);
+        let longest = "n".repeat(512);
         assert_eq!(name(&longest), Ok(longest));
         assert!(name(&long).unwrap_err().contains("at most 512 characters, not 513"));
         assert!(name("a\nb").unwrap_err().contains("no control characters"));

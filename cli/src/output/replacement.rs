@@ -136,7 +136,8 @@ mod tests {
     #[test]
     fn links_are_followed_and_devices_written() {
         let folder = tempfile::tempdir().unwrap();
-        let (target, link) = (folder.path().join("out"), folder.path().join("link"));
+        let target = folder.path().join("out");
+        let link = folder.path().join("link");
         fs::write(&target, "old").unwrap();
         std::os::unix::fs::symlink(&target, &link).unwrap();
         let mut replacement = Replacement::create(&link).unwrap();

@@ -78,9 +78,11 @@ impl Assistant {
 
     /// The innermost command of the words, and the number of words that name it.
     fn command_of(&self, words: &[&str]) -> (Option<&clap::Command>, usize) {
-        let (mut command, mut depth) = (&self.parser, 0);
+        let mut command = &self.parser;
+        let mut depth = 0;
         while let Some(next) = words.get(depth).and_then(|word| command.find_subcommand(word)) {
-            (command, depth) = (next, depth + 1);
+            command = next;
+            depth = depth + 1;
         }
         ((depth > 0).then_some(command), depth)
     }

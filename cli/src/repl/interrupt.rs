@@ -38,7 +38,9 @@ impl Interrupts {
     pub(super) fn catch(repl: &Arc<RenewedSession>) -> Result<Interrupts, CliError> {
         let failed = |error: io::Error| CliError::io("listen for signals", &error);
         let mut signals = Signals::new([SIGINT]).map_err(failed)?;
-        let (handle, state, repl) = (signals.handle(), Arc::new(AtomicU8::new(IDLE)), Arc::downgrade(repl));
+        let handle = signals.handle();
+        let state = Arc::new(AtomicU8::new(IDLE));
+        let repl = Arc::downgrade(repl);
         let shared = Arc::clone(&state);
         let listen = move || {
             for _ in signals.forever() {

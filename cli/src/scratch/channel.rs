@@ -174,7 +174,8 @@ mod tests {
 
     #[test]
     fn only_a_controller_with_the_secret_is_accepted() {
-        let (secret, other) = (Keyring::random().unwrap(), Keyring::random().unwrap());
+        let secret = Keyring::random().unwrap();
+        let other = Keyring::random().unwrap();
         assert_eq!(accepted(&secret, &secret, Side::Controller), [true; 2]);
         assert_eq!(accepted(&secret, &other, Side::Controller), [false; 2]);
         // A stranger could join two node daemons, and pass on their proofs.

@@ -153,7 +153,8 @@ impl Controller {
 
     /// Starts the thread of a machine.
     fn follow(&mut self, at: usize, output: Output) {
-        let (keyring, events) = (self.keyring.clone(), self.sender());
+        let keyring = self.keyring.clone();
+        let events = self.sender();
         let follow = move || {
             let reason = match connect(at, output, &keyring, &events) {
                 Ok(incoming) => receive_reports(at, incoming, &events),

@@ -83,7 +83,8 @@ fn await_controller(
             let count = counts.entry(peer.ip()).or_default();
             *count += 1;
             if *count <= CONNECTIONS_MAX {
-                let (sender, keyring) = (sender.clone(), keyring.clone());
+                let sender = sender.clone();
+                let keyring = keyring.clone();
                 let prove = move || {
                     if let Ok(connection) = channel::open(stream, &keyring, Side::NodeDaemon) {
                         let _ = sender.send(connection);

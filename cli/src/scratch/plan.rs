@@ -36,7 +36,8 @@ impl Plan {
         let folder = ScratchFolder::random()?;
         let servers = args.servers.unwrap_or(if launched == 0 { LOCAL_SERVERS } else { launched as u32 });
         let snapshots = quoted(&args.snapshots.clone().unwrap_or_else(|| folder.snapshots()))?;
-        let (hosts, sections) = (launched.max(1), args.sections.clone());
+        let hosts = launched.max(1);
+        let sections = args.sections.clone();
         let plan = Plan { folder, servers, hosts, size_bytes: args.size, replicas: args.replicas, snapshots, sections };
         let any = |id: u16| [2 * id + 1, 2 * id + 2].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
         plan.parse(&plan.text(&(0..servers as u16).map(any).collect::<Vec<_>>(), 0))?;
@@ -56,7 +57,8 @@ impl Plan {
     /// The text of mcomp.cfg. Its paths are absolute, so that a copy of the file works too.
     pub(super) fn text(&self, endpoints: &[Endpoints], master: u32) -> String {
         let Plan { folder, servers, size_bytes, replicas, snapshots, sections, .. } = self;
-        let (name, secret) = (folder.cluster(), folder.secret());
+        let name = folder.cluster();
+        let secret = folder.secret();
         let mut text =
             format!("[cluster]\nname = \"{name}\"\nk = {size_bytes}\nn = {servers}\nreplicas = {replicas}\n");
         for [server, snapshot] in endpoints {

@@ -64,7 +64,9 @@ impl RequestFields {
             match sent.remove(field.name).filter(|value| !is_missing(value)) {
                 Some(value) => {
                     let value = FieldValue::parse(field.kind, value).map_err(|value| {
-                        let (op, name, value) = (fields.op, field.name, shown(&value));
+                        let op = fields.op;
+                        let name = field.name;
+                        let value = shown(&value);
                         RequestError::usage(format!("{op}: \"{name}\" is {value}, and must be {}", field.kind.form()))
                     })?;
                     fields.values.push((field.name, value));
@@ -131,7 +133,8 @@ impl FieldValue {
 
 /// The fence of a lease or lock. A lock is identified by its id or its name.
 fn fence(members: &Map<String, Value>) -> Option<Fence> {
-    let (id, number) = (members.get("id")?.as_str()?, members.get("number")?.as_u64()?);
+    let id = members.get("id")?.as_str()?;
+    let number = members.get("number")?.as_u64()?;
     (members.len() == 2).then(|| Fence { id: id.parse().unwrap_or_else(|_| lock_id(id)), number })
 }
 

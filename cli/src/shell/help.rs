@@ -12,7 +12,9 @@ pub(super) fn text() -> String {
     for operation in OPERATIONS {
         text += &format!("\n\n{}: {}", operation.op, operation.effect);
         for field in operation.fields {
-            let (name, kind, meaning) = (field.name, <&str>::from(field.kind), field.meaning);
+            let name = field.name;
+            let kind = <&str>::from(field.kind);
+            let meaning = field.meaning;
             let default = field.default.map(|default| format!("; default: {default}")).unwrap_or_default();
             text += &format!("\n  {name} ({kind}): {meaning}{default}");
         }

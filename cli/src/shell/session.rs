@@ -63,7 +63,8 @@ pub(super) struct ShellState {
 impl ShellState {
     /// Connects with the first request.
     pub(super) fn open(globals: &Globals) -> anyhow::Result<ShellState> {
-        let (config, cluster) = (globals.config()?, globals.cluster()?);
+        let config = globals.config()?;
+        let cluster = globals.cluster()?;
         let session = RenewedSession::new(cluster.clone());
         Ok(ShellState { config, cluster, fence: globals.fence, locks: BTreeMap::new(), holder: Uuid::nil(), session })
     }

@@ -206,7 +206,8 @@ mod tests {
 
     #[test]
     fn role_and_id_name_a_process() {
-        let (server, snapshotter) = (Role::Server(1), Role::Snapshotter(0));
+        let server = Role::Server(1);
+        let snapshotter = Role::Snapshotter(0);
         for (request, line) in [
             (ControlRequest::Kill(server), r#"{"op":"kill","role":"server","id":1}"#),
             (ControlRequest::Freeze(server), r#"{"op":"freeze","role":"server","id":1}"#),

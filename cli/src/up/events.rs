@@ -71,7 +71,8 @@ impl Events {
         let stop_signal = Arc::new(AtomicI32::new(0));
         let handle = signals.handle();
         let forward = {
-            let (sender, stop_signal) = (sender.clone(), Arc::clone(&stop_signal));
+            let sender = sender.clone();
+            let stop_signal = Arc::clone(&stop_signal);
             move || {
                 for signal in signals.forever() {
                     let _ = stop_signal.compare_exchange(0, signal, Ordering::Relaxed, Ordering::Relaxed);

@@ -98,8 +98,10 @@ impl<'c> LocalProcesses<'c> {
 
 impl fmt::Display for LocalProcesses<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (servers, snapshotters) = (self.servers.len(), self.snapshotters.len());
-        let (memory, name) = (format_size(self.memory_bytes()), self.config.name());
+        let servers = self.servers.len();
+        let snapshotters = self.snapshotters.len();
+        let memory = format_size(self.memory_bytes());
+        let name = self.config.name();
         write!(f, "{} ({memory}) and ", count(servers, "server"))?;
         write!(f, "{} of cluster {name}", count_of(snapshotters, "snapshot process", "snapshot processes"))
     }

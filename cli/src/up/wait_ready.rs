@@ -47,7 +47,8 @@ impl Supervisor<'_> {
         servers: &[u32],
     ) -> Result<ClusterReadiness, LaunchError> {
         let (sender, result) = channel();
-        let (config, servers) = (config.clone(), servers.to_vec());
+        let config = config.clone();
+        let servers = servers.to_vec();
         // If the thread cannot start, the channel is disconnected, and the cluster counts as ready.
         let _ =
             thread::Builder::new().name("wait-ready".into()).spawn(move || sender.send(wait_for(&config, &servers)));
@@ -104,7 +105,8 @@ pub(super) fn wait_without_limit(config: &Config, servers: &[u32]) {
 
 /// Waits until these servers are ready, or until nothing has changed for the time limit.
 fn wait_for(config: &Config, servers: &[u32]) -> ClusterReadiness {
-    let (mut last, mut since) = (String::new(), Instant::now());
+    let mut last = String::new();
+    let mut since = Instant::now();
     loop {
         match check(config, servers) {
             Ok(readiness) => return readiness,
@@ -122,7 +124,8 @@ fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, String> {
     for &id in servers {
         let status = cluster.status(id).map_err(|error| error.to_string())?;
         if status.cluster_size.servers() < config.n() {
-            let (n, report) = (status.cluster_size.servers(), cluster.members().map_err(|error| error.to_string())?);
+            let n = status.cluster_size.servers();
+            let report = cluster.members().map_err(|error| error.to_string())?;
             let was_removed = report.removed.iter().any(|removed| removed.server == n);
             return Ok(ClusterReadiness::Smaller { n, was_removed });
         }

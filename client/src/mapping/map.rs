@@ -142,7 +142,9 @@ impl Mapping {
     /// In the process that has made the mapping.
     pub fn renew_after_fork(&self) -> Result<Mapping, Error> {
         let wait_max = self.cluster.pool(0).options().wait_max.unwrap_or(RENEWAL_WAIT_MAX);
-        let (began, mut refused_since, mut has_warned) = (Instant::now(), None, false);
+        let began = Instant::now();
+        let mut refused_since = None;
+        let mut has_warned = false;
         let follows_failure = boot_time().as_secs() < NO_RENEWAL_WAIT_BEFORE.load(Ordering::Relaxed);
         loop {
             let error = match self.renew_once() {
@@ -281,7 +283,8 @@ impl Cluster {
         map: impl Fn(&[Source], MapOptions) -> Result<MappedMemory, MapError>,
     ) -> Result<Mapping, Error> {
         let Target { ref layout, addr, len, allocation, is_leased, is_read_only, start } = target;
-        let (range, reconnect_epoch) = (layout.locate(addr, len)?, self.reconnect_epoch()?);
+        let range = layout.locate(addr, len)?;
+        let reconnect_epoch = self.reconnect_epoch()?;
         if self.replicas() > 1 {
             let replicas = self.replicas();
             let message =
@@ -298,14 +301,16 @@ impl Cluster {
             let welcome =
                 self.checkout(server, reconnect_epoch).map_err(|error| self.explain_removal(error))?.welcome().clone();
             let id = CacheId { server, segment_id: welcome.segment.into_bytes() };
-            let (is_allocation, tag) = (allocation.is_some(), self.pool(0).options().mapping_tag);
+            let is_allocation = allocation.is_some();
+            let tag = self.pool(0).options().mapping_tag;
             let spec = MappingSpec { bytes: offset..offset + len, fence: self.fence(), is_allocation, tag };
             sources.push(Source { backing: self.backing(id, welcome.incarnation, &job_pager), spec });
         }
         // Leased memory keeps no reference. A short one tells the allocator to add no neighbours to a small allocation.
         let retained = allocation.filter(|allocation| !is_leased || allocation.size < BLOCK_SIZE);
         let reference = retained.map(|allocation| self.retain(allocation)).transpose()?.filter(|_| !is_leased);
-        let (wait_max, cancellation) = (self.pool(0).options().wait_max, self.cancellation().clone());
+        let wait_max = self.pool(0).options().wait_max;
+        let cancellation = self.cancellation().clone();
         let session = reference.as_ref().and_then(|reference| reference.session()).map(|id| id.as_u128());
         let options = MapOptions { is_read_only, start, wait_max, session, cancellation };
         let attempt =
@@ -333,7 +338,8 @@ impl Cluster {
 
     /// The segment itself if it is on this machine and open to this user, and otherwise the cache of a pager.
     fn backing(&self, id: CacheId, incarnation: u64, job_pager: &str) -> Backing {
-        let (pool, options) = (self.pool(id.server), self.pool(id.server).options());
+        let pool = self.pool(id.server);
+        let options = self.pool(id.server).options();
         let is_local = options.pager.is_none() && pool.has_local_address();
         // The source of a move keeps a segment with the same id.
         let is_served = |own: SegmentReader| {

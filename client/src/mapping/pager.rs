@@ -54,7 +54,8 @@ impl Cluster {
     ///
     /// As for [`Cluster::pager`].
     pub fn pager_named(&self, name: String) -> io::Result<MachinePager> {
-        let (options, cluster) = (self.pool(0).options(), self.clone());
+        let options = self.pool(0).options();
+        let cluster = self.clone();
         let connect = move |server, timeout| cluster.connect_pager(server, timeout).map_err(|error| error.to_string());
         let cluster = self.clone();
         let close_session = move |id| cluster.close_session_of_ended(Uuid::from_u128(id));

@@ -103,7 +103,8 @@ impl ReleaseMapping {
     }
 
     fn release_step(&mut self, step: Range<usize>) -> Result<usize, Error> {
-        let (addr, own) = (self.addr + step.start as u64, &self.words.as_bytes()[step.clone()]);
+        let addr = self.addr + step.start as u64;
+        let own = &self.words.as_bytes()[step.clone()];
         let runs = changed_runs(own, &self.twin[step.clone()]);
         if runs.is_empty() {
             return Ok(0);
@@ -254,7 +255,9 @@ fn changed_runs(own: &[u8], twin: &[u8]) -> Vec<Range<usize>> {
 /// Copies fetched bytes to the twin, and to the program's copy where that is unchanged.
 fn merge(own: &mut [u8], twin: &mut [u8], fetched: &[u8]) {
     for block in pieces(0..own.len(), BLOCK_BYTES) {
-        let (own, twin, fetched) = (&mut own[block.clone()], &mut twin[block.clone()], &fetched[block]);
+        let own = &mut own[block.clone()];
+        let twin = &mut twin[block.clone()];
+        let fetched = &fetched[block];
         if twin != fetched {
             for ((own, old), new) in own.iter_mut().zip(&*twin).zip(fetched) {
                 *own = if *own == *old { *new } else { *own };

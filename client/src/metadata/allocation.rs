@@ -51,7 +51,8 @@ impl Session {
     }
 
     fn allocate_anywhere(&self, mut spec: AllocationSpec) -> Result<Allocation, Error> {
-        let (mut patience, mut slow) = (Patience::Short, Vec::new());
+        let mut patience = Patience::Short;
+        let mut slow = Vec::new();
         loop {
             let result = self.allocation_command(Command::Allocate(spec.clone()));
             let mut allocation = match (result, spec.avoid.last()) {
@@ -284,7 +285,8 @@ impl Cluster {
         if self.replicas() > 1 && !self.seems_to_reply(server) && self.await_other_replica(allocation, server, index) {
             return Ok(());
         }
-        let (began, timeout) = (Instant::now(), self.short_timeout(server));
+        let began = Instant::now();
+        let timeout = self.short_timeout(server);
         let zeroing = Duration::from_secs(allocation.capacity.min(self.k()) / ZEROED_PER_SECOND);
         let ask = |index| self.await_applied(server, AwaitApplied { index, home: None }, timeout + zeroing);
         // Threads share requests only for small allocations, so that none waits for the long zeroing of another.

@@ -36,7 +36,8 @@ impl Cluster {
     /// Returns `None` if the changes are no longer known, because there were too many, or a restore has run since.
     pub fn allocation_history(&self, entries: RangeInclusive<u64>) -> Result<Option<AllocationHistory>, Error> {
         let mut history = AllocationHistory::default();
-        let (mut next_part, mut next_change) = (Some(0), (entries.start() + 1, 0));
+        let mut next_part = Some(0);
+        let mut next_change = (entries.start() + 1, 0);
         while let Some(from) = next_part {
             let QueryResult::Allocations { allocations, next } = self.query(&Query::Allocations { from })? else {
                 return Err(self.unexpected_reply());

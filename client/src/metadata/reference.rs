@@ -85,7 +85,8 @@ impl Cluster {
 
     fn open_reference_session(&self) -> Result<ReferenceSession, Error> {
         let references = Arc::<Mutex<Vec<Weak<Reference>>>>::default();
-        let (cluster, lost) = (self.clone(), Arc::clone(&references));
+        let cluster = self.clone();
+        let lost = Arc::clone(&references);
         // This needs a thread of its own, because the drop of the lost session waits for the thread of that session.
         let renew = move || drop(thread::spawn(c"mcomp-reference", move || cluster.take_again(&lost)));
         Ok(ReferenceSession { session: self.open_session(DEFAULT_TTL, renew)?, references })

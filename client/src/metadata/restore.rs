@@ -38,7 +38,8 @@ impl Cluster {
         let mut restore = AllocationRestore { session: self.session_with_ttl(TTL)?, parts: 0, above: 0 };
         // Part 0 is empty and cancels an earlier restore.
         let mut index = restore.send(false, Vec::new())?;
-        let (mut part, mut bytes) = (Vec::new(), 0);
+        let mut part = Vec::new();
+        let mut bytes = 0;
         for allocation in allocations {
             let allocation_bytes = control::encode(&allocation).len();
             if bytes + allocation_bytes > MAX_PART_BYTES {

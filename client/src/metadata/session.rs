@@ -150,7 +150,8 @@ impl Cluster {
     ) -> Result<Session, Error> {
         let command = Command::OpenSession { token: Uuid::new_v4(), ttl_ms: ttl.as_millis() as u64 };
         let request = CommandRequest::without_session(command);
-        let (sent, deadline) = (boot_time(), Instant::now() + self.pool(0).timeout());
+        let sent = boot_time();
+        let deadline = Instant::now() + self.pool(0).timeout();
         let reply = send_command(self, &request, deadline)?;
         let CommandResult::Session { id, .. } = reply.result else { return Err(self.unexpected_reply()) };
         self.prefer_leader();
@@ -380,7 +381,8 @@ impl Session {
     /// See [`RenewedSession::discard`](super::RenewedSession::discard).
     pub(super) fn discard(&self, label: (String, String)) {
         Cancellation::begin_anew();
-        let (inner, command) = (&self.inner, Command::Discard { label });
+        let inner = &self.inner;
+        let command = Command::Discard { label };
         inner.numbers.lock().doubtful.push_back(command.clone());
         let is_pending = || inner.numbers.lock().doubtful.contains(&command);
         let deadline = Instant::now() + DISCARD_TIMEOUT;
@@ -397,7 +399,8 @@ impl Session {
         if self.is_lost() {
             return;
         }
-        let (inner, command) = (&self.inner, Command::Unretain { taken_by });
+        let inner = &self.inner;
+        let command = Command::Unretain { taken_by };
         if inner.is_stalled() {
             return inner.send_later(command);
         }
@@ -693,7 +696,8 @@ impl SessionInner {
     /// A heartbeat has a number if one is free, so that it reveals a copy of this process as every other command does.
     fn send_heartbeat(&self, deadline: Instant) -> Result<(), Error> {
         let mut numbers = self.numbers.lock();
-        let (command, next) = (numbers.doubtful.front().cloned().unwrap_or(Command::KeepAlive), numbers.next(false));
+        let command = numbers.doubtful.front().cloned().unwrap_or(Command::KeepAlive);
+        let next = numbers.next(false);
         drop(numbers);
         let Some(number) = next else {
             return self.send(&self.request(0, Command::KeepAlive), deadline).map(drop);

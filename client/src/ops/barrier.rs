@@ -40,7 +40,8 @@ impl Barrier {
     /// [`Error::Timeout`] after `timeout`. A failed call takes its arrival back, so it can be repeated. If that fails too, the
     /// outcome is unknown.
     pub fn wait(&self, timeout: Duration) -> Result<u64, Error> {
-        let (cluster, began) = (self.cluster.pin_epoch()?, Instant::now());
+        let cluster = self.cluster.pin_epoch()?;
+        let began = Instant::now();
         let label = cluster.pool(self.home).label();
         let count = cluster.fetch_add(self.addr, 1)?.wrapping_add(1);
         let round = count.div_ceil(self.parties);
@@ -52,7 +53,8 @@ impl Barrier {
         let (count, error) = match cluster.wait_until(self.addr, Until::AtLeast(full), left) {
             Ok(count) if count >= full => return Ok(round),
             Ok(count) => {
-                let (missing, Barrier { addr, parties, .. }) = (full - count, self);
+                let missing = full - count;
+                let Barrier { addr, parties, .. } = self;
                 let message =
                     format!("{missing} of {parties} parties did not reach the barrier at {addr} in {timeout:?}");
                 (count, label.timeout(message))

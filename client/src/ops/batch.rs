@@ -296,7 +296,8 @@ fn send(cluster: &Cluster, reconnect_epoch: u32, frames: &[BatchFrame<'_>], prog
         }
         return;
     }
-    let (mut pipelines, mut shares) = (Vec::new(), Vec::new());
+    let mut pipelines = Vec::new();
+    let mut shares = Vec::new();
     for share in frames.chunk_by(|a, b| a.server() == b.server()) {
         match cluster.note_result(reconnect_epoch, cluster.checkout(share[0].server(), reconnect_epoch)) {
             Ok(connection) => {
@@ -334,7 +335,8 @@ fn run_replicated(handles: &BatchHandles<'_>, frames: &[BatchFrame<'_>], progres
 /// that the call does not wait for one timeout after the other.
 fn send_in_slices(handles: &BatchHandles<'_>, frame: &BatchFrame<'_>, progress: &mut BatchProgress<'_>) {
     let call = handles.of_batch().scattered_calls().begin();
-    let (mut start, count) = (0, frame.part_count());
+    let mut start = 0;
+    let count = frame.part_count();
     while start < count {
         let end = count.min(start + call.max_blocks());
         if let Err(error) = send_to_replicas(handles, &frame.slice(start..end), progress) {
@@ -352,7 +354,8 @@ fn send_to_replicas(
     progress: &mut BatchProgress<'_>,
 ) -> Result<(), Error> {
     let cluster = handles.of_batch();
-    let (home, label) = (frame.server(), cluster.pool(frame.server()).label());
+    let home = frame.server();
+    let label = cluster.pool(frame.server()).label();
     let mut whole = frame.request(0).with_ranges(frame.part_count());
     let mut retries = Vec::new();
     let may_be_done = cluster.call_replicas(home, &mut whole, false, &mut |_, _, body: &[u8]| {
@@ -376,7 +379,8 @@ fn send_to_replicas(
             frame.finish_part(index, Err(error), progress, label);
             continue;
         }
-        let (handle, began) = (handles.get(frame.handle_of(index)), Instant::now());
+        let handle = handles.get(frame.handle_of(index));
+        let began = Instant::now();
         let result = handle.call_replicas(home, &mut request, may_be_done, &mut |_, _, body: &[u8]| {
             reply.extend_from_slice(body);
             Ok(())

@@ -29,7 +29,8 @@ impl Cluster {
     pub fn copy_into(&self, from: u64, target: &Cluster, to: u64, len: u64) -> Result<(), Error> {
         self.check_same_client(target)?;
         target.check_mutable()?;
-        let (source, target) = (self.pin_epoch()?, target.pin_epoch()?);
+        let source = self.pin_epoch()?;
+        let target = target.pin_epoch()?;
         let mut is_partly_done = false;
         for Stretch { at, addresses } in source.stretches(from, &target, to, len)? {
             // Equal addresses need no copy, unless one of two allocations there has ended.
@@ -52,7 +53,8 @@ impl Cluster {
 
     /// Checks a copy, and splits it where an extent ends. No stretch overwrites the source of a later one.
     fn stretches(&self, from: u64, target: &Cluster, to: u64, len: u64) -> Result<Vec<Stretch>, Error> {
-        let (read, written) = (self.check_range(from, len)?, target.check_range(to, len)?);
+        let read = self.check_range(from, len)?;
+        let written = target.check_range(to, len)?;
         // Ranks cannot order the bytes of a split allocation and plain addresses.
         let is_mixed = self.layout().is_split() != target.layout().is_split();
         let has_plain_addresses = self.handle().is_none() || target.handle().is_none();
@@ -60,7 +62,8 @@ impl Cluster {
             let message = "the addresses overlap the bytes of a split allocation: use its handle for both sides";
             return Err(Error::Usage(message.to_owned()));
         }
-        let (mut stretches, mut at) = (Vec::new(), 0);
+        let mut stretches = Vec::new();
+        let mut at = 0;
         for source in read.ranges().filter(|range| !range.is_empty()) {
             let mut addr = source.addr();
             for range in target.locate(to + at, source.len())?.ranges() {
@@ -69,7 +72,8 @@ impl Cluster {
                 at += range.len();
             }
         }
-        let (from, to) = (self.layout().rank_of(from), target.layout().rank_of(to));
+        let from = self.layout().rank_of(from);
+        let to = target.layout().rank_of(to);
         if to > from && to - from < len {
             stretches.reverse();
         }

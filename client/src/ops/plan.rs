@@ -76,7 +76,8 @@ impl Plan {
     pub(crate) fn shares(&self) -> Vec<Share<'_>> {
         let mut shares = Vec::new();
         for (server, parts) in (0..).zip(&self.parts).filter(|(_, parts)| !parts.is_empty()) {
-            let (mut rest, mut frames) = (&parts[..], Vec::new());
+            let mut rest = &parts[..];
+            let mut frames = Vec::new();
             while !rest.is_empty() {
                 frames.push(Frame::take(&mut rest, limits::MAX_RANGES, None));
             }
@@ -108,7 +109,9 @@ impl Part {
 impl<'p> Frame<'p> {
     /// Takes as many of the first parts as fit. With `max_blocks`, the parts are sorted by block.
     pub(crate) fn take(parts: &mut &'p [Part], max_ranges: usize, max_blocks: Option<usize>) -> Frame<'p> {
-        let (mut frame, mut blocks, mut last_block) = (Frame::default(), 0, None);
+        let mut frame = Frame::default();
+        let mut blocks = 0;
+        let mut last_block = None;
         for (count, part) in (1..=max_ranges).zip(*parts) {
             blocks += usize::from(last_block.replace(part.block()) != Some(part.block()));
             let longer = Frame { parts: &parts[..count], total: frame.total + part.len };

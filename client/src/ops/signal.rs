@@ -71,7 +71,8 @@ impl Cluster {
         signal: Signal<'_>,
         write: impl FnOnce(&Cluster) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (cluster, counters) = (self.pin_epoch()?, signal.counters.pin_epoch()?);
+        let cluster = self.pin_epoch()?;
+        let counters = signal.counters.pin_epoch()?;
         cluster.check_mutable()?;
         counters.check_mutable()?;
         let counter = counters.locate_atomic(signal.addr, 8)?;

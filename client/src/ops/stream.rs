@@ -64,14 +64,18 @@ impl Cluster {
         let pinned = self.pin_epoch()?;
         pinned.check_range(addr, len)?;
         let what = "reading the bytes to write";
-        let (mut read, mut written) = (0, 0);
-        let (mut read_result, mut write_result) = (Ok(()), Ok(()));
+        let mut read = 0;
+        let mut written = 0;
+        let mut read_result = Ok(());
+        let mut write_result = Ok(());
         thread::scope(|scope| {
             let (full_sender, full) = sync_channel::<(u64, Vec<u8>)>(BUFFERS);
             let (empty_sender, empty) = sync_channel::<Vec<u8>>(BUFFERS);
             send_empty_buffers(&empty_sender, len)?;
-            let (pinned, helpers) = (&pinned, HelperThreads::new(self.cancellation()));
-            let (of_writer, write_result) = (helpers.clone(), &mut write_result);
+            let pinned = &pinned;
+            let helpers = HelperThreads::new(self.cancellation());
+            let of_writer = helpers.clone();
+            let write_result = &mut write_result;
             let writer = move || {
                 of_writer.join();
                 *write_result = pinned.write_buffers(&full, &empty_sender);

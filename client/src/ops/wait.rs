@@ -51,7 +51,8 @@ impl Cluster {
         let cluster = self.pin_epoch()?;
         let place = cluster.locate_atomic(addr, 8)?;
         let pool = cluster.pool(place.server);
-        let (began, mut down_since) = (Instant::now(), None);
+        let began = Instant::now();
+        let mut down_since = None;
         let left = || timeout.saturating_sub(began.elapsed());
         // A segment on this machine has the word without a message. The first read also identifies the memory.
         let mut must_read = pool.is_local() || !pool.is_epoch_checked() || timeout.is_zero();

@@ -140,9 +140,12 @@ impl SessionConnection {
         let known = self.welcome().incarnation;
         let welcome = &socket.handshake().welcome;
         let resumed = welcome.resumed && welcome.incarnation == known;
-        (self.socket, self.address) = (socket, address);
+        self.socket = socket;
+        self.address = address;
         self.send_buffer.clear();
-        (self.in_flight, self.broken, self.closed_by_server) = (0, false, false);
+        self.in_flight = 0;
+        self.broken = false;
+        self.closed_by_server = false;
         self.socket_timeout = timeout;
         self.staging = StagingState::After(0);
         self.is_resumed = true;

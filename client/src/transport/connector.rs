@@ -56,7 +56,8 @@ impl Connector {
         hello: &Hello,
         timeout: Duration,
     ) -> Result<Connection, ConnectError> {
-        let (options, server) = (&self.options, hello.server);
+        let options = &self.options;
+        let server = hello.server;
         // The segment and the Unix socket of a server have the name of its cluster.
         let has_name = !hello.cluster.is_empty();
         let owner = has_name.then(|| segment_owner(&hello.cluster, server)).flatten();

@@ -164,11 +164,14 @@ mod tests {
     #[test]
     fn one_request_serves_all_waiting_threads() {
         const OTHERS: u64 = 20;
-        let (single_flight, requests) = (SingleFlight::new(), AtomicU64::new(0));
+        let single_flight = SingleFlight::new();
+        let requests = AtomicU64::new(0);
         let (begun, begins) = channel();
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let (single_flight, requests, stop) = (&single_flight, &requests, &stop);
+            let single_flight = &single_flight;
+            let requests = &requests;
+            let stop = &stop;
             let _stop = StopOnDrop(stop);
             scope.spawn(move || {
                 let all_wait = || single_flight.queue.lock().waiting.len() as u64 == OTHERS + 1;

@@ -336,7 +336,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
 
     /// Removes the oldest request in flight, whose reply has arrived.
     fn take_oldest(&mut self) -> OutgoingRequest<'a> {
-        (self.attempts, self.broken_since) = (0, None);
+        self.attempts = 0;
+        self.broken_since = None;
         self.pop_oldest().request
     }
 
@@ -373,7 +374,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             self.connection.mark_broken();
         }
         self.window = SendWindow::default();
-        (self.paused_above, self.send_error) = (None, None);
+        self.paused_above = None;
+        self.send_error = None;
         if self.pool().is_replicated() && !matches!(error, CallError::Cancelled(_)) {
             return self.abandon(&error);
         }
@@ -404,13 +406,15 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
 
     /// With replicas: requests that another replica must get, each with whether this one may have executed it.
     pub(crate) fn into_unfinished(mut self) -> impl Iterator<Item = (OutgoingRequest<'a>, bool)> {
-        let (is_abandoned, has_failed) = (self.is_abandoned, self.failure.is_some());
+        let is_abandoned = self.is_abandoned;
+        let has_failed = self.failure.is_some();
         let rest = self.next.take().into_iter().chain(self.work).filter(move |_| is_abandoned && !has_failed);
         self.unfinished.into_iter().chain(rest.map(|request| (request, false)))
     }
 
     fn reconnect(&mut self, error: CallError) -> Result<(), Error> {
-        let (pool, timeout) = (self.pool(), self.pool().timeout());
+        let pool = self.pool();
+        let timeout = self.pool().timeout();
         let may_be_done = self.to_resend.iter().any(|entry| entry.may_be_done && entry.request.modifies);
         if !matches!(error, CallError::Lost(_)) && !is_leaving(&error) {
             return Err(pool.label().no_reply(error, may_be_done, timeout));
@@ -567,7 +571,8 @@ impl SendWindow {
     /// Whether frames of these lengths fit now. A single request always fits, because a server reads all of it before it
     /// replies.
     pub(crate) fn admits(&self, request_len: usize, reply_len: usize) -> bool {
-        let (requests, replies) = (self.request_bytes + request_len, self.reply_bytes + reply_len);
+        let requests = self.request_bytes + request_len;
+        let replies = self.reply_bytes + reply_len;
         self.count == 0
             || (self.count < limits::MAX_IN_FLIGHT
                 && requests.max(replies) <= MAX_IN_FLIGHT

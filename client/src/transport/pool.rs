@@ -228,7 +228,8 @@ impl Pool {
 
     /// Like [`Pool::dedicated`], with a shorter timeout.
     pub(crate) fn dedicated_within(&self, timeout: Duration) -> Result<SessionConnection, Error> {
-        let (session, timeout) = (Uuid::new_v4(), timeout.min(self.connect_timeout()));
+        let session = Uuid::new_v4();
+        let timeout = timeout.min(self.connect_timeout());
         let (socket, address) = self.connect(session, 0, timeout)?;
         Ok(SessionConnection::new(socket, address, session, self.timeout))
     }
@@ -371,7 +372,9 @@ impl Pool {
             None => self.memory.store(Some(Arc::new(memory))),
         }
         if let Some(connection) = handle {
-            let (segment_id, incarnation, address) = (welcome.segment, welcome.incarnation, Arc::clone(address));
+            let segment_id = welcome.segment;
+            let incarnation = welcome.incarnation;
+            let address = Arc::clone(address);
             state.offer = Some(SegmentOffer { segment_id, incarnation, address, restore_epoch, connection });
             self.has_offer.store(true, Ordering::Relaxed);
         }

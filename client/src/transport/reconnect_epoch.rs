@@ -47,7 +47,8 @@ impl ReconnectEpoch {
 
     /// Ends `epoch`, as reported by `server`. Reports about earlier epochs are ignored.
     pub(crate) fn end(&self, epoch: u32, server: u32) {
-        let (valid, ended) = (pack(epoch, VALID), pack(epoch, server));
+        let valid = pack(epoch, VALID);
+        let ended = pack(epoch, server);
         // On failure another thread has ended the epoch, or begun the next.
         let _ = self.0.compare_exchange(valid, ended, Ordering::Relaxed, Ordering::Relaxed);
     }

@@ -71,7 +71,9 @@ impl<'a> OutgoingRequest<'a> {
     /// A request of a fixed shape.
     pub(crate) fn new(tag: u64, request: Request<'a>) -> OutgoingRequest<'a> {
         let reply_len = request.reply_len() as usize;
-        let (kind, modifies, body) = (request.kind(), request.modifies(), RequestBody::Request(request));
+        let kind = request.kind();
+        let modifies = request.modifies();
+        let body = RequestBody::Request(request);
         OutgoingRequest::with_body(tag, kind, body, reply_len, modifies)
     }
 

@@ -51,7 +51,8 @@ mod tests {
     #[test]
     fn numbers_grow_and_pass_the_clocks_of_blocks() {
         let ids = RetryIds::new();
-        let (first, second) = (ids.next(), ids.next());
+        let first = ids.next();
+        let second = ids.next();
         assert!(second.number >= first.number + STEP);
         let ahead = second.number + (1 << 50);
         ids.advance_past(ahead);

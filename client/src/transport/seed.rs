@@ -107,7 +107,9 @@ pub(crate) fn ask_all<S: Sync, T: Send>(
     thread::scope(|scope| {
         let (end, running) = channel::<Infallible>();
         for (target, reply) in targets.iter().zip(&mut replies) {
-            let (helpers, end, ask) = (helpers.clone(), end.clone(), &ask);
+            let helpers = helpers.clone();
+            let end = end.clone();
+            let ask = &ask;
             // If the system has no thread left, the caller's thread asks below.
             let _ = scope.spawn(c"mcomp-ask", move || {
                 helpers.join();

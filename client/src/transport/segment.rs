@@ -74,7 +74,8 @@ impl LocalSegment {
             return None;
         }
         let SegmentOffer { restore_epoch, connection, address, .. } = offer;
-        let (base, checked_at_ms) = (u64::from(server) * k, AtomicU64::new(now_ms()));
+        let base = u64::from(server) * k;
+        let checked_at_ms = AtomicU64::new(now_ms());
         Some(LocalSegment { reader, base, incarnation, restore_epoch, connection, address, checked_at_ms })
     }
 

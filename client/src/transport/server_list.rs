@@ -218,7 +218,8 @@ impl ServerList {
 
     /// Asks servers until the list is enough, or until enough of them have sent theirs.
     pub(crate) fn ask(&self, order: SeedOrder, is_enough: impl Fn(&Records) -> bool) -> Result<(), NoList> {
-        let (mut lists, mut failure) = (0, None);
+        let mut lists = 0;
+        let mut failure = None;
         let mut groups = match self.is_bound.load(Relaxed) {
             true => self.later_groups(order),
             false => self.first_groups(order),
@@ -261,7 +262,8 @@ impl ServerList {
 
     /// Addresses of the options that the list does not have.
     fn unlisted_seeds(&self) -> Vec<Seed> {
-        let (options, listed) = (self.options(), self.listed_seeds(SeedOrder::Any));
+        let options = self.options();
+        let listed = self.listed_seeds(SeedOrder::Any);
         let all = (0..).zip(&options.servers).chain((0..).zip(&options.seeds));
         let unlisted = all.filter(|(_, address)| listed.iter().all(|seed| seed.address != **address));
         unlisted.map(|(server, address)| Seed { server, address: address.clone() }).collect()
@@ -269,7 +271,8 @@ impl ServerList {
 
     /// Asks seeds at once, and returns their replies. `failure` gets the first error.
     fn ask_group(&self, seeds: &[Seed], failure: &mut Option<Error>) -> Result<Vec<SeedReply>, NoList> {
-        let (connector, timeout) = (self.connector(), SEED_TIMEOUT.min(self.options().timeout / 4));
+        let connector = self.connector();
+        let timeout = SEED_TIMEOUT.min(self.options().timeout / 4);
         let ask = |seed: &Seed| seed.ask(connector, &seed.hello(connector), timeout);
         let mut replies = Vec::new();
         for (seed, result) in seeds.iter().zip(ask_all(seeds, &self.options().cancellation, ask)) {

@@ -68,9 +68,11 @@ mod tests {
     fn bytes_in_use_never_overlap() {
         let (buffer, _file) = Staging::create(5 * BLOCK_SIZE as usize).unwrap();
         let mut staging = StagingBuffer::new(buffer);
-        let (mut random, mut full) = (fastrand::Rng::with_seed(7), 0);
+        let mut random = fastrand::Rng::with_seed(7);
+        let mut full = 0;
         for id in 0..10_000 {
-            let (addr, len) = (random.u64(..), random.usize(1..3 * BLOCK_SIZE as usize));
+            let addr = random.u64(..);
+            let len = random.usize(1..3 * BLOCK_SIZE as usize);
             while staging.find_space(addr, len).is_none() {
                 full += 1;
                 let oldest = staging.used.front().expect("a single write fits").0;

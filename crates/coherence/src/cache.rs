@@ -335,7 +335,8 @@ impl Cache {
     /// Ends an exchange whose reply has come.
     pub fn confirm(&mut self) {
         if matches!(self.messages.last(), Some(ToHome::Rejoin | ToHome::Detach)) {
-            (self.saved, self.may_have_other_rights) = (None, false);
+            self.saved = None;
+            self.may_have_other_rights = false;
         }
         self.messages.clear();
         self.bytes.clear();
@@ -387,7 +388,8 @@ impl Cache {
 
     /// All blocks in runs: changed ones of at most [`MAX_PAGER_BLOCKS`], and between them unchanged ones with their gaps.
     fn runs(&self) -> Vec<Range<u64>> {
-        let (mut runs, mut was_changed) = (Vec::<Range<u64>>::new(), false);
+        let mut runs = Vec::<Range<u64>>::new();
+        let mut was_changed = false;
         for (&block, &Held { is_dirty, .. }) in &self.held {
             let has_room = |run: &Range<u64>| !is_dirty || run.end == block && block - run.start < MAX_PAGER_BLOCKS;
             match runs.last_mut().filter(|run| was_changed == is_dirty && has_room(run)) {
@@ -402,9 +404,11 @@ impl Cache {
     /// Takes the messages out of the next exchange, and saves the blocks that they carry.
     fn save_unconfirmed(&mut self) {
         self.saved.get_or_insert_default();
-        let (messages, bytes) = (std::mem::take(&mut self.messages), std::mem::take(&mut self.bytes));
+        let messages = std::mem::take(&mut self.messages);
+        let bytes = std::mem::take(&mut self.bytes);
         let carried: u64 = messages.iter().map(Message::carried_blocks).sum();
-        let (block_bytes, mut rest) = (bytes.len() / carried.max(1) as usize, &bytes[..]);
+        let block_bytes = bytes.len() / carried.max(1) as usize;
+        let mut rest = &bytes[..];
         for message in messages {
             let own =
                 rest.split_off(..message.carried_blocks() as usize * block_bytes).expect("the bytes of a message");

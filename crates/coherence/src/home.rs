@@ -373,7 +373,9 @@ impl Home {
             match access {
                 Access::Pin { state: PinState::Waiting, .. } => self.advance_pin(at, blocks),
                 Access::Fetch { pager, fetch, is_paused } => {
-                    let (pager, fetch, is_paused) = (*pager, fetch.clone(), *is_paused);
+                    let pager = *pager;
+                    let fetch = fetch.clone();
+                    let is_paused = *is_paused;
                     let granted = if is_paused { None } else { self.reply(at, pager, &fetch, blocks) };
                     let skipped = fetch.needed.is_none().then_some(ToPager::Skipped(fetch.blocks.start));
                     if let Some(reply) = granted.or(skipped) {
@@ -443,7 +445,8 @@ impl Home {
 
     /// Returns the reply to the fetch at this place of the queue, or `None` if it has to wait.
     fn reply(&mut self, at: usize, pager: PagerId, fetch: &Fetch, blocks: &mut impl Blocks) -> Option<ToPager> {
-        let (first, mode) = (first_of(fetch), fetch.mode);
+        let first = first_of(fetch);
+        let mode = fetch.mode;
         let peer = self.peers.get(&pager)?;
         let is_recalled = |block| peer.is_recalled(block, Mode::Read) && mutant::active() != Mutant::GrantRecalled;
         let likeness = |block| (blocks.holders(block).conflicting_holders(Some(pager), mode), blocks.holders(block).mode(pager));
@@ -618,7 +621,8 @@ fn recall(
                 peer.outbox.push_back(ToPager::Recall(recall));
             }
         }
-        (is_home, run.start) = (false, alike.end);
+        is_home = false;
+        run.start = alike.end;
     }
     is_home
 }

@@ -143,7 +143,8 @@ impl Checker {
     fn server(&mut self, id: usize) -> Option<ServerEntry> {
         let address = self.server_address(id);
         let raw = &self.raw.servers[id];
-        let (snapshot, http) = (raw.snapshot.clone(), raw.http.clone());
+        let snapshot = raw.snapshot.clone();
+        let http = raw.http.clone();
         let snapshot_http = raw.snapshot_http.clone();
         let snapshot = self.optional_endpoint(format!("server.{id}.snapshot"), snapshot);
         let http = self.optional_endpoint(format!("server.{id}.http"), http);

@@ -223,7 +223,8 @@ impl Config {
     /// The absolute values of `--config` and `--base-dir` that give this configuration in any folder.
     pub fn location(&self) -> (PathBuf, Option<PathBuf>) {
         let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        let (file, folder) = (absolute(self.path()), absolute(self.folder()));
+        let file = absolute(self.path());
+        let folder = absolute(self.folder());
         let base_dir = (file.parent() != Some(&folder)).then_some(folder);
         (file, base_dir)
     }

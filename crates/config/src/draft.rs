@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn no_value_can_add_a_key() {
-        let (mut draft, odd) = (parse(SAMPLE, &Overrides::default()).draft(), "/x\"\n[trace]\\\u{7f}\u{e9}");
+        let mut draft = parse(SAMPLE, &Overrides::default()).draft();
+        let odd = "/x\"\n[trace]\\\u{7f}\u{e9}";
         draft.set_text("snapshot.dir", odd);
         draft.servers.truncate(2);
         draft.servers[1].zone = "rack 1".to_owned();

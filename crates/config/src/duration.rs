@@ -42,7 +42,8 @@ pub fn format_duration(duration: Duration) -> String {
     if let Some((unit, unit_ns)) = UNITS_NS.iter().find(|(_, unit_ns)| whole(*unit_ns)) {
         return format!("{}{unit}", ns / u128::from(*unit_ns));
     }
-    let (ms, rest_ns) = (ns / u128::from(NS_PER_MS), ns % u128::from(NS_PER_MS));
+    let ms = ns / u128::from(NS_PER_MS);
+    let rest_ns = ns % u128::from(NS_PER_MS);
     if rest_ns == 0 {
         return format!("{ms}ms");
     }
@@ -57,7 +58,9 @@ fn unit_ns(text: &str, unit: &str) -> Result<u64, QuantityError> {
     };
     let known = UNITS_NS.iter().find(|(name, _)| *name == printed);
     known.map(|(_, unit_ns)| *unit_ns).ok_or_else(|| {
-        let (quantity, text, unit) = (Quantity::Duration, text.into(), unit.into());
+        let quantity = Quantity::Duration;
+        let text = text.into();
+        let unit = unit.into();
         match printed {
             "" => QuantityError::NoUnit { quantity, text },
             _ => QuantityError::Unit { quantity, text, unit },

@@ -31,7 +31,8 @@ impl Config {
         let shown = self.shown.iter().map(in_effect).collect();
         later.snapshot.master = self.snapshot.master;
         later.metadata.dir.clone_from(&self.metadata.dir);
-        let (name, servers) = (self.name.clone(), self.servers.clone());
+        let name = self.name.clone();
+        let servers = self.servers.clone();
         let config = Config { name, k: self.k, replicas: self.replicas, servers, shown, ..later };
         Reloaded { config, changed, needs_restart }
     }

@@ -58,7 +58,8 @@ impl Scalar {
     }
 
     pub(crate) fn integer(&self, range: RangeInclusive<i64>) -> Result<i64, String> {
-        let (min, max) = (range.start(), range.end());
+        let min = range.start();
+        let max = range.end();
         let number = match self {
             Self::Integer(number) => i64::try_from(*number).ok(),
             Self::Untyped(text) => text.trim().parse().ok(),

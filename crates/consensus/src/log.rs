@@ -111,7 +111,8 @@ impl Storage for RaftLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
         let conf_state = self.voters.to_conf();
         let mut hard_state = raft::eraftpb::HardState::default();
-        (hard_state.term, hard_state.vote) = (self.hard_state.term, self.hard_state.vote);
+        hard_state.term = self.hard_state.term;
+        hard_state.vote = self.hard_state.vote;
         hard_state.commit = self.hard_state.commit.max(self.compacted.0);
         Ok(RaftState { hard_state, conf_state })
     }

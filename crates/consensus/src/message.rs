@@ -234,7 +234,8 @@ impl RaftMessage {
 }
 
 pub(crate) fn entry_of(entry: eraftpb::Entry) -> LogEntry {
-    let (index, term) = (entry.index, entry.term);
+    let index = entry.index;
+    let term = entry.term;
     match entry.entry_type {
         eraftpb::EntryType::EntryNormal => LogEntry { index, term, data: entry.data.to_vec(), change: None },
         _ => LogEntry { index, term, data: Vec::new(), change: VoterChange::of_raft_bytes(&entry.data) },
@@ -243,7 +244,8 @@ pub(crate) fn entry_of(entry: eraftpb::Entry) -> LogEntry {
 
 pub(crate) fn into_entry(entry: LogEntry) -> eraftpb::Entry {
     let mut raft = eraftpb::Entry::default();
-    (raft.index, raft.term) = (entry.index, entry.term);
+    raft.index = entry.index;
+    raft.term = entry.term;
     match entry.change {
         None => raft.data = entry.data.into(),
         Some(change) => {
@@ -263,7 +265,8 @@ pub(crate) fn snapshot_of(snapshot: &eraftpb::Snapshot) -> RaftSnapshot {
 pub(crate) fn into_snapshot(snapshot: &RaftSnapshot) -> eraftpb::Snapshot {
     let mut raft = eraftpb::Snapshot::default();
     let metadata = raft.mut_metadata();
-    (metadata.index, metadata.term) = (snapshot.index, snapshot.term);
+    metadata.index = snapshot.index;
+    metadata.term = snapshot.term;
     *metadata.mut_conf_state() = snapshot.voters.to_conf();
     raft.data = control::encode(snapshot).into();
     raft

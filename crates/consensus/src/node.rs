@@ -169,7 +169,9 @@ impl Node {
     /// Creates a node from its persistent state.
     pub fn new(config: NodeConfig, recovered: Recovered, mut random: Random) -> Result<Node, CorruptState> {
         let state = recovered_state(&recovered, config.space)?;
-        let (mut disk, is_lost, hard_state) = (recovered.disk, recovered.is_lost, recovered.hard_state);
+        let mut disk = recovered.disk;
+        let is_lost = recovered.is_lost;
+        let hard_state = recovered.hard_state;
         let mut to_persist = PersistBatch::default();
         if disk.id == 0 {
             disk.id = draw_disk_id(&mut random);
@@ -488,7 +490,8 @@ fn recovered_state(recovered: &Recovered, space: Space) -> Result<MetadataState,
 fn decode_snapshot(snapshot: &RaftSnapshot, space: Space) -> Result<MetadataState, CorruptState> {
     let state = MetadataState::decode(&snapshot.data, space)?;
     if state.index() != snapshot.index || state.members().servers.is_empty() || !snapshot.voters.are_valid() {
-        let (index, of) = (snapshot.index, state.index());
+        let index = snapshot.index;
+        let of = state.index();
         return Err(CorruptState::Contradiction(format!(
             "the snapshot of entry {index} contains the state of entry {of}"
         )));

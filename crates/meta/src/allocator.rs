@@ -115,7 +115,8 @@ impl Allocator {
             Some(class) => self.allocate_slot(class, policy),
             None => self.allocate_pages(size.div_ceil(PAGE_BYTES), policy),
         };
-        let (free, largest) = (self.space_bytes - self.taken_bytes, self.largest_free_run());
+        let free = self.space_bytes - self.taken_bytes;
+        let largest = self.largest_free_run();
         run.ok_or(AllocError::Full { size, free, largest })
     }
 

@@ -34,10 +34,13 @@ impl MetadataState {
         let record_of = |server| bootstrap_record(server, members, listed, processes).ok_or(server);
         members.servers = (0..members.shape.servers()).map(record_of).collect::<Result<_, _>>()?;
         // A missing entry may have cancelled the move, so that its target has a stale copy.
-        (members.position, members.moving, members.leaving) = (position, None, Vec::new());
+        members.position = position;
+        members.moving = None;
+        members.leaving = Vec::new();
         for process in processes {
             if members.process(process.server, process.disk).is_none() {
-                let (location, disk) = (process.location.clone(), Some(process.disk));
+                let location = process.location.clone();
+                let disk = Some(process.disk);
                 members.leaving.push((process.server, ServerRecord { location, disk, ..ServerRecord::default() }));
             }
         }
@@ -58,7 +61,9 @@ impl MetadataState {
         let mut entries = self.allocations.clone().into_entries();
         for (allocation, owner) in entries.values_mut().zip(owners) {
             serial = serial.saturating_add(1);
-            (allocation.generation, allocation.owner, allocation.lease) = (serial, owner, None);
+            allocation.generation = serial;
+            allocation.owner = owner;
+            allocation.lease = None;
         }
         // A missing entry has freed the memory of a server that was removed since.
         entries
@@ -82,9 +87,11 @@ impl MetadataState {
         let Some((memory, space)) = newest.and_then(|one| Some((one, Space::new(self.space.k(), one.size.n)?))) else {
             return;
         };
-        let (members, servers) = (&mut self.members, memory.size.servers());
+        let members = &mut self.members;
+        let servers = memory.size.servers();
         let first_servers = if members.servers.is_empty() { space.n() } else { members.first_servers.min(space.n()) };
-        (members.shape, members.first_servers) = (memory.size, first_servers);
+        members.shape = memory.size;
+        members.first_servers = first_servers;
         members.removals = memory.removals.unwrap_or(members.removals);
         members.servers.truncate(servers as usize);
         members.members.retain(|server, _| *server < servers);

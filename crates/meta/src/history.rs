@@ -146,7 +146,11 @@ mod tests {
     use super::*;
 
     fn entry(generation: u64) -> Box<AllocationEntry> {
-        let (name, owner, lease, labels, zeroed) = (None, Owner::Cluster, None, Vec::new(), Vec::new());
+        let name = None;
+        let owner = Owner::Cluster;
+        let lease = None;
+        let labels = Vec::new();
+        let zeroed = Vec::new();
         Box::new(AllocationEntry {
             size: 1,
             capacity: 16,

@@ -113,7 +113,8 @@ impl MetadataState {
         let reply_bytes: usize = self.sessions.values().map(|session| session.reply_bytes()).sum();
         let links: usize = self.sessions.values().map(|session| session.locks.len()).sum();
         let texts = self.allocations.values().map(|a| size::of_texts(a.name.as_ref(), &a.labels)).sum::<usize>();
-        let (counted, found) = ((self.reply_bytes, self.lock_links, self.text_bytes), (reply_bytes, links, texts));
+        let counted = (self.reply_bytes, self.lock_links, self.text_bytes);
+        let found = (reply_bytes, links, texts);
         ensure(counted == found, || format!("the sizes are {found:?}, not {counted:?}"))?;
         let origins = self.count_origins();
         ensure(origins == self.origins, || format!("the origins have {origins:?}, not {:?}", self.origins))?;
@@ -142,7 +143,8 @@ impl MetadataState {
 
     fn check_locks(&self) -> Result<(), String> {
         for (name, lock) in &self.locks {
-            let (held, permits) = (lock.holders.len(), lock.permits as usize);
+            let held = lock.holders.len();
+            let permits = lock.permits as usize;
             ensure((1..=permits).contains(&held), || format!("{name:?} has {held} holders for {permits} permits"))?;
             ensure(lock.waiting.is_empty() || held == permits, || {
                 format!("commands wait for {name:?}, although a permit is free")
@@ -153,7 +155,8 @@ impl MetadataState {
             ensure(!self.barriers.contains_key(name), || format!("{name:?} is a lock and a barrier"))?;
         }
         for (name, barrier) in &self.barriers {
-            let (arrived, parties) = (barrier.arrived.len(), barrier.parties as usize);
+            let arrived = barrier.arrived.len();
+            let parties = barrier.parties as usize;
             ensure((1..parties).contains(&arrived), || format!("{arrived} of {parties} wait at {name:?}"))?;
         }
         for (id, session) in &self.sessions {

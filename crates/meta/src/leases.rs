@@ -10,7 +10,8 @@ use crate::{CommandError, MemoryEffect, MetadataState};
 
 impl MetadataState {
     pub(crate) fn check_lease(&self, lease_ms: u64) -> Result<(), CommandError> {
-        let (min, max) = (limits::LEASE_MS.start(), limits::LEASE_MS.end());
+        let min = limits::LEASE_MS.start();
+        let max = limits::LEASE_MS.end();
         if !limits::LEASE_MS.contains(&lease_ms) {
             return Err(invalid(format!("a lease of {lease_ms} ms is not allowed: choose {min} to {max} ms")));
         }
@@ -25,7 +26,8 @@ impl MetadataState {
     /// Creates the lease of the new allocation at `addr`.
     pub(crate) fn grant_lease(&mut self, addr: u64, lease_ms: u64, shared: bool, context: &ApplyContext) -> Uuid {
         let id = context.stamp.random;
-        let (fence, deadline_ms) = (self.next_serial(), self.deadline_in(lease_ms));
+        let fence = self.next_serial();
+        let deadline_ms = self.deadline_in(lease_ms);
         self.leases.insert(id, LeaseState { addr, fence, deadline_ms, shared, moved_at: 0 });
         self.expiries.insert((deadline_ms, Expiry::Lease(id)));
         id
@@ -81,7 +83,8 @@ impl MetadataState {
     /// Puts the memory at `addr` under a lease that another holder or other memory had before.
     pub(crate) fn move_lease(&mut self, id: Uuid, addr: u64, context: &mut ApplyContext) {
         let lease = self.leases.get_mut(&id).expect("it was found");
-        (lease.addr, lease.moved_at) = (addr, self.index);
+        lease.addr = addr;
+        lease.moved_at = self.index;
         context.effect(MemoryEffect::Seal { addr, len: self.allocations[&addr].capacity });
         self.emit_guard(addr, context);
     }

@@ -112,7 +112,8 @@ impl MetadataState {
     /// As many changes as fit into a reply.
     fn changes(&self, from: (u64, u64), all_until: u64) -> ChangesReport {
         let mut rest = self.allocations.changes(from, all_until).peekable();
-        let (mut changes, mut bytes) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut bytes = 0;
         while let Some(change) = rest.next_if(|_| bytes <= LIST_BYTES) {
             bytes += CHANGE_BYTES + change.before.as_ref().map_or(0, bytes_in_list);
             changes.push(change);
@@ -168,7 +169,8 @@ impl MetadataState {
             holders: barrier.arrived.iter().map(|waiter| (waiter.session, 0)).collect(),
             waiting: barrier.arrived.len() as u64,
         });
-        let (mut reports, mut bytes) = (Vec::new(), 0);
+        let mut reports = Vec::new();
+        let mut bytes = 0;
         for report in merged(locks, barriers) {
             bytes += report.name.len() + report.holders.len() * HOLDER_BYTES + 32;
             if bytes > LIST_BYTES && !reports.is_empty() {
@@ -199,7 +201,8 @@ fn merged(
     left: impl Iterator<Item = LockReport>,
     right: impl Iterator<Item = LockReport>,
 ) -> impl Iterator<Item = LockReport> {
-    let (mut left, mut right) = (left.peekable(), right.peekable());
+    let mut left = left.peekable();
+    let mut right = right.peekable();
     std::iter::from_fn(move || match (left.peek(), right.peek()) {
         (Some(l), Some(r)) if l.name > r.name => right.next(),
         (Some(_), _) => left.next(),

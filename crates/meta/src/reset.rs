@@ -128,7 +128,8 @@ impl MetadataState {
         }
         self.requested_bytes += size;
         self.text_bytes += crate::size::of_texts(name.as_ref(), &labels);
-        let (lease, zeroed) = (None, vec![(addr, 0)]);
+        let lease = None;
+        let zeroed = vec![(addr, 0)];
         let allocation =
             AllocationEntry { size, capacity, generation: 0, name, owner, lease, labels, created_ms, zeroed, extents };
         self.allocations.insert(addr, Box::new(allocation));

@@ -122,7 +122,8 @@ impl MetadataState {
             self.members.moving = None;
         }
         let record = self.record_mut(server, |record| record.disk == Some(disk)).expect("it was found above");
-        (record.location, record.versions) = (location, Some(versions));
+        record.location = location;
+        record.versions = Some(versions);
         self.note_list_change();
         Ok(CommandResult::Done)
     }
@@ -138,7 +139,8 @@ impl MetadataState {
         let is_there = |record: &ServerRecord| record.location.address == address;
         self.members.leaving.retain(|(id, record)| *id != server || !is_there(record));
         if let Some(record) = self.record_mut(server, is_there) {
-            (record.disk, record.versions) = (Some(disk), None);
+            record.disk = Some(disk);
+            record.versions = None;
         }
         self.note_list_change();
         Ok(CommandResult::Done)

@@ -51,7 +51,8 @@ impl MetadataState {
         origin: Option<SessionOrigin>,
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
-        let (min, max) = (limits::SESSION_TTL_MS.start(), limits::SESSION_TTL_MS.end());
+        let min = limits::SESSION_TTL_MS.start();
+        let max = limits::SESSION_TTL_MS.end();
         if !limits::SESSION_TTL_MS.contains(&ttl_ms) {
             return Err(invalid(format!("a session of {ttl_ms} ms is not allowed: choose {min} to {max} ms")));
         }
@@ -132,7 +133,8 @@ impl MetadataState {
     /// Drops old replies of commands that have waited, once the origin has half of its share. Clients do not acknowledge
     /// these replies. At the whole share, skipped numbers count as used too.
     pub(crate) fn trim_waits(&mut self, id: Uuid) {
-        let (bytes, share) = (self.bytes_of(self.sessions[&id].origin), self.share());
+        let bytes = self.bytes_of(self.sessions[&id].origin);
+        let share = self.share();
         if bytes < share / 2 {
             return;
         }
@@ -163,7 +165,8 @@ impl MetadataState {
         let session = self.sessions.get_mut(&id)?;
         let before = session.reply_bytes();
         let result = change(session);
-        let (after, usage) = (session.reply_bytes(), self.origins.entry(session.origin).or_default());
+        let after = session.reply_bytes();
+        let usage = self.origins.entry(session.origin).or_default();
         usage.reply_bytes = usage.reply_bytes - before + after;
         self.reply_bytes = self.reply_bytes - before + after;
         Some(result)
@@ -200,7 +203,8 @@ impl MetadataState {
         reply: Result<CommandResult, CommandError>,
         context: &mut ApplyContext,
     ) {
-        let (key, reply) = (self.key_of_wait(id), reply.map(|result| self.reply_with(result)));
+        let key = self.key_of_wait(id);
+        let reply = reply.map(|result| self.reply_with(result));
         self.store_reply(key, Some(reply.clone()));
         context.result.replies.push((key, reply));
     }

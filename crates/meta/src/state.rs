@@ -188,10 +188,15 @@ impl MetadataState {
 
     /// Takes the log's position, the servers and the records of snapshots from the state that this one replaces.
     pub(crate) fn inherit(&mut self, before: MetadataState) {
-        (self.log_id, self.index, self.now_ms) = (before.log_id, before.index, before.now_ms);
-        (self.members, self.last_incarnation) = (before.members, before.last_incarnation);
-        (self.log_was_lost, self.memories) = (before.log_was_lost, before.memories);
-        (self.restore_epoch, self.snapshots) = (before.restore_epoch, before.snapshots);
+        self.log_id = before.log_id;
+        self.index = before.index;
+        self.now_ms = before.now_ms;
+        self.members = before.members;
+        self.last_incarnation = before.last_incarnation;
+        self.log_was_lost = before.log_was_lost;
+        self.memories = before.memories;
+        self.restore_epoch = before.restore_epoch;
+        self.snapshots = before.snapshots;
     }
 
     pub(crate) fn reply_with(&self, result: CommandResult) -> CommandReply {

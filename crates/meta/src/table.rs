@@ -31,8 +31,10 @@ impl AllocationEntry {
     /// Changes the size, and returns what the entry at `index` zeroes: new memory, or memory that was cut off but
     /// remains allocated. So memory is zero when the allocation grows again.
     fn resize(&mut self, addr: u64, size: u64, capacity: u64, index: u64) -> Option<MemoryEffect> {
-        let (old_size, old_capacity) = (self.size, self.capacity);
-        (self.size, self.capacity) = (size, capacity);
+        let old_size = self.size;
+        let old_capacity = self.capacity;
+        self.size = size;
+        self.capacity = capacity;
         let (from, to) = match capacity > old_capacity {
             true => (addr + old_capacity, addr + capacity),
             false => (addr + size, addr + old_size.min(capacity)),
@@ -182,7 +184,8 @@ impl MetadataState {
     ) -> Result<CommandResult, CommandError> {
         self.check_changeable(session, from, None)?;
         self.check_unmapped(from)?;
-        let (old, new) = (self.find(from, None)?, self.find(to, Some(generation))?);
+        let old = self.find(from, None)?;
+        let new = self.find(to, Some(generation))?;
         check_not_split(to, new)?;
         if old.generation > new.generation {
             let message = format!("the allocation at {from} is newer than its copy: another one was copied");
@@ -194,8 +197,11 @@ impl MetadataState {
             return Err(invalid(message));
         }
         let old = self.allocations.get_mut(&from).expect("the allocation was found");
-        let (name, lease) = (old.name.take(), old.lease.take());
-        let (owner, labels, created_ms) = (old.owner, std::mem::take(&mut old.labels), old.created_ms);
+        let name = old.name.take();
+        let lease = old.lease.take();
+        let owner = old.owner;
+        let labels = std::mem::take(&mut old.labels);
+        let created_ms = old.created_ms;
         if lease.is_some() {
             context.effect(MemoryEffect::Unguard { addr: from });
         }
@@ -206,7 +212,10 @@ impl MetadataState {
         let new = self.allocations.get_mut(&to).expect("the allocation was found");
         // Its own labels are dropped.
         self.text_bytes -= size::of_texts(None, &new.labels);
-        (new.name, new.lease, new.labels, new.created_ms) = (name, lease, labels, created_ms);
+        new.name = name;
+        new.lease = lease;
+        new.labels = labels;
+        new.created_ms = created_ms;
         self.remove(from, context);
         if let Some(lease) = lease {
             self.move_lease(lease, to, context);
@@ -356,7 +365,8 @@ impl MetadataState {
         let allocation = &self.allocations[&addr];
         let lease = allocation.lease.map(|id| self.lease(id));
         let AllocationEntry { size, capacity, generation, owner, created_ms, .. } = **allocation;
-        let (name, labels) = (allocation.name.clone(), allocation.labels.clone());
+        let name = allocation.name.clone();
+        let labels = allocation.labels.clone();
         Allocation {
             addr,
             size,

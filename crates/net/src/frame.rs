@@ -190,7 +190,8 @@ impl ReceiveBuffer {
     /// bytes.
     pub fn lend(&mut self) -> Vec<u8> {
         assert!(!self.is_mid_frame(), "the beginning of the next frame would be lost");
-        (self.start, self.end) = (0, 0);
+        self.start = 0;
+        self.end = 0;
         std::mem::take(&mut self.buffer)
     }
 
@@ -232,7 +233,8 @@ impl ReceiveBuffer {
         {
             return Ok(FillResult::Body { header, received: received - HEADER_LEN });
         }
-        let (head, body) = (&head[..received.min(HEADER_LEN)], &target[..received.saturating_sub(HEADER_LEN)]);
+        let head = &head[..received.min(HEADER_LEN)];
+        let body = &target[..received.saturating_sub(HEADER_LEN)];
         self.put(head);
         self.put(body);
         Ok(FillResult::Buffer)
@@ -241,7 +243,8 @@ impl ReceiveBuffer {
     /// Appends bytes that were received elsewhere.
     fn put(&mut self, bytes: &[u8]) {
         if self.start == self.end {
-            (self.start, self.end) = (0, 0);
+            self.start = 0;
+            self.end = 0;
         }
         if self.buffer.len() < self.end + bytes.len() {
             self.buffer.resize((self.end + bytes.len()).max(SMALL), 0);
@@ -269,7 +272,8 @@ impl ReceiveBuffer {
     /// Frees a large buffer, unless it contains unread bytes.
     pub fn shrink(&mut self) {
         if self.start == self.end && self.buffer.len() > SMALL {
-            let (verifier, max_at_once) = (self.verifier.take(), self.max_at_once);
+            let verifier = self.verifier.take();
+            let max_at_once = self.max_at_once;
             *self = ReceiveBuffer { verifier, max_at_once, ..ReceiveBuffer::new(self.max_body) };
         }
     }
@@ -340,7 +344,8 @@ impl ReceiveBuffer {
     /// Moves the unread bytes to the front if the frame does not fit after them, and grows the buffer.
     #[inline]
     fn make_room(&mut self) {
-        let (wanted, target_len) = (self.wanted(), self.target_len());
+        let wanted = self.wanted();
+        let target_len = self.target_len();
         let is_other = self.start == self.end || target_len > self.buffer.len();
         if self.start == self.end && self.buffer.len() < target_len {
             self.buffer = vec![0; target_len];
@@ -353,7 +358,8 @@ impl ReceiveBuffer {
             if unread > 0 {
                 self.buffer.copy_within(self.start..self.end, front);
             }
-            (self.start, self.end) = (front, front + unread);
+            self.start = front;
+            self.end = front + unread;
         }
     }
 }
@@ -394,7 +400,9 @@ impl FrameEncoder {
         let at = begin_frame(out);
         let cut = message.floor_char_boundary(max.min(limits::MAX_MESSAGE));
         out.extend_from_slice(&message.as_bytes()[..cut]);
-        let (kind, request_id, flags) = (request.kind, request.request_id, flags::REPLY);
+        let kind = request.kind;
+        let request_id = request.request_id;
+        let flags = flags::REPLY;
         let header = Header { kind, flags, request_id, status: status as u16, ..Header::default() };
         let checksum = std::mem::replace(&mut self.checksum, false);
         self.frame(out, at, header);
@@ -466,7 +474,8 @@ mod tests {
 
     #[test]
     fn one_call_receives_no_more_than_its_maximum() {
-        let (first, second) = (frame(1, &[7; 300_000]), frame(2, &[8; 100]));
+        let first = frame(1, &[7; 300_000]);
+        let second = frame(2, &[8; 100]);
         let mut stream = Trickle(&[first, second].concat(), usize::MAX);
         let mut input = ReceiveBuffer::new(1 << 20);
         input.set_most_at_once(10_000);
@@ -522,7 +531,9 @@ mod tests {
     #[test]
     fn a_receive_buffer_works_while_its_memory_is_lent() {
         let bytes: Vec<u8> = (1..=3).flat_map(|id| frame(id, &[id as u8; 70_000])).collect();
-        let (mut stream, mut input, mut lent) = (&bytes[..], ReceiveBuffer::new(limits::MAX_BODY), Vec::new());
+        let mut stream = &bytes[..];
+        let mut input = ReceiveBuffer::new(limits::MAX_BODY);
+        let mut lent = Vec::new();
         for id in 1..=3 {
             let received = loop {
                 match input.take().unwrap() {

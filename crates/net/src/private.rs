@@ -76,7 +76,8 @@ pub(crate) fn read_as(ours: u32, path: &Path, max_bytes: u64) -> Result<Vec<u8>,
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty()).map_err(|errno| UnsafeFile::Io(errno.into()))?);
     let metadata = file.metadata().map_err(UnsafeFile::Io)?;
-    let (owner, mode) = (metadata.uid(), metadata.mode() & 0o7777);
+    let owner = metadata.uid();
+    let mode = metadata.mode() & 0o7777;
     if !metadata.is_file() {
         return Err(UnsafeFile::NotAFile);
     }
@@ -127,7 +128,9 @@ pub fn open_own(path: &Path, flags: OFlags) -> Result<File, UnsafeFile> {
 /// # Errors
 /// The reason why it does not.
 pub fn check_own(metadata: &Metadata) -> Result<(), UnsafeFile> {
-    let (owner, ours, mode) = (metadata.uid(), rustix::process::geteuid().as_raw(), metadata.mode() & 0o7777);
+    let owner = metadata.uid();
+    let ours = rustix::process::geteuid().as_raw();
+    let mode = metadata.mode() & 0o7777;
     match () {
         () if !metadata.is_file() => Err(UnsafeFile::NotAFile),
         () if owner != ours => Err(UnsafeFile::Foreign { owner, ours }),
@@ -170,7 +173,9 @@ pub fn inherit_access(new: &File, old: &Path) -> io::Result<()> {
         found => found?,
     };
     check_not_planted(old)?;
-    let (owner, group, present) = (wanted.uid(), wanted.gid(), new.metadata()?);
+    let owner = wanted.uid();
+    let group = wanted.gid();
+    let present = new.metadata()?;
     // After `chown USER FILE`, the owner is not in the group of the file. That matters only if the group has its own rights.
     let needs_chown = present.uid() != owner || (wanted.mode() >> 3) & 0o7 != wanted.mode() & 0o7;
     if (present.uid(), present.gid()) != (owner, group)

@@ -95,7 +95,8 @@ macro_rules! on {
 impl Stream {
     /// Connects within `timeout`. All addresses of a host name are tried.
     pub fn connect(endpoint: &Endpoint, timeout: Duration) -> io::Result<Stream> {
-        let (deadline, never) = (Instant::now() + timeout, Cancellation::default());
+        let deadline = Instant::now() + timeout;
+        let never = Cancellation::default();
         match endpoint {
             Endpoint::Tcp(address) => {
                 let found = dial::resolve(address, deadline, &never)?;
@@ -306,7 +307,8 @@ impl Stream {
     /// Writes all bytes to a process of this machine, and passes a file descriptor with the first one.
     pub fn write_with_file(&mut self, bytes: &[u8], file: BorrowedFd<'_>) -> io::Result<()> {
         let Stream::Unix(socket) = self else { return Err(io::ErrorKind::Unsupported.into()) };
-        let (mut space, files) = ([MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))], [file]);
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let files = [file];
         let mut with = SendAncillaryBuffer::new(&mut space);
         assert!(with.push(SendAncillaryMessage::ScmRights(&files)), "there is space for one");
         let sent = sendmsg(socket, &[IoSlice::new(bytes)], &mut with, SendFlags::NOSIGNAL)?;
@@ -418,7 +420,8 @@ mod tests {
     #[test]
     fn the_end_is_seen_despite_unread_bytes() {
         let (near, far) = UnixStream::pair().unwrap();
-        let (near, mut far) = (Stream::from(near), Stream::from(far));
+        let near = Stream::from(near);
+        let mut far = Stream::from(far);
         assert!(!near.has_ended());
         far.write_all(b"last words").unwrap();
         assert!(!near.has_ended() && near.socket_state() == SocketState::Bytes);
@@ -444,7 +447,8 @@ mod tests {
     #[test]
     fn a_stream_can_send_after_it_has_finished_reading() {
         let (near, far) = UnixStream::pair().unwrap();
-        let (mut near, mut far) = (Stream::from(near), Stream::from(far));
+        let mut near = Stream::from(near);
+        let mut far = Stream::from(far);
         near.finish_reading();
         assert_eq!(near.read(&mut [0]).unwrap(), 0);
         assert!(!far.has_ended());

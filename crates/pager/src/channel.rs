@@ -49,7 +49,8 @@ impl Channel {
     pub(crate) fn send_with(&self, message: &impl Serialize, files: &[BorrowedFd<'_>]) {
         let body = control::encode(message);
         let len = u16::try_from(body.len()).expect("a message has at most one sentence");
-        let (bytes, mut unsent) = ([&len.to_le_bytes(), &body[..]].concat(), self.unsent());
+        let bytes = [&len.to_le_bytes(), &body[..]].concat();
+        let mut unsent = self.unsent();
         if !unsent.is_empty() || !self.try_send(&bytes, files) {
             match files.iter().map(BorrowedFd::try_clone_to_owned).collect() {
                 Ok(files) => unsent.push_back((bytes, files)),
@@ -137,7 +138,9 @@ mod tests {
     #[test]
     fn messages_wait_for_a_receiver_that_is_stopped() {
         let (near, far) = UnixStream::pair().unwrap();
-        let (near, far, file) = (Channel::new(near), Channel::new(far), std::fs::File::open("/dev/null").unwrap());
+        let near = Channel::new(near);
+        let far = Channel::new(far);
+        let file = std::fs::File::open("/dev/null").unwrap();
         (0..20_000).for_each(|number: u32| near.send(&number));
         near.send_with(&20_000u32, &[file.as_fd()]);
         assert!(!near.flush());

@@ -98,8 +98,8 @@ impl Program {
         let ProgramMessage::Hello { pid, userfault_level, cache } = message else { return Err(message.out_of_order()) };
         let mut files = files.into_iter();
         let userfault = (userfault_level != UserfaultLevel::Plain).then(|| files.next().ok_or(io::Error::from_raw_os_error(libc::EMFILE)));
-        let (userfault, process) =
-            (userfault.transpose()?.map(Userfault::of_program).map(Arc::new), files.next().map(Arc::new));
+        let userfault = userfault.transpose()?.map(Userfault::of_program).map(Arc::new);
+        let process = files.next().map(Arc::new);
         let (pins, forked_at, pinged_at, has_overrun) = Default::default();
         Ok((
             Program { channel, userfault, process, pid, local_pid, userfault_level, pins, forked_at, pinged_at, has_overrun },
@@ -149,7 +149,8 @@ impl Program {
 
     /// Processor time of all threads of the process. `None` if it has ended, or is not visible from this namespace.
     pub(crate) fn processor_time(&self) -> Option<Duration> {
-        let (pid, mut clock) = (self.local_pid?, 0);
+        let pid = self.local_pid?;
+        let mut clock = 0;
         let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
         // SAFETY: each call writes only the variable that it gets.
         let is_read =
@@ -183,7 +184,8 @@ impl Mappings {
         registration: Registration,
         k_bytes: u64,
     ) -> Result<Arc<PageTable>, String> {
-        let (Range { start, end }, base) = (registration.spec.bytes.clone(), registration.base);
+        let Range { start, end } = registration.spec.bytes.clone();
+        let base = registration.base;
         let fits = start < end && end <= k_bytes && base.checked_add(k_bytes).is_some();
         if !fits || !base.is_multiple_of(BLOCK_SIZE) || self.0.contains_key(&base) {
             return Err(format!("bytes {start} to {end} cannot be mapped at {base:#x}"));
@@ -287,7 +289,8 @@ impl PageTable {
     /// `InvalidInput` for [`Mode::Read`] before Linux 6.4, which shows no protected pages.
     pub(crate) fn allow(&self, blocks: &Range<u64>, mode: Mode, are_present: bool) -> io::Result<()> {
         let Some(userfault) = self.program.userfault.as_ref().filter(|_| !blocks.is_empty()) else { return Ok(()) };
-        let ((start, len), stores) = (self.pages(blocks), mode == Mode::Write);
+        let (start, len) = self.pages(blocks);
+        let stores = mode == Mode::Write;
         let first = blocks.start..blocks.start + 1;
         let allowed =
             if are_present && stores { userfault.unprotect(start, len) } else { userfault.show(start, len, !stores) };

@@ -65,7 +65,8 @@ impl Fault {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "an unknown message of userfaultfd"));
         }
         let word = |at: usize| u64::from_le_bytes(message[at..at + 8].try_into().expect("eight bytes"));
-        let (stores, is_protected) = (word(8) & (FAULT_WRITE | FAULT_PROTECTED) != 0, word(8) & FAULT_PROTECTED != 0);
+        let stores = word(8) & (FAULT_WRITE | FAULT_PROTECTED) != 0;
+        let is_protected = word(8) & FAULT_PROTECTED != 0;
         Ok(Fault { address: word(16), stores, is_protected })
     }
 

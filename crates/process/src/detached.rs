@@ -83,7 +83,8 @@ extern "C" fn intermediate(plan: *mut c_void) -> c_int {
     if let Err(error) = detach(plan.streams) {
         return error.raw_os_error().unwrap_or(libc::EINVAL);
     }
-    let (program, mut pid) = (plan.words[0].as_ptr(), 0);
+    let program = plan.words[0].as_ptr();
+    let mut pid = 0;
     // SAFETY: both lists consist of C strings, and end with a null pointer. The contract of setenv(3) forbids a change of the
     // environment meanwhile. Without actions and attributes, the call allocates nothing.
     unsafe { libc::posix_spawnp(&raw mut pid, program, ptr::null(), ptr::null(), plan.argv.as_ptr(), environ) }

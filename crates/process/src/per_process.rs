@@ -126,7 +126,8 @@ impl<T: Send + Sync> PerProcess<T> {
 
     #[cold]
     fn find(&self, renew: impl Fn(&T) -> T) -> &T {
-        let (process, mut entry) = (process_number(), &self.first);
+        let process = process_number();
+        let mut entry = &self.first;
         while entry.process != process {
             let mut next = entry.next.load(Ordering::Acquire);
             if next.is_null() {
@@ -212,7 +213,8 @@ mod tests {
 
     #[test]
     fn only_the_own_value_is_dropped() {
-        let (parents, own) = (Arc::new(()), Arc::new(()));
+        let parents = Arc::new(());
+        let own = Arc::new(());
         let mut value = PerProcess::new(Arc::clone(&parents));
         act_as_forked(&mut value);
         value.get(|_| Arc::clone(&own));

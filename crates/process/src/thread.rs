@@ -127,7 +127,8 @@ unsafe fn create(start: Start<'_>) -> io::Result<Thread> {
     let attributes = attributes.as_mut_ptr();
     // SAFETY: the call initializes the attributes.
     check(unsafe { libc::pthread_attr_init(attributes) })?;
-    let (start, mut id) = (Box::into_raw(Box::new(start)), MaybeUninit::uninit());
+    let start = Box::into_raw(Box::new(start));
+    let mut id = MaybeUninit::uninit();
     // SAFETY: the attributes are initialized, and destroyed once. The new thread becomes the only owner of `start`.
     let created = unsafe {
         libc::pthread_attr_setstacksize(attributes, STACK_BYTES);
@@ -176,7 +177,8 @@ mod tests {
 
     #[test]
     fn a_thread_does_not_wait_for_itself() {
-        let ((give, take), (tell, told)) = (channel::<Thread>(), channel());
+        let (give, take) = channel::<Thread>();
+        let (tell, told) = channel();
         give.send(spawn(c"self", move || tell.send(take.recv().unwrap().join()).unwrap()).unwrap()).unwrap();
         assert_eq!(told.recv(), Ok(false));
     }
@@ -193,7 +195,8 @@ mod tests {
         let mut has_ended = false;
         let body = AssertUnwindSafe(|| {
             scope(|scope| {
-                let ((_dropped_by_the_panic, panicked), has_ended) = (channel::<()>(), &mut has_ended);
+                let (_dropped_by_the_panic, panicked) = channel::<()>();
+                let has_ended = &mut has_ended;
                 scope.spawn(c"late", move || *has_ended = panicked.recv().is_err()).unwrap();
                 panic!("in the body");
             })

@@ -174,11 +174,16 @@ impl<V: Value> Replica for InMemoryReplica<V> {
     }
 
     fn fill(&mut self, promised: Ballot, accepted: Ballot, value: V) {
-        (self.votes, self.promised, self.accepted, self.value) = (true, promised, accepted, value);
+        self.votes = true;
+        self.promised = promised;
+        self.accepted = accepted;
+        self.value = value;
     }
 
     fn accept(&mut self, ballot: Ballot, promised: Ballot, value: &V) {
-        (self.accepted, self.promised, self.value) = (ballot, promised, value.clone());
+        self.accepted = ballot;
+        self.promised = promised;
+        self.value = value.clone();
     }
 
     fn witness(&mut self, proposal: Proposal<impl ExactSizeIterator<Item = (OpId, V::Output)>>) {

@@ -68,7 +68,8 @@ mod tests {
 
     #[test]
     fn the_next_ballot_is_the_lowest_higher_one() {
-        let (low, high) = (Incarnation(3), Incarnation(7));
+        let low = Incarnation(3);
+        let high = Incarnation(7);
         let next = |ballot: Ballot, by| ballot.next(by).unwrap();
         let first = next(Ballot::ZERO, low);
         let second = next(first, high);

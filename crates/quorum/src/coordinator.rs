@@ -194,7 +194,10 @@ impl<O: Object> Coordinator<O> {
     pub fn begin(&mut self, place: ReplicaGroup, attempt: u64, leads: bool) {
         place.assert_valid();
         assert!(self.is_idle(), "{:?} is reused during attempt {}", self.place, self.attempt);
-        (self.place, self.attempt, self.leads, self.heard) = (place, attempt, leads, Ballot::ZERO);
+        self.place = place;
+        self.attempt = attempt;
+        self.leads = leads;
+        self.heard = Ballot::ZERO;
     }
 
     /// Whether the next round can skip the prepare phase.
@@ -393,8 +396,10 @@ impl<O: Object> Coordinator<O> {
     }
 
     fn assert_invariants(&self) {
-        let (group, leads) = (self.place, self.leads);
-        let (writes, reads) = (self.writes.len(), self.reads.len());
+        let group = self.place;
+        let leads = self.leads;
+        let writes = self.writes.len();
+        let reads = self.reads.len();
         let assert_ballot = |ballot: Ballot| {
             assert_eq!(ballot.incarnation(), group.incarnation, "{group:?} uses ballot {ballot:?}");
             assert!(!leads, "{group:?} may skip the next prepare phase before ballot {ballot:?} is accepted");

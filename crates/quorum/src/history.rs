@@ -118,7 +118,8 @@ impl<A: Clone> Steps<A> {
         let start = self.results.len();
         self.results.extend(results);
         let lowest = self.results[start..].iter().map(|(id, _)| id.number).fold(u64::MAX, u64::min);
-        let (start, end) = (start as u32, self.results.len() as u32);
+        let start = start as u32;
+        let end = self.results.len() as u32;
         self.steps.push(Step { block, ballot, parent, expired_parts, floor, lowest, start, end });
     }
 
@@ -291,7 +292,8 @@ mod tests {
         let mut recorded = Steps::default();
         for &(ballot, parent, number) in steps {
             let origin = Origin { parent: Ballot::from_bits(parent), added: 1, expired_parts: u64::from(ballot == 7) };
-            let (ballot, results) = (Ballot::from_bits(ballot), [(id(number), number)].into_iter());
+            let ballot = Ballot::from_bits(ballot);
+            let results = [(id(number), number)].into_iter();
             recorded.push(0, Proposal { ballot, origin, expired_up_to: 10 * parent, results });
             recorded.push(1, Proposal { ballot, origin, expired_up_to: 0, results: [].into_iter() });
         }

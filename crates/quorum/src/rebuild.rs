@@ -60,7 +60,8 @@ impl<V> Rebuild<V> {
     }
 
     fn assert_meets_every_majority(&self) {
-        let (group, senders) = (self.place, self.shown.from());
+        let group = self.place;
+        let senders = self.shown.from();
         let unheard = u32::from(group.replicas) - senders.len();
         assert!(unheard < group.majority() || mutant::is_any_active(), "{group:?} is rebuilt from {senders:?}");
     }

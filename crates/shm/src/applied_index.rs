@@ -94,7 +94,8 @@ impl SegmentHeader {
 
 /// Stores bytes behind their length, which is the first word. Too many bytes leave the field empty.
 fn store_bytes(field: &[AtomicU64], bytes: &[u8]) {
-    let (len_bytes, words) = (&field[0], &field[1..]);
+    let len_bytes = &field[0];
+    let words = &field[1..];
     // While the bytes change, there are none.
     len_bytes.store(0, Release);
     if bytes.len() <= 8 * words.len() {

@@ -93,7 +93,8 @@ pub fn step_back() {
         sched_deadline: 0,
         sched_period: 0,
     };
-    let (this_thread, no_flags) = (0, 0u32);
+    let this_thread = 0;
+    let no_flags = 0u32;
     // SAFETY: the kernel reads `size` bytes of `attributes`, which outlives the call, and writes nothing.
     let _ = unsafe { libc::syscall(libc::SYS_sched_setattr, this_thread, &raw const attributes, no_flags) };
 }
@@ -124,7 +125,9 @@ mod tests {
     #[test]
     fn starved_work_continues_at_normal_priority() {
         let priority = || rustix::process::getpriority_process(None).expect("a thread can read its own priority");
-        let (usual, mut began_lower, is_done) = (priority(), false, AtomicBool::new(false));
+        let usual = priority();
+        let mut began_lower = false;
+        let is_done = AtomicBool::new(false);
         scope(|scope| {
             let _stop = StopOnDrop(&is_done);
             for _ in 0..4 * std::thread::available_parallelism().map_or(1, usize::from) {

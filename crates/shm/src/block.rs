@@ -197,7 +197,8 @@ impl Segment {
         let part = part_of_word(word.span());
         let slot = RedoSlot::lock(&self.map);
         let guard = self.lock_whole_block(part.block)?;
-        let (low, high) = (self.map.word(part.block, part.within), self.map.word(part.block, part.within + 8));
+        let low = self.map.word(part.block, part.within);
+        let high = self.map.word(part.block, part.within + 8);
         let old = u128::from(low.load(Relaxed)) | u128::from(high.load(Relaxed)) << 64;
         if let Some(new) = decide(old) {
             slot.record(&part, &new.to_le_bytes());

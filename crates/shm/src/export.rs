@@ -74,7 +74,8 @@ pub(crate) fn is_exported(entry: &BlockEntry) -> bool {
 /// exported all the time.
 #[cold]
 pub(crate) fn read_word(map: &Map, part: BlockSpan) -> Option<[u8; 8]> {
-    let (first, last) = (part.within / 8, (part.within + part.len_bytes - 1) / 8);
+    let first = part.within / 8;
+    let last = (part.within + part.len_bytes - 1) / 8;
     let entry = map.entry(part.block);
     let seq = entry.seq.load(Relaxed);
     if first != last || !is_exported(entry) {
@@ -137,7 +138,8 @@ impl Segment {
 
     /// Exports a locked block. Its page may become writable afterwards.
     fn export(&self, block: u64, mapping: u32) {
-        let (entry, writer) = (self.map.entry(block), EXPORTED + mapping);
+        let entry = self.map.entry(block);
+        let writer = EXPORTED + mapping;
         if !is_exported(entry) {
             // Counterpart of the first acquire fence in `read_word`.
             fence(Release);

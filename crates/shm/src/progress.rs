@@ -28,7 +28,8 @@ impl Segment {
     /// Owner of a record, or `None` if the record is free.
     pub fn progress_owner(&self, record: u32) -> Option<ProgressOwner> {
         let record = self.map.progress(record);
-        let (session, origin) = (load(&record.session), load(&record.origin));
+        let session = load(&record.session);
+        let origin = load(&record.origin);
         (session != 0).then(|| ProgressOwner { session, origin, left_at: record.left_at.load(SeqCst) })
     }
 

@@ -43,7 +43,8 @@ impl Segment {
         let mut left = span;
         while !head.is_empty() || !left.is_empty() {
             // The blocks are contiguous in the mapping.
-            let (block, within) = (left.offset() / BLOCK, (left.offset() % BLOCK) as usize);
+            let block = left.offset() / BLOCK;
+            let within = (left.offset() % BLOCK) as usize;
             let bytes = match left.is_empty() {
                 true => ptr::null_mut(),
                 false => self.map.block(block).wrapping_add(within),
@@ -54,7 +55,8 @@ impl Segment {
             ];
             // SAFETY: it is a plain C structure of integers and pointers, which may be zero.
             let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
-            (message.msg_iov, message.msg_iovlen) = (parts.as_mut_ptr(), parts.len());
+            message.msg_iov = parts.as_mut_ptr();
+            message.msg_iovlen = parts.len();
             // SAFETY: the kernel reads both parts and writes neither. `head` is borrowed. The other part is inside the data
             // by the span's invariant, and mapped while `self` exists. No Rust reference covers it.
             let sent = unsafe { libc::sendmsg(socket.as_raw_fd(), &raw const message, libc::MSG_NOSIGNAL) };

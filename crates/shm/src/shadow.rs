@@ -57,7 +57,8 @@ impl Segment {
         if !self.allowance.take() {
             return false;
         }
-        let (file, offset) = (self.file.file.as_raw_fd(), self.map.shadow_offset(block) as libc::off_t);
+        let file = self.file.file.as_raw_fd();
+        let offset = self.map.shadow_offset(block) as libc::off_t;
         loop {
             // SAFETY: the block is mapped, and the kernel only reads it.
             let written = unsafe { libc::pwrite(file, self.map.block(block).cast(), BLOCK_BYTES, offset) };

@@ -201,7 +201,8 @@ impl CheckedRecord {
         }
         let record = map.slot(slot);
         let block = record.block.load(Relaxed);
-        let (within, len_bytes) = (record.within.load(Relaxed) as usize, record.len_bytes.load(Relaxed) as usize);
+        let within = record.within.load(Relaxed) as usize;
+        let len_bytes = record.len_bytes.load(Relaxed) as usize;
         let fits = within < BLOCK_BYTES && (1..=BLOCK_BYTES - within).contains(&len_bytes);
         if block >= map.regions().blocks() || !fits {
             return None;
@@ -209,7 +210,8 @@ impl CheckedRecord {
         let from = match (record.kind.load(Relaxed), u8::try_from(record.byte.load(Relaxed))) {
             (SLOT_BYTES_OF_PAGE, _) => RedoSource::Page { slot },
             (SLOT_PROGRESS, _) => {
-                let (number, word) = (record.progress_record.load(Relaxed), record.progress_word.load(Relaxed));
+                let number = record.progress_record.load(Relaxed);
+                let word = record.progress_word.load(Relaxed);
                 (number < map.regions().progress_count).then_some(RedoSource::PageWithProgress {
                     slot,
                     number,

@@ -81,7 +81,8 @@ impl Staging {
     }
 
     fn map(file: &File, len_bytes: usize, is_creator: bool) -> io::Result<Staging> {
-        let (protection, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::POPULATE);
+        let protection = ProtFlags::READ | ProtFlags::WRITE;
+        let flags = MapFlags::SHARED | MapFlags::POPULATE;
         // SAFETY: a new mapping at an address that the kernel chooses overlaps nothing.
         let base = unsafe { mm::mmap(std::ptr::null_mut(), len_bytes, protection, flags, file, 0)? };
         Ok(Staging { base: NonNull::new(base.cast()).ok_or(Errno::FAULT)?, len_bytes, is_creator })

@@ -89,7 +89,9 @@ impl MemberChange {
 
     fn of_addition(list: &MembersReport, replicas: u32, statuses: &[&ServerStatus]) -> Option<MemberChange> {
         let receiver = ReplicaPlacement::new(list.shape, replicas)?.receiver()?;
-        let (server, step, steps) = (list.shape.n, list.shape.step, replicas - 1);
+        let server = list.shape.n;
+        let step = list.shape.step;
+        let steps = replicas - 1;
         let status = statuses.iter().find(|status| status.id == receiver && status.cluster_size == list.shape);
         let received = status.and_then(|status| ServerStatus::rebuilt_percent(&status.state)).unwrap_or(0).min(100);
         let percent = (100 * u64::from(step - 1) + received) / u64::from(steps);
@@ -146,7 +148,8 @@ mod tests {
         let moving = Some(ServerMove { server: 1, attempt: 7, target: record("new:1") });
         let list = MembersReport { moving, ..MembersReport::default() };
         let status = |attempt| {
-            let (phase, blocker) = (MovePhase::Copying, "process 5 maps it".to_owned());
+            let phase = MovePhase::Copying;
+            let blocker = "process 5 maps it".to_owned();
             let progress =
                 MoveProgress { attempt, phase, copied_bytes: 1, total_bytes: 4, blocker, ..Default::default() };
             ServerStatus { moving: Some(progress), ..ServerStatus::default() }

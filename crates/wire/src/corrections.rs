@@ -22,13 +22,15 @@ impl<'a> Corrections<'a> {
 
     /// Parses the corrections of a read of `len` bytes.
     pub fn parse(body: &'a [u8], len: usize) -> Result<Corrections<'a>, Malformed> {
-        let (mut rest, mut end) = (body, 0);
+        let mut rest = body;
+        let mut end = 0;
         while !rest.is_empty() {
             let (offset, bytes, next) = split(rest).ok_or(Malformed::Short)?;
             if bytes.is_empty() || offset < end || offset + bytes.len() > len {
                 return Err(Malformed::TooLarge { length: (offset + bytes.len()) as u64, max: len as u64 });
             }
-            (rest, end) = (next, offset + bytes.len());
+            rest = next;
+            end = offset + bytes.len();
         }
         Ok(Corrections(body))
     }

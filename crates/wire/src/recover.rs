@@ -177,10 +177,8 @@ mod tests {
         });
         let list = MembersReport { servers: record.into_iter().collect(), ..MembersReport::default() };
         let report = |(address, contents): (&str, Option<Contents>)| {
-            let (end, memory) = (
-                LogEnd { index: 9, ..LogEnd::default() },
-                MemoryReport { contents: contents?, ..MemoryReport::default() },
-            );
+            let end = LogEnd { index: 9, ..LogEnd::default() };
+            let memory = MemoryReport { contents: contents?, ..MemoryReport::default() };
             Some(LogReport { location: ServerLocation::at(address), end, memory, ..LogReport::default() })
         };
         let reports: Vec<LogReport> = ["a:1", "b:1"].into_iter().zip(contents).filter_map(report).collect();

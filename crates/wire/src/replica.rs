@@ -44,12 +44,16 @@ impl Envelope {
     pub fn parse(body: &[u8]) -> Result<(Envelope, BlockMessages<'_>), Malformed> {
         let mut rest = BodyReader(body);
         let head = rest.u64()?;
-        let (from, flags) = (head as u32, head >> 32);
+        let from = head as u32;
+        let flags = head >> 32;
         if flags > 3 {
             return Err(Malformed::Reserved);
         }
-        let (is_held, reads_yours) = (flags & 1 != 0, flags & 2 != 0);
-        let (epoch, restore_epoch, cut_epoch) = (rest.u64()?, rest.u64()?, rest.u64()?);
+        let is_held = flags & 1 != 0;
+        let reads_yours = flags & 2 != 0;
+        let epoch = rest.u64()?;
+        let restore_epoch = rest.u64()?;
+        let cut_epoch = rest.u64()?;
         Ok((Envelope { from, epoch, restore_epoch, cut_epoch, is_held, reads_yours }, BlockMessages(rest)))
     }
 }
@@ -417,7 +421,9 @@ impl<'a> BodyReader<'a> {
     }
 
     fn step(&mut self, results: usize) -> Result<BlockStep<'a>, Malformed> {
-        let (parent, expired_parts, floor) = (self.ballot()?, self.u64()?, self.u64()?);
+        let parent = self.ballot()?;
+        let expired_parts = self.u64()?;
+        let floor = self.u64()?;
         Ok(BlockStep { parent, expired_parts, floor, results: self.take(results * OpResult::LEN)? })
     }
 
@@ -426,14 +432,19 @@ impl<'a> BodyReader<'a> {
     }
 
     fn shortcut(&mut self, results: usize) -> Result<BlockShortcut<'a>, Malformed> {
-        let (parent, expired_parts) = (self.ballot()?, self.u64()?);
+        let parent = self.ballot()?;
+        let expired_parts = self.u64()?;
         Ok(BlockShortcut { parent, expired_parts, results: self.take(results * OpResult::LEN)? })
     }
 
     fn item(&mut self) -> Result<BlockMessage<'a>, Malformed> {
-        let (block, attempt) = (self.u64()?, self.u64()?);
+        let block = self.u64()?;
+        let attempt = self.u64()?;
         let head = self.take(8)?;
-        let (code, results, has_page, added) = (head[0], usize::from(head[1]), head[2], head[3]);
+        let code = head[0];
+        let results = usize::from(head[1]);
+        let has_page = head[2];
+        let added = head[3];
         let has_value = matches!(code, ACCEPT | ACCEPT_LAZY | PROMISE | STATE);
         let has_results = has_value || matches!(code, ACCEPT_FROM_SEGMENT | ACCEPT_FROM_SEGMENT_LAZY | SHORTCUT);
         let is_unexpected = !has_results && results > 0 || !has_value && (has_page > 0 || added > 0 || head[4] > 0);
@@ -444,13 +455,15 @@ impl<'a> BodyReader<'a> {
             return Err(Malformed::TooMany { count: results, max: MAX_RESULTS });
         }
         let value = |fields: &mut BodyReader<'a>| -> Result<BlockValue<'a>, Malformed> {
-            let (clock, expired_up_to) = (fields.u64()?, fields.u64()?);
+            let clock = fields.u64()?;
+            let expired_up_to = fields.u64()?;
             let generation = fields.u64()?;
             let mut fences = [BlockFence::default(); MAX_FENCES];
             for fence in &mut fences {
                 *fence = BlockFence { id: fields.u64()?, number: fields.u64()? };
             }
-            let (parent, expired_parts) = (fields.ballot()?, fields.u64()?);
+            let parent = fields.ballot()?;
+            let expired_parts = fields.u64()?;
             let results = fields.take(results * OpResult::LEN)?;
             let page = match has_page {
                 1 => Some(fields.take(BLOCK_LEN)?.try_into().expect("a page")),

@@ -568,7 +568,8 @@ impl<'a> FieldReader<'a> {
         let addr = self.u64()?;
         let number = self.padded_u8()?;
         let op = AtomicOp::from_wire(number).ok_or(Malformed::AtomicOp(number))?;
-        let (operand, expected) = (self.u64()?, self.u64()?);
+        let operand = self.u64()?;
+        let expected = self.u64()?;
         if expected != 0 && op != AtomicOp::CompareExchange {
             return Err(Malformed::Reserved);
         }
@@ -590,14 +591,17 @@ impl<'a> FieldReader<'a> {
     }
 
     fn read_replica(mut self) -> Result<Request<'a>, Malformed> {
-        let (addr, len) = (self.u64()?, self.length(limits::MAX_REPLICA_READ as u64)?);
+        let addr = self.u64()?;
+        let len = self.length(limits::MAX_REPLICA_READ as u64)?;
         let bytes = self.padded_bool()?;
         self.end()?;
         Ok(Request::ReadReplica { addr, len, bytes })
     }
 
     fn write_staged(mut self) -> Result<Request<'a>, Malformed> {
-        let (addr, len, at) = (self.u64()?, self.length(limits::MAX_PAYLOAD as u64)?, self.u64()?);
+        let addr = self.u64()?;
+        let len = self.length(limits::MAX_PAYLOAD as u64)?;
+        let at = self.u64()?;
         self.end()?;
         Ok(Request::WriteStaged { addr, len, at })
     }

@@ -34,7 +34,8 @@ impl Channel {
     /// # Errors
     /// There is no such keeper, or this process has no free descriptor.
     pub fn connect(keeper: &str) -> Result<Channel, KeeperError> {
-        let (user, deadline) = (own_user(), Instant::now() + CONNECT_TIMEOUT);
+        let user = own_user();
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
         loop {
             match socket_name::try_connect(keeper, |found| found == user) {
                 Ok(socket) => return Ok(socket.set_nonblocking(false).map(|()| Channel(socket))?),
@@ -76,7 +77,8 @@ impl Channel {
         let mut rest = &bytes[..];
         while !rest.is_empty() {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-            let (mut with, files) = (SendAncillaryBuffer::new(&mut space), file.take());
+            let mut with = SendAncillaryBuffer::new(&mut space);
+            let files = file.take();
             with.push(SendAncillaryMessage::ScmRights(files.as_slice()));
             rest = &rest[retry_on_intr(|| sendmsg(&self.0, &[IoSlice::new(rest)], &mut with, SendFlags::NOSIGNAL))?..];
         }
@@ -84,7 +86,8 @@ impl Channel {
     }
 
     pub(crate) fn receive<T: DeserializeOwned>(&self) -> io::Result<(T, Option<OwnedFd>)> {
-        let (mut len, mut space) = ([0; 4], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+        let mut len = [0; 4];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut with = RecvAncillaryBuffer::new(&mut space);
         let head =
             retry_on_intr(|| recvmsg(&self.0, &mut [IoSliceMut::new(&mut len)], &mut with, RecvFlags::CMSG_CLOEXEC))?;

@@ -39,7 +39,8 @@ pub struct ObjectDescriptor {
 impl ObjectDescriptor {
     /// `None` if the calling thread has another file with this number, or none. A signal handler may call this.
     pub fn of(number: RawFd) -> Option<ObjectDescriptor> {
-        let (mut path, mut link) = ([0; PATH_BYTES], [0; PATH_BYTES]);
+        let mut path = [0; PATH_BYTES];
+        let mut link = [0; PATH_BYTES];
         write!(&mut path[..], "{FOLDER}/{number}").ok()?;
         let len = readlinkat_raw(CWD, CStr::from_bytes_until_nul(&path).ok()?, &mut link).ok()?;
         let mut words =

@@ -57,8 +57,11 @@ impl Heap {
     pub(crate) fn new(plan: &HeapPlan) -> Result<Heap, Error> {
         let session = plan.memories.cluster.session_with_ttl(plan.ttl)?;
         let allocation = session.allocate(ephemeral(plan.size, "heap"))?;
-        let (memory, patient) = (plan.memories.map(&allocation)?, plan.patient.open_allocation(&allocation)?);
-        let (memories, pages, returned) = (Arc::clone(&plan.memories), Mutex::default(), Condvar::new());
+        let memory = plan.memories.map(&allocation)?;
+        let patient = plan.patient.open_allocation(&allocation)?;
+        let memories = Arc::clone(&plan.memories);
+        let pages = Mutex::default();
+        let returned = Condvar::new();
         Ok(Heap { _session: session, memory, memories, patient, pages, returned })
     }
 
@@ -83,7 +86,8 @@ impl Heap {
 
     /// Gives zeroed pages to a user, and returns their offset. See [`Request::Take`](crate::Request::Take).
     pub(crate) fn take(&self, user: u64, len: u64, at: Option<u64>, may_wait: bool) -> Result<Option<u64>, KeeperError> {
-        let (size, deadline) = (self.memory.mapping.len() as u64, Instant::now() + RETURN_TIME);
+        let size = self.memory.mapping.len() as u64;
+        let deadline = Instant::now() + RETURN_TIME;
         let mut pages = self.pages.lock();
         let start = loop {
             let fits = |gap: &Range<u64>| gap.end - gap.start >= len && at.is_none_or(|at| at == gap.start);

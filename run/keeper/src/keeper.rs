@@ -106,8 +106,11 @@ impl Keeper {
         let largest_free = memories.cluster.space_report()?.largest_free;
         let too_large = heap_plan.as_ref().filter(|plan| plan.size > largest_free);
         let heap = too_large.map(Heap::new).transpose()?.map(Arc::new);
-        let (objects, heap, users) = (Objects::new(&memories), Mutex::new(heap), Mutex::default());
-        let (descriptors, changed) = (OnceLock::new(), Condvar::new());
+        let objects = Objects::new(&memories);
+        let heap = Mutex::new(heap);
+        let users = Mutex::default();
+        let descriptors = OnceLock::new();
+        let changed = Condvar::new();
         Ok(Arc::new(Keeper { memories, objects, descriptors, heap_plan, heap, users, changed }))
     }
 
@@ -116,7 +119,8 @@ impl Keeper {
     /// # Errors
     /// The name is taken, or there is no thread.
     pub fn listen(self: &Arc<Self>, name: &str) -> io::Result<()> {
-        let (keeper, listener) = (Arc::clone(self), socket_name::listen(name)?);
+        let keeper = Arc::clone(self);
+        let listener = socket_name::listen(name)?;
         spawn("accept", move || keeper.accept(&listener))
     }
 
@@ -206,7 +210,8 @@ struct Connection {
 impl Connection {
     fn new(keeper: &Arc<Keeper>, channel: Channel, process: Option<OwnedFd>) -> Connection {
         let mut users = keeper.users.lock();
-        (users.connections, users.last_number) = (users.connections + 1, users.last_number + 1);
+        users.connections = users.connections + 1;
+        users.last_number = users.last_number + 1;
         let user = Arc::new(User { number: users.last_number, objects: Mutex::default(), heap: OnceLock::new() });
         keeper.changed.notify_all();
         Connection { channel, process, user, keeper: Arc::clone(keeper) }
@@ -236,7 +241,8 @@ impl Connection {
     }
 
     fn obey(&mut self, request: Request) {
-        let (Keeper { objects, memories, .. }, user) = (&*self.keeper, self.user.number);
+        let Keeper { objects, memories, .. } = &*self.keeper;
+        let user = self.user.number;
         match request {
             Request::Hello => {}
             Request::NoteLocal(name) => memories.report.lock().note_local(name),
@@ -297,7 +303,8 @@ impl Connection {
     }
 
     fn inherit_heap(&self, parent: u64) -> Result<(), KeeperError> {
-        let (parent, plan) = (self.keeper.user(parent)?, self.keeper.heap_plan()?);
+        let parent = self.keeper.user(parent)?;
+        let plan = self.keeper.heap_plan()?;
         let copy = parent.heap.get().ok_or(Errno::INVAL)?.copy(plan, parent.number, self.user.number)?;
         Ok(self.user.heap.set(Arc::new(copy)).map_err(|_| Errno::INVAL)?)
     }

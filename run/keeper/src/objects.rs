@@ -152,7 +152,8 @@ impl Objects {
     }
 
     fn create(&self, name: &str, contents: &[u8]) -> Result<Allocation, Error> {
-        let (session, labels) = (self.session.current()?, vec![label(SIZE_LABEL, contents.len() as u64)]);
+        let session = self.session.current()?;
+        let labels = vec![label(SIZE_LABEL, contents.len() as u64)];
         if contents.is_empty() {
             let name = Some(name.to_owned());
             return session.allocate(AllocationSpec { size: 1, name, labels, ..AllocationSpec::default() });
@@ -166,7 +167,8 @@ impl Objects {
     /// Allocates and maps the pages of an object. They take the place of the placeholder with this generation.
     fn make_pages(&self, object: &Object, placeholder: Option<u64>, size: u64) -> Result<Arc<Memory>, Error> {
         self.with_draft(size, |draft| {
-            let (memory, session) = (self.memories.map(draft)?, self.session.current()?);
+            let memory = self.memories.map(draft)?;
+            let session = self.session.current()?;
             let labels = vec![label(SIZE_LABEL, size), label(ID_LABEL, object.id)];
             match placeholder {
                 Some(generation) => {

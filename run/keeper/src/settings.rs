@@ -24,7 +24,8 @@ impl Settings {
     /// Reads the text that [`fmt::Display`] writes.
     pub fn parse(text: &str) -> Option<Settings> {
         let mut fields = text.split('/');
-        let (keeper, flags) = (fields.next()?.to_owned(), fields.next()?);
+        let keeper = fields.next()?.to_owned();
+        let flags = fields.next()?;
         let [has_heap, copies_heap, is_verbose] = ['h', 'c', 'v'].map(|flag| flags.contains(flag));
         Some(Settings { keeper, has_heap, copies_heap, is_verbose, patterns: fields.map(str::to_owned).collect() })
     }

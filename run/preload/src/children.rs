@@ -215,7 +215,8 @@ impl List {
     /// The large arrays are in a frame of their own, because some threads have small stacks.
     #[inline(never)]
     fn start_with(self, parts: [&[u8]; 4], settings: Option<&CStr>, start: impl FnOnce(List) -> c_int) -> c_int {
-        let (mut all, mut preload) = ([ptr::null(); VARIABLES_MAX], [0; PRELOAD_BYTES_MAX]);
+        let mut all = [ptr::null(); VARIABLES_MAX];
+        let mut preload = [0; PRELOAD_BYTES_MAX];
         if self.entries().count() + 2 >= all.len()
             || parts.iter().map(|part| part.len()).sum::<usize>() >= preload.len()
         {

@@ -81,7 +81,9 @@ impl Fields for stat {
     }
 
     fn set(&mut self, inode: u64, size: u64) {
-        (self.st_ino, self.st_size, self.st_nlink) = (inode, size.cast_signed(), 1);
+        self.st_ino = inode;
+        self.st_size = size.cast_signed();
+        self.st_nlink = 1;
     }
 }
 
@@ -91,7 +93,9 @@ impl Fields for statx {
     }
 
     fn set(&mut self, inode: u64, size: u64) {
-        (self.stx_ino, self.stx_size, self.stx_nlink) = (inode, size, 1);
+        self.stx_ino = inode;
+        self.stx_size = size;
+        self.stx_nlink = 1;
     }
 }
 

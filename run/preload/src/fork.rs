@@ -156,7 +156,8 @@ extern "C" fn prepare() {
     let copies = settings.copies_heap && state.mapped_heap().is_some() && !loses_stack && threads::count() == Some(1);
     // A handler would store between the copy and the fork, or use the memory of the child too early.
     let signals = (copies || !state.shared.is_empty()).then(BlockedSignals::new);
-    let (mut has_copy, parent) = (false, state.link.as_ref().map(|link| link.user).filter(|_| signals.is_some()));
+    let mut has_copy = false;
+    let parent = state.link.as_ref().map(|link| link.user).filter(|_| signals.is_some());
     let child_connection = link::connect().and_then(|channel| {
         let Some(parent) = parent else { return Ok((channel, None)) };
         channel.call::<()>(&Request::InheritObjects(parent))?;
@@ -255,7 +256,8 @@ fn explain_faults() {
     extern "C" fn on_fault(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
         // SAFETY: the kernel has passed the information. The access is repeated after the return, with the new action.
         unsafe {
-            let (address, is_raw) = ((*info).si_addr(), !state::is_own());
+            let address = (*info).si_addr();
+            let is_raw = !state::is_own();
             if (*info).si_code > 0 && (heap::contains(address) || is_raw && views::at(address).is_some()) {
                 say_parts([if is_raw { NO_MEMORY } else { NO_HEAP }]);
                 libc::signal(signal, libc::SIG_DFL);
@@ -270,7 +272,8 @@ fn explain_faults() {
     // SAFETY: zeros are a valid action, and the handler makes only system calls.
     unsafe {
         let [mut action, mut earlier] = [MaybeUninit::<libc::sigaction>::zeroed().assume_init(); 2];
-        (action.sa_sigaction, action.sa_flags) = ((on_fault as *const ()).addr(), libc::SA_SIGINFO | libc::SA_ONSTACK);
+        action.sa_sigaction = (on_fault as *const ()).addr();
+        action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
         libc::sigaction(libc::SIGSEGV, &raw const action, &raw mut earlier);
         if let (true, Ok(mut kept)) = (earlier.sa_sigaction != action.sa_sigaction, EARLIER_ACTION.try_lock()) {
             *kept = Some(earlier);

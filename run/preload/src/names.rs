@@ -55,7 +55,8 @@ replace! {
 /// The name of the allocation, if a pattern matches. The C library rejects a name with a further slash.
 fn shared_name(prefix: &str, name: Text) -> Option<Result<String, KeeperError>> {
     start();
-    let (_call, settings) = (OwnCall::begin(), settings::get()?);
+    let _call = OwnCall::begin();
+    let settings = settings::get()?;
     let name = without_slashes(name.get()?).filter(|name| name.count_bytes() <= NAME_MAX)?;
     let allocation = format!("{prefix}{}", name.to_string_lossy());
     if !settings::is_shared(name) {
@@ -78,7 +79,8 @@ fn without_slashes(name: &CStr) -> Option<&CStr> {
 fn open(name: String, flags: c_int, contents: Vec<u8>) -> Result<(u64, OwnedFd), KeeperError> {
     let creation =
         (flags & libc::O_CREAT != 0).then_some(Creation { is_exclusive: flags & libc::O_EXCL != 0, contents });
-    let (truncates, is_writable) = (flags & libc::O_TRUNC != 0, flags & libc::O_ACCMODE != libc::O_RDONLY);
+    let truncates = flags & libc::O_TRUNC != 0;
+    let is_writable = flags & libc::O_ACCMODE != libc::O_RDONLY;
     let channel = link::connect()?;
     let (object, file) = channel.call_with_file(&Request::Open(Opening { name, creation, truncates, is_writable }))?;
     // The descriptor gets the lowest free number, as POSIX demands.

@@ -92,7 +92,8 @@ impl Target {
     /// The pages are reserved for this mapping until its drop, and have the size of the target.
     pub(crate) unsafe fn map(&self, link: &Link, pages: &Range<usize>) -> Result<MappedMemory, KeeperError> {
         let start = NonNull::new(pointer(pages.start).cast()).ok_or(Errno::INVAL)?;
-        let (began, mut has_said) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut has_said = false;
         loop {
             // SAFETY: the caller's promise.
             match unsafe { MappedMemory::over(start, &self.sources(link)?, MapOptions::default()) } {

@@ -158,7 +158,8 @@ pub(crate) fn is_own(address: *const c_void) -> bool {
 /// The library and the symbol that contain an address.
 fn describe(address: *const c_void) -> Option<(&'static CStr, Option<&'static libc::Elf64_Sym>)> {
     const RTLD_DL_SYMENT: c_int = 1;
-    let (mut found, mut symbol) = (MaybeUninit::uninit(), ptr::null_mut());
+    let mut found = MaybeUninit::uninit();
+    let mut symbol = ptr::null_mut();
     // SAFETY: the call fills both results if it succeeds. The libraries of the start are never unloaded.
     unsafe {
         let is_found = libc::dladdr1(address, found.as_mut_ptr(), &raw mut symbol, RTLD_DL_SYMENT) != 0;

@@ -48,7 +48,8 @@ impl ServedConnection {
 
     fn execute_control(&self, kind: Kind, frame: &ReceivedFrame) -> Result<Vec<u8>, RequestError> {
         let ServerContext { cuts, restores, .. } = &*self.context;
-        let (id, epoch) = (self.guard.id, frame.header.restore_epoch);
+        let id = self.guard.id;
+        let epoch = frame.header.restore_epoch;
         Ok(match kind {
             Kind::Status => {
                 decode::<()>(self.input.body(frame))?;
@@ -104,7 +105,8 @@ impl ServedConnection {
                 encode(&self.context.pager.as_ref().map(|pager| pager.report()).unwrap_or_default())
             }
             Kind::IsMapped => {
-                let (tag, ServerContext { moves, pager, .. }) = (decode(self.input.body(frame))?, &*self.context);
+                let tag = decode(self.input.body(frame))?;
+                let ServerContext { moves, pager, .. } = &*self.context;
                 moves.check_present()?;
                 encode(&(moves.check().is_err() || pager.as_ref().is_some_and(|pager| pager.may_have_tag(tag))))
             }
@@ -152,7 +154,8 @@ impl ServedConnection {
     /// Rejects a request for the whole memory if the peer has another number of servers, or if a server is
     /// being added.
     fn check_servers(&self) -> Result<(), RequestError> {
-        let (listed, servers) = (self.listed, self.context.servers());
+        let listed = self.listed;
+        let servers = self.context.servers();
         if listed != 0 && listed != servers {
             let message = format!("the cluster has {servers} servers, and the client knows {listed}: try again");
             return Err(RequestError::new(Status::WrongCluster, message));
@@ -238,7 +241,8 @@ impl ServedConnection {
             );
             return Err(RequestError::new(Status::Denied, message));
         }
-        let (peer, own_disk) = (RaftPeer { server: claim.server, disk: claim.disk }, self.context.connector.disk());
+        let peer = RaftPeer { server: claim.server, disk: claim.disk };
+        let own_disk = self.context.connector.disk();
         self.identified = Some(Identified { peer, own_disk });
         self.reply_to_control(frame.header, &encode(&own_disk));
         Ok(())

@@ -342,16 +342,19 @@ pub(super) fn parse<'a>(header: &Header, mut body: &'a [u8]) -> Result<(Prefix, 
     let mut prefix = Prefix::default();
     if header.flags & flags::FENCED != 0 {
         let (fence, rest) = Fence::parse(body)?;
-        (prefix.fence, body) = (Some(fence), rest);
+        prefix.fence = Some(fence);
+        body = rest;
     }
     if header.flags & flags::OWNED != 0 {
         let (generation, rest) = Generation::parse(body)?;
-        (prefix.generation, body) = (Some(generation), rest);
+        prefix.generation = Some(generation);
+        body = rest;
     }
     if header.flags & flags::RETRY_ID != 0 {
         let (id, rest) = RetryId::parse(body)?;
         let is_repeated = header.flags & flags::REPEATED != 0;
-        (prefix.retry_id, body) = (Some(Attempt { id, is_repeated }), rest);
+        prefix.retry_id = Some(Attempt { id, is_repeated });
+        body = rest;
     }
     Ok((prefix, Request::parse(header.kind, body)?))
 }

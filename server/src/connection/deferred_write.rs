@@ -68,7 +68,8 @@ impl ServedConnection {
     #[expect(clippy::boxed_local, reason = "otherwise the stack frame of the caller would contain it")]
     pub(super) fn begin_deferred(&mut self, request: Header, write: Box<DeferredWrite>) {
         let DeferredWrite { prepared, mut counters } = *write;
-        let (activity, totals) = (Arc::clone(&self.guard.activity), Arc::clone(&self.context.counters));
+        let activity = Arc::clone(&self.guard.activity);
+        let totals = Arc::clone(&self.context.counters);
         let origin = self.guard.origin;
         let timed = self.received_at.map(|received_at| (received_at, counters.burst()));
         let reply = self.defer_reply(request, WRITE_UNKNOWN);

@@ -117,7 +117,8 @@ impl ServedConnection {
         }
         self.role = hello.role;
         self.listed = hello.n;
-        let (segment, features) = (&self.context.segment, self.agree_on(hello));
+        let segment = &self.context.segment;
+        let features = self.agree_on(hello);
         let has_id = features & features::CLUSTER_ID != 0;
         let introduction =
             if features & features::SEED != 0 { encode(&self.context.introduction()) } else { Vec::new() };

@@ -67,7 +67,8 @@ impl ServedConnection {
 
     fn emit_to_pager(&mut self, request: Header) -> Result<(), ConnectionEnd> {
         let link: &PagerLink = self.pager_link.as_ref().expect("the connection of a pager");
-        let (at, out) = (self.out.bytes.len(), &mut self.out);
+        let at = self.out.bytes.len();
+        let out = &mut self.out;
         let room = |len| {
             out.make_room(len).then(move || {
                 begin_frame(&mut out.bytes);

@@ -64,7 +64,9 @@ pub(super) struct ApplyBatch {
 
 impl ApplyBatch {
     pub(super) fn of(state: &MetadataState, effects: Vec<(u64, MemoryEffect)>) -> ApplyBatch {
-        let (log_id, index, serial) = (state.log_id(), state.index(), state.serial());
+        let log_id = state.log_id();
+        let index = state.index();
+        let serial = state.serial();
         let is_restored = effects.iter().any(|(_, effect)| *effect == MemoryEffect::Clear);
         let allocated = is_restored.then(|| state.allocated_ranges());
         let removal = state.members().open_removal().cloned();
@@ -128,7 +130,9 @@ impl Applier {
     ) -> (Applier, SyncSender<ApplyBatch>) {
         let (sender, batches) = sync_channel(QUEUE);
         let MetadataContext { segment, connections, replicas, .. } = context;
-        let (segment, connections, replicas) = (Arc::clone(segment), Arc::clone(connections), replicas.clone());
+        let segment = Arc::clone(segment);
+        let connections = Arc::clone(connections);
+        let replicas = replicas.clone();
         let freed = context.pager.clone().map(|pager| FreedBlocks::new(Arc::clone(&segment), pager));
         let applier = Applier {
             id,
@@ -360,8 +364,10 @@ impl Applier {
         }
         let NewOwner { addr, len, .. } = *range;
         let left = len.saturating_sub(STEP_BYTES);
-        let (from, end) = (addr + left - self.own.start, addr + len - self.own.start);
-        let (reason, bytes) = ("it was freed, and has another owner", addr - self.own.start..end);
+        let from = addr + left - self.own.start;
+        let end = addr + len - self.own.start;
+        let reason = "it was freed, and has another owner";
+        let bytes = addr - self.own.start..end;
         if let Some(Err(error)) =
             self.pager.as_ref().map(|pager| pager.revoke(reason, bytes, |claim| claim.is_allocation))
         {
@@ -402,7 +408,8 @@ mod tests {
     use crate::threads::spawn;
 
     fn applier(scratch: &Scratch) -> (Applier, SyncSender<ApplyBatch>) {
-        let (config, connections) = (scratch.cluster.config(), Connections::new(4, None, 0));
+        let config = scratch.cluster.config();
+        let connections = Connections::new(4, None, 0);
         let connector = PeerConnector::new(&config, 0, None, None, Arc::clone(&scratch.segment));
         let transport = RaftTransport::new(0, sync_channel(1).0, connector, Arc::new(PeerStates::new(0, 2)), spawn);
         let context = MetadataContext {
@@ -462,14 +469,16 @@ mod tests {
 
     #[test]
     fn a_raft_snapshot_may_end_any_allocation() {
-        let (scratch, [early, late]) = (Scratch::new(), early_and_late_state());
+        let scratch = Scratch::new();
+        let [early, late] = early_and_late_state();
         apply(&scratch, vec![ApplyBatch::whole(&early), ApplyBatch::whole(&late)]);
         assert_eq!(scratch.segment.ended_index(late.log_id()), 5);
     }
 
     #[test]
     fn a_restart_accepts_no_generation_before_the_last_end() {
-        let (scratch, [early, late]) = (Scratch::new(), early_and_late_state());
+        let scratch = Scratch::new();
+        let [early, late] = early_and_late_state();
         let end = || ApplyBatch::of(&late, vec![(5, MemoryEffect::End { generation: late.serial(), addr: 0, len: 1 })]);
         apply(&scratch, vec![ApplyBatch::whole(&early), end()]);
         let (mut restarted, _) = applier(&scratch);

@@ -362,7 +362,8 @@ impl Driver {
                 self.node.connected(&address, peer);
                 if self.node.leader() == Some(peer) {
                     // A learner hears a new leader before it has the connection for its requests.
-                    (self.must_resend, self.next_describe_ms) = (true, 0);
+                    self.must_resend = true;
+                    self.next_describe_ms = 0;
                 }
             }
             DriverEvent::Disconnected(address, peer) => self.node.disconnected(&address, peer),
@@ -408,7 +409,8 @@ impl Driver {
     }
 
     fn memory_report(&self) -> MemoryReport {
-        let (segment, gate) = (&self.segment, self.segment.move_gate());
+        let segment = &self.segment;
+        let gate = self.segment.move_gate();
         let contents = match gate.stage {
             Stage::Open if self.has_memory() => Contents::Open(gate.attempt),
             Stage::Closed => Contents::Closed(gate.attempt),
@@ -493,7 +495,9 @@ impl Driver {
     /// Corrects a stale record of this process.
     fn describe(&mut self, now_ms: u64) {
         if self.has_stale_record() && self.node.leader().is_some() && now_ms >= self.next_describe_ms {
-            let (own, location, versions) = (self.node.peer(), self.node.location(), self.version.versions);
+            let own = self.node.peer();
+            let location = self.node.location();
+            let versions = self.version.versions;
             self.next_describe_ms = now_ms + DESCRIBE_DELAY_MS * u64::from(patience(self.size.0.servers()));
             let command =
                 Command::Describe { server: own.server, disk: own.disk, location: location.clone(), versions };
@@ -612,7 +616,8 @@ impl Driver {
             None => LogStore::open(&self.path)?.0,
         };
         store.write(unsaved)?;
-        (self.store, self.unsaved) = (Some(store), None);
+        self.store = Some(store);
+        self.unsaved = None;
         self.transport.connector().set_disk(self.node.peer().disk);
         self.node.set_time(boot_time_ms());
         let committed = self.node.advance();

@@ -208,7 +208,8 @@ impl FenceTable {
     /// Publishes the last entry that was applied to the memory, and the last one whose fences were applied.
     pub(super) fn publish(&self, index: u64, fences_index: u64) {
         let mut progress = self.progress.lock();
-        (progress.index, progress.fences_index) = (index, fences_index);
+        progress.index = index;
+        progress.fences_index = fences_index;
         drop(progress);
         self.advanced.notify_all();
     }

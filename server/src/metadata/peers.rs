@@ -108,7 +108,8 @@ impl PeerStates {
         let mut known = self.known.lock();
         let before = known.first_hand(server);
         let Some(heard) = known.heard.get_mut(server as usize).filter(|_| server != self.own) else { return };
-        (heard.at, heard.state) = (Some(Instant::now()), state.or(heard.state));
+        heard.at = Some(Instant::now());
+        heard.state = state.or(heard.state);
         if heard.state != before {
             self.signal(&mut known);
         }
@@ -125,7 +126,8 @@ impl PeerStates {
         for &(server, state) in unwell {
             states.get_mut(server as usize).into_iter().for_each(|place| *place = state);
         }
-        let (list, had_list) = (Some((from, states)), known.recent_list().is_some());
+        let list = Some((from, states));
+        let had_list = known.recent_list().is_some();
         known.listed_at = Some(Instant::now());
         if known.list != list || !had_list {
             known.list = list;
@@ -143,7 +145,8 @@ impl PeerStates {
                 && let Some(listed) = known.listed(server)
             {
                 let heard = &mut known.heard[server as usize];
-                (heard.at, heard.state) = (Some(Instant::now()), Some(PeerState { is_whole: false, ..listed }));
+                heard.at = Some(Instant::now());
+                heard.state = Some(PeerState { is_whole: false, ..listed });
             }
         }
         known.links.clone_from(links);

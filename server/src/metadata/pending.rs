@@ -309,7 +309,8 @@ mod tests {
             result.try_recv().ok().map(Result::unwrap).map(|reply| reply.ended_on.first().map_or(0, |_| reply.index))
         };
         assert_eq!(index(&wait(&tracker, 1..=1, 7)), Some(0));
-        let (later, both) = (wait(&tracker, 1..=1, 9), wait(&tracker, 1..=2, 7));
+        let later = wait(&tracker, 1..=1, 9);
+        let both = wait(&tracker, 1..=2, 7);
         tracker.set_applied(1, 8);
         assert_eq!((index(&later), index(&both)), (None, None));
         tracker.set_applied(2, 8);

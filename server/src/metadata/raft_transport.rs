@@ -137,7 +137,8 @@ impl RaftTransport {
     }
 
     fn start_sender(&self, state: &mut PeerSenders, server: u32, address: &str) {
-        let (queue, changed) = (Mutex::default(), Condvar::new());
+        let queue = Mutex::default();
+        let changed = Condvar::new();
         let context = Arc::clone(&self.context);
         let sender = Arc::new(PeerSender { server, address: address.to_owned(), context, queue, changed });
         let run = Arc::clone(&sender);
@@ -261,7 +262,8 @@ impl PeerSender {
         self.queue.lock().disk = Some(peer.disk);
         // These events wait for room, because the node must know each connection. They fail if the driver has ended.
         let _ = self.context.driver.send(DriverEvent::Connected(self.address.clone(), peer));
-        let (mut frames, mut next_alive) = (Vec::new(), Instant::now());
+        let mut frames = Vec::new();
+        let mut next_alive = Instant::now();
         while let Some(messages) = self.next(&mut next_alive).filter(|_| self.context.connector.disk() == own_disk) {
             if let Err(error) = self.send(&mut connection, &mut frames, messages) {
                 tracing::debug!(?peer, %error, "connection for the metadata lost");

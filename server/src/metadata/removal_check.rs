@@ -51,8 +51,10 @@ struct Search {
 
 impl RemovalChecker {
     pub(super) fn new(id: u32, context: &MetadataContext, events: SyncSender<DriverEvent>) -> RemovalChecker {
-        let (segment, connections) = (Arc::clone(&context.segment), Arc::clone(&context.connections));
-        let (replicas, pager) = (context.replicas.clone(), context.pager.clone());
+        let segment = Arc::clone(&context.segment);
+        let connections = Arc::clone(&context.connections);
+        let replicas = context.replicas.clone();
+        let pager = context.pager.clone();
         RemovalChecker {
             id,
             is_removed: context.is_removed,

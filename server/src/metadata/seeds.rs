@@ -48,7 +48,8 @@ pub(super) fn run(
         seeds.iter().take(MAX_ASKED).take_while(runs).for_each(|seed| _ = hear(seed));
     }
     let _ = driver.send(DriverEvent::SeedsAsked);
-    let (mut delay, mut next) = (FIRST_DELAY, 0);
+    let mut delay = FIRST_DELAY;
+    let mut next = 0;
     while wakes.recv_timeout(std::mem::replace(&mut delay, INTERVAL)) != Err(RecvTimeoutError::Disconnected) {
         let summary = status.summary();
         if connector.has_met_stray_founder() && summary.leads {

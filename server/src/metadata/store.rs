@@ -237,7 +237,8 @@ struct Tables<'a> {
 
 impl<'a> Tables<'a> {
     fn open(transaction: &'a WriteTransaction) -> Result<Tables<'a>, redb::Error> {
-        let (log, snapshots) = (transaction.open_table(LOG)?, transaction.open_table(SNAPSHOTS)?);
+        let log = transaction.open_table(LOG)?;
+        let snapshots = transaction.open_table(SNAPSHOTS)?;
         Ok(Tables { log, snapshots, rest: transaction.open_table(REST)? })
     }
 
@@ -250,7 +251,8 @@ impl<'a> Tables<'a> {
     ) -> Result<u64, redb::Error> {
         let replaces_log = last.filter(|last| last.snapshot.is_some());
         let dropped_up_to = replaces_log.map_or(0, |last| last.forget_up_to.unwrap_or(u64::MAX));
-        let (mut count, mut hard_state) = (0, None);
+        let mut count = 0;
+        let mut hard_state = None;
         for batch in records {
             self.add(&batch, dropped_up_to)?;
             hard_state = batch.hard_state.or(hard_state);
@@ -506,7 +508,8 @@ mod tests {
         for _ in 0..200 {
             let mut damaged = bytes.clone();
             for _ in 0..rng.usize(1..4) {
-                let (at, len) = (used[rng.usize(..used.len())], rng.usize(1..200));
+                let at = used[rng.usize(..used.len())];
+                let len = rng.usize(1..200);
                 damaged.iter_mut().skip(at).take(len).for_each(|byte| *byte = rng.u8(..));
             }
             std::fs::write(&path, &damaged).unwrap();

@@ -76,7 +76,9 @@ impl WriteAheadLog {
 
     /// Begins a new lap. The records of the previous one are no longer needed.
     pub(super) fn begin_lap(&mut self, lap: u64) {
-        (self.lap, self.number, self.offset) = (lap, 0, HEADER_BYTES);
+        self.lap = lap;
+        self.number = 0;
+        self.offset = HEADER_BYTES;
     }
 
     /// Makes a batch durable. Returns false if the database must take it instead: a Raft snapshot is long, and dropped
@@ -92,7 +94,8 @@ impl WriteAheadLog {
             return Ok(false);
         }
         self.file.write_all_at(&bytes, self.offset)?;
-        (self.number, self.offset) = (self.number + 1, end);
+        self.number = self.number + 1;
+        self.offset = end;
         Ok(true)
     }
 

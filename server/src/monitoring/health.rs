@@ -251,7 +251,8 @@ impl ServerContext {
     }
 
     fn shortage(&self) -> Option<Problem> {
-        let (taken, size) = (self.metadata.status.summary().counts.taken_bytes, self.space.size());
+        let taken = self.metadata.status.summary().counts.taken_bytes;
+        let size = self.space.size();
         let percent = u128::from(taken) * 100 / u128::from(size);
         let text = format!("the cluster is nearly full: allocations take {percent}% of {}", format_size(size));
         (percent >= NEARLY_FULL_PERCENT).then(|| Problem::new(ProblemKind::NearlyFull, text, Remedy::FreeMemory))
@@ -315,7 +316,8 @@ impl ServerContext {
     pub(crate) fn monitor_health(&self) {
         // Servers that have sent a message since the start of this one, and whether each is gone now.
         let mut gone = BTreeMap::new();
-        let (mut is_loss_logged, mut reported) = (false, Vec::new());
+        let mut is_loss_logged = false;
+        let mut reported = Vec::new();
         let peers = &self.metadata.peers;
         while !self.is_stopping() {
             if !is_loss_logged && let Some(problem) = self.lost_name() {

@@ -40,7 +40,8 @@ fn state(context: &ServerContext, page: &mut MetricsPage) {
 }
 
 fn peers(context: &ServerContext, page: &mut MetricsPage) {
-    let (states, placement) = (context.metadata.peers.all(), context.placement());
+    let states = context.metadata.peers.all();
+    let placement = context.placement();
     let replicas = placement.replicas();
     let reachable = (0..).zip(&states).filter(|(server, state)| *server != context.id && state.is_some()).count();
     let denied = context.metadata.peers.denied();

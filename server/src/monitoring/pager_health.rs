@@ -70,7 +70,8 @@ impl PagerHealth {
 
 fn expired_writer(pager: &PagerReport) -> Problem {
     let (machine, held) = (&pager.machine, poisoned_blocks(pager.poisoned_blocks));
-    let (quiet_s, left_s) = (pager.quiet_ms / 1000, pager.expel_in_ms.div_ceil(1000));
+    let quiet_s = pager.quiet_ms / 1000;
+    let left_s = pager.expel_in_ms.div_ceil(1000);
     let text = format!(
         "the pager of machine {machine:?} has been expired for {quiet_s} s with {held}, and is given up in {left_s} s"
     );

@@ -60,7 +60,8 @@ impl ServerContext {
             let counts = self.metadata.status.summary().counts;
             self.segment.bytes_used() == 0 && counts.allocations == 0 && counts.sessions == 0
         };
-        let (_turn, state) = (self.moves.turn(), self.segment.memory_state());
+        let _turn = self.moves.turn();
+        let state = self.segment.memory_state();
         if let Some(on_invited) = self.on_invited.as_ref().filter(|_| is_unused()) {
             self.segment.set_memory_state(MemoryState::New);
             self.connections.wait_for_requests(0);

@@ -105,7 +105,8 @@ impl ServerContext {
         // A pager keeps the blocks that it does not return, or fetches again. The target inherits their holders.
         let _ = self.own_pager().recall_all();
         let turn = self.moves.turn_within(TURN_TIMEOUT).ok_or("the server is zeroing memory for a new owner")?;
-        let (open, closed) = (self.segment.move_gate(), self.closed_gate(copy.attempt)?);
+        let open = self.segment.move_gate();
+        let closed = self.closed_gate(copy.attempt)?;
         self.cuts.interrupt("the server is being moved", || {
             if !self.moves.close(&turn, closed) {
                 return Err("a restore has begun".to_owned());

@@ -39,7 +39,8 @@ impl ServerContext {
 
     /// Replaces an incomplete or stale copy by new memory. Its report then shows that the memory of the server is lost.
     pub(super) fn discard_memory(&self) -> Result<(), String> {
-        let (turn, attempt) = (self.moves.turn(), self.segment.move_gate().attempt);
+        let turn = self.moves.turn();
+        let attempt = self.segment.move_gate().attempt;
         if self.moves.next_step() == Some(Step::Discard) {
             self.empty_memory(&turn, attempt)?;
             self.moves.set_gate(&turn, Gate { stage: Stage::Empty, attempt });
@@ -146,7 +147,8 @@ impl ServerContext {
             self.store_part(&part, bytes);
             let blocks = part.blocks.len() as u64;
             self.moves.update(attempt, |progress| progress.copied_bytes += blocks * BLOCK_SIZE);
-            (remaining.start, copied) = (part.scanned.end, copied + blocks);
+            remaining.start = part.scanned.end;
+            copied = copied + blocks;
         }
         Ok(copied)
     }

@@ -82,7 +82,8 @@ impl AddressBook {
 
     /// Sets the kept seeds. Returns their text for the segment: a line for each, as many as fit.
     pub(crate) fn keep(&self, seeds: impl IntoIterator<Item = (u32, String)>) -> String {
-        let (mut kept, mut text) = (Vec::new(), String::new());
+        let mut kept = Vec::new();
+        let mut text = String::new();
         for seed in seeds {
             let line = format!("{} {}\n", seed.0, seed.1);
             let is_own = seed.0 == self.own && seed.1 == self.own_address;

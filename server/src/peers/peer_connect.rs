@@ -78,7 +78,8 @@ impl PeerConnector {
     ) -> PeerConnector {
         let mut token = [0; 16];
         getrandom::fill(&mut token).expect("the operating system has random numbers");
-        let (token, book) = (Uuid::from_bytes(token), Arc::new(AddressBook::new(config, id, &segment.seeds())));
+        let token = Uuid::from_bytes(token);
+        let book = Arc::new(AddressBook::new(config, id, &segment.seeds()));
         // The HELLO matches any number of servers: while the cluster grows, one server may know of more than the other.
         let hello = Hello { features: features::CLUSTER_ID, ..Hello::new(config.name(), Role::Node, 0, config.k()) };
         PeerConnector {
@@ -226,7 +227,8 @@ impl PeerConnector {
 
     fn dial(&self, address: &str, peer: u32, timeout: Duration) -> Result<Connection, ConnectError> {
         let connection = self.open_any_cluster(address, peer, timeout)?;
-        let (own, theirs) = (self.segment.log_id(), connection.handshake().welcome.cluster_id());
+        let own = self.segment.log_id();
+        let theirs = connection.handshake().welcome.cluster_id();
         if own != 0 && theirs.is_some_and(|theirs| theirs != own) {
             self.note_stray(peer);
             let endpoint = connection.endpoint().clone();

@@ -467,7 +467,8 @@ impl mcomp_quorum::Results<BlockOpReply> for PackedResults {
     }
 
     fn find(&self, id: OpId) -> Option<BlockOpReply> {
-        let (session, number) = (id.session.to_le_bytes(), id.number.to_le_bytes());
+        let session = id.session.to_le_bytes();
+        let number = id.number.to_le_bytes();
         let (kept, _) = self.bytes().as_chunks::<{ OpResult::LEN }>();
         // The number is compared first, because it differs more often.
         let found = kept.iter().find(|bytes| bytes[8..16] == number && bytes[..8] == session)?;
@@ -528,7 +529,8 @@ mod tests {
 
     #[test]
     fn a_whole_block_is_written_like_a_patch() {
-        let (mut whole, mut patched) = (blank(), blank());
+        let mut whole = blank();
+        let mut patched = blank();
         let id = |number| OpId { session: 1, number };
         for (number, fence) in [(1, 5), (2, 7), (3, 3)] {
             let new = [number as u8; BLOCK_LEN];
@@ -646,7 +648,8 @@ mod tests {
 
     #[test]
     fn packed_results_behave_like_unpacked_ones() {
-        let (mut packed, mut unpacked) = (PackedResults::default(), RecentResults::<BlockOpReply>::default());
+        let mut packed = PackedResults::default();
+        let mut unpacked = RecentResults::<BlockOpReply>::default();
         for number in 0..3 * MAX_RESULTS as u64 {
             let id = OpId { session: number % 5, number: number * 7 };
             let reply = BlockOpReply {

@@ -227,7 +227,9 @@ impl Replicas {
             }
             Request::WriteV(ranges, data) => {
                 // All writes to one block are one operation, because they share a retry id.
-                let (mut ops, mut places, mut rest) = (Vec::new(), HashMap::new(), data);
+                let mut ops = Vec::new();
+                let mut places = HashMap::new();
+                let mut rest = data;
                 for (addr, len) in ranges.iter() {
                     let (head, tail) = rest.split_at(len as usize);
                     let write = Request::Write { addr, data: head };
@@ -275,7 +277,8 @@ impl Replicas {
         }
         memory::check_elements(accumulation, ranges)?;
         if blocks.len() > limits::MAX_RANGES {
-            let (count, max) = (blocks.len(), limits::MAX_RANGES);
+            let count = blocks.len();
+            let max = limits::MAX_RANGES;
             let message = format!("the ranges lie in {count} replicated blocks: send at most {max} in one request");
             return Err(RequestError::new(Status::TooLarge, message));
         }
@@ -312,7 +315,8 @@ impl Replicas {
     }
 
     fn compare(&self, addr: u64, data: &[u8], requester: Requester, out: &mut Vec<u8>) -> Result<(), RequestError> {
-        let (mut at, mut first) = (0, u64::MAX);
+        let mut at = 0;
+        let mut first = u64::MAX;
         self.for_each_part(&self.parts(addr, data.len() as u64)?, requester, |bytes| {
             let expected = &data[at..at + bytes.len()];
             if bytes != expected {
@@ -336,7 +340,8 @@ impl Replicas {
         let steps = (before + len).div_ceil(step);
         for count in 0..steps {
             let index = if to > from { steps - 1 - count } else { count };
-            let (at, end) = ((index * step).saturating_sub(before), ((index + 1) * step - before).min(len));
+            let at = (index * step).saturating_sub(before);
+            let end = ((index + 1) * step - before).min(len);
             let mut bytes = Vec::with_capacity((end - at) as usize);
             let failed = |error| if count > 0 { partly_done(error) } else { error };
             self.append(&self.parts(from + at, end - at)?, requester, &mut bytes).map_err(failed)?;
@@ -353,7 +358,8 @@ impl Replicas {
         let mut parts = Vec::with_capacity((len / BLOCK_SIZE) as usize + 2);
         let mut done = 0;
         while done < len {
-            let (block, within) = ((addr + done) / BLOCK_SIZE, (addr + done) % BLOCK_SIZE);
+            let block = (addr + done) / BLOCK_SIZE;
+            let within = (addr + done) % BLOCK_SIZE;
             let part_len = (BLOCK_SIZE - within).min(len - done);
             if self.replica_of(self.id, block).is_none() {
                 let message = format!("this server has no replica of all blocks at address {addr} + {len} bytes");
@@ -547,11 +553,13 @@ fn emit_result(
     out: &mut Vec<u8>,
 ) -> Result<(), RequestError> {
     let Request::Read { addr, len } = *request else { return emit_write_result(request.kind(), results, out) };
-    let (mut within, mut left) = ((addr % BLOCK_SIZE) as usize, len as usize);
+    let mut within = (addr % BLOCK_SIZE) as usize;
+    let mut left = len as usize;
     for result in results {
         let part = left.min(BLOCK_LEN - within);
         out.extend_from_slice(&contents_of(result, requester)?.bytes[within..within + part]);
-        (left, within) = (left - part, 0);
+        left = left - part;
+        within = 0;
     }
     Ok(())
 }
@@ -585,7 +593,11 @@ fn contents_of(result: &BlockOpResult, requester: Requester) -> Result<&BlockCon
 /// Combines the results of a write. If all blocks were written, returns the last reply. If none was, the write had no
 /// effect. Otherwise the outcome is unknown.
 fn write_result(results: &[BlockOpResult]) -> Result<Option<BlockOpReply>, RequestError> {
-    let (mut last, mut is_written, mut is_unknown, mut is_missing, mut is_fenced) = (None, false, false, false, false);
+    let mut last = None;
+    let mut is_written = false;
+    let mut is_unknown = false;
+    let mut is_missing = false;
+    let mut is_fenced = false;
     let mut is_behind = false;
     // Set if a retry id has expired.
     let mut clock = None;

@@ -162,7 +162,8 @@ mod tests {
         let running = Running::start();
         let envelope =
             Envelope { from: 1, epoch: 2, restore_epoch: 3, cut_epoch: 4, is_held: false, reads_yours: false };
-        let (mut copied, mut sharing) = (OutgoingFrame::new(&envelope, 0), OutgoingFrame::new(&envelope, 0));
+        let mut copied = OutgoingFrame::new(&envelope, 0);
+        let mut sharing = OutgoingFrame::new(&envelope, 0);
         for block in 0..5 {
             let contents = BlockBuffer::copied(&[block as u8; BLOCK_LEN]);
             let fences = [BlockFence::default(); 2];

@@ -36,7 +36,8 @@ impl NewOwner {
             MemoryEffect::Seal { addr, len } => (addr, len, true),
             _ => return None,
         };
-        let (from, to) = (addr.max(within.start), (addr + len).min(within.end));
+        let from = addr.max(within.start);
+        let to = (addr + len).min(within.end);
         (from < to).then(|| NewOwner { addr: from, len: to - from, index, keeps_contents })
     }
 }
@@ -81,7 +82,8 @@ impl Replicas {
     /// Prepares ranges of one home server, in log order. Those that were prepared before are the first ones. Returns
     /// false if this must be repeated.
     pub(crate) fn prepare_in_order(&self, ranges: &[NewOwner]) -> bool {
-        let (mut done, mut open) = (0, ranges.len());
+        let mut done = 0;
+        let mut open = ranges.len();
         while done < open {
             let middle = (done + open) / 2;
             match self.was_prepared(&ranges[middle]) {

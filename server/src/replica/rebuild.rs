@@ -124,7 +124,8 @@ impl Replicas {
     /// step. This waits until the servers nearby are complete, because the next step takes replicas from one of them.
     fn report_received_copies(&self, metadata: &impl MetadataAccess) {
         let memory = Uuid::from_bytes(self.segment.segment_id());
-        let (shape, replicas) = (self.placement.shape(), self.replicas);
+        let shape = self.placement.shape();
+        let replicas = self.replicas;
         let nearby = vicinity(self.placement, self.id);
         while !self.is_stopping() {
             // Read before the others are asked. If one of them loses its memory afterwards, a new epoch begins.

@@ -66,7 +66,8 @@ impl Replicas {
         match incoming(&message.word) {
             IncomingMessage::GetDigest => {
                 if let Some(digest) = self.digest(membership, block) {
-                    let (attempt, word) = (message.attempt, ReplicaMessage::DigestValue(digest));
+                    let attempt = message.attempt;
+                    let word = ReplicaMessage::DigestValue(digest);
                     out.push(envelope.from, &BlockMessage { block, attempt, word });
                 }
             }

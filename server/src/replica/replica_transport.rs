@@ -106,7 +106,8 @@ impl ReplicaTransport {
     ) -> ReplicaTransport {
         let sender = |peer: u32| {
             let listed = config.servers()[peer as usize].address.to_string();
-            let (queue, changed) = (Mutex::default(), Condvar::new());
+            let queue = Mutex::default();
+            let changed = Condvar::new();
             let liveness = Liveness::new(Instant::now());
             Arc::new(ReplicaSender { peer, listed, connector: connector.clone(), liveness, queue, changed })
         };
@@ -120,7 +121,8 @@ impl ReplicaTransport {
         heartbeat: impl Fn(u32) -> OutgoingFrame + Clone + Send + 'static,
     ) -> Vec<(String, Box<dyn FnOnce() + Send>)> {
         let run = |sender: &Arc<ReplicaSender>| {
-            let (sender, heartbeat) = (Arc::clone(sender), heartbeat.clone());
+            let sender = Arc::clone(sender);
+            let heartbeat = heartbeat.clone();
             let run: Box<dyn FnOnce() + Send> = Box::new(move || sender.run(&heartbeat));
             run
         };
@@ -139,7 +141,9 @@ impl ReplicaTransport {
     /// have lost it with their memory.
     pub(super) fn restore_epoch(&self, is_stopping: impl Fn() -> bool) -> Option<(u64, bool)> {
         let others = self.senders.iter().flatten().filter(|sender| !self.is_neighbour(sender.peer));
-        let (mut newest, mut is_restoring, mut has_all) = (0, false, true);
+        let mut newest = 0;
+        let mut is_restoring = false;
+        let mut has_all = true;
         for sender in self.running().chain(others) {
             if is_stopping() {
                 return None;
@@ -498,7 +502,8 @@ mod tests {
         let state = SendState { connection, frames: Vec::new(), sent: 0, number: 0, generation: 0 };
         let queue = FrameQueue { is_connected: true, idle: Some(Box::new(state)), ..FrameQueue::default() };
         let connector = PeerConnector::new(&running.config, 1, None, None, Arc::clone(&running.server.context.segment));
-        let (queue, changed) = (Mutex::new(queue), Condvar::new());
+        let queue = Mutex::new(queue);
+        let changed = Condvar::new();
         let liveness = Liveness::new(Instant::now());
         let sender = ReplicaSender { peer: 0, listed: String::new(), connector, liveness, queue, changed };
         let envelope =

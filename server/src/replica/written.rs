@@ -26,7 +26,8 @@ impl AllocatedBlocks {
     }
 
     fn set(&mut self, block: u64, is_allocated: bool) {
-        let (word, bit) = (&mut self.0[(block / 64) as usize], 1 << (block % 64));
+        let word = &mut self.0[(block / 64) as usize];
+        let bit = 1 << (block % 64);
         *word = if is_allocated { *word | bit } else { *word & !bit };
     }
 

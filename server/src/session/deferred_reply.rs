@@ -196,8 +196,8 @@ mod tests {
 
     fn lend_with(on_timeout: TimeoutReply) -> (DeferredReply, Arc<LentEncoder>, Stream, Arc<LiveCounters>) {
         let (near, far) = UnixStream::pair().unwrap();
-        let (header, counters) =
-            (Header { kind: Kind::Command as u8, request_id: 7, ..Header::default() }, Arc::default());
+        let header = Header { kind: Kind::Command as u8, request_id: 7, ..Header::default() };
+        let counters = Arc::default();
         let encoder = FrameEncoder { checksum: true, signer: None };
         let (reply, lent) = DeferredReply::new(Stream::from(near), header, encoder, on_timeout, Arc::clone(&counters));
         (reply, lent, Stream::from(far), counters)

@@ -251,7 +251,8 @@ mod tests {
     fn an_origin_displaces_its_own_records_first() {
         let scratch = Scratch::new();
         let records = ProgressRecords::load(Arc::clone(&scratch.segment));
-        let (share, [second, third]) = (scratch.segment.progress_records() / 2, [2, 3].map(PeerOrigin::User));
+        let share = scratch.segment.progress_records() / 2;
+        let [second, third] = [2, 3].map(PeerOrigin::User);
         assert!(leave(&records, 1, ORIGIN, true));
         assert!((10_000..=10_000 + share).all(|session| leave(&records, session, second, true)));
         assert!(!leave(&records, 10_000, second, false), "the origin had half of all records");

@@ -57,7 +57,8 @@ impl Default for Waiters {
 impl Waiters {
     /// Adds a connection. It gets each later wake, also one that arrives before it sleeps.
     pub(crate) fn register(&self, addr: u64, until: Until, connection: u64) -> Waiter<'_> {
-        let (key, (sender, notified)) = ((addr, connection), channel());
+        let key = (addr, connection);
+        let (sender, notified) = channel();
         self.sleeping.lock().insert(key, (until, sender));
         self.total.fetch_add(1, Relaxed);
         self.bucket(addr).fetch_add(1, Relaxed);

@@ -186,7 +186,8 @@ impl Copier {
 
     /// Copies until no copy is missing, or the remaining ones would probably fail. The error is the last one.
     fn copy_missing(&mut self, backup: &Folder) -> Result<(), FileError> {
-        let (mut result, mut tried) = (Ok(()), HashSet::new());
+        let mut result = Ok(());
+        let mut tried = HashSet::new();
         loop {
             let originals = self.scan().inspect_err(|error| self.report(error, &[]))?;
             let exists = |name: &String| originals.iter().any(|original| original.name == *name);

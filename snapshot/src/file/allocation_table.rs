@@ -405,7 +405,8 @@ impl<H: FnMut(&[u8])> TableReader<'_, H> {
 
     fn refill(&mut self) -> Result<(), FileError> {
         self.part.drain(..std::mem::take(&mut self.processed));
-        let (before, more) = (self.part.len(), self.left.min(PART_BYTES));
+        let before = self.part.len();
+        let more = self.left.min(PART_BYTES);
         self.part.resize(before + more as usize, 0);
         let fresh = &mut self.part[before..];
         self.source.read(FilePart::Allocations, self.at, fresh)?;

@@ -194,7 +194,8 @@ struct FolderIndex {
 impl FolderIndex {
     fn scan(dir: &Dir) -> Result<FolderIndex, FileError> {
         let names = dir.names()?.into_iter().filter(|name| is_snapshot_name(name));
-        let (mut files_by_cut, mut read_error) = (Vec::new(), None);
+        let mut files_by_cut = Vec::new();
+        let mut read_error = None;
         for name in names {
             match peek(dir, &name) {
                 // A file with its original name comes first, because a copy may be damaged.

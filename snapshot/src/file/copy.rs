@@ -82,7 +82,8 @@ impl SnapshotFile {
         }
         // The bytes must come from the disk or the file server.
         copy.leave_cache();
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
         for (offset, len) in steps(self.file_bytes()) {
             observer.go_on().map_err(io_error("read", &copy.path))?;
             ours.resize(len, 0);
@@ -160,7 +161,8 @@ impl Dir {
             let stored = Location::of(&path).and_then(|object| object.put(size, read_at, on_upload));
             return stored.map_err(io_error("write", &path));
         }
-        let (temp, mut buffer) = (TempFile::create(self)?, Vec::new());
+        let temp = TempFile::create(self)?;
+        let mut buffer = Vec::new();
         for (offset, len) in steps(size) {
             buffer.resize(len, 0);
             let copied = read_at(&mut buffer, offset).and_then(|()| calls::write_all(temp.file(), &buffer));

@@ -57,7 +57,8 @@ pub(super) fn write(dir: &Dir, meta: &Meta, memory: &[u8], wanted: impl Fn(u64) 
     // Chunks can come in any order.
     ranges.reverse();
     for range in ranges {
-        let (at, len) = (range.first * BLOCK_BYTES, range.blocks * BLOCK_BYTES);
+        let at = range.first * BLOCK_BYTES;
+        let len = range.blocks * BLOCK_BYTES;
         let bytes = &memory[at as usize..(at + len) as usize];
         writer.append(&EncodedChunk::encode(meta.cut, at, bytes, 1).unwrap()).unwrap();
     }

@@ -152,7 +152,8 @@ impl Folder {
     ///
     /// The errors of [`Folder::prune`].
     pub fn prune_shared(&self, newest: &Meta, keep: usize) -> Result<Pruned, FileError> {
-        let (owner, head) = (Some(newest.cluster_id), Some(newest.cut));
+        let owner = Some(newest.cluster_id);
+        let head = Some(newest.cut);
         let rules = Retention { keep, scope: PruneScope::Scheduled, owner, head, verifies_all: false };
         self.retain(&newest.cluster, rules, None, &mut |_, _| {})
     }
@@ -232,8 +233,10 @@ impl Folder {
     /// A file that is gone was probably replaced by a newer one, so the folder is listed again. A file that is gone and
     /// still listed counts as one that could not be read.
     pub(crate) fn scan(&self) -> Result<(Vec<SnapshotEntry>, Option<FileError>), FileError> {
-        let (mut entries, mut unread) = (Vec::new(), None);
-        let (mut listed, mut gone) = (HashSet::new(), HashSet::new());
+        let mut entries = Vec::new();
+        let mut unread = None;
+        let mut listed = HashSet::new();
+        let mut gone = HashSet::new();
         for listing in 1..=MAX_LISTINGS {
             let gone_before = gone.len();
             for name in self.names()? {
@@ -292,7 +295,9 @@ pub(super) fn remove_children_first(
     spent: Vec<SnapshotEntry>,
     mut remove: impl FnMut(&str) -> Result<(), FileError>,
 ) -> Result<Vec<SnapshotEntry>, FileError> {
-    let (mut removed, mut denial, mut needed) = (Vec::new(), None, HashSet::<Uuid>::new());
+    let mut removed = Vec::new();
+    let mut denial = None;
+    let mut needed = HashSet::<Uuid>::new();
     for entry in spent {
         let Some(meta) = &entry.meta else { continue };
         let parent = meta.parent.map(|parent| parent.cut);

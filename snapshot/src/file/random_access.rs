@@ -50,7 +50,8 @@ impl Chain {
                 continue;
             }
             let memory = cache.of_file(part.file).load(file, part.chunk)?;
-            let (from, to) = (in_buffer(part.address), in_buffer(part.end));
+            let from = in_buffer(part.address);
+            let to = in_buffer(part.end);
             into[done..from].fill(0);
             into[from..to].copy_from_slice(&memory[part.within(entry)]);
             done = to;
@@ -61,7 +62,8 @@ impl Chain {
 
     /// Returns the addresses of a range that is inside the memory, and has no poisoned block.
     pub(crate) fn check_readable(&self, address: u64, len: u64) -> Result<Range<u64>, FileError> {
-        let (end, space_bytes) = (address.saturating_add(len), self.meta().space_bytes());
+        let end = address.saturating_add(len);
+        let space_bytes = self.meta().space_bytes();
         let exceeds = || format!("{len} bytes at {address:#x} exceed its memory of {space_bytes} bytes");
         ensure(end <= space_bytes, FilePart::File, exceeds).map_err(|fault| fault.given())?;
         self.reject_poisoned_in(address..end, "a copy of these bytes")?;
@@ -107,7 +109,9 @@ mod tests {
     #[test]
     fn damage_after_the_opening_fails_only_the_reads_of_its_chunk() {
         let folder = tempfile::tempdir().unwrap();
-        let (dir, parent, old) = (Dir::open(folder.path()).unwrap(), full(1, 8), noise(1, 4096));
+        let dir = Dir::open(folder.path()).unwrap();
+        let parent = full(1, 8);
+        let old = noise(1, 4096);
         let damaged = write_chunks(&dir, &parent, &[(0, &old), (0x1000, &old), (0x2000, &old)]).path;
         let chain = Chain::open(write_chunks(&dir, &incremental(2, &parent), &[(0x2000, &[7; 4096])]).path).unwrap();
         let file = OpenOptions::new().write(true).open(&damaged).unwrap();

@@ -228,7 +228,8 @@ impl SnapshotFile {
         head.resize(HEADER_BYTES + server_section_bytes(meta.n()), 0);
         source.read(FilePart::Servers, HEADER_BYTES as u64, &mut head[HEADER_BYTES..])?;
         parse_servers(&mut meta, &head[HEADER_BYTES..]).map_err(in_file)?;
-        let (at, space_bytes) = (head.len() as u64, meta.space_bytes());
+        let at = head.len() as u64;
+        let space_bytes = meta.space_bytes();
         let chunks_at = at.saturating_add(allocations_bytes.unwrap_or(0));
         let tail = read_tail(&source, chunks_at, key.is_some())?;
         let mut hasher = blake3::Hasher::new();
@@ -301,7 +302,8 @@ fn read_footer(
     entry_bytes: usize,
 ) -> Result<(ChunkTable, PoisonedBlocks), FileError> {
     let mut reader = FooterReader { source, hasher, offset: tail.footer_offset };
-    let (mut table, mut poison) = (ChunkTable::new(space_bytes), PoisonedBlocks::default());
+    let mut table = ChunkTable::new(space_bytes);
+    let mut poison = PoisonedBlocks::default();
     reader.read(FilePart::Table, tail.totals.count, entry_bytes, |entry| table.push(ChunkEntry::parse(entry)?))?;
     reader.read(FilePart::PoisonedBlocks, tail.poisoned_ranges, POISONED_RANGE_BYTES, |entry| poison.parse_next(entry, space_bytes))?;
     reader.hasher.update(footer::hashed_totals(&tail.totals.to_bytes()));

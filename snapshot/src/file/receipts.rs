@@ -76,7 +76,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let dir = Dir::open(folder.path()).unwrap();
         let name = "demo-20260102T030405.678Z-full-0123abcd.mcs".to_owned();
-        let (verified, uploads) = ([(name.clone(), 7)].into(), [(name, "an id".to_owned())].into());
+        let verified = [(name.clone(), 7)].into();
+        let uploads = [(name, "an id".to_owned())].into();
         let receipts = Receipts { verified, uploads, mount: Some("/mnt/a disk".into()) };
         receipts.save(&dir, "/mnt/backup").unwrap();
         assert_eq!(Receipts::load(&dir, "/mnt/backup").unwrap(), receipts);

@@ -89,7 +89,8 @@ impl Retention {
 
     /// The cuts that stay, without their ancestors.
     fn tips(&self, entries: &[SnapshotEntry], head: &Meta) -> Vec<Uuid> {
-        let (mut line, mut others) = (Vec::<&SnapshotEntry>::new(), Vec::new());
+        let mut line = Vec::<&SnapshotEntry>::new();
+        let mut others = Vec::new();
         for entry in entries.iter().rev() {
             let Some(meta) = entry.complete_meta() else { continue };
             // A file remembers only the last restores, so the descent may lead through other files.

@@ -97,7 +97,8 @@ impl SnapshotWriter {
         let signer = keys.map(|keys| keys.signer(&meta).ok_or_else(no_key)).transpose()?;
         let allocations_bytes = allocations.map(|allocations| allocation_table::check(allocations, meta.space_bytes()));
         let allocations_bytes = allocations_bytes.transpose().map_err(FormatError::given)?;
-        let (mut out, mut hasher) = (SnapshotOutput::create(dir)?, blake3::Hasher::new());
+        let mut out = SnapshotOutput::create(dir)?;
+        let mut hasher = blake3::Hasher::new();
         let mut put = |bytes: &[u8]| {
             hasher.update(bytes);
             out.put(bytes)
@@ -134,7 +135,10 @@ impl SnapshotWriter {
             format!("its CRC {:#010x} does not belong to a chunk of cut {}", chunk.crc(), self.meta.cut)
         })
         .map_err(FormatError::given)?;
-        let (length, stored, codec, crc) = (chunk.length(), chunk.stored(), chunk.codec(), chunk.crc());
+        let length = chunk.length();
+        let stored = chunk.stored();
+        let codec = chunk.codec();
+        let crc = chunk.crc();
         let header = chunk_bytes(address, length, stored.len() as u32, codec, crc);
         let entry = ChunkEntry {
             address,

@@ -225,7 +225,8 @@ impl World<'_> {
     }
 
     fn prune(&mut self, place: usize, head: Option<Uuid>) -> Verdict {
-        let (keep, scope) = (self.keep, PruneScope::Scheduled);
+        let keep = self.keep;
+        let scope = PruneScope::Scheduled;
         let rules = Retention { keep, scope, owner: head.map(|_| CLUSTER_ID), head, verifies_all: false };
         let verify = |name: &str| match self.mutant {
             Some(Mutant::PruneWithoutVerifying) => Ok(()),
@@ -262,8 +263,11 @@ impl World<'_> {
     fn lose_power(&mut self) -> Verdict {
         self.log_index += 1;
         self.segment = Uuid::from_u128(self.log_index.into());
-        (self.cut_epoch, self.restore_epoch, self.previous) = (1, 1, None);
-        let (newest, mut patience) = (self.newest_complete(), Patience::default());
+        self.cut_epoch = 1;
+        self.restore_epoch = 1;
+        self.previous = None;
+        let newest = self.newest_complete();
+        let mut patience = Patience::default();
         let doubt_polls = DOUBT_TIME.div_duration_f64(POLL) as u32;
         for poll in 0..=FAULTY_POLLS + MAX_OUTAGE_POLLS + doubt_polls {
             self.change_faults(poll < FAULTY_POLLS);
@@ -291,7 +295,8 @@ impl World<'_> {
         let ancestors: Vec<Position> = self.snapshots[serial].meta.ancestors_after_restore();
         self.log_index += 1;
         self.record(SnapshotEvent::Restored { timeline: self.log_index, ancestors, rollback: None });
-        (self.restore_epoch, self.previous) = (self.log_index, Some(serial));
+        self.restore_epoch = self.log_index;
+        self.previous = Some(serial);
     }
 
     fn record(&mut self, event: SnapshotEvent) {
@@ -314,7 +319,8 @@ impl World<'_> {
             }
         };
         let recorded = self.records.newest.clone().filter(|_| self.mutant != Some(Mutant::NoRecordOfTheNewest));
-        let (restored, places) = (self.records.ancestors.first().copied(), (0..=STORE).map(place).collect());
+        let restored = self.records.ancestors.first().copied();
+        let places = (0..=STORE).map(place).collect();
         Survey { cluster_id: CLUSTER_ID, recorded, restored, places, trigger: RestoreTrigger::Automatic }
     }
 
@@ -389,7 +395,8 @@ fn first_seed() -> u64 {
 
 #[test]
 fn the_memory_comes_back_from_the_newest_snapshot() {
-    let (mut tally, histories) = (Tally::default(), scaled(HISTORIES).max(100));
+    let mut tally = Tally::default();
+    let histories = scaled(HISTORIES).max(100);
     for seed in (first_seed()..).take(histories as usize) {
         if let Err(violation) = run(seed, None, &mut tally) {
             panic!("{violation}; repeat with MCOMP_TEST_SEED={seed}");

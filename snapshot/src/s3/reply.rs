@@ -111,7 +111,10 @@ pub(super) struct ListPage {
 impl ListPage {
     /// Parses the reply to a request with `token`.
     pub(super) fn parse(reply: &Reply, token: Option<&str>) -> Result<ListPage, StoreError> {
-        let (mut keys, mut objects, mut next_token, mut is_truncated) = (Vec::new(), 0, None, false);
+        let mut keys = Vec::new();
+        let mut objects = 0;
+        let mut next_token = None;
+        let mut is_truncated = false;
         let root = xml::visit(reply.body(), |path, text| match path[1..] {
             ["Contents", "Key"] if !text.is_empty() => keys.push(text),
             ["Contents"] => objects += 1,

@@ -53,7 +53,8 @@ impl RequestHead {
 
 impl Credentials {
     pub(super) fn of_process() -> Option<Credentials> {
-        let (id, secret) = (variable("AWS_ACCESS_KEY_ID")?, variable("AWS_SECRET_ACCESS_KEY")?);
+        let id = variable("AWS_ACCESS_KEY_ID")?;
+        let secret = variable("AWS_SECRET_ACCESS_KEY")?;
         Some(Credentials { id, secret, token: variable("AWS_SESSION_TOKEN") })
     }
 

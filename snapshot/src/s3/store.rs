@@ -160,7 +160,9 @@ impl Store {
             reject_error(&reply, call.range.is_some())?;
             parse(reply)
         };
-        let (began, mut backoff, mut has_warned) = (Instant::now(), Backoff::default(), false);
+        let began = Instant::now();
+        let mut backoff = Backoff::default();
+        let mut has_warned = false;
         loop {
             let result = attempt();
             if let Err(error) = &result
@@ -195,7 +197,9 @@ impl Store {
             credentials.sign(&mut head, &self.region, Timestamp::now());
         }
         let no_reply = |cause, why: String| StoreError { cause, text: format!("no reply from {endpoint}: {why}") };
-        let (origin, body, (sender, receiver)) = (endpoint.origin(), Arc::clone(body), channel());
+        let origin = endpoint.origin();
+        let body = Arc::clone(body);
+        let (sender, receiver) = channel();
         let work = move || drop(sender.send(run(&origin, &head, &body)));
         let spawned = std::thread::Builder::new().name("s3".to_owned()).spawn(work);
         spawned.map_err(|error| no_reply(Cause::Outage, error.to_string()))?;

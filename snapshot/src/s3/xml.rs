@@ -12,7 +12,9 @@ const MAX_DEPTH: usize = 8;
 pub(super) fn visit(body: &[u8], mut take: impl FnMut(&[&str], String)) -> Option<&str> {
     // A store may send blanks while it works.
     let document = str::from_utf8(body).ok()?.trim_start();
-    let (mut path, mut text, mut root) = (Vec::new(), String::new(), None);
+    let mut path = Vec::new();
+    let mut text = String::new();
+    let mut root = None;
     for token in Tokenizer::from(document) {
         match token.ok()? {
             Token::ElementStart { local, .. } if path.len() < MAX_DEPTH => {

@@ -24,7 +24,8 @@ impl PeerConnection {
         let (last, authenticated) = self.authenticate()?;
         match authenticated.and_then(|hello| self.check(&hello).map(|()| hello)) {
             Ok(hello) => {
-                (self.role, self.n) = (hello.role, hello.n);
+                self.role = hello.role;
+                self.n = hello.n;
                 let kind = Kind::from_wire(last.kind).unwrap_or(Kind::Hello);
                 let welcome = Welcome { server: self.service.id, block_size: BLOCK_SIZE as u32, ..Welcome::default() };
                 self.reply(last, kind, 0, &welcome)

@@ -85,7 +85,8 @@ impl Dashboard for ClusterDashboard {
 
     fn allocations(&self) -> String {
         let catalog = self.monitor.catalog();
-        let (mut columns, mut owners) = (Columns { revision: catalog.revision, ..Columns::default() }, HashMap::new());
+        let mut columns = Columns { revision: catalog.revision, ..Columns::default() };
+        let mut owners = HashMap::new();
         for (index, range) in catalog.ranges.iter().enumerate() {
             let allocation = &catalog.allocations[range.allocation];
             columns.addr.push(range.addr);

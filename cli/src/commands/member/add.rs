@@ -79,7 +79,8 @@ pub(super) fn check_new(
     let stranger = stranger_at(config, id, address)?;
     let has_old_memory = |segment| report.removed.iter().any(|old| old.memory == Some(segment));
     // A server that was down at its removal deletes that memory as soon as it reaches another one.
-    let (deadline, mut was_old) = (Instant::now() + RENEWAL_TIMEOUT, false);
+    let deadline = Instant::now() + RENEWAL_TIMEOUT;
+    let mut was_old = false;
     let error = loop {
         let error = match stranger.dedicated(id) {
             Ok(connection) if !has_old_memory(connection.welcome().segment) => return Ok(stranger.status(id)?),
@@ -118,7 +119,8 @@ pub(super) fn members_of(cluster: &Cluster) -> Result<MembersReport, Error> {
 
 /// Waits until all servers are ready with the new address space. Returns false if nothing changes for the time limit.
 fn wait(globals: &Globals, cluster: &Cluster, id: u32, address: &HostPort) -> anyhow::Result<bool> {
-    let (mut bar, mut timer) = (progress::share(globals), StallTimer::new(globals));
+    let mut bar = progress::share(globals);
+    let mut timer = StallTimer::new(globals);
     loop {
         let report = members_of(cluster)?;
         if report.address(id) != Some(address.as_str()) {

@@ -77,7 +77,8 @@ struct Row<'a> {
 
 impl Row<'_> {
     fn json(&self) -> Value {
-        let (location, member) = (&self.report.servers[self.server as usize].location, self.member());
+        let location = &self.report.servers[self.server as usize].location;
+        let member = self.member();
         json!({
             "server": self.server,
             "address": location.address,
@@ -95,7 +96,8 @@ impl Row<'_> {
     }
 
     fn cells(&self) -> Vec<String> {
-        let (location, member) = (&self.report.servers[self.server as usize].location, self.member());
+        let location = &self.report.servers[self.server as usize].location;
+        let member = self.member();
         let state = match self.moves_to() {
             Some(address) => format!("{}, moving to {address}", self.state),
             None if adding(self.report) == Some(self.server) => format!("{}, being added", self.state),

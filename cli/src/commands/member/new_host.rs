@@ -38,7 +38,8 @@ pub(super) fn prepare_addition(
     let config = globals.config()?;
     let Some(maker) = maker(&config, new)? else { return Ok(()) };
     let (cluster, report) = connect(&config)?;
-    let (present, id) = (cluster.config_with_servers(&config), report.shape.n);
+    let present = cluster.config_with_servers(&config);
+    let id = report.shape.n;
     let is_adding = report.shape.step > 0 && report.members.contains_key(&id);
     let runs = || check_new(&config, &report, id, new.address);
     if is_adding || has_address(&present, new.address) || runs().is_ok() {

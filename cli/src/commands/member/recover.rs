@@ -61,7 +61,8 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
     let reports: Vec<LogReport> = processes.iter().map(|process| process.report.clone()).collect();
     let rank = |at: &usize| (reports[*at].end, is_server(&reports[*at]));
     let founder = (0..reports.len()).rev().max_by_key(rank).expect("a server has replied");
-    let (server, last) = (reports[founder].server, reports[founder].end.index);
+    let server = reports[founder].server;
+    let last = reports[founder].end.index;
     let follow = RecoverStep::Follow { server, address: reports[founder].location.address.clone() };
     processes.iter_mut().try_for_each(|process| process.step(&follow))?;
     processes[founder].step(&RecoverStep::Found(reports.clone()))?;
@@ -107,7 +108,9 @@ impl Process {
 fn look(config: &Config) -> Result<(Vec<Process>, Failures), CliError> {
     let mut open: Vec<(u32, String)> =
         (0..).zip(config.servers()).map(|(id, entry)| (id, entry.address.to_string())).collect();
-    let (mut asked, mut processes, mut failures) = (BTreeSet::new(), Vec::<Process>::new(), Vec::new());
+    let mut asked = BTreeSet::new();
+    let mut processes = Vec::<Process>::new();
+    let mut failures = Vec::new();
     while let Some((server, address)) = open.pop() {
         if !asked.insert((server, address.clone())) {
             continue;

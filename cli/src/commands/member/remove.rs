@@ -91,7 +91,8 @@ fn check_servers(cluster: &Cluster, report: &MembersReport, replicas: u32, disca
 /// Waits until the servers have looked for written blocks, and fails unless that has removed the server. Returns false if
 /// nothing changes for the time limit.
 fn await_check(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<bool> {
-    let (mut bar, mut timer) = (progress::share(globals), StallTimer::new(globals));
+    let mut bar = progress::share(globals);
+    let mut timer = StallTimer::new(globals);
     let state = format!("looking for written blocks of server {id}");
     let report = loop {
         let report = members_of(cluster)?;
@@ -120,7 +121,8 @@ fn await_check(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<
 
 /// Waits until the cluster is ready without the server. Returns false if nothing changes for the time limit.
 fn await_end(globals: &Globals, cluster: &Cluster, id: u32, awaited: &[u32]) -> anyhow::Result<bool> {
-    let (mut bar, mut timer) = (progress::share(globals), StallTimer::new(globals));
+    let mut bar = progress::share(globals);
+    let mut timer = StallTimer::new(globals);
     while let Some((server, state)) = blocker(cluster, &members_of(cluster)?, id, awaited) {
         let line = format!("server {server}: {state}");
         bar(&line, rebuilt_fraction(&state));

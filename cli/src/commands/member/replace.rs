@@ -27,7 +27,8 @@ const TARGET_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// `has_bundle` says that the operator was told to join the new host.
 pub(super) fn replace(globals: &Globals, args: &ReplaceArgs, has_bundle: bool) -> anyhow::Result<Exit> {
-    let (id, address) = (args.id, args.address.as_str());
+    let id = args.id;
+    let address = args.address.as_str();
     let listed = globals.config()?;
     let (cluster, report) = connect(&listed)?;
     let config = cluster.config_with_servers(&listed);
@@ -73,7 +74,8 @@ impl<'a> Watch<'a> {
     fn new(globals: &'a Globals, args: &'a ReplaceArgs, config: &Config, cluster: Cluster) -> anyhow::Result<Self> {
         let mut options = Options { role: Role::Admin, has_fixed_servers: true, ..Options::from_config(config) };
         options.servers[args.id as usize] = args.address.to_string();
-        (options.timeout, options.connect_timeout) = (TARGET_TIMEOUT, TARGET_TIMEOUT);
+        options.timeout = TARGET_TIMEOUT;
+        options.connect_timeout = TARGET_TIMEOUT;
         Ok(Watch {
             globals,
             args,
@@ -127,7 +129,8 @@ impl<'a> Watch<'a> {
     }
 
     fn announce(&mut self, has_bundle: bool) -> anyhow::Result<()> {
-        let (id, address) = (self.args.id, self.args.address.as_str());
+        let id = self.args.id;
+        let address = self.args.address.as_str();
         self.cluster.session()?.move_server(id, Some(address))?;
         self.is_announced = true;
         if !has_bundle {
@@ -141,7 +144,8 @@ impl<'a> Watch<'a> {
         } else if !self.has_replicas {
             let mappings = self.cluster.mappings(id).map(|report| report.mappings).unwrap_or_default();
             for mapping in mappings.iter().filter(|mapping| mapping.is_in_place) {
-                let (pid, machine) = (mapping.pid, &mapping.machine);
+                let pid = mapping.pid;
+                let machine = &mapping.machine;
                 self.note(format!(
                     "process {pid} on machine {machine} maps the memory in place: the move waits for it"
                 ));
@@ -158,7 +162,8 @@ impl<'a> Watch<'a> {
 
     /// Waits until the server has moved and has its memory. Returns false if nothing changes for the time limit.
     fn wait(&mut self) -> anyhow::Result<bool> {
-        let (mut bar, mut timer) = (progress::share(self.globals), StallTimer::new(self.globals));
+        let mut bar = progress::share(self.globals);
+        let mut timer = StallTimer::new(self.globals);
         loop {
             if self.interrupts.pending().next().is_some() {
                 return Err(self.interrupt()?.into());
@@ -181,7 +186,8 @@ impl<'a> Watch<'a> {
 
     /// Cancels the move, and returns the error that tells the result.
     fn interrupt(&self) -> Result<CliError, Error> {
-        let (id, address) = (self.args.id, self.args.address.as_str());
+        let id = self.args.id;
+        let address = self.args.address.as_str();
         let report = self.cluster.members()?;
         if report.target_address(id) == Some(address) {
             self.cancel(&report)?;
@@ -195,7 +201,8 @@ impl<'a> Watch<'a> {
 
     /// The state of the move, or `None` at its end.
     fn look(&mut self, report: &MembersReport) -> anyhow::Result<Option<State>> {
-        let (id, address) = (self.args.id, self.args.address.as_str());
+        let id = self.args.id;
+        let address = self.args.address.as_str();
         let present = report.address(id).unwrap_or_default();
         if present == address {
             return Ok(self.after_switch(report));
@@ -256,7 +263,8 @@ impl<'a> Watch<'a> {
         if self.mapped_since.is_none_or(|since| since.elapsed() < IN_PLACE_TIMEOUT) {
             return Ok(());
         }
-        let (id, present) = (self.args.id, self.cluster.address(self.args.id));
+        let id = self.args.id;
+        let present = self.cluster.address(self.args.id);
         let text = format!(
             "server {id} has not moved, because {}: the move continues when the mapping ends, and `mcomp member replace \
              {id} {present}` cancels it",
@@ -290,9 +298,11 @@ impl<'a> Watch<'a> {
     }
 
     fn print(&self, is_in_time: bool) -> anyhow::Result<()> {
-        let (id, address) = (self.args.id, self.args.address.as_str());
+        let id = self.args.id;
+        let address = self.args.address.as_str();
         let report = self.cluster.renew_servers()?;
-        let (epoch, incarnation) = (report.epoch, report.members.get(&id).map(|member| member.incarnation));
+        let epoch = report.epoch;
+        let incarnation = report.members.get(&id).map(|member| member.incarnation);
         let done = is_in_time && report.address(id) == Some(address);
         let moving = if done && self.is_announced { self.cluster.status(id).ok() } else { None };
         let moving = moving.and_then(|status| status.moving);

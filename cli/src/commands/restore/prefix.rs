@@ -32,7 +32,8 @@ pub(super) fn run(globals: &Globals, args: &RestoreArgs, dataset: &Dataset, pref
     }
     names.iter().try_for_each(|name| output::line(printable::line(name)))?;
     let verb = if args.dry_run { "would restore" } else { "restored" };
-    let (count, size) = (output::count(names.len(), "name"), format_size(restore.bytes()));
+    let count = output::count(names.len(), "name");
+    let size = format_size(restore.bytes());
     globals.note_on_terminal(format_args!("{verb} {count} with {size}"));
     Ok(Exit::DONE)
 }

@@ -36,7 +36,9 @@ pub(super) fn start(args: &RunArgs, name: &str) -> Result<Exit, CliError> {
             far.as_fd(),
         )?;
         drop(far);
-        let (mut output, mut messages, mut code) = (BufReader::new(near), Vec::new(), [0]);
+        let mut output = BufReader::new(near);
+        let mut messages = Vec::new();
+        let mut code = [0];
         output.read_until(0, &mut messages)?;
         // A closed stderr is no error.
         let _ = io::stderr().write_all(messages.strip_suffix(&[0]).unwrap_or(&messages));
@@ -72,7 +74,8 @@ fn listen(globals: &Globals, args: &RunArgs, name: &str) -> anyhow::Result<Arc<K
     if std::env::var_os("MCOMP_PROGRAM").is_none() {
         client.pager_program = arguments::executable()?;
     }
-    let (give_up, is_verbose) = (config.mapping().give_up, globals.verbose > 0);
+    let give_up = config.mapping().give_up;
+    let is_verbose = globals.verbose > 0;
     let keeper = Keeper::new(KeeperOptions { client, heap_bytes: args.heap, give_up, is_verbose })?;
     keeper.listen(name).map_err(|error| CliError::io("listen for the programs", &error))?;
     Ok(keeper)

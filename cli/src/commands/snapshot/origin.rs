@@ -51,7 +51,8 @@ pub(crate) fn authenticate(globals: &Globals, chain: &Chain, flag: UnsignedFlag)
 pub(crate) fn warn(globals: &Globals, macs: &[Mac], has_secret: bool) {
     let count = |wanted: Mac| macs.iter().filter(|mac| **mac == wanted).count();
     for mac in [Mac::None, Mac::UnknownKey].into_iter().filter(|mac| has_secret && count(*mac) > 0) {
-        let (unproved, all) = (count(mac), macs.len());
+        let unproved = count(mac);
+        let all = macs.len();
         globals.note(format_args!(
             "WARNING: {unproved} of {all} files: {mac}; accepted because of --unsigned, although their origin is unknown"
         ));

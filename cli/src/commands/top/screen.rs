@@ -61,7 +61,8 @@ impl<'a> Screen<'a> {
         let style = if health.health == Level::Ok { Style::Bold } else { Style::Inverse };
         let verdict = Line::new(style, format!("{}  {summary}", health.health.word()));
 
-        let (allocated, size) = (HumanBytes(*allocated_bytes), format_size(k * servers.len() as u64));
+        let allocated = HumanBytes(*allocated_bytes);
+        let size = format_size(k * servers.len() as u64);
         let mut usage = format!("cluster {cluster}: {allocated} of {size} allocated");
         if self.live.is_catalog_old {
             usage += " (cannot be updated now)";
@@ -122,7 +123,8 @@ impl<'a> Screen<'a> {
 
     /// The memory of a server as one line.
     fn map(&self, id: u64, server: &LiveServer, width: u64) -> String {
-        let (k, slices) = (self.live.k, server.heat.len() as u64);
+        let k = self.live.k;
+        let slices = server.heat.len() as u64;
         let sign = |cell: u64| {
             let heat = &server.heat[(cell * slices / width) as usize..((cell + 1) * slices).div_ceil(width) as usize];
             let [from, to] = [cell, cell + 1].map(|cell| id * k + k.min(cell * k.div_ceil(width)));
@@ -140,7 +142,8 @@ impl<'a> Screen<'a> {
     /// Locks and leases on the left, snapshots on the right.
     fn lists(&self, width: usize) -> impl Iterator<Item = Line> {
         let widths = [width.saturating_sub(SNAPSHOTS_WIDTH + 2), 0, SNAPSHOTS_WIDTH];
-        let (held, snapshots) = (self.held(widths[0]), self.snapshots());
+        let held = self.held(widths[0]);
+        let snapshots = self.snapshots();
         (0..held.len().max(snapshots.len())).map(move |row| {
             let [left, right] = [&held, &snapshots].map(|list| list.get(row).map_or("", String::as_str));
             let style = if row == 0 { Style::Dim } else { Style::Plain };

@@ -86,7 +86,8 @@ impl ControlClient<'_> {
 }
 
 fn connect(config: &Config, start: &str) -> Result<LineStream, CliError> {
-    let (name, deadline) = (socket_of(config), Instant::now() + CONNECT_TIMEOUT);
+    let name = socket_of(config);
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
     let connected = socket_name::connect(&name, |user| user == own_user(), deadline, &Cancellation::default());
     connected.map(LineStream::new).map_err(|error| match error.kind() {
         io::ErrorKind::ConnectionRefused => {

@@ -86,7 +86,8 @@ impl PagerRequest {
         let Options {
             cluster, space, servers, unix, checksum, secret_file, tls, server_user, pager, cache_bytes, ..
         } = options;
-        let (k, checksum) = (space.k(), (checksum != Checksum::Auto).then_some(checksum == Checksum::On));
+        let k = space.k();
+        let checksum = (checksum != Checksum::Auto).then_some(checksum == Checksum::On);
         let tls = tls.map(|TlsFiles { ca, cert, key }| [ca, cert, key]);
         control::encode(&EncodedRequest {
             name,

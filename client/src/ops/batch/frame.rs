@@ -38,7 +38,8 @@ impl<'a> Frames<'a> {
 
     #[cold]
     fn begin(&mut self, server: u32) -> usize {
-        let (at, server_at) = (self.frames.len(), server as usize);
+        let at = self.frames.len();
+        let server_at = server as usize;
         if self.newest.len() <= server_at {
             self.newest.resize(server_at + 1, usize::MAX);
         }
@@ -180,7 +181,8 @@ impl<'a> BatchFrame<'a> {
 
     /// Returns some of the requests, at least one, as a frame that is ready to be sent.
     pub(super) fn slice(&self, range: Range<usize>) -> BatchFrame<'a> {
-        let (start, end) = (self.parts[range.start].at, self.end_of(range.end - 1));
+        let start = self.parts[range.start].at;
+        let end = self.end_of(range.end - 1);
         let parts = &self.parts[range.clone()];
         let large = self.large.iter().filter(|(part, _)| range.contains(part));
         BatchFrame {
@@ -248,7 +250,8 @@ impl<'a> BatchFrame<'a> {
 
     #[inline(always)]
     fn count(&mut self, item: usize, offset: usize, request: &Request<'_>) {
-        let (reply_len, modifies) = (request.reply_len() as usize, request.modifies());
+        let reply_len = request.reply_len() as usize;
+        let modifies = request.modifies();
         self.reply_len += ITEM_HEADER + reply_len;
         self.touched_len += request.touched_len();
         self.modifies |= modifies;
@@ -437,7 +440,9 @@ mod tests {
         let read = Request::Read { addr: 7, len: 9000 };
         let large = [9, MAX_COPIED + 1, 0, 300, 3 * MAX_COPIED, MAX_COPIED];
         for lengths in [&large[..], &[MAX_COPIED + 7, 1], &[300, 300], &[1, 0]] {
-            let (mut frame, mut expected, mut requests) = (BatchFrame::new(0), Vec::new(), Vec::new());
+            let mut frame = BatchFrame::new(0);
+            let mut expected = Vec::new();
+            let mut requests = Vec::new();
             for (item, &len) in lengths.iter().enumerate() {
                 let write = Request::Write { addr: 5, data: &data[..len] };
                 match len {
@@ -449,7 +454,8 @@ mod tests {
                 emit_item(&request, &mut expected);
                 requests.push(request);
             }
-            let (request, mut sent) = (frame.request(0), Vec::new());
+            let request = frame.request(0);
+            let mut sent = Vec::new();
             request.emit(&mut sent);
             assert!(sent == expected);
             assert_eq!(request.body_parts().is_some(), lengths.iter().any(|len| *len > MAX_COPIED));

@@ -74,11 +74,13 @@ impl<'a> BatchProgress<'a> {
     /// Lets `read` fill the buffer of an open part, and finishes the part if that worked.
     #[inline]
     pub(super) fn read_part(&mut self, part: &ItemPart, read: impl FnOnce(&mut [u8]) -> bool) -> bool {
-        let (item, bytes) = (&mut self.items[part.item], part.offset..part.offset + part.reply_len);
+        let item = &mut self.items[part.item];
+        let bytes = part.offset..part.offset + part.reply_len;
         let is_read = match &mut self.outcomes[part.item] {
             Ok(BatchOutcome::Done) => read(&mut item.buffer[bytes]),
             Ok(BatchOutcome::Bytes(all)) => {
-                let (is_new, len) = (all.is_empty(), item.len as usize);
+                let is_new = all.is_empty();
+                let len = item.len as usize;
                 if is_new && all.try_reserve_exact(len).is_ok() {
                     all.resize(len, 0);
                 }

@@ -86,7 +86,8 @@ impl Pool {
     }
 
     fn open_session(&self, reconnect_epoch: u32) -> Result<SessionConnection, OpenError> {
-        let (session, progress) = (Uuid::new_v4(), features::PROGRESS | features::NEW_PROGRESS);
+        let session = Uuid::new_v4();
+        let progress = features::PROGRESS | features::NEW_PROGRESS;
         let (socket, address) = self.connect(session, progress, self.connect_timeout())?;
         self.admit(&socket, &address, reconnect_epoch).map_err(OpenError::Permanent)?;
         Ok(SessionConnection::new(socket, address, session, self.timeout))
@@ -222,7 +223,8 @@ impl<'p> PooledConnection<'p> {
 
     /// Reconnects once, and returns whether the server still has the session's replies.
     pub(crate) fn reopen(&mut self, how: Reopen) -> Result<bool, OpenError> {
-        let (pool, session) = (self.pool, self.session());
+        let pool = self.pool;
+        let session = self.session();
         let (socket, address) = match how {
             Reopen::SameProcess => {
                 (pool.connect_at(self.address(), session, features::PROGRESS)?, Arc::clone(self.address()))

@@ -89,7 +89,8 @@ impl Pool {
         progress: u32,
         timeout: Duration,
     ) -> Result<Connection, ConnectError> {
-        let (connector, server) = (self.list.connector(), self.label.server);
+        let connector = self.list.connector();
+        let server = self.label.server;
         let hello = Hello { n: self.list.records().servers(), session, ..connector.hello(server, progress) };
         let connection = connector.open(&address.peer, &hello, timeout)?;
         let welcome = &connection.handshake().welcome;

@@ -96,11 +96,13 @@ impl Node {
             self.state = MetadataState::decode(&snapshot.data, self.config.space)?;
             self.raw.mut_store().install_snapshot(snapshot);
             self.clock.entry_applied(self.state.index(), self.state.now_ms());
-            (self.applied_bytes, self.left) = (0, None);
+            self.applied_bytes = 0;
+            self.left = None;
             batch.is_new_state = true;
         }
         if let Some(change) = self.storing_change.take() {
-            (self.stored_change, self.needs_review) = (change, true);
+            self.stored_change = change;
+            self.needs_review = true;
         }
         self.raw.mut_store().append(raft.take_entries());
         if let Some(hard_state) = raft.hs().map(hard_state_of) {
@@ -118,7 +120,8 @@ impl Node {
 
     fn apply(&mut self, entries: Vec<eraftpb::Entry>, batch: &mut CommittedBatch) -> Result<(), CorruptState> {
         for entry in entries {
-            let (index, term) = (entry.index, entry.term);
+            let index = entry.index;
+            let term = entry.term;
             self.applied_bytes += entry.data.len();
             if entry.entry_type != EntryType::EntryNormal {
                 self.state.skip(index);
@@ -145,7 +148,8 @@ impl Node {
             let is_own_term = self.raw.raft.state == StateRole::Leader && term == self.raw.raft.term;
             if is_own_term && !self.leads() {
                 self.clock.start_leading(self.state.next_expiry_ms());
-                (self.needs_review, self.is_confirmed) = (true, true);
+                self.needs_review = true;
+                self.is_confirmed = true;
                 self.resend_early_snapshots();
                 std::mem::take(&mut self.early_commands).into_iter().for_each(|request| self.propose(Some(request)));
             }

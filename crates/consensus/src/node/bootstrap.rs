@@ -68,12 +68,16 @@ impl Node {
         if self.has_log() && mutant::active() != Mutant::RecoverDeletesLogsFirst {
             self.left = Some(self.raw.store().clone());
         }
-        let (id, has_left) = (draw_disk_id(&mut self.random), self.has_log() || self.disk.has_left);
+        let id = draw_disk_id(&mut self.random);
+        let has_left = self.has_log() || self.disk.has_left;
         self.disk = Disk { id, min_log_number: min_log_number.max(self.disk.min_log_number), has_left };
         let hard_state = HardState { term: self.raw.raft.term, ..HardState::default() };
-        (self.to_persist.disk, self.unsaved_hard_state) = (Some(self.disk), Some(hard_state));
+        self.to_persist.disk = Some(self.disk);
+        self.unsaved_hard_state = Some(hard_state);
         self.raw = engine(self.peer(), RaftLog::empty(hard_state), 0).expect("an empty log is valid");
-        (self.stored_change, self.ready_change, self.leader_heard_at) = (0, 0, self.ticks);
+        self.stored_change = 0;
+        self.ready_change = 0;
+        self.leader_heard_at = self.ticks;
         self.outbox.clear();
         self.reads.clear();
         self.clock.stop_leading();
@@ -89,7 +93,8 @@ impl Node {
     /// The reply of this server in a recovery.
     pub fn log_report(&self, memory: MemoryReport) -> LogReport {
         let log = self.left.as_ref().unwrap_or(self.raw.store());
-        let (index, term) = (log.last(), log.term_of(log.last()).unwrap_or(0));
+        let index = log.last();
+        let term = log.term_of(log.last()).unwrap_or(0);
         LogReport {
             server: self.config.id,
             location: self.location().clone(),
@@ -157,7 +162,8 @@ impl Node {
         let reports: Vec<LogReport> = (0..).zip(&self.config.listed).filter_map(report).collect();
         let listed = self.config.listed.len();
         if reports.len() == listed || mutant::active() == Mutant::MajorityIsNew && 2 * reports.len() > listed {
-            let (state, position) = (MetadataState::new(self.config.space), ListPosition { log_number: 1, index: 1 });
+            let state = MetadataState::new(self.config.space);
+            let position = ListPosition { log_number: 1, index: 1 };
             let first = (self.raw.raft.term + 1, self.config.unix_ms);
             self.found(state, position, first, &reports).expect("mcomp.cfg has valid addresses");
         }

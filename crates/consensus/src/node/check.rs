@@ -24,7 +24,8 @@ const READ_CONTEXT_BYTES: usize = 16;
 impl Node {
     /// Returns an error for a message that a correct server does not send to this one.
     pub(super) fn check(&self, message: &RaftMessage) -> Result<(), DecodeError> {
-        let (raft, last) = (&self.raw.raft, self.raw.raft.raft_log.last_index());
+        let raft = &self.raw.raft;
+        let last = self.raw.raft.raft_log.last_index();
         let is_read = message.kind == kind::READ_INDEX;
         let highest = [message.index, message.commit, message.reject_hint].into_iter().max().unwrap_or(0);
         let is_same_term = message.term == raft.term;

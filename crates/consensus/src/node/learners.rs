@@ -102,7 +102,9 @@ impl Node {
         let Some(progress) = raft.prs().get(peer.raft_id()).filter(|_| is_learner) else { return };
         let mut message = eraftpb::Message::default();
         message.set_msg_type(MessageType::MsgHeartbeat);
-        (message.from, message.to, message.term) = (raft.id, peer.raft_id(), raft.term);
+        message.from = raft.id;
+        message.to = peer.raft_id();
+        message.term = raft.term;
         message.commit = progress.matched.min(raft.raft_log.committed);
         if progress.matched < raft.raft_log.last_index() {
             // Entries may have been lost. The learner then rejects the next message, even an empty one.
@@ -228,11 +230,13 @@ impl Node {
     /// Opens the window of a lazy learner for the entries and the commit index that it lacks. Returns false while the
     /// engine probes that learner, or sends it a snapshot.
     fn send_entries(&mut self, peer: RaftPeer) -> bool {
-        let (raft, id) = (&mut self.raw.raft, peer.raft_id());
+        let raft = &mut self.raw.raft;
+        let id = peer.raft_id();
         if raft.prs().get(id).is_some_and(|progress| progress.state != ProgressState::Replicate) {
             return false;
         }
-        let (last, committed) = (raft.raft_log.last_index(), raft.raft_log.committed);
+        let last = raft.raft_log.last_index();
+        let committed = raft.raft_log.committed;
         let sent_commit = self.lazy.sent_commit.entry(peer).or_default();
         raft.adjust_max_inflight_msgs(id, MAX_IN_FLIGHT);
         for _ in 0..MAX_IN_FLIGHT {

@@ -82,7 +82,8 @@ impl Node {
         if self.has_log() || !self.ticks.is_multiple_of(CALL_TICKS) {
             return;
         }
-        let (asked, state) = (self.asked_for_logs(), self.log_state());
+        let asked = self.asked_for_logs();
+        let state = self.log_state();
         let reached = self.reached.iter().map(|((server, _), disk)| RaftPeer { server: *server, disk: *disk });
         let called = reached.filter(|peer| asked.contains(&peer.server));
         self.outbox.extend(called.map(|peer| (peer, PeerMessage::Log(state))));

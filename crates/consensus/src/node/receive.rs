@@ -84,7 +84,8 @@ impl Node {
 
     fn step(&mut self, from: RaftPeer, message: RaftMessage) -> Result<(), DecodeError> {
         self.check(&message)?;
-        let (is_heartbeat, last) = (message.kind == kind::HEARTBEAT, self.raw.raft.raft_log.last_index());
+        let is_heartbeat = message.kind == kind::HEARTBEAT;
+        let last = self.raw.raft.raft_log.last_index();
         if is_heartbeat && message.commit > last {
             // A copy with a later term than the leader's has all entries that this disk has confirmed to that leader.
             if self.is_confirmed || !self.has_log() || message.term < self.raw.raft.term {
@@ -97,16 +98,19 @@ impl Node {
             self.leave_log(self.log_number());
             return Ok(());
         }
-        let (is_from_leader, stored_change) = (message.is_from_leader(), message.stored_change);
+        let is_from_leader = message.is_from_leader();
+        let stored_change = message.stored_change;
         // The engine has ignored the message if it returns an error.
         let _ = self.raw.step(message.into_raft());
         if is_from_leader && self.raw.raft.leader_id == from.raft_id() {
             self.clock.heard_leader();
-            (self.leader_heard_at, self.ready_change) = (self.ticks, stored_change);
+            self.leader_heard_at = self.ticks;
+            self.ready_change = stored_change;
             self.is_confirmed |= is_heartbeat;
         } else if let Some(report) = self.reports.get_mut(&from) {
             self.needs_review |= stored_change > report.stored_change;
-            (report.heard_at, report.stored_change) = (self.ticks, stored_change.max(report.stored_change));
+            report.heard_at = self.ticks;
+            report.stored_change = stored_change.max(report.stored_change);
         }
         self.draw_election_timeout();
         Ok(())

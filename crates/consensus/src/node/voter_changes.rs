@@ -92,7 +92,9 @@ impl Node {
             return self.reports.clear();
         }
         self.renew_reports();
-        let (admissions, members, servers) = (self.admissions(), self.members(), self.state.members().shape.servers());
+        let admissions = self.admissions();
+        let members = self.members();
+        let servers = self.state.members().shape.servers();
         let change = next_change(&members, self.unknown_disk(), voters_for(servers));
         let is_settled = admissions.is_empty() && change.is_none_or(|change| change.role != VoterRole::Voter);
         let is_ready = self.has_stored_voters(&members, servers) && is_settled;
@@ -129,7 +131,8 @@ impl Node {
         let records: BTreeMap<_, _> =
             processes.map(|(server, member_state, record)| ((server, record.disk), (member_state, record))).collect();
         let member = |peer: RaftPeer| {
-            let (record, report) = (records.get(&(peer.server, Some(peer.disk))), self.reports[&peer]);
+            let record = records.get(&(peer.server, Some(peer.disk)));
+            let report = self.reports[&peer];
             let member_state = record.map(|(member_state, _)| *member_state);
             MemberView {
                 peer,

@@ -101,7 +101,8 @@ mod tests {
     #[test]
     fn waste_is_bounded() {
         for size in 1..=5 * PAGE_BYTES {
-            let (capacity, waste) = (capacity_for(size), capacity_for(size) - size);
+            let capacity = capacity_for(size);
+            let waste = capacity_for(size) - size;
             let bound = match size {
                 1..=288 => 15,
                 289..=1024 => capacity * 21 / 100,

@@ -149,7 +149,8 @@ impl PageTree {
         change: PageChange,
     ) -> ChildSummary {
         let end = base + pages_of(level);
-        let (from, to) = (pages.start.max(base), pages.end.min(end));
+        let from = pages.start.max(base);
+        let to = pages.end.min(end);
         if level == 0 {
             let change = if from > pages.start && change == PageChange::Run { PageChange::Tail } else { change };
             let word = self.nodes.word_mut(link.number);
@@ -160,7 +161,8 @@ impl PageTree {
             self.release(link.number, level);
             return ChildSummary::uniform(if change == PageChange::Free { FREE } else { TAKEN }, level);
         }
-        let (number, part) = (self.create_node(link.number, level), pages_of(level - 1));
+        let number = self.create_node(link.number, level);
+        let part = pages_of(level - 1);
         for child in (from - base) / part..=(to - 1 - base) / part {
             let link = self.nodes.link(number, level, child as usize);
             let link = self.apply_in_subtree(link, level - 1, base + child * part, pages, change);
@@ -171,7 +173,8 @@ impl PageTree {
 
     /// The path to the word of a page, if it has one.
     fn path(&self, page: u64) -> Option<NodePath> {
-        let (mut nodes, mut number) = ([0; MAX_LEVELS], self.root.number);
+        let mut nodes = [0; MAX_LEVELS];
+        let mut number = self.root.number;
         for level in (1..=self.levels).rev() {
             if number >= TAKEN {
                 return None;

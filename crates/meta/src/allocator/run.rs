@@ -108,12 +108,14 @@ impl Run {
         if self.addr.checked_add(self.capacity).is_none_or(|end| end > space) {
             return Err(ReserveError::Outside { run: self, space });
         }
-        let (page, offset) = (self.addr / PAGE_BYTES, self.addr % PAGE_BYTES);
+        let page = self.addr / PAGE_BYTES;
+        let offset = self.addr % PAGE_BYTES;
         if self.capacity > 0 && self.capacity.is_multiple_of(PAGE_BYTES) && offset == 0 {
             return Ok(RunKind::Pages { from: page, to: page + self.capacity / PAGE_BYTES });
         }
         let class = Class::of_capacity(self.capacity).ok_or(ReserveError::Malformed(self))?;
-        let (slot, rest) = (offset as u32 / class.capacity() as u32, offset as u32 % class.capacity() as u32);
+        let slot = offset as u32 / class.capacity() as u32;
+        let rest = offset as u32 % class.capacity() as u32;
         if rest != 0 || slot >= class.slots() {
             return Err(ReserveError::Malformed(self));
         }

@@ -72,7 +72,8 @@ impl Servers {
         let leaves = self.winners.len();
         let mut node = (leaves + server) / 2;
         while node >= 1 && leaves > 0 {
-            let (left, right) = (self.winner_of(2 * node), self.winner_of(2 * node + 1));
+            let left = self.winner_of(2 * node);
+            let right = self.winner_of(2 * node + 1);
             self.winners[node] = if self.has_more_free(right, left) { right } else { left };
             node /= 2;
         }

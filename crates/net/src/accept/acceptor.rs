@@ -124,7 +124,8 @@ struct Acceptor<'a, H: ConnectionHandler> {
 
 impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
     fn new(host: &'a H) -> Acceptor<'a, H> {
-        let (lingering, room) = (VecDeque::new(), WaitingRoom::new());
+        let lingering = VecDeque::new();
+        let room = WaitingRoom::new();
         Acceptor { host, spare: spare(), lingering, room, unused_at: None, is_flooded: false }
     }
 

@@ -147,7 +147,8 @@ impl Watchdog {
         for (id, one) in &*watched {
             if !one.is_evicted && one.word.phase() == phase {
                 let (count, oldest) = origins.entry(one.origin).or_insert((0, *id));
-                (*count, *oldest) = (*count + 1, *id.min(oldest));
+                *count = *count + 1;
+                *oldest = *id.min(oldest);
             }
         }
         let of_newcomer = 1 + origins.get(&newcomer).map_or(0, |(count, _)| *count);
@@ -253,7 +254,8 @@ impl Watched {
     fn check(&mut self, now: Instant, limits: &WatchdogLimits) {
         let word = self.word.value.load(Ordering::Relaxed);
         if word != self.seen {
-            (self.seen, self.since) = (word, now);
+            self.seen = word;
+            self.since = now;
             return;
         }
         if limits.of(word).is_some_and(|limit| now - self.since >= limit) {

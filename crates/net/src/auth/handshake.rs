@@ -182,7 +182,8 @@ mod tests {
         spoil(2, &mut body);
         let Ok(prove) = decode::<Prove>(&body) else { return false };
         let Some((mut server_verifier, mut server_signer)) = server_proof.check(&prove) else { return false };
-        let (to_server, to_client) = (signer.sign(b"h", &[b"a"]), server_signer.sign(b"h", &[b"b"]));
+        let to_server = signer.sign(b"h", &[b"a"]);
+        let to_client = server_signer.sign(b"h", &[b"b"]);
         assert_ne!(to_server, signer.sign(b"h", &[b"a"]));
         server_verifier.open(b"h", b"a", &to_server) && verifier.open(b"h", b"b", &to_client)
     }
@@ -203,7 +204,8 @@ mod tests {
 
     #[test]
     fn peers_without_a_common_key_reject_each_other() {
-        let (ours, theirs) = (Keyring::random().unwrap(), Keyring::random().unwrap());
+        let ours = Keyring::random().unwrap();
+        let theirs = Keyring::random().unwrap();
         for &role in Role::ALL {
             assert!(!shake(&ours, &theirs, role, |_, _| {}));
         }
@@ -226,7 +228,8 @@ mod tests {
         };
         let key = [7; 32];
         let hello = Hello { auth: vec![0xc1; 32], ..hello(Role::Client) };
-        let (hello_body, nonce) = (encode(&hello), [0xc1; 32]);
+        let hello_body = encode(&hello);
+        let nonce = [0xc1; 32];
         let challenge =
             Challenge { nonce: [0x5e; 32], keys: vec![h(&key, "mcomp key id", &nonce)[..8].try_into().unwrap()] };
         let challenge_body = encode(&challenge);

@@ -116,7 +116,9 @@ impl Keyring {
 
     fn parse_line(&mut self, line: &str) -> Result<(), String> {
         let mut words = line.split_whitespace();
-        let (role, key, rest) = (words.next().unwrap_or_default(), words.next(), words.next());
+        let role = words.next().unwrap_or_default();
+        let key = words.next();
+        let rest = words.next();
         let Some(&role) = Role::ALL.iter().find(|known| known.word() == role) else {
             return Err("a line must begin with client, node or admin".into());
         };

@@ -83,7 +83,8 @@ impl HttpState {
         let mut exchanges = VecDeque::new();
         while !self.listener.is_closed() {
             let ready = self.wait(&exchanges);
-            let (now, mut ready) = (Instant::now(), ready.into_iter());
+            let now = Instant::now();
+            let mut ready = ready.into_iter();
             exchanges.retain_mut(|exchange: &mut Exchange| {
                 let is_ready = ready.next().unwrap_or(false);
                 now < exchange.deadline && (!is_ready || exchange.advance(self))

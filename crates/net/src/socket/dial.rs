@@ -50,7 +50,8 @@ pub(crate) fn tcp(
 ) -> io::Result<Descriptor<TcpStream>> {
     let mut addresses = addresses.into_iter();
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    let (mut pending, mut next_at) = (Vec::new(), Instant::now());
+    let mut pending = Vec::new();
+    let mut next_at = Instant::now();
     loop {
         if pending.is_empty() || Instant::now() >= next_at {
             match addresses.next().map(|address| begin(&address)) {
@@ -140,7 +141,8 @@ mod tests {
     use super::*;
 
     fn connect(address: &str, timeout: Duration) -> io::Result<Descriptor<TcpStream>> {
-        let (deadline, cancellation) = (Instant::now() + timeout, Cancellation::default());
+        let deadline = Instant::now() + timeout;
+        let cancellation = Cancellation::default();
         tcp(resolve(address, deadline, &cancellation)?, deadline, &cancellation)
     }
 
@@ -170,7 +172,8 @@ mod tests {
 
     #[test]
     fn names_and_silent_addresses_have_a_deadline() {
-        let (limit, began) = (Duration::from_millis(100), Instant::now());
+        let limit = Duration::from_millis(100);
+        let began = Instant::now();
         // The first address is reserved for documentation (RFC 5737). Some networks reject packets to it at once.
         for address in ["192.0.2.1:7401", "no-such-name.invalid:7401"] {
             connect(address, limit).unwrap_err();

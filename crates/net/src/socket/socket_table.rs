@@ -44,7 +44,8 @@ pub fn tcp_sockets() -> io::Result<impl Iterator<Item = SocketEntry>> {
 ///
 /// `None` if there is no such process on this machine: it has closed its end, or has not accepted the connection yet.
 pub(crate) fn peer_user(local: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32>> {
-    let (local, peer) = (canonical(local), canonical(peer));
+    let local = canonical(local);
+    let peer = canonical(peer);
     if let Some(entry) = look_up(peer, local).filter(|entry| !entry.is_listening) {
         return Ok(entry.user);
     }
@@ -111,7 +112,9 @@ fn look_up(local: SocketAddr, remote: SocketAddr) -> Option<SocketEntry> {
         return None;
     }
     let word = |at: usize| u32::from_ne_bytes(reply[at..at + 4].try_into().expect("four bytes"));
-    let (state, user, inode) = (reply[17], word(80), u64::from(word(84)));
+    let state = reply[17];
+    let user = word(80);
+    let inode = u64::from(word(84));
     Some(SocketEntry { local, remote, is_listening: state == LISTEN, user: Some(user).filter(|_| inode != 0), inode })
 }
 
@@ -127,7 +130,9 @@ fn entries(table: File) -> impl Iterator<Item = SocketEntry> {
 /// Reads a line such as `0: 0100007F:1CE9 00000000:0000 0A 00000000:00000000 00:00000000 00000000 1000 0 4711 …`.
 fn parse(line: &str) -> Option<SocketEntry> {
     let mut fields = line.split_whitespace().skip(1);
-    let (local, remote, state) = (address(fields.next()?)?, address(fields.next()?)?, fields.next()?);
+    let local = address(fields.next()?)?;
+    let remote = address(fields.next()?)?;
+    let state = fields.next()?;
     let user = fields.nth(3)?.parse().ok()?;
     let inode = fields.nth(1)?.parse().ok()?;
     Some(SocketEntry {
@@ -194,7 +199,8 @@ mod tests {
                 return skip(&format!("this machine cannot listen on {address}"));
             };
             let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-            let (local, peer) = (stream.local_addr().unwrap(), stream.peer_addr().unwrap());
+            let local = stream.local_addr().unwrap();
+            let peer = stream.peer_addr().unwrap();
             assert_eq!(listener_user(peer).unwrap(), Some(own_user()));
             assert_eq!(peer_user(local, peer).unwrap(), None, "no process has accepted the connection");
             let accepted = listener.accept().unwrap();

@@ -51,7 +51,8 @@ fn ask_kernel(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<UnixEntry>> {
     let kernel =
         socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
     send(&kernel, &request.concat(), SendFlags::empty())?;
-    let (mut reply, mut found) = (vec![0; REPLY_BYTES], Vec::new());
+    let mut reply = vec![0; REPLY_BYTES];
+    let mut found = Vec::new();
     loop {
         // The kernel has prepared this part during the call before.
         let (len, _) = recv(&kernel, &mut reply[..], RecvFlags::DONTWAIT)?;
@@ -85,7 +86,8 @@ fn parse_message(message: &[u8]) -> Option<UnixEntry> {
     if u32::from(message[1]) != SocketType::STREAM.as_raw() {
         return None;
     }
-    let (mut name, mut user) = (None, None);
+    let mut name = None;
+    let mut user = None;
     while let Some(head) = attributes.first_chunk::<4>() {
         let len = usize::from(u16::from_ne_bytes([head[0], head[1]]));
         let value = attributes.get(head.len()..len)?;

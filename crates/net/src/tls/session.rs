@@ -183,7 +183,8 @@ impl TlsStream {
             while at < buffer.len() && self.waiting > 0 {
                 let count = self.session.reader().read(&mut buffer[at..])?;
                 self.waiting = if count == 0 { 0 } else { self.waiting.saturating_sub(count) };
-                (at, all) = (at + count, all + count);
+                at = at + count;
+                all = all + count;
             }
         }
         Ok(all)

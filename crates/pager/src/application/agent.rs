@@ -114,7 +114,8 @@ extern "C" fn note_fork() {
 /// Leaves an order for the thread if that runs, and waits for the end of the sender.
 fn order_from_handler(order: fn(Sender<()>) -> Order) {
     let Some(agent) = Agent::of_process().filter(|_| !IS_HIDDEN.load(Relaxed)) else { return };
-    let (deadline, (sender, left)) = (Instant::now() + EXIT_TIME, channel());
+    let deadline = Instant::now() + EXIT_TIME;
+    let (sender, left) = channel();
     // This thread has the lock itself if a signal handler has called exit or fork.
     let mut mailbox = loop {
         match agent.mailbox.try_lock() {
@@ -158,7 +159,8 @@ impl Agent {
         let table = if IS_HIDDEN.load(Relaxed) { DescriptorTable::private() } else { DescriptorTable::new() }?;
         let waker = table.run(move || {
             let waker = Arc::new(Waker::new()?);
-            let (links, own) = (Vec::new(), Arc::clone(&waker));
+            let links = Vec::new();
+            let own = Arc::clone(&waker);
             let main = AgentThread { agent: self, waker: own, links, last_link: 0, leaving: None, exit_due: None };
             thread::spawn(c"mcomp-map", move || main.run()).map(|_| waker)
         })?;
@@ -204,7 +206,8 @@ impl AgentThread {
         if self.waker.is_own() {
             self.waker.reset();
         } else if let Ok(waker) = Waker::new().map(Arc::new) {
-            (open.waker, self.waker) = (Arc::clone(&waker), waker);
+            open.waker = Arc::clone(&waker);
+            self.waker = waker;
         }
         Some(std::mem::take(&mut open.orders))
     }
@@ -249,7 +252,8 @@ impl AgentThread {
         // After an error the exit has gone on.
         self.leaving.iter().for_each(|sender| _ = sender.send(()));
         if self.leaving.is_some() && !self.links.iter().any(Link::delays_exit) {
-            (self.leaving, self.exit_due) = (None, Some(Instant::now() + EXIT_TIME));
+            self.leaving = None;
+            self.exit_due = Some(Instant::now() + EXIT_TIME);
         }
         if self.exit_due.take_if(|due| Instant::now() >= *due).is_some() {
             self.links.iter_mut().filter(|link| link.is_leaving()).for_each(|link| link.end("the process exits"));

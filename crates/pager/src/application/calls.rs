@@ -47,7 +47,8 @@ impl MappedMemory {
     /// - [`MapError::Ended`] if some of the memory is gone, and [`MapError::Cancelled`].
     pub fn traffic(&self) -> Result<Traffic, MapError> {
         self.check()?;
-        let (deadline, mut sum) = (Instant::now() + TRAFFIC_TIMEOUT, Traffic::default());
+        let deadline = Instant::now() + TRAFFIC_TIMEOUT;
+        let mut sum = Traffic::default();
         for part in self.parts.iter().filter(|part| part.is_cached()) {
             let own = self.call(part, Some(deadline), |base, call| ProgramMessage::AskTraffic { base, call })?;
             sum.fetched_bytes = sum.fetched_bytes.saturating_add(own.fetched_bytes);

@@ -109,7 +109,8 @@ impl MappedMemory {
         let pages = reserve(pages_len)?;
         assert_eq!(pages.len, pages_len, "bytes of the reserved pages");
         pages.set_read_only(options.is_read_only);
-        let (start, mut at) = (pages.start.as_ptr(), 0);
+        let start = pages.start.as_ptr();
+        let mut at = 0;
         // From here on, a drop unmaps everything.
         let mut mapping = MappedMemory { parts: Vec::new(), pages, start, skip, len, userfault_level: UserfaultLevel::Full, options };
         for source in sources {
@@ -145,7 +146,8 @@ impl MappedMemory {
 
     /// Sources with which another process of this job can map these bytes of the mapping.
     pub fn sources(&self, bytes: Range<u64>) -> Vec<Source> {
-        let (mut sources, mut at) = (Vec::new(), 0);
+        let mut sources = Vec::new();
+        let mut at = 0;
         for mut source in self.parts.iter().map(|part| part.source.clone()) {
             let Range { start, end } = source.spec.bytes;
             let wanted = common(&bytes, &(at..at + end - start));

@@ -46,7 +46,8 @@ impl PartPages {
 
     /// Maps a file without access. The child of a fork does not get it, because the kernel would not report its faults.
     pub(crate) fn map(&self, file: impl AsFd, offset: u64) -> io::Result<()> {
-        let (none, flags) = (ProtFlags::empty(), MapFlags::SHARED | MapFlags::FIXED);
+        let none = ProtFlags::empty();
+        let flags = MapFlags::SHARED | MapFlags::FIXED;
         // SAFETY: see the type.
         unsafe { mm::mmap(self.start(), self.bytes.len(), none, flags, file, offset) }?;
         self.advise(Advice::LinuxDontFork)
@@ -67,7 +68,8 @@ impl PartPages {
     /// Replaces the pages by those of an empty file, so that each access is a SIGBUS.
     pub(crate) fn revoke(&self) -> io::Result<()> {
         let empty = memfd_create("mcomp-revoked", MemfdFlags::CLOEXEC)?;
-        let (all, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::FIXED);
+        let all = ProtFlags::READ | ProtFlags::WRITE;
+        let flags = MapFlags::SHARED | MapFlags::FIXED;
         // SAFETY: see the type.
         unsafe { mm::mmap(self.start(), self.bytes.len(), all, flags, empty, 0) }?;
         self.advise(Advice::LinuxDontFork)

@@ -54,7 +54,8 @@ impl MappedMemory {
         self.check_writable()?;
         // The length of a reversed range is too large.
         let first = self.array::<u8>(bytes.start, bytes.end.wrapping_sub(bytes.start))?.addr();
-        let (addresses, mut deadline) = (first as u64..(first + bytes.len()) as u64, None);
+        let addresses = first as u64..(first + bytes.len()) as u64;
+        let mut deadline = None;
         let mut delay = RETRY_DELAY;
         loop {
             self.check()?;

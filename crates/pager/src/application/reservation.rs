@@ -207,7 +207,8 @@ fn add_entry(len: usize) -> &'static ReservedRange {
 
 extern "C" fn fill_holes() {
     for entry in entries() {
-        let (start, len) = (entry.start.load(SeqCst), entry.len.load(SeqCst));
+        let start = entry.start.load(SeqCst);
+        let len = entry.len.load(SeqCst);
         if start != 0 && reserve(start, len).is_ok() {
             entry.is_inherited.store(true, SeqCst);
         }

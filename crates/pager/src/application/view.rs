@@ -250,14 +250,16 @@ impl MappedMemory {
     #[inline]
     pub(crate) fn array<T>(&self, at: usize, len: usize) -> Result<*mut T, MapError> {
         let end = len.checked_mul(size_of::<T>()).and_then(|bytes| bytes.checked_add(at));
-        let (first, is_inside) = (self.as_ptr().wrapping_add(at).cast::<T>(), end.is_some_and(|end| end <= self.len()));
+        let first = self.as_ptr().wrapping_add(at).cast::<T>();
+        let is_inside = end.is_some_and(|end| end <= self.len());
         if is_inside && first.is_aligned() { Ok(first) } else { Err(self.bad_place::<T>(at, len, is_inside)) }
     }
 
     #[cold]
     #[inline(never)]
     fn bad_place<T>(&self, at: usize, len: usize, is_inside: bool) -> MapError {
-        let (bytes, size) = (size_of::<T>(), self.len());
+        let bytes = size_of::<T>();
+        let size = self.len();
         MapError::Place(match is_inside {
             true => format!("byte {at} of the mapping is not aligned to {}", align_of::<T>()),
             false => {

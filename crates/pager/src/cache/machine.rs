@@ -48,7 +48,8 @@ impl MachinePager {
             let maximum = getrlimit(resource).maximum;
             let _ = setrlimit(resource, Rlimit { current: maximum, maximum });
         }
-        let (leases, sizes) = (Leases::new()?, CacheSizes::new(settings.cache_bytes));
+        let leases = Leases::new()?;
+        let sizes = CacheSizes::new(settings.cache_bytes);
         let (is_draining, is_stopping, has_lost_stores) = Default::default();
         let uplinks = Arc::new(Uplinks { settings, leases, sizes, is_draining, is_stopping, has_lost_stores });
         let (uplink_handles, threads, changed, is_ending) = Default::default();

@@ -38,7 +38,8 @@ impl Remains {
     ///
     /// A debugger or the child of vfork(2) keeps the pages of an ended process while it waits for one. So its faults fail.
     pub(crate) fn outlast(self, is_stopping: impl Fn() -> bool) {
-        let (began, mut unanswered_since) = (Instant::now(), None);
+        let began = Instant::now();
+        let mut unanswered_since = None;
         while !is_stopping() && self.userfault.has_address_space() {
             if self.exiting.as_deref().is_none_or(event::is_readable) {
                 self.userfault.faults().iter().flatten().for_each(|fault| _ = self.userfault.poison(*fault));

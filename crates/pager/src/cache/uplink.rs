@@ -397,7 +397,9 @@ impl Uplink {
     /// Fills the next exchange of a live uplink. Returns whether it has a write-back.
     fn gather(&mut self) -> io::Result<bool> {
         self.report_size();
-        let (now, pinned, kept) = (Instant::now(), self.pinned(), self.kept());
+        let now = Instant::now();
+        let pinned = self.pinned();
+        let kept = self.kept();
         let Uplink { cache, pages, discards, .. } = self;
         // Blocks that are about to be discarded stay too, because their bytes are worthless.
         let staying = pinned.iter().map(|(blocks, _)| blocks).chain(discards.iter().map(|discard| &discard.blocks));

@@ -136,8 +136,10 @@ mod tests {
 
     /// Each second with a visit, and the right that the visit keeps. A program stores to a block until `last_store`.
     fn visits(last_store: u64) -> Vec<(u64, Mode)> {
-        let (start, mut cache, mut write_back, mut seen) =
-            (Instant::now(), Cache::default(), WriteBack::default(), vec![]);
+        let start = Instant::now();
+        let mut cache = Cache::default();
+        let mut write_back = WriteBack::default();
+        let mut seen = vec![];
         cache.fetch(7, &(7..8), Mode::Write, 0);
         cache.granted(&Transfer { blocks: 7..8, mode: Mode::Write, has_bytes: true }).unwrap();
         for second in 0..100 {

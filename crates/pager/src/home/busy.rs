@@ -31,13 +31,15 @@ struct Moves {
 impl BusyBlocks {
     /// Counts that an access to byte `offset` of the server's memory takes a block from another machine.
     pub(crate) fn count(&mut self, machine: &Arc<str>, offset: u64) {
-        let (now, access) = (Instant::now(), (Arc::clone(machine), offset));
+        let now = Instant::now();
+        let access = (Arc::clone(machine), offset);
         if let Some(moves) = self.0.get_mut(&(offset / BLOCK_SIZE)).filter(|moves| now - moves.last < MEMORY) {
             let before = std::mem::replace(&mut moves.access, access);
             if before.0 != *machine {
                 moves.conflicting_holder = Some(before);
             }
-            (moves.count, moves.last) = (moves.count + 1, now);
+            moves.count = moves.count + 1;
+            moves.last = now;
             return;
         }
         if self.0.len() >= OBSERVED_MAX {

@@ -223,14 +223,16 @@ impl Directory {
     /// Takes the pagers of an earlier server from the segment. The live ones get a new lease, in which they can connect again.
     /// No link and no pin may exist.
     pub(crate) fn load(&self) {
-        let (segment, lease) = (&self.segment, self.lease());
+        let segment = &self.segment;
+        let lease = self.lease();
         let pagers = pagers_in(segment);
         segment.set_pager_lease(if pagers.is_empty() { lease } else { lease.max(segment.pager_lease()) });
         let excess = segment.pager_lease().saturating_sub(lease);
         let excess_ticks = excess.div_duration_f64(self.rules.time_of(1)).ceil() as u64;
         self.change(|state| {
             self.has_pagers.store(!pagers.is_empty(), SeqCst);
-            let (last_pin, is_stopping) = (state.last_pin, state.is_stopping);
+            let last_pin = state.last_pin;
+            let is_stopping = state.is_stopping;
             *state = DirectoryState { pagers, excess_ticks, last_pin, is_stopping, ..DirectoryState::default() };
             self.recover(state);
         });
@@ -444,7 +446,8 @@ impl Directory {
 
     pub(crate) fn report(&self, first_addr: u64) -> MappingsReport {
         let report = |machine: &str, MappingInfo { pid, userfault_level, spec }: MappingInfo, is_in_place, faults| {
-            let (addr, len) = (first_addr + spec.bytes.start, spec.bytes.end - spec.bytes.start);
+            let addr = first_addr + spec.bytes.start;
+            let len = spec.bytes.end - spec.bytes.start;
             MappingReport { machine: machine.to_owned(), pid, userfault: userfault_level, is_in_place, addr, len, faults }
         };
         let in_place = self.programs.mappings(|mapping| mapping.is_admitted.load(Relaxed)).into_iter();
@@ -473,7 +476,8 @@ impl Directory {
     }
 
     fn report_pager(&self, id: PagerId, pager: &RemotePager) -> PagerReport {
-        let (is_expired, quiet) = (self.pager_state(id) != PagerState::Live, self.rules.time_of(pager.quiet_ticks));
+        let is_expired = self.pager_state(id) != PagerState::Live;
+        let quiet = self.rules.time_of(pager.quiet_ticks);
         let poisoned_blocks = if is_expired { pager.poisoned_blocks(id, &self.segment) } else { 0 };
         let reported = pager.oldest_store.map(|time| time.elapsed());
         // An expired pager may have stored right after its last report.

@@ -67,7 +67,8 @@ pub fn host_name() -> String {
 
 /// Blocks of a write of these bytes, for [`Pager::pin`].
 pub fn written_runs(bytes: Range<u64>) -> impl Iterator<Item = (Range<u64>, Need)> {
-    let (start, end) = (bytes.start / BLOCK_SIZE, bytes.end.div_ceil(BLOCK_SIZE));
+    let start = bytes.start / BLOCK_SIZE;
+    let end = bytes.end.div_ceil(BLOCK_SIZE);
     let inner_start = bytes.start.div_ceil(BLOCK_SIZE);
     let inner_end = inner_start.max(bytes.end / BLOCK_SIZE);
     let runs =

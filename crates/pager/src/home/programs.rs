@@ -97,7 +97,8 @@ impl Programs {
         left.retain(|mapping| !self.is_stopping() && self.exists(mapping.registration.number));
         let mut missing = self.missing.lock();
         for mapping in left {
-            let (number, is_plain) = (mapping.registration.number, mapping.keeps_at_home.load(Relaxed));
+            let number = mapping.registration.number;
+            let is_plain = mapping.keeps_at_home.load(Relaxed);
             // The program may have registered it on a new connection.
             if self.mappings(|other| other.registration.number == number && !is_own(other)).is_empty() {
                 missing.mappings.push(LockedMapping { number, blocks: mapping.blocks.clone(), is_plain });
@@ -222,13 +223,15 @@ impl Programs {
         let (mut missing, mut has_warned) = (self.missing.lock(), false);
         while !missing.is_stopping {
             self.forget_ended(&mut missing);
-            let (is_complete, since) = (missing.mappings.is_empty(), missing.wait_until);
+            let is_complete = missing.mappings.is_empty();
+            let since = missing.wait_until;
             MutexGuard::unlocked(&mut missing, &on_change);
             let has_unknown_blocks = missing.has_unknown_blocks;
             if is_complete
                 && (!has_unknown_blocks || MutexGuard::unlocked(&mut missing, || segment.take_back_all()).is_ok())
             {
-                (missing.has_unknown_blocks, has_warned) = (false, false);
+                missing.has_unknown_blocks = false;
+                has_warned = false;
                 let is_calm = |missing: &mut Missing| missing.mappings.is_empty() && missing.wait_until == since;
                 self.changed.wait_while(&mut missing, |missing| is_calm(missing) && !missing.is_stopping);
                 continue;

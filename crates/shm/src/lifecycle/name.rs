@@ -122,7 +122,8 @@ impl Segment {
     fn is_name_taken(&self, cluster: &str) -> Result<bool, ShmError> {
         let path = self.path().to_owned();
         let Ok(stat) = fs::symlink_metadata(&path) else { return Ok(false) };
-        let (owner, ours) = (stat.uid(), identity::user_id());
+        let owner = stat.uid();
+        let ours = identity::user_id();
         // The folder is sticky, so only root can rename the file of another user.
         if owner != ours && ours != 0 {
             return Err(ShmError::Foreign { path, owner, ours });

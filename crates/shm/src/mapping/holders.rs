@@ -163,7 +163,8 @@ impl Segment {
         }
         let first_byte = self.map.word(block, 0).load(Relaxed).to_le_bytes()[0];
         slot.record_fill(&BlockSpan { block, within: 0, len_bytes: 1, skip_bytes: 0 }, first_byte);
-        let (flags, was_torn) = (&self.map.entry(block).flags, self.is_torn(block));
+        let flags = &self.map.entry(block).flags;
+        let was_torn = self.is_torn(block);
         self.change(block, &guard, &slot, false, || {
             match is_lost {
                 true => flags.fetch_or(FLAG_TORN | FLAG_LOST, Release),
@@ -214,7 +215,8 @@ impl Segment {
         // SAFETY: the block is mapped, and both are one block long.
         unsafe { copy::from_shared(self.map.block(block), bytes.as_mut_ptr(), BLOCK_BYTES) };
         slot.record(&BlockSpan { block, within: 0, len_bytes: BLOCK_BYTES, skip_bytes: 0 }, &bytes);
-        let (file, offset) = (&self.file.file, self.map.regions().data_offset + block * BLOCK_BYTES as u64);
+        let file = &self.file.file;
+        let offset = self.map.regions().data_offset + block * BLOCK_BYTES as u64;
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         self.change(block, &guard, &slot, true, || {
             // In a full /dev/shm another file may get the page in between. The bytes then wait in the redo slot.
@@ -233,7 +235,8 @@ fn has_bit(words: &[AtomicU64; 2], pager: u8) -> bool {
 }
 
 fn set_bit(words: &[AtomicU64; 2], pager: u8, is_set: bool) {
-    let (word, bit) = (&words[usize::from(pager / 64)], 1 << (pager % 64));
+    let word = &words[usize::from(pager / 64)];
+    let bit = 1 << (pager % 64);
     if is_set {
         word.fetch_or(bit, Release)
     } else {

@@ -73,11 +73,13 @@ impl Segment {
     /// # Errors
     /// [`ShmError::Io`] if the locks cannot be read.
     pub fn mappings(&self) -> Result<Vec<LockedMapping>, ShmError> {
-        let (mut mappings, mut ranges) = (Vec::new(), Vec::new());
+        let mut mappings = Vec::new();
+        let mut ranges = Vec::new();
         ranges.push(0..NUMBERS.into());
         while let Some(range) = ranges.pop() {
             let Some((found, _)) = find_lock(&self.file, range.clone())? else { continue };
-            let (number, window) = (found.start as u32, window_of(found.start as u32));
+            let number = found.start as u32;
+            let window = window_of(found.start as u32);
             let (locked, is_plain) = find_lock(&self.file, window.clone())?.unwrap_or_default();
             let block_at = |byte: u64| byte.saturating_sub(window.start).min(self.blocks());
             mappings.push(LockedMapping { number, blocks: block_at(locked.start)..block_at(locked.end), is_plain });

@@ -36,7 +36,9 @@ impl ReplicaLayout {
         let parts: [u8; PARTS] = std::array::from_fn(part);
         let used = parts.get(..replicas as usize)?;
         let is_valid = (0..replicas as u8).all(|part| used.contains(&part));
-        let (removals, n, step) = ((word >> 48) as u16, u32::from((word >> 32) as u16), u32::from(word as u8));
+        let removals = (word >> 48) as u16;
+        let n = u32::from((word >> 32) as u16);
+        let step = u32::from(word as u8);
         (n > 0 && is_valid).then_some(ReplicaLayout { removals, n, step, parts })
     }
 

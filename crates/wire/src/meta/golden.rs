@@ -72,7 +72,8 @@ fn golden_commands() {
         &[&[3], &[0xac, 2], &[0], &[0], &[0], &[0], &[0], &[0]],
     );
     let labels = vec![("k".into(), "v".into())];
-    let (name, avoid) = (Some("ab".into()), vec![1, 300]);
+    let name = Some("ab".into());
+    let avoid = vec![1, 300];
     let full = AllocationSpec { size: 1, name, lease_ms: Some(500), shared: true, labels, avoid, parts: vec![(2, 1)] };
     same(
         &Command::Allocate(full),
@@ -95,7 +96,8 @@ fn golden_commands() {
         &[&[19], ID_BYTES, &[0xf4, 3], &[0, 0, 10, 0, 0, 9]],
     );
     same(&Command::EndSession { session: ID }, &[&[20], ID_BYTES]);
-    let (labels, replaces) = (vec![("k".into(), "v".into())], Replaces::Generation(7));
+    let labels = vec![("k".into(), "v".into())];
+    let replaces = Replaces::Generation(7);
     same(
         &Command::Publish(vec![Publication { addr: 300, generation: 9, name: "ab".into(), labels, replaces }]),
         &[&[22, 1], &[0xac, 2], &[9], &[2, b'a', b'b'], &[1, 1, b'k', 1, b'v'], &[2, 7]],
@@ -113,7 +115,8 @@ fn golden_commands() {
     same(&part, &[&[14], &[7], &[1], &[0xac, 2], &[1], &allocation_bytes()]);
     let join = Command::Join { server: 2, memory: ID, disk: 300, epoch: 5 };
     same(&join, &[&[15], &[2], ID_BYTES, &[0xac, 2], &[5]]);
-    let (location, at) = (ServerLocation::at("h:1"), b"\x03h:1\x00\x01h");
+    let location = ServerLocation::at("h:1");
+    let at = b"\x03h:1\x00\x01h";
     same(&Command::Move { server: 2, location: None }, &[&[16], &[2], &[0]]);
     same(&Command::Move { server: 2, location: Some(location.clone()) }, &[&[16], &[2], &[1], at]);
     let versions = VersionRange { min: 3, max: 4 };
@@ -144,8 +147,12 @@ fn golden_example() {
     let command = Command::Allocate(AllocationSpec { size: 300, ..AllocationSpec::default() });
     let ask = CommandRequest { session: ID, number: 1, acked_up_to: 0, command, nonce: 0 };
     same(&ask, &[ID_BYTES, &[1, 0, 3, 0xac, 2, 0, 0, 0, 0, 0, 0, 0]]);
-    let (name, lease, labels) = (None, None, Vec::new());
-    let (size, capacity, owner) = (300, 304, Owner::Session(ID));
+    let name = None;
+    let lease = None;
+    let labels = Vec::new();
+    let size = 300;
+    let capacity = 304;
+    let owner = Owner::Session(ID);
     let allocation = Allocation {
         addr: 0,
         size,
@@ -269,7 +276,8 @@ fn golden_found() {
             &removals,
         ],
     );
-    let (voters, learners) = (vec![0, 1, 2], vec![3]);
+    let voters = vec![0, 1, 2];
+    let learners = vec![3];
     let report = ConsensusReport {
         leader: Some(1),
         term: 2,

@@ -114,7 +114,9 @@ mod tests {
         let mut data_kinds = Kind::ALL.iter().filter(|kind| kind.is_data() && **kind != Kind::Batch);
         let tested = |kind: &&Kind| requests.iter().any(|(request, ..)| request.kind() == **kind);
         assert_eq!(data_kinds.find(|kind| !tested(kind)), None, "add this kind to the list above");
-        let (mut items, mut reads, mut writes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut items = Vec::new();
+        let mut reads = Vec::new();
+        let mut writes = Vec::new();
         let check = |request: &Request<'_>, reads: &[(u64, u64)], writes: &[(u64, u64)]| {
             let access = request.access();
             for (ranges, expected) in [(access.reads, reads), (access.writes, writes)] {

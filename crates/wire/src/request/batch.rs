@@ -53,8 +53,11 @@ pub struct BatchItem<'a> {
 impl<'a> BatchItems<'a> {
     /// Parses a batch of requests and checks every item.
     pub fn parse(body: &'a [u8]) -> Result<BatchItems<'a>, Malformed> {
-        let (mut reply_bytes, mut touched_bytes, mut modifies) = (0u64, 0u64, false);
-        let (mut newest_generation, mut stops) = (None, false);
+        let mut reply_bytes = 0u64;
+        let mut touched_bytes = 0u64;
+        let mut modifies = false;
+        let mut newest_generation = None;
+        let mut stops = false;
         let count = for_each_item(body, |item| {
             // Only replies have a status.
             if item.status != 0 {
@@ -231,10 +234,12 @@ fn for_each_item<'a>(
     body: &'a [u8],
     mut see: impl FnMut(BatchItem<'a>) -> Result<(), Malformed>,
 ) -> Result<usize, Malformed> {
-    let (mut count, mut rest) = (0, body);
+    let mut count = 0;
+    let mut rest = body;
     while !rest.is_empty() {
         let (item, after) = split_item(rest)?;
-        (count, rest) = (count + 1, after);
+        count = count + 1;
+        rest = after;
         if count > limits::MAX_BATCH {
             return Err(Malformed::TooMany { count, max: limits::MAX_BATCH });
         }

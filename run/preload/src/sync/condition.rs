@@ -115,7 +115,8 @@ impl Condition {
 
     /// The place of the clock differs between versions of glibc. So this compares with a new variable that has the monotonic one.
     fn clock(&self) -> clockid_t {
-        let (mut attributes, mut monotonic) = (MaybeUninit::uninit(), MaybeUninit::<pthread_cond_t>::zeroed());
+        let mut attributes = MaybeUninit::uninit();
+        let mut monotonic = MaybeUninit::<pthread_cond_t>::zeroed();
         // SAFETY: each call initializes its first argument, and any bytes are valid as bytes.
         let monotonic = unsafe {
             libc::pthread_condattr_init(attributes.as_mut_ptr());

@@ -93,7 +93,8 @@ impl Object<Mutex> {
 impl Mutex {
     /// Returns 0 or `EOWNERDEAD` with the lock.
     fn lock(&self, view: &View, limit: Limit) -> Result<c_int, c_int> {
-        let (kind, me) = (self.check_kind()?, owner(view));
+        let kind = self.check_kind()?;
+        let me = owner(view);
         if self.owner.load(Relaxed) == me {
             match (kind & TYPE).cast_signed() {
                 libc::PTHREAD_MUTEX_RECURSIVE => {
@@ -104,7 +105,8 @@ impl Mutex {
                 _ => {}
             }
         }
-        let (mut wait, mut next_question) = (Wait::new(limit), FIRST_QUESTION);
+        let mut wait = Wait::new(limit);
+        let mut next_question = FIRST_QUESTION;
         loop {
             let seen = self.owner.load(Relaxed);
             let is_dead = match seen {
@@ -174,7 +176,8 @@ impl Mutex {
 
     /// Whether the mapping of this owner has ended for certain. It has not if the question fails.
     fn has_ended(&self, view: &View, owner: u64) -> bool {
-        let (_call, tag) = (OwnCall::begin(), owner >> THREAD_BITS);
+        let _call = OwnCall::begin();
+        let tag = owner >> THREAD_BITS;
         let offset = view.offset + (ptr::from_ref(&self.owner).addr() - view.pages.start) as u64;
         if tag == view.tag {
             return false;

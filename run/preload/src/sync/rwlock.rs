@@ -47,7 +47,8 @@ impl Object<RwLock> {
     #[inline]
     fn enter(self, access: Access, limit: impl FnOnce() -> Limit) -> Option<c_int> {
         self.if_shared(|RwLock(state), view| {
-            let (me, limit) = (WRITER | owner(view), limit());
+            let me = WRITER | owner(view);
+            let limit = limit();
             if state.load(Relaxed) == me && !matches!(limit, Limit::Now) {
                 return libc::EDEADLK;
             }

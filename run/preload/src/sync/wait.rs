@@ -146,8 +146,8 @@ impl Wait {
     fn sleep_with(&mut self, mask: Option<&sigset_t>) -> Result<bool, c_int> {
         let time = (self.elapsed() / 8).clamp(SLEEP_MIN, SLEEP_MAX).min(self.left()?);
         self.began.get_or_insert_with(Instant::now);
-        let (mut time, mask) =
-            (timespec { tv_sec: 0, tv_nsec: time.subsec_nanos().into() }, mask.map_or(ptr::null(), ptr::from_ref));
+        let mut time = timespec { tv_sec: 0, tv_nsec: time.subsec_nanos().into() };
+        let mask = mask.map_or(ptr::null(), ptr::from_ref);
         let earlier = errno();
         // SAFETY: there are no descriptors, and the other pointers are valid or null. ppoll(3) would be a cancellation point.
         let result = unsafe { libc::syscall(libc::SYS_ppoll, 0_usize, 0_usize, &raw mut time, mask, MASK_BYTES) };

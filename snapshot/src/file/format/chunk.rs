@@ -239,7 +239,8 @@ mod tests {
         decode(chunk.codec, &chunk.stored, chunk.length, &mut decoded).unwrap();
         assert_eq!(decoded, memory);
         assert!(chunk.belongs_to(CUT) && !chunk.belongs_to(Uuid::from_u128(8)));
-        let (codec, crc) = (chunk.codec, chunk.crc);
+        let codec = chunk.codec;
+        let crc = chunk.crc;
         let again = EncodedChunk::from_parts(8192, chunk.length, codec, crc, chunk.stored.clone()).unwrap();
         assert_eq!(again, chunk);
         codec

@@ -76,7 +76,8 @@ impl ChunkEntry {
                 format!("codec {} {:?} at {address:#x} is unknown", raw.codec, raw.reserved),
             )
         })?;
-        let (length, stored) = (raw.length.get(), raw.stored.get());
+        let length = raw.length.get();
+        let stored = raw.stored.get();
         check_shape(address, length, stored, codec)?;
         Ok(ChunkEntry { address, length, stored, offset: raw.offset.get(), codec, crc: raw.crc.get(), digest })
     }
@@ -206,7 +207,8 @@ impl Tail {
             "it has a MAC, but not the flag of a signed file".into()
         })?;
         let count = totals.count.get();
-        let (offset, bytes) = (trailer.footer_offset.get(), trailer.footer_bytes.get());
+        let offset = trailer.footer_offset.get();
+        let bytes = trailer.footer_bytes.get();
         let table = count.checked_mul(entry_bytes(is_signed) as u64);
         let poisoned_range_bytes = table.and_then(|table| bytes.checked_sub(table)?.checked_sub(TOTALS_BYTES as u64));
         let poisoned_range_bytes = poisoned_range_bytes.filter(|bytes| bytes.is_multiple_of(POISONED_RANGE_BYTES as u64));

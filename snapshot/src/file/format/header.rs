@@ -55,7 +55,8 @@ pub(crate) fn encode_head(meta: &Meta, key: Option<KeyId>, allocations_bytes: Op
 pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, FormatError> {
     let header = HeaderBytes::ref_from_bytes(bytes).expect("the sizes are equal");
     let flags = check_fixed_fields(header)?;
-    let (is_signed, has_allocations) = (flags & FLAG_SIGNED != 0, flags & FLAG_ALLOCATIONS != 0);
+    let is_signed = flags & FLAG_SIGNED != 0;
+    let has_allocations = flags & FLAG_ALLOCATIONS != 0;
     let crc = crc32fast::hash(&bytes[..HEADER_BYTES - CRC_BYTES]);
     ensure(header.crc.get() == crc, FilePart::Header, || {
         format!("its CRC is {:#010x}, its bytes have {crc:#010x}", header.crc.get())
@@ -217,7 +218,8 @@ fn parse_lineage(header: &HeaderBytes) -> Result<Lineage, FormatError> {
 }
 
 fn parse_parent(header: &HeaderBytes) -> Result<Option<Parent>, FormatError> {
-    let (cut, epoch) = (Uuid::from_bytes(header.parent), header.parent_epoch.get());
+    let cut = Uuid::from_bytes(header.parent);
+    let epoch = header.parent_epoch.get();
     if !cut.is_nil() {
         return Ok(Some(Parent { cut, epoch }));
     }

@@ -185,7 +185,8 @@ impl Meta {
     }
 
     fn check_space(&self) -> Result<(), FormatError> {
-        let (n, k) = (self.n(), self.k_bytes);
+        let n = self.n();
+        let k = self.k_bytes;
         ensure((1..=MAX_SERVERS).contains(&n), FilePart::Header, || {
             format!("{n} servers, but a cluster has 1 to {MAX_SERVERS}")
         })?;
@@ -215,7 +216,8 @@ impl Meta {
     }
 
     fn check_server(&self, id: usize, server: &ServerRecord) -> Result<(), FormatError> {
-        let (from, cut) = (server.change_from_epoch, server.cut_epoch);
+        let from = server.change_from_epoch;
+        let cut = server.cut_epoch;
         let right = if self.is_full() { from == 0 } else { from <= cut };
         ensure(right, FilePart::Servers, || format!("server {id} has changes from epoch {from} to its cut epoch {cut}"))
     }

@@ -42,7 +42,8 @@ impl PoisonedBlocks {
         if range.is_empty() {
             return PoisonedBlocks::default();
         }
-        let (start, end) = (range.start - range.start % BLOCK_BYTES, range.end.next_multiple_of(BLOCK_BYTES));
+        let start = range.start - range.start % BLOCK_BYTES;
+        let end = range.end.next_multiple_of(BLOCK_BYTES);
         let first = self.runs.partition_point(|run| run.end <= start);
         let touched = self.runs[first..].iter().take_while(|run| run.start < end);
         PoisonedBlocks { runs: touched.map(|run| run.start.max(start)..run.end.min(end)).collect() }

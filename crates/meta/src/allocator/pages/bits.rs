@@ -24,7 +24,8 @@ fn groups(ones: u64, mut visit: impl FnMut(u32, u64) -> bool) {
         if whole == 0 {
             return;
         }
-        let (half, merged) = (1 << order, whole & pairs);
+        let half = 1 << order;
+        let merged = whole & pairs;
         let merged = merged & (whole >> half);
         if visit(order, whole & !(merged | merged << half)) {
             return;
@@ -62,16 +63,19 @@ pub(super) fn longest(ones: u64) -> u64 {
         return 64;
     }
     // `at[i]` has the starts of runs of 2^i ones. The last non-empty one is extended in smaller and smaller steps.
-    let (mut at, mut top) = ([ones; 6], 0);
+    let mut at = [ones; 6];
+    let mut top = 0;
     while top < 5 && at[top] & at[top] >> (1 << top) != 0 {
         at[top + 1] = at[top] & at[top] >> (1 << top);
         top += 1;
     }
-    let (mut starts, mut length) = (at[top], u64::from(ones != 0) << top);
+    let mut starts = at[top];
+    let mut length = u64::from(ones != 0) << top;
     for step in (0..top).rev() {
         let longer = starts & at[step] >> length;
         if longer != 0 {
-            (starts, length) = (longer, length + (1 << step));
+            starts = longer;
+            length = length + (1 << step);
         }
     }
     length
@@ -82,7 +86,8 @@ pub(super) fn first_run(ones: u64, length: u64) -> Option<u64> {
     if length > 64 {
         return None;
     }
-    let (mut starts, mut have) = (ones, 1);
+    let mut starts = ones;
+    let mut have = 1;
     while have < length && starts != 0 {
         let step = have.min(length - have);
         starts &= starts >> step;
@@ -113,7 +118,8 @@ mod tests {
             while length > 0 {
                 let order = start.trailing_zeros().min(length.ilog2()).min(6);
                 groups.push((start, order));
-                (start, length) = (start + (1 << order), length - (1 << order));
+                start = start + (1 << order);
+                length = length - (1 << order);
             }
         }
         groups
@@ -133,7 +139,8 @@ mod tests {
     #[test]
     fn runs_and_groups_equal_those_of_a_scan() {
         for word in words() {
-            let (runs, groups) = (naive_runs(word), naive_groups(word));
+            let runs = naive_runs(word);
+            let groups = naive_groups(word);
             assert_eq!(longest(word), runs.iter().map(|run| run.1).max().unwrap_or(0), "{word:#x}");
             assert_eq!(orders(word), groups.iter().fold(0, |set, group| set | 1 << group.1), "{word:#x}");
             for length in 1..=65 {

@@ -125,8 +125,11 @@ impl<W: Width> ChildSummaries<W> {
         if whole == 0xff {
             return ChildSummary::uniform(FREE, level);
         }
-        let (order, part) = (order_of(level - 1), pages_of(level - 1));
-        let (mut longest, mut carry, mut orders) = (0, 0, 0);
+        let order = order_of(level - 1);
+        let part = pages_of(level - 1);
+        let mut longest = 0;
+        let mut carry = 0;
+        let mut orders = 0;
         for child in 0..CHILDREN as usize {
             longest = longest.max(carry + self.prefix[child].into()).max(self.longest[child].into());
             let is_whole = whole >> child & 1 == 1;
@@ -146,7 +149,8 @@ impl<W: Width> ChildSummaries<W> {
     /// Like [`ChildSummaries::summary`], if no child is completely free. A free run then spans at most two children, so
     /// its length still fits into `W`.
     fn summary_without_whole(&self, number: u32) -> ChildSummary {
-        let (mut longest, mut orders) = (self.longest[0], self.orders[0]);
+        let mut longest = self.longest[0];
+        let mut orders = self.orders[0];
         for child in 1..CHILDREN as usize {
             longest = longest.max(self.longest[child]).max(self.suffix[child - 1] + self.prefix[child]);
             orders = orders | self.orders[child];

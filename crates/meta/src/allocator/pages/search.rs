@@ -112,7 +112,8 @@ impl PageTree {
 
     /// The start of the lowest buddy of this order, which must exist.
     fn first_buddy(&self, order: u32) -> u64 {
-        let (mut number, mut base) = (self.root.number, 0);
+        let mut number = self.root.number;
+        let mut base = 0;
         for level in (1..=self.levels).rev() {
             let below = order_of(level - 1);
             if number == FREE {
@@ -142,8 +143,10 @@ impl PageTree {
     /// Like [`PageTree::first_run_in`], in one subtree. `carry` is the number of free pages directly before the
     /// subtree, and on return, at its end.
     fn run_in(&self, part: Subtree, count: u64, within: &Range<u64>, carry: &mut u64) -> Option<u64> {
-        let (from, to) = (within.start.max(part.base), within.end.min(part.end()));
-        let (link, number) = (part.link, part.link.number);
+        let from = within.start.max(part.base);
+        let to = within.end.min(part.end());
+        let link = part.link;
+        let number = part.link.number;
         if from > part.base && to == part.end() && link.longest < count {
             *carry = link.suffix.min(to - from);
             return None;
@@ -159,8 +162,9 @@ impl PageTree {
         // Children from `first` to `last` are completely inside these pages. The ones before and after them may be
         // partly inside.
         let size = pages_of(part.level - 1);
-        let (low, first, last) =
-            ((from - part.base) / size, (from - part.base).div_ceil(size), (to - part.base) / size);
+        let low = (from - part.base) / size;
+        let first = (from - part.base).div_ceil(size);
+        let last = (to - part.base) / size;
         if low < first {
             let found = self.run_in(self.part_of(part, low as usize), count, within, carry);
             if found.is_some() {
@@ -181,7 +185,8 @@ impl PageTree {
     /// Like [`PageTree::run_in`], in one word.
     fn run_in_word(&self, number: u32, count: u64, pages: Range<u64>, carry: &mut u64) -> Option<u64> {
         // The free pages of the range, shifted to the low end of a word.
-        let (from, width) = (pages.start % 64, pages.end - pages.start);
+        let from = pages.start % 64;
+        let width = pages.end - pages.start;
         let low = (self.nodes.word(number).free() & bits::between(from, from + width)) >> from;
         let prefix = u64::from(low.trailing_ones());
         if *carry + prefix >= count {
@@ -193,13 +198,15 @@ impl PageTree {
 
     /// Like [`PageTree::first_run`], in a subtree that contains such a run.
     fn run_inside(&self, part: Subtree, count: u64) -> u64 {
-        let (mut number, mut base) = (part.link.number, part.base);
+        let mut number = part.link.number;
+        let mut base = part.base;
         for level in (1..=part.level).rev() {
             // A free subtree is itself the lowest run, and has no node.
             if number == FREE {
                 return base;
             }
-            let (size, mut carry) = (pages_of(level - 1), 0);
+            let size = pages_of(level - 1);
+            let mut carry = 0;
             match self.nodes.first_run(number, level, count, 0..CHILDREN as usize, &mut carry) {
                 Some(Start::Before(child)) => return base + child as u64 * size - carry,
                 Some(Start::Inside(child)) => {
@@ -214,13 +221,15 @@ impl PageTree {
 
     /// Pages of the longest free run inside these pages.
     pub(in super::super) fn longest_in(&self, within: &Range<u64>) -> u64 {
-        let (mut longest, mut carry) = (0, 0);
+        let mut longest = 0;
+        let mut carry = 0;
         self.measure(self.root_part(), within, &mut longest, &mut carry);
         longest
     }
 
     fn measure(&self, part: Subtree, within: &Range<u64>, longest: &mut u64, carry: &mut u64) {
-        let (from, to) = (within.start.max(part.base), within.end.min(part.end()));
+        let from = within.start.max(part.base);
+        let to = within.end.min(part.end());
         let link = part.link;
         let inside = from == part.base && to == part.end();
         let (prefix, suffix, inner) = match link.number {

@@ -297,7 +297,9 @@ impl Link {
                 self.end("this process has too many open files");
             }
             PagerMessage::Welcome { patience } => {
-                (self.patience, self.timer, self.retry) = (patience, file.map(Descriptor::from), None);
+                self.patience = patience;
+                self.timer = file.map(Descriptor::from);
+                self.retry = None;
                 let mapped = self.parts.values().filter(|linked| linked.stage == Stage::Mapped);
                 mapped.for_each(|linked| self.tell(&linked.registration()));
             }
@@ -388,7 +390,8 @@ impl Link {
                         ));
                     }
                     part.pages.revoke().unwrap_or_else(|error| abort(&error));
-                    (state.revoked, state.pins) = (Some(reason.to_owned()), BTreeMap::new());
+                    state.revoked = Some(reason.to_owned());
+                    state.pins = BTreeMap::new();
                 }
                 Stage::Mapped | Stage::Ending => {}
             });
@@ -428,7 +431,8 @@ impl Link {
 
     fn note_progress(&mut self) {
         let owes = self.is_leaving || self.parts.values().any(|linked| linked.stage == Stage::Ending);
-        (self.owed_since, self.is_overdue) = (owes.then(Instant::now), false);
+        self.owed_since = owes.then(Instant::now);
+        self.is_overdue = false;
     }
 
     /// Keeps only the parts that are in use, for the next server.
@@ -513,7 +517,8 @@ impl Link {
 impl LinkedPart {
     fn registration(&self) -> ProgramMessage {
         let Part { source, pages, session, .. } = &*self.part;
-        let (base, spec) = (pages.base(), source.spec.clone());
+        let base = pages.base();
+        let spec = source.spec.clone();
         ProgramMessage::Register(Registration { base, number: self.number, spec, session: *session })
     }
 }

@@ -72,7 +72,8 @@ impl Waits {
     }
 
     pub(super) fn take_reply(&mut self, wait: Option<Wait>) {
-        let (now, asked_at) = (Instant::now(), self.asked_at.take());
+        let now = Instant::now();
+        let asked_at = self.asked_at.take();
         let read_at = wait.as_ref().and_then(|wait| now.checked_sub(wait.time));
         let is_same = self.reply.as_ref().zip(read_at).is_some_and(|((_, replied_at), read_at)| read_at <= *replied_at);
         if !is_same {

@@ -66,7 +66,8 @@ impl Uplink {
         if !self.shared.leases.overrun(LeaseOverrun::may_exchange) {
             return Ok(false);
         }
-        let (began, mut has_write_back) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut has_write_back = false;
         match self.lease {
             Some(lease) => {
                 has_write_back = self.gather()?;
@@ -167,7 +168,8 @@ impl Uplink {
         connection.set_request_timeout(self.timeout(CONNECT_TIMEOUT))?;
         let Attached { lease_ms, expel_after_ms, pager_state } = connection.call(Kind::PagerAttach, &self.attach)?;
         let duration = |ms: u64| Duration::from_millis(ms.clamp(1, u32::MAX.into()));
-        (self.lease_time, self.expel_after) = (duration(lease_ms), duration(expel_after_ms));
+        self.lease_time = duration(lease_ms);
+        self.expel_after = duration(expel_after_ms);
         self.shared.leases.note_pager_state(self.attach.token, Some(pager_state));
         // A short timeout of the socket lets `receive` watch the lease, without a further system call for each fault.
         connection.set_request_timeout(self.lease_time / 10)?;
@@ -182,7 +184,8 @@ impl Uplink {
             self.announcements.drain(..self.announcements.len().min(ANNOUNCEMENTS_MAX)).collect();
         let (messages, bytes) = self.cache.exchange();
         let head = control::encode(&announcements.iter().chain(messages).collect::<Vec<_>>());
-        let (parts, sent) = ([&head[..], bytes], mcomp_net::boot_time());
+        let parts = [&head[..], bytes];
+        let sent = mcomp_net::boot_time();
         let header = connection.header(Kind::PagerExchange, 0).for_parts(&parts, connection.handshake().checksum);
         connection.send(header, &parts)?;
         for message in messages {
@@ -194,12 +197,14 @@ impl Uplink {
                 _ => {}
             }
         }
-        let (has_bytes, detaches) = (!bytes.is_empty(), messages.last() == Some(&ToHome::Detach));
+        let has_bytes = !bytes.is_empty();
+        let detaches = messages.last() == Some(&ToHome::Detach);
         self.owes_exchange = false;
         // A push may have crossed the request.
         while self.receive(connection)? == Kind::PagerPush {}
         self.cache.confirm();
-        (self.replied_at, self.is_detached) = (Instant::now(), detaches);
+        self.replied_at = Instant::now();
+        self.is_detached = detaches;
         self.round_trip = self.round_trip.min(mcomp_net::boot_time() - sent);
         let lease = Lease::new(sent, self.lease_time);
         if !self.cache.is_suspended() && !detaches && self.lease.is_none_or(|old| old.is_renewed_by(&lease)) {
@@ -288,7 +293,8 @@ impl Uplink {
 
     /// Empty `bytes` stand for zeros if the grant has bytes.
     fn take_grant(&mut self, grant: &Transfer, bytes: &[u8]) -> Result<(), ExchangeError> {
-        let (fetch, now) = (self.cache.granted(grant)?, Instant::now());
+        let fetch = self.cache.granted(grant)?;
+        let now = Instant::now();
         self.pages.unreserve(&fetch, Some(&grant.blocks))?;
         if grant.has_bytes {
             self.pages.fill(&grant.blocks, bytes)?;

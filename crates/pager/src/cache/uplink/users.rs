@@ -202,7 +202,8 @@ impl Uplink {
 
     fn oldest_wait(&self, program: &Arc<Program>) -> Option<Wait> {
         let waiting = self.faults.iter().find(|waiting| Arc::ptr_eq(&waiting.mapping.program, program))?;
-        let (server, addr) = (self.id.server, self.addr_of(waiting.block));
+        let server = self.id.server;
+        let addr = self.addr_of(waiting.block);
         let cause = if !self.shared.leases.overrun(LeaseOverrun::may_exchange) {
             "this machine was suspended, and not all of its servers have replied since".to_owned()
         } else if self.lease.is_none() || self.connection.is_none() {

@@ -95,11 +95,13 @@ impl PagerLink {
             None => add_pager(directory, &mut state, attach.token, origin)?,
         };
         let pager = state.pagers.get_mut(&id).expect("found or added");
-        (pager.machine, pager.origin) = (attach.machine.as_str().into(), Some(origin));
+        pager.machine = attach.machine.as_str().into();
+        pager.origin = Some(origin);
         pager.waker.replace(Arc::clone(&waker)).iter().for_each(|earlier| earlier.wake());
         state.home.connect(id);
         directory.advance(&mut state, Some(id));
-        let (pager_state, announced) = (directory.pager_state(id), Some(BTreeSet::new()));
+        let pager_state = directory.pager_state(id);
+        let announced = Some(BTreeSet::new());
         Ok(PagerLink {
             directory: Arc::clone(directory),
             id,
@@ -114,7 +116,8 @@ impl PagerLink {
     /// The reply to the attach.
     pub fn attached(&self) -> Attached {
         let rules = &self.directory.rules;
-        let (lease_ms, expel_after_ms) = (rules.lease.as_millis() as u64, rules.give_up.as_millis() as u64);
+        let lease_ms = rules.lease.as_millis() as u64;
+        let expel_after_ms = rules.give_up.as_millis() as u64;
         Attached { lease_ms, expel_after_ms, pager_state: self.pager_state }
     }
 
@@ -129,7 +132,8 @@ impl PagerLink {
             return Err(LinkError::busy("the server is overwriting blocks of this pager"));
         }
         let state = &mut *guard;
-        let (awaits, unsent) = (state.home.awaits(self.id), state.home.unsent(self.id));
+        let awaits = state.home.awaits(self.id);
+        let unsent = state.home.unsent(self.id);
         let pager = self.pager(&mut state.pagers)?;
         if unsent > MAX_PAGER_MESSAGES {
             return Err(Violation("the pager asks faster than it takes the replies").into());
@@ -314,7 +318,8 @@ impl PagerLink {
 
     /// Adds a claim, or returns the reason against it.
     fn map(&mut self, pager: &mut RemotePager, number: u32, info: MappingInfo) -> Result<(), String> {
-        let (mappings, bytes) = (&mut pager.mappings, &info.spec.bytes);
+        let mappings = &mut pager.mappings;
+        let bytes = &info.spec.bytes;
         if let Some(known) = mappings.get_mut(&number) {
             known.info.pid = info.pid;
             self.announced.iter_mut().for_each(|announced| _ = announced.insert(number));
@@ -377,7 +382,8 @@ fn add_pager(
         }
     }
     let Some(id) = free().filter(|_| count_own(state) < PAGERS_PER_ORIGIN) else {
-        let (all, own) = (state.pagers.len(), count_own(state));
+        let all = state.pagers.len();
+        let own = count_own(state);
         return Err(LinkError::busy(format!(
             "the server has {all} pagers, {own} of them from this address: end some, or use release mode"
         )));

@@ -139,7 +139,8 @@ impl Context {
             PinState::Ready => {}
             // The expired pager may have only a block that is read ahead.
             PinState::Blocked(_) if waiting.blocks.end - waiting.blocks.start > 1 => {
-                (waiting.blocks, waiting.pin) = (waiting.block..waiting.block + 1, None);
+                waiting.blocks = waiting.block..waiting.block + 1;
+                waiting.pin = None;
                 local.waker.wake();
                 return false;
             }
@@ -148,7 +149,8 @@ impl Context {
         let reason = match self.serve_fault(waiting) {
             // Linux before 6.4 shows no protected pages, so a load needs the right to store.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput && !waiting.fault.stores => {
-                (waiting.fault, waiting.pin) = (waiting.fault.with_mode(Mode::Write), None);
+                waiting.fault = waiting.fault.with_mode(Mode::Write);
+                waiting.pin = None;
                 local.waker.wake();
                 return false;
             }

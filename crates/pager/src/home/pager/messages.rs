@@ -190,7 +190,8 @@ impl Context {
         self.programs.note_plain(blocks);
         let freed = blocks.clone().filter(|block| self.segment.block_use(*block) == BlockUse::Freed);
         freed.for_each(|block| self.segment.set_block_use(block, BlockUse::Plain));
-        let (pid, addr) = (program.pid, self.addr_of(blocks.start));
+        let pid = program.pid;
+        let addr = self.addr_of(blocks.start);
         tracing::warn!(
             pid,
             addr,
@@ -200,7 +201,8 @@ impl Context {
     }
 
     fn pin_pages(&self, mapping: &PageTable, pin: u64, blocks: &Range<u64>) -> PinReply {
-        let (mut blocks, pins) = (common(blocks, &mapping.blocks), &mapping.program.pins);
+        let mut blocks = common(blocks, &mapping.blocks);
+        let pins = &mapping.program.pins;
         // Added first: a thread that takes a block back either waits for the pin, or makes the check fail.
         let time = pin_time(self.directory.lease());
         pins.add(pin, mapping.base(), blocks.clone(), time);

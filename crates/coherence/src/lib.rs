@@ -66,6 +66,7 @@ pub mod mutant;
 
 use std::ops::Range;
 
+pub use mcomp_mutant::mutant;
 pub use cache::{Cache, Pages};
 pub use overrun::LeaseOverrun;
 pub use home::{Blocks, Holders, Home, Need, PagerId, PinState};

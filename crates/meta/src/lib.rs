@@ -41,6 +41,7 @@ mod table;
 mod tests;
 mod versions;
 
+pub use mcomp_mutant::mutant;
 pub use entry::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, Stamp};
 pub use bootstrap::RECOVERY_GAP;
 pub use image::CorruptState;

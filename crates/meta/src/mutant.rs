@@ -53,28 +53,13 @@ pub enum Mutant {
     ShrinkingKeepsGeneration,
 }
 
-#[cfg(feature = "mutants")]
-thread_local! {
-    static ACTIVE: std::cell::Cell<Mutant> = const { std::cell::Cell::new(Mutant::None) };
-}
+mcomp_mutant::per_thread_switch!();
 
-/// Calls `run` while this thread breaks a rule.
+/// Calls `run` with a bug active on the calling thread.
 #[cfg(feature = "mutants")]
 pub fn with<T>(mutant: Mutant, run: impl FnOnce() -> T) -> T {
-    ACTIVE.set(mutant);
+    set(mutant);
     let result = run();
-    ACTIVE.set(Mutant::None);
+    set(Mutant::None);
     result
-}
-
-/// The rule that this thread breaks.
-#[cfg(feature = "mutants")]
-pub fn active() -> Mutant {
-    ACTIVE.get()
-}
-
-/// The rule that this thread breaks: always none, because this build has no feature `mutants`.
-#[cfg(not(feature = "mutants"))]
-pub const fn active() -> Mutant {
-    Mutant::None
 }

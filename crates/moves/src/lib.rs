@@ -24,6 +24,7 @@
 
 pub mod mutant;
 
+pub use mcomp_mutant::mutant;
 use mutant::Mutant;
 
 /// The part of a segment in a move.

@@ -20,25 +20,4 @@ pub enum Mutant {
     ClosedSourceApplies,
 }
 
-#[cfg(feature = "mutants")]
-thread_local! {
-    static ACTIVE: std::cell::Cell<Mutant> = const { std::cell::Cell::new(Mutant::None) };
-}
-
-/// Activates a bug for this thread.
-#[cfg(feature = "mutants")]
-pub fn set(mutant: Mutant) {
-    ACTIVE.set(mutant);
-}
-
-/// The active bug of this thread.
-#[cfg(feature = "mutants")]
-pub fn active() -> Mutant {
-    ACTIVE.get()
-}
-
-/// Always [`Mutant::None`], because the feature `mutants` is off.
-#[cfg(not(feature = "mutants"))]
-pub const fn active() -> Mutant {
-    Mutant::None
-}
+mcomp_mutant::per_thread_switch!();

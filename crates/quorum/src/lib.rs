@@ -72,6 +72,7 @@ mod rebuild;
 mod register;
 mod round;
 
+pub use mcomp_mutant::mutant;
 pub use acceptor::{InMemoryReplica, Replica, ReplicaReply, ReplicaRequest, accept, handle};
 pub use ballot::{Ballot, Incarnation};
 pub use coordinator::{

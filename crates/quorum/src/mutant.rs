@@ -42,28 +42,7 @@ pub enum Mutant {
     AnyEpoch,
 }
 
-#[cfg(feature = "mutants")]
-thread_local! {
-    static ACTIVE: std::cell::Cell<Mutant> = const { std::cell::Cell::new(Mutant::None) };
-}
-
-/// Activates a bug for this thread.
-#[cfg(feature = "mutants")]
-pub fn set(mutant: Mutant) {
-    ACTIVE.set(mutant);
-}
-
-/// The active bug of this thread.
-#[cfg(feature = "mutants")]
-pub fn active() -> Mutant {
-    ACTIVE.get()
-}
-
-/// Always [`Mutant::None`], because the feature `mutants` is off.
-#[cfg(not(feature = "mutants"))]
-pub const fn active() -> Mutant {
-    Mutant::None
-}
+mcomp_mutant::per_thread_switch!();
 
 /// Whether a bug is active. The assertions that it breaks pass then, because the models must detect it by themselves.
 pub(crate) fn is_any_active() -> bool {

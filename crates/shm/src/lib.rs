@@ -71,6 +71,7 @@ mod written;
 #[cfg(test)]
 mod tests;
 
+pub use mcomp_mutant::mutant;
 pub use accumulate::Progress;
 pub use background::{STEP_BYTES, in_background, step_back};
 pub use block::SegmentWriter;

@@ -1,4 +1,5 @@
-//! Gives the shared library the name under which programs load it. Its number is `MCOMP_ABI_VERSION`.
+//! Gives the shared library the name under which programs load it. Its number is
+//! `MCOMP_ABI_VERSION`.
 //!
 //! The library stays loaded after dlclose(3), because its threads may still run.
 

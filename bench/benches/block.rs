@@ -36,7 +36,10 @@ impl Scratch {
             registers: false,
         };
         let (segment, _) = Segment::open(&spec).expect("a segment: is there room in /dev/shm?");
-        Scratch { cluster, segment: Some(segment) }
+        Scratch {
+            cluster,
+            segment: Some(segment),
+        }
     }
 
     fn segment(&self) -> &Segment {
@@ -44,7 +47,9 @@ impl Scratch {
     }
 
     fn span(&self, block: u64, len_bytes: usize) -> Span {
-        self.segment().span(block * BLOCK_BYTES as u64, len_bytes as u64).expect("inside the segment")
+        self.segment()
+            .span(block * BLOCK_BYTES as u64, len_bytes as u64)
+            .expect("inside the segment")
     }
 }
 
@@ -61,7 +66,11 @@ impl Drop for Scratch {
 fn read(bencher: Bencher, size_bytes: usize) {
     let scratch = Scratch::new("read");
     let (span, mut buffer) = (scratch.span(1, size_bytes), vec![0; size_bytes]);
-    bencher.bench_local(|| scratch.segment().read_into(black_box(span), black_box(&mut buffer)));
+    bencher.bench_local(|| {
+        scratch
+            .segment()
+            .read_into(black_box(span), black_box(&mut buffer))
+    });
 }
 
 #[divan::bench(args = SIZES, sample_size = SAMPLE)]
@@ -85,7 +94,9 @@ fn first_write_after_a_cut(bencher: Bencher, size_bytes: usize) {
         }
         scratch.span(block, size_bytes)
     };
-    bencher.with_inputs(next_block).bench_local_values(|span| segment.write(black_box(span), black_box(&bytes)));
+    bencher
+        .with_inputs(next_block)
+        .bench_local_values(|span| segment.write(black_box(span), black_box(&bytes)));
 }
 
 /// The same walk over blocks without a cut: what the one above is to be compared with.
@@ -95,12 +106,18 @@ fn write_to_the_next_block(bencher: Bencher, size_bytes: usize) {
     let bytes = vec![1; size_bytes];
     let next = Cell::new(0);
     let next_block = || scratch.span(next.replace((next.get() + 1) % BLOCKS), size_bytes);
-    bencher.with_inputs(next_block).bench_local_values(|span| scratch.segment().write(span, black_box(&bytes)));
+    bencher
+        .with_inputs(next_block)
+        .bench_local_values(|span| scratch.segment().write(span, black_box(&bytes)));
 }
 
 #[divan::bench(sample_size = SAMPLE)]
 fn fetch_add(bencher: Bencher) {
     let scratch = Scratch::new("add");
     let word = scratch.segment().word8(4096).expect("inside the segment");
-    bencher.bench_local(|| scratch.segment().update8(black_box(word), |old| Some(old.wrapping_add(1))));
+    bencher.bench_local(|| {
+        scratch
+            .segment()
+            .update8(black_box(word), |old| Some(old.wrapping_add(1)))
+    });
 }

@@ -1,5 +1,5 @@
-//! Work on each request: frames with and without a checksum of their body, checksums of large bodies, and the split of a range
-//! by server.
+//! Work on each request: frames with and without a checksum of their body, checksums of large
+//! bodies, and the split of a range by server.
 
 use std::hint::black_box;
 
@@ -18,7 +18,13 @@ fn main() {
 }
 
 fn header() -> Header {
-    Header { kind: Kind::Read as u8, request_id: 7, restore_epoch: 1, length: 16, ..Header::default() }
+    Header {
+        kind: Kind::Read as u8,
+        request_id: 7,
+        restore_epoch: 1,
+        length: 16,
+        ..Header::default()
+    }
 }
 
 #[divan::bench(sample_size = 512)]
@@ -37,7 +43,8 @@ fn parse_read_request(bencher: Bencher) {
     let mut body = Vec::new();
     let request = Request::Read { addr: 4096, len: 8 };
     request.emit(&mut body);
-    bencher.bench_local(|| Request::parse(black_box(request.kind() as u8), black_box(&body)).is_ok());
+    bencher
+        .bench_local(|| Request::parse(black_box(request.kind() as u8), black_box(&body)).is_ok());
 }
 
 #[divan::bench(args = SIZES, sample_size = 64)]
@@ -47,7 +54,11 @@ fn frame(bencher: Bencher, body_bytes: usize) {
 
 #[divan::bench(args = SIZES, sample_size = 64)]
 fn frame_with_checksum(bencher: Bencher, body_bytes: usize) {
-    finish(&mut framed(body_bytes), bencher.counter(BytesCount::new(body_bytes)), true);
+    finish(
+        &mut framed(body_bytes),
+        bencher.counter(BytesCount::new(body_bytes)),
+        true,
+    );
 }
 
 /// Room for a header and a body that is already in place, as a server builds its replies.
@@ -65,7 +76,9 @@ fn finish(out: &mut [u8], bencher: Bencher, checksum: bool) {
 #[divan::bench(args = [4 << 10, 1 << 20], sample_size = 64)]
 fn crc32(bencher: Bencher, size_bytes: usize) {
     let bytes = vec![0x5a; size_bytes];
-    bencher.counter(BytesCount::new(size_bytes)).bench_local(|| crc32fast::hash(black_box(&bytes)));
+    bencher
+        .counter(BytesCount::new(size_bytes))
+        .bench_local(|| crc32fast::hash(black_box(&bytes)));
 }
 
 fn space() -> Space {
@@ -85,6 +98,13 @@ fn check_and_first_piece(bencher: Bencher) {
 /// A mebibyte across the border of two servers.
 #[divan::bench(sample_size = 512)]
 fn pieces_of_1_mib(bencher: Bencher) {
-    let range = space().check((1 << 30) - (512 << 10), 1 << 20).expect("inside");
-    bencher.bench_local(|| black_box(range).pieces(PIECE_BYTES).map(|piece| piece.len).sum::<u64>());
+    let range = space()
+        .check((1 << 30) - (512 << 10), 1 << 20)
+        .expect("inside");
+    bencher.bench_local(|| {
+        black_box(range)
+            .pieces(PIECE_BYTES)
+            .map(|piece| piece.len)
+            .sum::<u64>()
+    });
 }

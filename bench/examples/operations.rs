@@ -2,9 +2,9 @@
 //! what `scripts/instructions` runs under a profiler.
 //!
 //! `operations CONFIG tcp|unix|segment OP COUNT [NAME]`, with the values of CONFIG given as
-//! `CLUSTER,ADDRESS,K_BYTES` of a cluster of one server. OP is read, write, batch-read, batch-read-into or
-//! batch-write; in batches, 64 operations go together. With NAME, they use a handle of that allocation, which has
-//! at least 8 KiB.
+//! `CLUSTER,ADDRESS,K_BYTES` of a cluster of one server. OP is read, write, batch-read,
+//! batch-read-into or batch-write; in batches, 64 operations go together. With NAME, they use a
+//! handle of that allocation, which has at least 8 KiB.
 
 use std::process::ExitCode;
 
@@ -29,15 +29,30 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(cluster: &str, path: &str, op: &str, count: &str, allocation: Option<&str>) -> Result<(), Error> {
+fn run(
+    cluster: &str,
+    path: &str,
+    op: &str,
+    count: &str,
+    allocation: Option<&str>,
+) -> Result<(), Error> {
     let usage = |what: &str| Error::Usage(format!("{what} makes no sense here"));
-    let [name, address, k] = cluster.split(',').collect::<Vec<_>>()[..] else { return Err(usage(cluster)) };
+    let [name, address, k] = cluster.split(',').collect::<Vec<_>>()[..] else {
+        return Err(usage(cluster));
+    };
     let k_bytes = k.parse().map_err(|_| usage(k))?;
     let count: u64 = count.parse().map_err(|_| usage(count))?;
-    let mut options = Options::new(name, Space::new(k_bytes, 1).ok_or_else(|| usage(k))?, [address]);
+    let mut options = Options::new(
+        name,
+        Space::new(k_bytes, 1).ok_or_else(|| usage(k))?,
+        [address],
+    );
     (options.unix, options.segment) = (path != "tcp", path == "segment");
     let cluster = Cluster::with_options(options)?;
-    let cluster = allocation.map_or_else(|| Ok(cluster.clone()), |allocation| cluster.open(allocation))?;
+    let cluster = allocation.map_or_else(
+        || Ok(cluster.clone()),
+        |allocation| cluster.open(allocation),
+    )?;
     let mut bytes = [0x5a; 512];
     match op {
         "read" => (0..count).try_for_each(|_| cluster.read_at(4096, &mut bytes[..8])),
@@ -59,5 +74,8 @@ fn batch(cluster: &Cluster, op: &str, bytes: &mut [u8; 512]) -> Result<(), Error
             _ => batch.write(addr, &*bytes),
         };
     }
-    batch.run().into_iter().try_for_each(|outcome| outcome.map(drop))
+    batch
+        .run()
+        .into_iter()
+        .try_for_each(|outcome| outcome.map(drop))
 }

@@ -25,14 +25,18 @@ pub(crate) struct Settings {
     pub(crate) only: Option<String>,
     /// Measures only systems with this text in their name, and the raw ones.
     pub(crate) system: Option<String>,
-    /// Size of the large cases in bytes. It is reduced if /dev/shm has less than four times as much space.
+    /// Size of the large cases in bytes. It is reduced if /dev/shm has less than four times as much
+    /// space.
     pub(crate) large_bytes: u64,
     /// Size of the snapshots in bytes, reduced in the same way.
     pub(crate) saved_bytes: u64,
 }
 
 /// Name of a system, and a function that measures it for a given time.
-pub(crate) type System<'a> = (String, Box<dyn FnMut(Duration) -> anyhow::Result<Sample> + 'a>);
+pub(crate) type System<'a> = (
+    String,
+    Box<dyn FnMut(Duration) -> anyhow::Result<Sample> + 'a>,
+);
 
 /// A run.
 #[derive(Debug)]
@@ -51,11 +55,18 @@ pub(crate) struct Bench {
 }
 
 impl Bench {
-    /// Prepares a run. SIGINT and SIGTERM end it between two measurements. SIGTERM means that its time is over.
+    /// Prepares a run. SIGINT and SIGTERM end it between two measurements. SIGTERM means that its
+    /// time is over.
     pub(crate) fn new(mut settings: Settings) -> anyhow::Result<Bench> {
-        let (asked_to_stop, time_is_up) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
-        for (signal, flag) in [(SIGTERM, &time_is_up), (SIGTERM, &asked_to_stop), (SIGINT, &asked_to_stop)] {
-            signal_hook::flag::register(signal, Arc::clone(flag)).context("cannot catch signals")?;
+        let (asked_to_stop, time_is_up) =
+            (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
+        for (signal, flag) in [
+            (SIGTERM, &time_is_up),
+            (SIGTERM, &asked_to_stop),
+            (SIGINT, &asked_to_stop),
+        ] {
+            signal_hook::flag::register(signal, Arc::clone(flag))
+                .context("cannot catch signals")?;
         }
         let mut notes = Vec::new();
         let free = free_bytes(Path::new("/dev/shm"))?;
@@ -70,7 +81,16 @@ impl Bench {
         }
         let (scratch, cores) = (Scratch::create()?, Cores::found()?);
         let (results, failures) = (Vec::new(), Vec::new());
-        Ok(Bench { settings, scratch, cores, results, notes, failures, asked_to_stop, time_is_up })
+        Ok(Bench {
+            settings,
+            scratch,
+            cores,
+            results,
+            notes,
+            failures,
+            asked_to_stop,
+            time_is_up,
+        })
     }
 
     /// Returns an error if the run must stop.
@@ -85,13 +105,18 @@ impl Bench {
     pub(crate) fn counts_so_far(&mut self) -> bool {
         let counts = self.time_is_up.load(Ordering::Relaxed) && !self.results.is_empty();
         if counts {
-            self.notes.push("the time was up before everything was measured".to_owned());
+            self.notes
+                .push("the time was up before everything was measured".to_owned());
         }
         counts
     }
 
     /// Records a failure, so that the run continues. Returns an error only if the run must stop.
-    pub(crate) fn note_failure(&mut self, what: &str, measured: anyhow::Result<()>) -> anyhow::Result<()> {
+    pub(crate) fn note_failure(
+        &mut self,
+        what: &str,
+        measured: anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         self.check_asked()?;
         if let Err(error) = measured {
             self.failures.push(format!("{what}: {error:#}"));
@@ -101,7 +126,10 @@ impl Bench {
 
     /// Whether a case is selected.
     pub(crate) fn wants(&self, id: &str) -> bool {
-        self.settings.only.as_ref().is_none_or(|only| id.contains(only.as_str()))
+        self.settings
+            .only
+            .as_ref()
+            .is_none_or(|only| id.contains(only.as_str()))
     }
 
     /// Stores a result if its case is selected, because some cases are always measured together.
@@ -114,25 +142,43 @@ impl Bench {
     /// Whether a system is selected.
     pub(crate) fn wants_system(&self, label: &str) -> bool {
         let asked = self.settings.system.as_ref();
-        asked.is_none_or(|system| label.to_lowercase().contains(&system.to_lowercase()) || label.starts_with(raw::NAME))
+        asked.is_none_or(|system| {
+            label.to_lowercase().contains(&system.to_lowercase()) || label.starts_with(raw::NAME)
+        })
     }
 
-    /// Measures all systems of a case in turn, round by round. A short first round does not count. A system that fails
-    /// is left out and reported.
-    pub(crate) fn interleave(&mut self, id: &str, systems: Vec<System<'_>>) -> anyhow::Result<Vec<Row>> {
+    /// Measures all systems of a case in turn, round by round. A short first round does not count.
+    /// A system that fails is left out and reported.
+    pub(crate) fn interleave(
+        &mut self,
+        id: &str,
+        systems: Vec<System<'_>>,
+    ) -> anyhow::Result<Vec<Row>> {
         self.interleave_in(id, 1, systems)
     }
 
-    /// Like `interleave`, for round trips of one connection, or shorter steps. A short window has thousands of them, so each
-    /// round has five windows.
-    pub(crate) fn interleave_trips(&mut self, id: &str, systems: Vec<System<'_>>) -> anyhow::Result<Vec<Row>> {
+    /// Like `interleave`, for round trips of one connection, or shorter steps. A short window has
+    /// thousands of them, so each round has five windows.
+    pub(crate) fn interleave_trips(
+        &mut self,
+        id: &str,
+        systems: Vec<System<'_>>,
+    ) -> anyhow::Result<Vec<Row>> {
         self.interleave_in(id, 5, systems)
     }
 
-    fn interleave_in(&mut self, id: &str, windows: u32, systems: Vec<System<'_>>) -> anyhow::Result<Vec<Row>> {
+    fn interleave_in(
+        &mut self,
+        id: &str,
+        windows: u32,
+        systems: Vec<System<'_>>,
+    ) -> anyhow::Result<Vec<Row>> {
         eprintln!("{id}");
         let window = self.settings.window / windows;
-        let mut measured: Vec<_> = systems.into_iter().map(|(name, measure)| (name, measure, Vec::new())).collect();
+        let mut measured: Vec<_> = systems
+            .into_iter()
+            .map(|(name, measure)| (name, measure, Vec::new()))
+            .collect();
         for round in 0..=self.settings.rounds * windows as usize {
             let mut failed = Vec::new();
             for (name, measure, samples) in &mut measured {
@@ -149,10 +195,14 @@ impl Bench {
             }
             measured.retain(|(name, _, _)| !failed.contains(name));
         }
-        Ok(measured.into_iter().map(|(name, _, samples)| Row::of(name, &samples)).collect())
+        Ok(measured
+            .into_iter()
+            .map(|(name, _, samples)| Row::of(name, &samples))
+            .collect())
     }
 
-    /// Repeats a round as often as selected, at least once, and starts no further one after `timeout`.
+    /// Repeats a round as often as selected, at least once, and starts no further one after
+    /// `timeout`.
     pub(crate) fn repeat(
         &mut self,
         id: &str,
@@ -163,7 +213,9 @@ impl Bench {
         let (start, wanted) = (Instant::now(), self.settings.rounds);
         for done in 0..wanted {
             if done > 0 && start.elapsed() > timeout {
-                self.notes.push(format!("{id}: {done} of {wanted} rounds, because they take long here"));
+                self.notes.push(format!(
+                    "{id}: {done} of {wanted} rounds, because they take long here"
+                ));
                 break;
             }
             self.check_asked()?;
@@ -175,7 +227,7 @@ impl Bench {
 
 /// Free bytes of the file system with `path`.
 pub(crate) fn free_bytes(path: &Path) -> anyhow::Result<u64> {
-    let stat =
-        rustix::fs::statvfs(path).with_context(|| format!("cannot ask {} for its free bytes", path.display()))?;
+    let stat = rustix::fs::statvfs(path)
+        .with_context(|| format!("cannot ask {} for its free bytes", path.display()))?;
     Ok(stat.f_bavail * stat.f_frsize)
 }

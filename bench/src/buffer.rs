@@ -1,8 +1,8 @@
 //! Receive buffers at an offset at which the kernel copies fast on all processors.
 //!
-//! Data from TCP mostly begins at the start of a page, and large buffers of `malloc` begin 16 bytes after it. Some
-//! processors copy between these offsets several times slower. Results would then depend on the processor and on the
-//! position of the client's buffer.
+//! Data from TCP mostly begins at the start of a page, and large buffers of `malloc` begin 16 bytes
+//! after it. Some processors copy between these offsets several times slower. Results would then
+//! depend on the processor and on the position of the client's buffer.
 
 use std::ops::{Deref, DerefMut};
 

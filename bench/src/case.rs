@@ -103,25 +103,43 @@ impl Group {
     pub(crate) fn title(self) -> &'static str {
         match self {
             Group::Trip => "Round trip, one connection, one request at a time, one core (p50)",
-            Group::Placed => "Round trip, one connection, one request at a time, cross and free (p50)",
+            Group::Placed => {
+                "Round trip, one connection, one request at a time, cross and free (p50)"
+            }
             Group::Atomic => "Atomics beside a write of 8 bytes, one connection, one core (p50)",
             Group::Deep => "One connection, 64 requests of 8 bytes in flight",
-            Group::Many => "Many connections, one request at a time, one blocking client thread each, free",
-            Group::ManyDeep => "64 connections, 16 requests in flight on each, one blocking client thread each, cross",
+            Group::Many => {
+                "Many connections, one request at a time, one blocking client thread each, free"
+            }
+            Group::ManyDeep => {
+                "64 connections, 16 requests in flight on each, one blocking client thread each, \
+                 cross"
+            }
             Group::Bulk => "8 connections, large requests, one blocking client thread each, free",
             Group::Segment => "Reads of a local segment without a socket, one core",
             Group::Mapped => "Memory that a program maps, one client thread, free",
             Group::Stream => "Sequential gigabyte over three servers, one client, free",
-            Group::Idle => "Idle connections: server memory for each, and connections served at a time",
+            Group::Idle => {
+                "Idle connections: server memory for each, and connections served at a time"
+            }
             Group::Hostile => "Writes of 4 KiB beside a hostile client, free (p99)",
             Group::Start => "Start of a server process until it serves",
-            Group::Snapshot => "Full snapshot and restore, three servers full of random bytes, free",
-            Group::Incremental => {
-                "Incremental snapshots of the same memory, by changed blocks: in runs of 1 MiB, or single"
+            Group::Snapshot => {
+                "Full snapshot and restore, three servers full of random bytes, free"
             }
-            Group::Writers => "Writers during a full snapshot of the same memory, one client over TCP",
-            Group::Agree => "Allocations of three servers, and puts of three etcd nodes, logs on one disk",
-            Group::Move => "Move of a full server, while a client changes 1 % of its blocks in each second",
+            Group::Incremental => {
+                "Incremental snapshots of the same memory, by changed blocks: in runs of 1 MiB, or \
+                 single"
+            }
+            Group::Writers => {
+                "Writers during a full snapshot of the same memory, one client over TCP"
+            }
+            Group::Agree => {
+                "Allocations of three servers, and puts of three etcd nodes, logs on one disk"
+            }
+            Group::Move => {
+                "Move of a full server, while a client changes 1 % of its blocks in each second"
+            }
             Group::Replicas => "Memory with three replicas, over TCP, free",
         }
     }
@@ -145,7 +163,12 @@ impl Case {
             Group::Trip => format!("trip/{}-{size}", op.word()),
             Group::Atomic => format!("atomic/{}", op.word()),
             Group::Deep | Group::Placed => {
-                format!("{}/{}-{size}-{}", self.group.word(), op.word(), self.placement.word().replace(' ', "-"))
+                format!(
+                    "{}/{}-{size}-{}",
+                    self.group.word(),
+                    op.word(),
+                    self.placement.word().replace(' ', "-")
+                )
             }
             group => format!("{}/{}-{size}-{}", group.word(), op.word(), self.connections),
         }
@@ -188,7 +211,9 @@ impl Case {
         if peer.name() == NO_SECRET_NAME && !both_ways {
             return false;
         }
-        peer.does(self.work.op) && (peer.transport() == Transport::Tcp || both_ways) && (is_plain || both_ways)
+        peer.does(self.work.op)
+            && (peer.transport() == Transport::Tcp || both_ways)
+            && (is_plain || both_ways)
     }
 }
 
@@ -196,7 +221,17 @@ impl Case {
 pub(crate) fn socket_cases() -> Vec<Case> {
     let mut cases = Vec::new();
     let mut add = |group, placement, op, size_bytes, depth, connections| {
-        cases.push(Case { group, placement, work: Work { op, size_bytes, depth, lane: 0 }, connections });
+        cases.push(Case {
+            group,
+            placement,
+            work: Work {
+                op,
+                size_bytes,
+                depth,
+                lane: 0,
+            },
+            connections,
+        });
     };
     for size_bytes in [8, 64, 4 << 10, 64 << 10, 1 << 20] {
         for op in [Op::Get, Op::Set] {
@@ -252,7 +287,10 @@ mod tests {
     #[test]
     fn the_widest_case_fits_into_the_memory_of_a_server() {
         let room = |case: &Case| {
-            let last = Work { lane: case.connections - 1, ..case.work };
+            let last = Work {
+                lane: case.connections - 1,
+                ..case.work
+            };
             last.addr() + (last.size_bytes * last.depth) as u64
         };
         assert!(socket_cases().iter().map(room).max() <= Some(16 << 20));

@@ -1,7 +1,8 @@
 //! etcd with three nodes on loopback addresses.
 //!
-//! The clients use the JSON gateway of the nodes, each with one connection. They send prepared requests and check only
-//! the length of the replies. This costs etcd more than gRPC would, above all with one client.
+//! The clients use the JSON gateway of the nodes, each with one connection. They send prepared
+//! requests and check only the length of the replies. This costs etcd more than gRPC would, above
+//! all with one client.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -31,12 +32,21 @@ pub(crate) struct Etcd {
 
 impl Etcd {
     /// Starts the nodes. Returns `None` if etcd is not installed.
-    pub(crate) fn start(scratch: &Scratch, folder: &Path, nodes: u32) -> anyhow::Result<Option<Etcd>> {
-        let Some(program) = on_path("etcd") else { return Ok(None) };
+    pub(crate) fn start(
+        scratch: &Scratch,
+        folder: &Path,
+        nodes: u32,
+    ) -> anyhow::Result<Option<Etcd>> {
+        let Some(program) = on_path("etcd") else {
+            return Ok(None);
+        };
         let addresses: Vec<(SocketAddr, SocketAddr)> = (0..nodes)
             .map(|_| Ok((scratch.free_address()?, scratch.free_address()?)))
             .collect::<anyhow::Result<_>>()?;
-        let members = addresses.iter().enumerate().map(|(id, (peer, _))| format!("e{id}=http://{peer}"));
+        let members = addresses
+            .iter()
+            .enumerate()
+            .map(|(id, (peer, _))| format!("e{id}=http://{peer}"));
         let members = members.collect::<Vec<_>>().join(",");
         let mut processes = Vec::new();
         for (id, (peer, client)) in addresses.iter().enumerate() {
@@ -52,19 +62,35 @@ impl Etcd {
                 ("--initial-cluster", members.clone()),
                 ("--log-level", "error".to_owned()),
             ];
-            let args: Vec<String> = args.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
+            let args: Vec<String> = args
+                .into_iter()
+                .flat_map(|(flag, value)| [flag.to_owned(), value])
+                .collect();
             processes.push(Process::start(scratch, "etcd", &program, &args)?);
         }
-        Ok(Some(Etcd { addresses: addresses.into_iter().map(|(_, client)| client).collect(), nodes: processes }))
+        Ok(Some(Etcd {
+            addresses: addresses.into_iter().map(|(_, client)| client).collect(),
+            nodes: processes,
+        }))
     }
 
-    /// Connects client `number` to one of the nodes, and waits until a put succeeds. Its gets are linearizable.
-    pub(crate) fn connect(&self, op: Op, size_bytes: usize, number: usize) -> anyhow::Result<Client> {
+    /// Connects client `number` to one of the nodes, and waits until a put succeeds. Its gets are
+    /// linearizable.
+    pub(crate) fn connect(
+        &self,
+        op: Op,
+        size_bytes: usize,
+        number: usize,
+    ) -> anyhow::Result<Client> {
         let address = self.addresses[number % self.addresses.len()];
         // The key of this client in base64.
         let key = format!("a2V5{number:04}");
         let value = base64_of_noughts(size_bytes);
-        let put = request(address, "put", &format!("{{\"key\":\"{key}\",\"value\":\"{value}\"}}"));
+        let put = request(
+            address,
+            "put",
+            &format!("{{\"key\":\"{key}\",\"value\":\"{value}\"}}"),
+        );
         let deadline = Instant::now() + TIMEOUT;
         let mut client = loop {
             let tried = Client::open(address, &put).and_then(|mut client| {
@@ -72,7 +98,9 @@ impl Etcd {
                 Ok(client)
             });
             match tried {
-                Err(error) if Instant::now() >= deadline => return Err(error.context("etcd does not serve")),
+                Err(error) if Instant::now() >= deadline => {
+                    return Err(error.context("etcd does not serve"));
+                }
                 Err(_) => std::thread::sleep(Duration::from_millis(50)),
                 Ok(client) => break client,
             }
@@ -93,7 +121,8 @@ impl Etcd {
 fn request(host: SocketAddr, verb: &str, body: &str) -> Vec<u8> {
     let length = body.len();
     let head = format!(
-        "POST /v3/kv/{verb} HTTP/1.1\r\nHost: {host}\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n"
+        "POST /v3/kv/{verb} HTTP/1.1\r\nHost: {host}\r\nContent-Type: \
+         application/json\r\nContent-Length: {length}\r\n"
     );
     format!("{head}\r\n{body}").into_bytes()
 }
@@ -118,13 +147,21 @@ impl Client {
         let stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
-        Ok(Client { stream: BufReader::new(stream), request: request.to_vec(), least_bytes: 0, reply: Vec::new() })
+        Ok(Client {
+            stream: BufReader::new(stream),
+            request: request.to_vec(),
+            least_bytes: 0,
+            reply: Vec::new(),
+        })
     }
 
     /// Reads a line without its end.
     fn line(&mut self) -> anyhow::Result<String> {
         let mut line = String::new();
-        ensure!(self.stream.read_line(&mut line)? > 0, "etcd closed the connection");
+        ensure!(
+            self.stream.read_line(&mut line)? > 0,
+            "etcd closed the connection"
+        );
         line.truncate(line.trim_end().len());
         Ok(line)
     }
@@ -135,19 +172,28 @@ impl Client {
         let (mut length, mut is_chunked) = (None, false);
         loop {
             let line = self.line()?;
-            let Some((name, value)) = line.split_once(':') else { break };
+            let Some((name, value)) = line.split_once(':') else {
+                break;
+            };
             if name.eq_ignore_ascii_case("content-length") {
                 length = Some(value.trim().parse().context("a length")?);
             }
-            is_chunked |= name.eq_ignore_ascii_case("transfer-encoding") && value.trim() == "chunked";
+            is_chunked |=
+                name.eq_ignore_ascii_case("transfer-encoding") && value.trim() == "chunked";
         }
         ensure!(is_chunked || length.is_some(), "an answer without a length");
         Ok((status, length.filter(|_| !is_chunked)))
     }
 
     fn body(&mut self, length: u64) -> anyhow::Result<()> {
-        ensure!(self.reply.len() as u64 + length <= MAX_BYTES, "an answer of etcd is longer than {MAX_BYTES} bytes");
-        self.stream.by_ref().take(length).read_to_end(&mut self.reply)?;
+        ensure!(
+            self.reply.len() as u64 + length <= MAX_BYTES,
+            "an answer of etcd is longer than {MAX_BYTES} bytes"
+        );
+        self.stream
+            .by_ref()
+            .take(length)
+            .read_to_end(&mut self.reply)?;
         Ok(())
     }
 
@@ -173,7 +219,10 @@ impl Conn for Client {
             None => self.chunks()?,
         }
         if !status.contains(" 200") || self.reply.len() < self.least_bytes {
-            bail!("etcd answered {status:?}: {}", String::from_utf8_lossy(&self.reply));
+            bail!(
+                "etcd answered {status:?}: {}",
+                String::from_utf8_lossy(&self.reply)
+            );
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Tail latency of a valid client while another one takes as much of a resource as it can get.
 //!
-//! The valid client uses the Unix socket and the hostile one TCP, so they are two origins. An error of the valid client is a
-//! failure of the run.
+//! The valid client uses the Unix socket and the hostile one TCP, so they are two origins. An error
+//! of the valid client is a failure of the run.
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, TcpStream};
@@ -29,30 +29,52 @@ pub(crate) const ALONE: &str = "mcomp alone";
 pub(crate) const ATTACKED: &str = "mcomp under attack";
 
 const K_BYTES: u64 = 1 << 20;
-/// Connections that the hostile client keeps. Their frames exceed the default `limits.buffer_budget`.
+/// Connections that the hostile client keeps. Their frames exceed the default
+/// `limits.buffer_budget`.
 const KEPT: usize = 400;
 
 /// One step of an attack. Returns a connection to keep.
 type Attack = fn(&Servers) -> anyhow::Result<Box<dyn Send>>;
 
 const ATTACKS: [(&str, &str, Attack); 4] = [
-    ("hostile/silent", "connections without a handshake", |servers| {
-        Ok(Box::new(crate::socket::connect::<TcpStream>(&servers.address(0).parse::<SocketAddr>()?.into())?))
-    }),
-    ("hostile/buffers", "large frames that never end", |servers| {
-        let mut connection = connect(servers)?;
-        let header = Header { length: limits::MAX_BODY as u32, flags: flags::MAC, ..connection.header(Kind::Write, 2) };
-        connection.send_frames(&header.emit())?;
-        Ok(Box::new(connection))
-    }),
-    ("hostile/replies", "broken connections with stored replies", |servers| {
-        connect(servers)?.call_raw(Kind::Write, &[0; 16])?;
-        Ok(Box::new(()))
-    }),
+    (
+        "hostile/silent",
+        "connections without a handshake",
+        |servers| {
+            Ok(Box::new(crate::socket::connect::<TcpStream>(
+                &servers.address(0).parse::<SocketAddr>()?.into(),
+            )?))
+        },
+    ),
+    (
+        "hostile/buffers",
+        "large frames that never end",
+        |servers| {
+            let mut connection = connect(servers)?;
+            let header = Header {
+                length: limits::MAX_BODY as u32,
+                flags: flags::MAC,
+                ..connection.header(Kind::Write, 2)
+            };
+            connection.send_frames(&header.emit())?;
+            Ok(Box::new(connection))
+        },
+    ),
+    (
+        "hostile/replies",
+        "broken connections with stored replies",
+        |servers| {
+            connect(servers)?.call_raw(Kind::Write, &[0; 16])?;
+            Ok(Box::new(()))
+        },
+    ),
     ("hostile/sessions", "sessions of the metadata", |servers| {
         let mut connection = connect(servers)?;
         for _ in 0..64 {
-            let command = Command::OpenSession { token: Uuid::new_v4(), ttl_ms: *limits::SESSION_TTL_MS.end() };
+            let command = Command::OpenSession {
+                token: Uuid::new_v4(),
+                ttl_ms: *limits::SESSION_TTL_MS.end(),
+            };
             let request = CommandRequest::without_session(command);
             connection.call_raw(Kind::Command, &encode(&request))?;
         }
@@ -75,11 +97,21 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
         attack(&servers)?;
         let systems: Vec<System<'_>> = vec![
             (ALONE.to_owned(), Box::new(|window| p99(&valid, window))),
-            (ATTACKED.to_owned(), Box::new(|window| during(attack, &servers, || p99(&valid, window)))),
+            (
+                ATTACKED.to_owned(),
+                Box::new(|window| during(attack, &servers, || p99(&valid, window))),
+            ),
         ];
         let rows = bench.interleave(id, systems)?;
         let (id, title) = (id.to_owned(), title.to_owned());
-        let mut result = CaseResult { group: Group::Hostile, id, title, placement, unit: Unit::Microseconds, rows };
+        let mut result = CaseResult {
+            group: Group::Hostile,
+            id,
+            title,
+            placement,
+            unit: Unit::Microseconds,
+            rows,
+        };
         result.compare(|_| Some(ALONE.to_owned()));
         bench.results.push(result);
     }
@@ -88,12 +120,31 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
 
 fn connect(servers: &Servers) -> anyhow::Result<Connection> {
     let (cluster, session) = (servers.name().to_owned(), Uuid::new_v4());
-    let hello =
-        Hello { cluster, role: Role::Client, server: 0, k: K_BYTES, n: 1, session, features: 0, auth: Vec::new() };
-    let timeouts = Timeouts { connect: Duration::from_secs(2), request: Duration::from_secs(2) };
+    let hello = Hello {
+        cluster,
+        role: Role::Client,
+        server: 0,
+        k: K_BYTES,
+        n: 1,
+        session,
+        features: 0,
+        auth: Vec::new(),
+    };
+    let timeouts = Timeouts {
+        connect: Duration::from_secs(2),
+        request: Duration::from_secs(2),
+    };
     let keyring = servers.keyring()?;
-    let credentials = Credentials { keyring: keyring.as_ref(), ..Credentials::default() };
-    Ok(Connection::open(&Endpoint::Tcp(servers.address(0)), &hello, timeouts, credentials)?)
+    let credentials = Credentials {
+        keyring: keyring.as_ref(),
+        ..Credentials::default()
+    };
+    Ok(Connection::open(
+        &Endpoint::Tcp(servers.address(0)),
+        &hello,
+        timeouts,
+        credentials,
+    )?)
 }
 
 fn during<T>(attack: Attack, servers: &Servers, measure: impl FnOnce() -> T) -> T {
@@ -126,5 +177,8 @@ fn p99(valid: &Cluster, window: Duration) -> anyhow::Result<Sample> {
     // The resources under attack are still available: a large buffer, and a session.
     valid.read_vec(0, K_BYTES)?;
     valid.session()?.close()?;
-    Ok(Sample { value: trips.quantile_us(0.99), ..Sample::default() })
+    Ok(Sample {
+        value: trips.quantile_us(0.99),
+        ..Sample::default()
+    })
 }

@@ -1,8 +1,8 @@
-//! Memory of idle connections, and the possible number of connections: private resident memory of a server with 1,000
-//! and with 10,000 of them.
+//! Memory of idle connections, and the possible number of connections: private resident memory of a
+//! server with 1,000 and with 10,000 of them.
 //!
-//! Memory of the kernel is not included. If the machine allows fewer connections, the row has their number and the
-//! reason.
+//! Memory of the kernel is not included. If the machine allows fewer connections, the row has their
+//! number and the reason.
 
 use crate::bench::Bench;
 use crate::case::Group;
@@ -33,22 +33,51 @@ fn run_case(bench: &mut Bench, count: usize, memory: String, served: String) -> 
     eprintln!("{memory}");
     let peers = systems::start(bench, Placement::Free)?;
     let (mut costs, mut counts) = (Vec::new(), Vec::new());
-    for peer in peers.iter().map(AsRef::as_ref).filter(|peer| is_plain(*peer)) {
+    for peer in peers
+        .iter()
+        .map(AsRef::as_ref)
+        .filter(|peer| is_plain(*peer))
+    {
         match hold(bench, peer, count) {
             Ok(held) => {
-                let row = |value| Row::of(peer.label(), &[Sample { value, ..Sample::default() }]);
-                let fewer = held.shortfall.as_ref().map(|_| format!("over {} of them", held.served));
-                costs.push(Row { remark: fewer, ..row(held.kib_each) });
-                counts.push(Row { remark: held.shortfall, ..row(held.served as f64) });
+                let row = |value| {
+                    Row::of(
+                        peer.label(),
+                        &[Sample {
+                            value,
+                            ..Sample::default()
+                        }],
+                    )
+                };
+                let fewer = held
+                    .shortfall
+                    .as_ref()
+                    .map(|_| format!("over {} of them", held.served));
+                costs.push(Row {
+                    remark: fewer,
+                    ..row(held.kib_each)
+                });
+                counts.push(Row {
+                    remark: held.shortfall,
+                    ..row(held.served as f64)
+                });
             }
-            Err(error) => bench.failures.push(format!("{memory}, {}: {error:#}", peer.label())),
+            Err(error) => bench
+                .failures
+                .push(format!("{memory}, {}: {error:#}", peer.label())),
         }
         // The signal may have ended it.
         bench.check_asked()?;
     }
     let title = format!("{count} connections after one write of 8 bytes each");
-    let result =
-        |id, title, unit, rows| CaseResult { group: Group::Idle, id, title, placement: Placement::Free, unit, rows };
+    let result = |id, title, unit, rows| CaseResult {
+        group: Group::Idle,
+        id,
+        title,
+        placement: Placement::Free,
+        unit,
+        rows,
+    };
     bench.keep(result(memory, title, Unit::Kibibytes, costs));
     if count == limits::MAX_CONNECTIONS {
         let title = format!("{count} connections at a time, served");
@@ -59,8 +88,8 @@ fn run_case(bench: &mut Bench, count: usize, memory: String, served: String) -> 
 
 /// Small buffers and ranges do not matter for idle connections.
 fn is_plain(peer: &dyn Peer) -> bool {
-    let is_variant =
-        peer.name().ends_with("range") || [raw::SMALL_BUFFERS_NAME, raw::LOOPS_NAME].contains(&peer.name());
+    let is_variant = peer.name().ends_with("range")
+        || [raw::SMALL_BUFFERS_NAME, raw::LOOPS_NAME].contains(&peer.name());
     peer.transport() == Transport::Tcp && !is_variant
 }
 
@@ -99,12 +128,22 @@ fn hold(bench: &Bench, peer: &dyn Peer, count: usize) -> anyhow::Result<Held> {
         }
     }
     let limit = limits::open_files();
-    let shortfall = end.map(|error| format!("of {count}, with {limit} open files for a process: {error:#}"));
-    Ok(Held { served, kib_each, shortfall })
+    let shortfall =
+        end.map(|error| format!("of {count}, with {limit} open files for a process: {error:#}"));
+    Ok(Held {
+        served,
+        kib_each,
+        shortfall,
+    })
 }
 
 fn open(peer: &dyn Peer) -> anyhow::Result<Box<dyn Conn>> {
-    let mut conn = peer.connect(Work { op: Op::Set, size_bytes: 8, depth: 1, lane: 0 })?;
+    let mut conn = peer.connect(Work {
+        op: Op::Set,
+        size_bytes: 8,
+        depth: 1,
+        lane: 0,
+    })?;
     conn.run()?;
     Ok(conn)
 }

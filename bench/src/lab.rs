@@ -1,4 +1,5 @@
-//! The lab: several machines on this one, joined by a network with a delay. Loopback hides the cost of round trips.
+//! The lab: several machines on this one, joined by a network with a delay. Loopback hides the cost
+//! of round trips.
 //!
 //! ```sh
 //! mcomp-bench lab --machines 3 --round-trip-us 200 -- sh   # the lab exists while this command runs
@@ -8,11 +9,12 @@
 //! mcomp-bench link 1 cut
 //! ```
 //!
-//! The lab is a namespace of process ids, and its folder is mounted only there. So the kernel ends all processes and frees all
-//! files when the first process ends, also after SIGKILL. Any number of labs can exist at once.
+//! The lab is a namespace of process ids, and its folder is mounted only there. So the kernel ends
+//! all processes and frees all files when the first process ends, also after SIGKILL. Any number of
+//! labs can exist at once.
 //!
-//! A lab needs root, util-linux and iproute2. Its machines share the cores, the clocks and the disks. Its network loses no
-//! packets, and only the processor limits its bandwidth.
+//! A lab needs root, util-linux and iproute2. Its machines share the cores, the clocks and the
+//! disks. Its network loses no packets, and only the processor limits its bandwidth.
 
 mod control;
 mod machine;
@@ -73,8 +75,15 @@ pub(crate) struct LinkArgs {
 
 /// Runs a command in a new lab, and returns its exit code.
 pub(crate) fn run(args: &LabArgs) -> anyhow::Result<ExitCode> {
-    ensure!(geteuid().is_root(), "a lab needs namespaces and network devices: run it as root");
-    if getpid().is_init() && env::var_os(IS_INSIDE).is_some() { run_inside(args) } else { run_outside() }
+    ensure!(
+        geteuid().is_root(),
+        "a lab needs namespaces and network devices: run it as root"
+    );
+    if getpid().is_init() && env::var_os(IS_INSIDE).is_some() {
+        run_inside(args)
+    } else {
+        run_outside()
+    }
 }
 
 /// Variable that tells the first process of a lab from that of a container.
@@ -83,16 +92,30 @@ const IS_INSIDE: &str = "LAB_IS_INSIDE";
 /// Repeats this command line in new namespaces, whose first process is killed when this one ends.
 fn run_outside() -> anyhow::Result<ExitCode> {
     let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig", "KILL", "unshare", "--pid", "--mount-proc", "--kill-child"]);
-    command.arg(env::current_exe()?).args(env::args_os().skip(1)).env(IS_INSIDE, "1");
-    let status = command.status().context("cannot run `setpriv`: install util-linux")?;
+    command.args([
+        "--pdeathsig",
+        "KILL",
+        "unshare",
+        "--pid",
+        "--mount-proc",
+        "--kill-child",
+    ]);
+    command
+        .arg(env::current_exe()?)
+        .args(env::args_os().skip(1))
+        .env(IS_INSIDE, "1");
+    let status = command
+        .status()
+        .context("cannot run `setpriv`: install util-linux")?;
     Ok(exit_code(status.code()))
 }
 
 fn run_inside(args: &LabArgs) -> anyhow::Result<ExitCode> {
     create_folder()?;
     machine::publish_names(args.machines)?;
-    let devices = (0..args.machines).map(machine::start).collect::<anyhow::Result<_>>()?;
+    let devices = (0..args.machines)
+        .map(machine::start)
+        .collect::<anyhow::Result<_>>()?;
     let one_way = Duration::from_micros(args.round_trip_us.into()) / 2;
     let wire = Arc::new(Wire::new(devices, one_way));
     wire::start(Arc::clone(&wire))?;
@@ -101,8 +124,14 @@ fn run_inside(args: &LabArgs) -> anyhow::Result<ExitCode> {
     let mut path = OsString::from(format!("{FOLDER}/bin:"));
     path.push(env::var_os("PATH").unwrap_or_default());
     let mut command = Command::new(&args.command[0]);
-    command.args(&args.command[1..]).env("PATH", path).env("TMPDIR", FOLDER).env_remove(IS_INSIDE);
-    let child = command.spawn().with_context(|| format!("cannot run {}", args.command[0].display()))?;
+    command
+        .args(&args.command[1..])
+        .env("PATH", path)
+        .env("TMPDIR", FOLDER)
+        .env_remove(IS_INSIDE);
+    let child = command
+        .spawn()
+        .with_context(|| format!("cannot run {}", args.command[0].display()))?;
     reap_until(Pid::from_child(&child))
 }
 
@@ -110,7 +139,10 @@ fn run_inside(args: &LabArgs) -> anyhow::Result<ExitCode> {
 fn create_folder() -> anyhow::Result<()> {
     machine::shell("mount -t tmpfs -o mode=755 lab /run")?;
     machine::shell(&format!("mkdir -m 1777 {FOLDER} && mkdir {FOLDER}/bin"))?;
-    std::os::unix::fs::symlink(env::current_exe()?, Path::new(FOLDER).join("bin/mcomp-bench"))?;
+    std::os::unix::fs::symlink(
+        env::current_exe()?,
+        Path::new(FOLDER).join("bin/mcomp-bench"),
+    )?;
     Ok(())
 }
 
@@ -138,7 +170,10 @@ pub(crate) fn on(args: &OnArgs) -> anyhow::Result<ExitCode> {
 
 /// Changes the link of a machine, and prints its state as JSON.
 pub(crate) fn link(args: &LinkArgs) -> anyhow::Result<ExitCode> {
-    let link = control::call(&Request { machine: args.machine, change: args.change })?;
+    let link = control::call(&Request {
+        machine: args.machine,
+        change: args.change,
+    })?;
     println!("{}", serde_json::to_string(&link)?);
     Ok(ExitCode::SUCCESS)
 }

@@ -11,14 +11,20 @@ pub(crate) const ADMITTED_CONNECTIONS: usize = MAX_CONNECTIONS + 1000;
 /// Sufficient number of open files if a server has two for each connection.
 const ENOUGH_OPEN_FILES: u64 = 32 << 10;
 
-/// Raises the soft limit of open files for the largest case, as far as the hard limit allows. The servers inherit it. A
-/// higher limit would slow down programs that allocate a table of that size.
+/// Raises the soft limit of open files for the largest case, as far as the hard limit allows. The
+/// servers inherit it. A higher limit would slow down programs that allocate a table of that size.
 pub(crate) fn raise_open_files() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.unwrap_or(u64::MAX).min(ENOUGH_OPEN_FILES);
     if current.is_some_and(|current| current < wanted) {
         // After a failure, the case that needs it reports the reason.
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum });
+        let _ = setrlimit(
+            Resource::Nofile,
+            Rlimit {
+                current: Some(wanted),
+                maximum,
+            },
+        );
     }
 }
 

@@ -29,16 +29,24 @@ impl Machine {
     /// Collects the facts.
     pub(crate) fn found(cores: u32) -> Machine {
         let uname = rustix::system::uname();
-        let (system, release) = (uname.sysname().to_string_lossy(), uname.release().to_string_lossy());
+        let (system, release) = (
+            uname.sysname().to_string_lossy(),
+            uname.release().to_string_lossy(),
+        );
         Machine {
             processor: processor().unwrap_or_else(|| "unknown".to_owned()),
             cores,
             kernel: format!("{system} {release}"),
             memory_bytes: usage::field("/proc/meminfo", "MemTotal:").unwrap_or(0),
             load: load().unwrap_or_else(|| "unknown".to_owned()),
-            date: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M UTC").to_string(),
+            date: jiff::Timestamp::now()
+                .strftime("%Y-%m-%d %H:%M UTC")
+                .to_string(),
             commit: commit().unwrap_or_else(|| "unknown".to_owned()),
-            command: format!("mcomp-bench {}", std::env::args().skip(1).collect::<Vec<_>>().join(" ")),
+            command: format!(
+                "mcomp-bench {}",
+                std::env::args().skip(1).collect::<Vec<_>>().join(" ")
+            ),
             versions: versions(),
         }
     }
@@ -51,24 +59,46 @@ fn processor() -> Option<String> {
 }
 
 fn load() -> Option<String> {
-    Some(std::fs::read_to_string("/proc/loadavg").ok()?.split(' ').next()?.to_owned())
+    Some(
+        std::fs::read_to_string("/proc/loadavg")
+            .ok()?
+            .split(' ')
+            .next()?
+            .to_owned(),
+    )
 }
 
 fn commit() -> Option<String> {
-    let output = Command::new("git").args(["describe", "--always", "--dirty"]).output().ok()?;
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    let output = Command::new("git")
+        .args(["describe", "--always", "--dirty"])
+        .output()
+        .ok()?;
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 fn versions() -> Vec<String> {
     let own = format!("mcomp {}", env!("CARGO_PKG_VERSION"));
-    let peers = ["redis-server", "valkey-server", "memcached", "etcd"].into_iter().map(|program| {
-        let said = on_path(program).and_then(|program| Command::new(program).arg("--version").output().ok());
-        let first = said.and_then(|said| Some(String::from_utf8_lossy(&said.stdout).lines().next()?.to_owned()));
-        match first {
-            // Redis also prints its build.
-            Some(line) => line.split(" sha=").next().unwrap_or(&line).to_owned(),
-            None => format!("{program}: not installed"),
-        }
-    });
+    let peers = ["redis-server", "valkey-server", "memcached", "etcd"]
+        .into_iter()
+        .map(|program| {
+            let said = on_path(program)
+                .and_then(|program| Command::new(program).arg("--version").output().ok());
+            let first = said.and_then(|said| {
+                Some(
+                    String::from_utf8_lossy(&said.stdout)
+                        .lines()
+                        .next()?
+                        .to_owned(),
+                )
+            });
+            match first {
+                // Redis also prints its build.
+                Some(line) => line.split(" sha=").next().unwrap_or(&line).to_owned(),
+                None => format!("{program}: not installed"),
+            }
+        });
     std::iter::once(own).chain(peers).collect()
 }

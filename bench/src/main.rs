@@ -1,11 +1,11 @@
 //! `mcomp-bench` measures mcomp beside the limits of this machine and other systems, in one run.
 //!
-//! All systems of a case are measured in turn, round by round, on the same cores. So a disturbance of the machine
-//! affects all of them, and the ratios within a run are reliable, unlike the absolute values. Other systems are
-//! measured if they are installed.
+//! All systems of a case are measured in turn, round by round, on the same cores. So a disturbance
+//! of the machine affects all of them, and the ratios within a run are reliable, unlike the
+//! absolute values. Other systems are measured if they are installed.
 //!
-//! It starts all servers itself, on loopback addresses of its own, and removes everything at the end, also after a
-//! failure or an interruption. It does not affect running clusters.
+//! It starts all servers itself, on loopback addresses of its own, and removes everything at the
+//! end, also after a failure or an interruption. It does not affect running clusters.
 //!
 //! It also provides the [`lab`]: machines with a delayed network, for the benchmarks in bench/lab.
 
@@ -72,7 +72,8 @@ use socket::Address;
 Examples:
   mcomp-bench peers
   mcomp-bench peers --quick --only trip/
-  mcomp-bench peers --only trip/get-8B --system mcomp --rounds 1 --window-ms 20000   (for a profiler)
+  mcomp-bench peers --only trip/get-8B --system mcomp --rounds 1 --window-ms 20000   (for a \
+                  profiler)
   mcomp-bench snapshot --memory-mib 4096
   mcomp-bench lab -- mcomp-bench on 1 -- ping m0"
 )]
@@ -173,7 +174,11 @@ struct PeersArgs {
 
 impl PeersArgs {
     fn settings(&self) -> Settings {
-        let (rounds, window_ms) = if self.quick { (3, 50) } else { (self.rounds, self.window_ms) };
+        let (rounds, window_ms) = if self.quick {
+            (3, 50)
+        } else {
+            (self.rounds, self.window_ms)
+        };
         Settings {
             rounds: rounds as usize,
             window: Duration::from_millis(window_ms),
@@ -190,19 +195,38 @@ fn main() -> ExitCode {
         Command::Peers(args) => peers(&args, args.settings()),
         Command::Snapshot(args) => {
             let (bytes, peers_args) = (args.memory_mib << 20, args.peers());
-            peers(&peers_args, Settings { saved_bytes: bytes, large_bytes: bytes, ..peers_args.settings() })
+            peers(
+                &peers_args,
+                Settings {
+                    saved_bytes: bytes,
+                    large_bytes: bytes,
+                    ..peers_args.settings()
+                },
+            )
         }
         Command::Lab(args) => lab::run(&args),
         Command::On(args) => lab::on(&args),
         Command::Link(args) => lab::link(&args),
-        Command::RawServer { tcp, unix, buffer_bytes, memory_bytes, loops } => {
-            let addresses: Vec<Address> =
-                tcp.into_iter().map(Address::Tcp).chain(unix.into_iter().map(Address::Abstract)).collect();
-            raw_server::run(&addresses, buffer_bytes, memory_bytes, loops).map(|()| ExitCode::SUCCESS)
+        Command::RawServer {
+            tcp,
+            unix,
+            buffer_bytes,
+            memory_bytes,
+            loops,
+        } => {
+            let addresses: Vec<Address> = tcp
+                .into_iter()
+                .map(Address::Tcp)
+                .chain(unix.into_iter().map(Address::Abstract))
+                .collect();
+            raw_server::run(&addresses, buffer_bytes, memory_bytes, loops)
+                .map(|()| ExitCode::SUCCESS)
         }
-        Command::Tether { parent, program, args } => {
-            process::tether(parent, &program, &args).map(|()| ExitCode::SUCCESS)
-        }
+        Command::Tether {
+            parent,
+            program,
+            args,
+        } => process::tether(parent, &program, &args).map(|()| ExitCode::SUCCESS),
     };
     done.unwrap_or_else(|error| {
         eprintln!("mcomp-bench: {error:#}");
@@ -235,8 +259,15 @@ fn peers(args: &PeersArgs, settings: Settings) -> anyhow::Result<ExitCode> {
     if let Some(path) = &args.json {
         report.write_json(path)?;
     }
-    report.failures.iter().for_each(|failure| eprintln!("failed: {failure}"));
-    Ok(if report.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    report
+        .failures
+        .iter()
+        .for_each(|failure| eprintln!("failed: {failure}"));
+    Ok(if report.failures.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn measure_all(bench: &mut Bench) -> anyhow::Result<()> {
@@ -257,6 +288,12 @@ fn measure_all(bench: &mut Bench) -> anyhow::Result<()> {
 
 /// The raw server does not check its input, so it must not be reachable from other machines.
 fn loopback_address(text: &str) -> Result<SocketAddr, String> {
-    let address: SocketAddr = text.parse().map_err(|error| format!("{error}: an address is 127.x.y.z:port"))?;
-    if address.ip().is_loopback() { Ok(address) } else { Err(format!("{address} is not a loopback address")) }
+    let address: SocketAddr = text
+        .parse()
+        .map_err(|error| format!("{error}: an address is 127.x.y.z:port"))?;
+    if address.ip().is_loopback() {
+        Ok(address)
+    } else {
+        Err(format!("{address} is not a loopback address"))
+    }
 }

@@ -28,7 +28,11 @@ impl Mcomp {
         let usual = Rc::new(Servers::start(scratch, 1, SMALL_K_BYTES)?);
         let open = Rc::new(Servers::start_without_secret(scratch, SMALL_K_BYTES)?);
         let peer = |name, servers: &Rc<Servers>, transport| {
-            Box::new(Mcomp { name, servers: Rc::clone(servers), transport }) as Box<dyn Peer>
+            Box::new(Mcomp {
+                name,
+                servers: Rc::clone(servers),
+                transport,
+            }) as Box<dyn Peer>
         };
         Ok(vec![
             peer(NAME, &usual, Transport::Tcp),
@@ -90,8 +94,14 @@ impl Conn for Link {
                 self.cluster.fetch_add(self.addr, 1)?;
             }
             Op::Exchange => {
-                let found = self.cluster.compare_exchange(self.addr, self.value, self.value + 1)?;
-                self.value = if found.swapped { self.value + 1 } else { found.previous };
+                let found = self
+                    .cluster
+                    .compare_exchange(self.addr, self.value, self.value + 1)?;
+                self.value = if found.swapped {
+                    self.value + 1
+                } else {
+                    found.previous
+                };
             }
         }
         Ok(())

@@ -25,7 +25,11 @@ pub(crate) struct Sample {
 }
 
 /// Measures round trips of one connection. Returns the median in microseconds.
-pub(crate) fn trips(conn: &mut dyn Conn, servers: &[u32], window: Duration) -> anyhow::Result<Sample> {
+pub(crate) fn trips(
+    conn: &mut dyn Conn,
+    servers: &[u32],
+    window: Duration,
+) -> anyhow::Result<Sample> {
     let before_ns = used_ns(servers)?;
     let trips = Trips::run(conn, |elapsed| elapsed < window)?;
     let used_ns = used_ns(servers)? - before_ns;
@@ -47,7 +51,10 @@ pub(crate) struct Trips(Histogram<u64>);
 
 impl Trips {
     /// Makes round trips of one connection until `go_on` returns false for the elapsed time.
-    pub(crate) fn run(conn: &mut dyn Conn, go_on: impl Fn(Duration) -> bool) -> anyhow::Result<Trips> {
+    pub(crate) fn run(
+        conn: &mut dyn Conn,
+        go_on: impl Fn(Duration) -> bool,
+    ) -> anyhow::Result<Trips> {
         let mut histogram = Histogram::new_with_bounds(1, SLOWEST_NS, 3)?;
         let start = Instant::now();
         let mut last = start;
@@ -66,8 +73,8 @@ impl Trips {
     }
 }
 
-/// Measures several connections with one thread each, in thousand operations per second. Each call has `depth`
-/// operations.
+/// Measures several connections with one thread each, in thousand operations per second. Each call
+/// has `depth` operations.
 pub(crate) fn rate(
     conns: &mut [Box<dyn Conn>],
     depth: usize,
@@ -78,7 +85,10 @@ pub(crate) fn rate(
     let start = Barrier::new(conns.len() + 1);
     let before_ns = used_ns(servers)?;
     let (calls, elapsed) = thread::scope(|scope| {
-        let threads: Vec<_> = conns.iter_mut().map(|conn| scope.spawn(|| count(conn, &start, &stop))).collect();
+        let threads: Vec<_> = conns
+            .iter_mut()
+            .map(|conn| scope.spawn(|| count(conn, &start, &stop)))
+            .collect();
         start.wait();
         let began = Instant::now();
         thread::sleep(window);
@@ -86,7 +96,9 @@ pub(crate) fn rate(
         let elapsed = began.elapsed();
         let mut calls = 0;
         for thread in threads {
-            calls += thread.join().map_err(|_| anyhow::anyhow!("a measuring thread panicked"))??;
+            calls += thread
+                .join()
+                .map_err(|_| anyhow::anyhow!("a measuring thread panicked"))??;
         }
         anyhow::Ok((calls, elapsed))
     })?;
@@ -111,7 +123,10 @@ fn count(conn: &mut Box<dyn Conn>, start: &Barrier, stop: &AtomicBool) -> anyhow
 }
 
 /// Measures the mean duration of a short call in nanoseconds.
-pub(crate) fn mean_ns(window: Duration, mut call: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<Sample> {
+pub(crate) fn mean_ns(
+    window: Duration,
+    mut call: impl FnMut() -> anyhow::Result<()>,
+) -> anyhow::Result<Sample> {
     /// Number of calls between two readings of the clock.
     const BURST: u32 = 64;
     let start = Instant::now();
@@ -122,5 +137,8 @@ pub(crate) fn mean_ns(window: Duration, mut call: impl FnMut() -> anyhow::Result
         }
         calls += BURST;
     }
-    Ok(Sample { value: start.elapsed().as_nanos() as f64 / f64::from(calls), ..Sample::default() })
+    Ok(Sample {
+        value: start.elapsed().as_nanos() as f64 / f64::from(calls),
+        ..Sample::default()
+    })
 }

@@ -1,7 +1,8 @@
-//! Allocations of three servers with their logs on disk, beside the puts of a three-node etcd on the same disk; and the
-//! time without a leader after the leader was killed.
+//! Allocations of three servers with their logs on disk, beside the puts of a three-node etcd on
+//! the same disk; and the time without a leader after the leader was killed.
 //!
-//! The clients of mcomp use the library, with one session for each thread. [`crate::etcd`] has the clients of etcd.
+//! The clients of mcomp use the library, with one session for each thread. [`crate::etcd`] has the
+//! clients of etcd.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +32,10 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Measures one client and sixty-four clients in turn, then the death of leaders.
 pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
-    let wanted: Vec<usize> = [1, 64].into_iter().filter(|clients| bench.wants(&id_of(*clients))).collect();
+    let wanted: Vec<usize> = [1, 64]
+        .into_iter()
+        .filter(|clients| bench.wants(&id_of(*clients)))
+        .collect();
     if !wanted.is_empty() {
         let measured = rates(bench, &wanted);
         bench.note_failure("agree/rates", measured)?;
@@ -60,24 +64,47 @@ fn rates(bench: &mut Bench, counts: &[usize]) -> anyhow::Result<()> {
     for &clients in counts {
         if bench.wants_system(mcomp::NAME) {
             let sessions = sessions(&servers.client(Transport::Tcp, clients)?, clients)?;
-            systems.push((labelled(mcomp::NAME, clients), Box::new(move |window| allocations(&sessions, window))));
+            systems.push((
+                labelled(mcomp::NAME, clients),
+                Box::new(move |window| allocations(&sessions, window)),
+            ));
         }
         if let Some(etcd) = &etcd {
             let connect = |number| etcd.connect(Op::Set, SIZE_BYTES as usize, number);
-            let mut conns = (0..clients).map(connect).collect::<anyhow::Result<Vec<_>>>()?;
-            systems.push((labelled(etcd::NAME, clients), Box::new(move |window| puts(&mut conns, window))));
+            let mut conns = (0..clients)
+                .map(connect)
+                .collect::<anyhow::Result<Vec<_>>>()?;
+            systems.push((
+                labelled(etcd::NAME, clients),
+                Box::new(move |window| puts(&mut conns, window)),
+            ));
         }
     }
     let mut measured = bench.interleave("agree/rates", systems)?;
     for &clients in counts {
         let mut rows = Vec::new();
         for system in [mcomp::NAME, etcd::NAME] {
-            let found = measured.iter().position(|row| row.system == labelled(system, clients));
-            rows.extend(found.map(|at| Row { system: system.to_owned(), ..measured.swap_remove(at) }));
+            let found = measured
+                .iter()
+                .position(|row| row.system == labelled(system, clients));
+            rows.extend(found.map(|at| Row {
+                system: system.to_owned(),
+                ..measured.swap_remove(at)
+            }));
         }
-        let title = format!("{clients} client{}, {SIZE_BYTES} bytes each", if clients == 1 { "" } else { "s" });
+        let title = format!(
+            "{clients} client{}, {SIZE_BYTES} bytes each",
+            if clients == 1 { "" } else { "s" }
+        );
         let (group, placement, unit) = (Group::Agree, Placement::Free, Unit::KiloOperations);
-        let mut result = CaseResult { group, id: id_of(clients), title, placement, unit, rows };
+        let mut result = CaseResult {
+            group,
+            id: id_of(clients),
+            title,
+            placement,
+            unit,
+            rows,
+        };
         result.compare(|_| Some(etcd::NAME.to_owned()));
         bench.keep(result);
     }
@@ -108,23 +135,43 @@ fn allocations(sessions: &[Session], window: Duration) -> anyhow::Result<Sample>
     let one = |session: &Session| -> anyhow::Result<Vec<u64>> {
         let mut addrs = Vec::new();
         while start.elapsed() < window {
-            addrs.push(session.allocate(AllocationSpec { size: SIZE_BYTES, ..AllocationSpec::default() })?.addr);
+            addrs.push(
+                session
+                    .allocate(AllocationSpec {
+                        size: SIZE_BYTES,
+                        ..AllocationSpec::default()
+                    })?
+                    .addr,
+            );
         }
         Ok(addrs)
     };
     let allocated: anyhow::Result<Vec<Vec<u64>>> = std::thread::scope(|scope| {
-        let threads: Vec<_> = sessions.iter().map(|session| scope.spawn(move || one(session))).collect();
-        threads.into_iter().map(|thread| thread.join().expect("a client does not panic")).collect()
+        let threads: Vec<_> = sessions
+            .iter()
+            .map(|session| scope.spawn(move || one(session)))
+            .collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("a client does not panic"))
+            .collect()
     });
     let (allocated, elapsed) = (allocated?, start.elapsed());
     let count: usize = allocated.iter().map(Vec::len).sum();
     std::thread::scope(|scope| {
         for (session, addrs) in sessions.iter().zip(&allocated) {
             // Remaining allocations only take space.
-            scope.spawn(move || addrs.iter().for_each(|addr| drop(session.free(*addr, None))));
+            scope.spawn(move || {
+                addrs
+                    .iter()
+                    .for_each(|addr| drop(session.free(*addr, None)))
+            });
         }
     });
-    Ok(Sample { value: count as f64 / elapsed.as_secs_f64() / 1e3, ..Sample::default() })
+    Ok(Sample {
+        value: count as f64 / elapsed.as_secs_f64() / 1e3,
+        ..Sample::default()
+    })
 }
 
 /// Puts per second of all clients.
@@ -139,15 +186,24 @@ fn puts(conns: &mut [etcd::Client], window: Duration) -> anyhow::Result<Sample> 
         Ok(count)
     };
     let counts: anyhow::Result<Vec<u64>> = std::thread::scope(|scope| {
-        let threads: Vec<_> = conns.iter_mut().map(|conn| scope.spawn(move || one(conn))).collect();
-        threads.into_iter().map(|thread| thread.join().expect("a client does not panic")).collect()
+        let threads: Vec<_> = conns
+            .iter_mut()
+            .map(|conn| scope.spawn(move || one(conn)))
+            .collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("a client does not panic"))
+            .collect()
     });
     let count: u64 = counts?.iter().sum();
-    Ok(Sample { value: count as f64 / start.elapsed().as_secs_f64() / 1e3, ..Sample::default() })
+    Ok(Sample {
+        value: count as f64 / start.elapsed().as_secs_f64() / 1e3,
+        ..Sample::default()
+    })
 }
 
-/// Kills the leader, and measures the time until another one has committed an entry. The killed server restarts for the
-/// next round.
+/// Kills the leader, and measures the time until another one has committed an entry. The killed
+/// server restarts for the next round.
 fn failover(bench: &mut Bench, id: &str) -> anyhow::Result<()> {
     const KILLS: usize = 20;
     bench.cores.enter_client(Placement::Free)?;
@@ -160,18 +216,32 @@ fn failover(bench: &mut Bench, id: &str) -> anyhow::Result<()> {
         let cluster = servers.client(Transport::Tcp, 1)?;
         drop(sessions(&cluster, 1)?);
         let leader = leader(&cluster).context("there is no leader")?;
-        let pid = Pid::from_raw(servers.pid(leader as usize).cast_signed()).context("a process id")?;
+        let pid =
+            Pid::from_raw(servers.pid(leader as usize).cast_signed()).context("a process id")?;
         kill_process(pid, Signal::KILL)?;
         let killed = Instant::now();
         // A new client, which does not know the killed server.
         drop(sessions(&servers.client(Transport::Tcp, 1)?, 1)?);
-        samples.push(Sample { value: killed.elapsed().as_secs_f64() * 1e3, ..Sample::default() });
+        samples.push(Sample {
+            value: killed.elapsed().as_secs_f64() * 1e3,
+            ..Sample::default()
+        });
         servers.restart_one(&bench.scratch, leader)?;
     }
     let rows = vec![Row::of(mcomp::NAME.to_owned(), &samples)];
-    let title = format!("from kill -9 of the leader to the next commit, {} times", samples.len());
+    let title = format!(
+        "from kill -9 of the leader to the next commit, {} times",
+        samples.len()
+    );
     let (group, placement, unit) = (Group::Agree, Placement::Free, Unit::Milliseconds);
-    bench.keep(CaseResult { group, id: id.to_owned(), title, placement, unit, rows });
+    bench.keep(CaseResult {
+        group,
+        id: id.to_owned(),
+        title,
+        placement,
+        unit,
+        rows,
+    });
     Ok(())
 }
 

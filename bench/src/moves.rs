@@ -1,4 +1,5 @@
-//! The pause of a server without replicas that moves, while a client changes 1 % of its blocks in each second.
+//! The pause of a server without replicas that moves, while a client changes 1 % of its blocks in
+//! each second.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -19,7 +20,11 @@ use crate::servers::Servers;
 pub(crate) const ID: &str = "move/pause";
 /// Row with the longest time that one write of the client has taken.
 pub(crate) const LONGEST_WRITE: &str = "longest write";
-const ROWS: [&str; 3] = [LONGEST_WRITE, "pause that the command reports", "whole command"];
+const ROWS: [&str; 3] = [
+    LONGEST_WRITE,
+    "pause that the command reports",
+    "whole command",
+];
 
 pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
     if !bench.wants(ID) {
@@ -37,15 +42,32 @@ fn run_case(bench: &mut Bench) -> anyhow::Result<CaseResult> {
     for _ in 0..bench.settings.rounds {
         bench.check_asked()?;
         let values = measure(bench, k_bytes)?;
-        samples.iter_mut().zip(values).for_each(|(samples, value)| samples.push(Sample { value, ..Sample::default() }));
+        samples.iter_mut().zip(values).for_each(|(samples, value)| {
+            samples.push(Sample {
+                value,
+                ..Sample::default()
+            })
+        });
     }
-    let rows = ROWS.iter().zip(&samples).map(|(name, samples)| Row::of((*name).to_owned(), samples)).collect();
+    let rows = ROWS
+        .iter()
+        .zip(&samples)
+        .map(|(name, samples)| Row::of((*name).to_owned(), samples))
+        .collect();
     let title = format!("k = {}", size_word(k_bytes as usize));
     let (group, placement, unit) = (Group::Move, Placement::Free, Unit::Milliseconds);
-    Ok(CaseResult { group, id: ID.to_owned(), title, placement, unit, rows })
+    Ok(CaseResult {
+        group,
+        id: ID.to_owned(),
+        title,
+        placement,
+        unit,
+        rows,
+    })
 }
 
-/// Moves one full server, and returns the values of [`ROWS`]. Each error of the client fails the measurement.
+/// Moves one full server, and returns the values of [`ROWS`]. Each error of the client fails the
+/// measurement.
 fn measure(bench: &Bench, k_bytes: u64) -> anyhow::Result<[f64; 3]> {
     let folder = Scratch::disk_folder()?;
     let mut servers = Servers::start_in(&bench.scratch, 1, k_bytes, folder.path())?;
@@ -60,8 +82,14 @@ fn measure(bench: &Bench, k_bytes: u64) -> anyhow::Result<[f64; 3]> {
         let whole = began.elapsed();
         is_over.store(true, Ordering::Relaxed);
         let longest = writer.join().expect("the writer does not panic")?;
-        let pause_ms = result?["pause_ms"].as_f64().context("the command has reported no pause")?;
-        Ok([longest.as_secs_f64() * 1e3, pause_ms, whole.as_secs_f64() * 1e3])
+        let pause_ms = result?["pause_ms"]
+            .as_f64()
+            .context("the command has reported no pause")?;
+        Ok([
+            longest.as_secs_f64() * 1e3,
+            pause_ms,
+            whole.as_secs_f64() * 1e3,
+        ])
     })
 }
 
@@ -75,7 +103,10 @@ fn write_until(client: &Cluster, is_over: &AtomicBool) -> anyhow::Result<Duratio
         let (block, began) = (fastrand::u64(..blocks), Instant::now());
         let found = client.fetch_add(block * BLOCK_SIZE, 1)?;
         longest = longest.max(began.elapsed());
-        anyhow::ensure!(found == expected[block as usize], "block {block} has {found:#x}");
+        anyhow::ensure!(
+            found == expected[block as usize],
+            "block {block} has {found:#x}"
+        );
         expected[block as usize] += 1;
         due += interval;
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
@@ -83,6 +114,11 @@ fn write_until(client: &Cluster, is_over: &AtomicBool) -> anyhow::Result<Duratio
     let starts: Vec<u64> = (0..blocks).map(|block| block * BLOCK_SIZE).collect();
     let mut found = vec![0; 8 * starts.len()];
     client.gather(&starts, 8, &mut found)?;
-    anyhow::ensure!(found.into_iter().eq(expected.into_iter().flat_map(u64::to_le_bytes)), "an addition is lost");
+    anyhow::ensure!(
+        found
+            .into_iter()
+            .eq(expected.into_iter().flat_map(u64::to_le_bytes)),
+        "an addition is lost"
+    );
     Ok(longest)
 }

@@ -1,7 +1,8 @@
-//! Interface of all measured systems: a server process, and connections that repeat one kind of work.
+//! Interface of all measured systems: a server process, and connections that repeat one kind of
+//! work.
 //!
-//! A connection prepares its [`Work`] in advance. So a measured call is only the part between having the data and
-//! having the reply.
+//! A connection prepares its [`Work`] in advance. So a measured call is only the part between
+//! having the data and having the reply.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! Placement of servers and clients on cores. It matters, because waking an idle core takes ten times as long as a
-//! small request.
+//! Placement of servers and clients on cores. It matters, because waking an idle core takes ten
+//! times as long as a small request.
 
 use anyhow::Context;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -42,7 +42,9 @@ pub(crate) struct Cores {
 impl Cores {
     /// Returns the cores on which the run was started.
     pub(crate) fn found() -> anyhow::Result<Cores> {
-        Ok(Cores { all: sched_getaffinity(None).context("cannot ask for the cores of this process")? })
+        Ok(Cores {
+            all: sched_getaffinity(None).context("cannot ask for the cores of this process")?,
+        })
     }
 
     /// Number of cores.
@@ -68,9 +70,13 @@ impl Cores {
     fn enter(&self, placement: Placement, nth: usize) -> anyhow::Result<()> {
         let mut wanted = self.all;
         if placement != Placement::Free {
-            let core = (0..CpuSet::MAX_CPU).filter(|&core| self.all.is_set(core)).nth(nth);
+            let core = (0..CpuSet::MAX_CPU)
+                .filter(|&core| self.all.is_set(core))
+                .nth(nth);
             wanted = CpuSet::new();
-            wanted.set(core.with_context(|| format!("{} needs more cores than there are", placement.word()))?);
+            wanted.set(core.with_context(|| {
+                format!("{} needs more cores than there are", placement.word())
+            })?);
         }
         sched_setaffinity(None, &wanted).context("cannot choose the core of this thread")
     }

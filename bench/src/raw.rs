@@ -49,7 +49,10 @@ pub(crate) struct Raw {
 impl Raw {
     /// Starts a server for both kinds of sockets.
     pub(crate) fn start(scratch: &Scratch, kind: Kind) -> anyhow::Result<Vec<Box<dyn Peer>>> {
-        let addresses = [Address::Tcp(scratch.free_address()?), Address::Abstract(scratch.unique("raw"))];
+        let addresses = [
+            Address::Tcp(scratch.free_address()?),
+            Address::Abstract(scratch.unique("raw")),
+        ];
         let process = Rc::new(match kind {
             Kind::Loops => {
                 let cores = std::thread::available_parallelism()?.get();
@@ -57,7 +60,13 @@ impl Raw {
             }
             _ => Raw::server(scratch, &addresses, kind.buffer_bytes(), None)?,
         });
-        let peer = |address| Box::new(Raw { kind, process: Rc::clone(&process), address }) as Box<dyn Peer>;
+        let peer = |address| {
+            Box::new(Raw {
+                kind,
+                process: Rc::clone(&process),
+                address,
+            }) as Box<dyn Peer>
+        };
         Ok(addresses.into_iter().map(peer).collect())
     }
 
@@ -69,7 +78,14 @@ impl Raw {
         memory_bytes: Option<u64>,
     ) -> anyhow::Result<Process> {
         let buffer_bytes = buffer_bytes.map(|bytes| bytes as u64);
-        Raw::server_with(scratch, addresses, &[("--buffer-bytes", buffer_bytes), ("--memory-bytes", memory_bytes)])
+        Raw::server_with(
+            scratch,
+            addresses,
+            &[
+                ("--buffer-bytes", buffer_bytes),
+                ("--memory-bytes", memory_bytes),
+            ],
+        )
     }
 
     fn server_with(
@@ -82,12 +98,18 @@ impl Raw {
             let (flag, value) = match address {
                 Address::Tcp(address) => ("--tcp", address.to_string()),
                 Address::Abstract(name) => ("--unix", name.clone()),
-                Address::Path(path) => anyhow::bail!("the raw server has no socket file {}", path.display()),
+                Address::Path(path) => {
+                    anyhow::bail!("the raw server has no socket file {}", path.display())
+                }
             };
             args.extend([flag.to_owned(), value]);
         }
         for (flag, value) in settings {
-            args.extend(value.iter().flat_map(|value| [(*flag).to_owned(), value.to_string()]));
+            args.extend(
+                value
+                    .iter()
+                    .flat_map(|value| [(*flag).to_owned(), value.to_string()]),
+            );
         }
         Process::start_until_ready(scratch, "raw-server", &std::env::current_exe()?, &args)
     }
@@ -119,11 +141,23 @@ impl Peer for Raw {
             Op::Set => head(work.size_bytes, ACKNOWLEDGEMENT_BYTES).to_vec(),
             _ => head(0, work.size_bytes).to_vec(),
         };
-        let reply_bytes = if work.op == Op::Set { ACKNOWLEDGEMENT_BYTES } else { work.size_bytes };
+        let reply_bytes = if work.op == Op::Set {
+            ACKNOWLEDGEMENT_BYTES
+        } else {
+            work.size_bytes
+        };
         if work.op == Op::Set {
             one.resize(one.len() + work.size_bytes, 0x5a);
         }
-        let reply = Reply::Bytes { count: reply_bytes * work.depth, begin: vec![0xa5] };
-        Ok(Box::new(Scripted::connect(&self.address, one.repeat(work.depth), reply, self.kind.buffer_bytes())?))
+        let reply = Reply::Bytes {
+            count: reply_bytes * work.depth,
+            begin: vec![0xa5],
+        };
+        Ok(Box::new(Scripted::connect(
+            &self.address,
+            one.repeat(work.depth),
+            reply,
+            self.kind.buffer_bytes(),
+        )?))
     }
 }

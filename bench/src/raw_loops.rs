@@ -1,7 +1,7 @@
 //! Raw server with event loops, each with many connections, as in Redis and memcached.
 //!
-//! It sends the same replies as [`crate::raw_server`], and does the minimum of work for a request. So it shows the
-//! limit of this design on the machine.
+//! It sends the same replies as [`crate::raw_server`], and does the minimum of work for a request.
+//! So it shows the limit of this design on the machine.
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex};
@@ -38,7 +38,10 @@ pub(crate) fn accept(listening: &Listening, loops: usize, reply: &Arc<[u8]>) -> 
     let mut all = Vec::new();
     for _ in 0..loops {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        let one = Arc::new(Loop { epoll, conns: Mutex::default() });
+        let one = Arc::new(Loop {
+            epoll,
+            conns: Mutex::default(),
+        });
         let (serving, reply) = (Arc::clone(&one), Arc::clone(reply));
         thread::Builder::new().spawn(move || serving.serve(&reply))?;
         all.push(one);
@@ -54,7 +57,11 @@ impl Loop {
         let mut conns = self.conns.lock().expect("no loop has panicked");
         let data = EventData::new_u64(conns.len() as u64);
         epoll::add(&self.epoll, &socket, data, EventFlags::IN)?;
-        conns.push(Some(Conn { socket, requests: Requests::default(), kept: Vec::new() }));
+        conns.push(Some(Conn {
+            socket,
+            requests: Requests::default(),
+            kept: Vec::new(),
+        }));
         Ok(())
     }
 
@@ -63,12 +70,19 @@ impl Loop {
         let mut events = Vec::with_capacity(EVENTS);
         loop {
             events.clear();
-            epoll::wait(&self.epoll, rustix::buffer::spare_capacity(&mut events), None)?;
+            epoll::wait(
+                &self.epoll,
+                rustix::buffer::spare_capacity(&mut events),
+                None,
+            )?;
             let mut conns = self.conns.lock().expect("no loop has panicked");
             for event in &events {
                 let conn = &mut conns[event.data.u64() as usize];
                 // A closed connection is not an error.
-                if !conn.as_mut().is_some_and(|conn| conn.reply(&mut buffer, reply).unwrap_or(false)) {
+                if !conn
+                    .as_mut()
+                    .is_some_and(|conn| conn.reply(&mut buffer, reply).unwrap_or(false))
+                {
                     *conn = None;
                 }
             }
@@ -109,7 +123,9 @@ mod tests {
         let address = Address::Tcp(listener.local_addr().unwrap());
         let reply: Arc<[u8]> = vec![0xa5; REPLY_BYTES].into();
         thread::spawn(move || accept(&Listening::Tcp(listener), 2, &reply));
-        let mut sockets: Vec<Socket> = (0..5).map(|_| Socket::connect(&address, None).unwrap()).collect();
+        let mut sockets: Vec<Socket> = (0..5)
+            .map(|_| Socket::connect(&address, None).unwrap())
+            .collect();
         let request = [&head(3, 100)[..], b"abc"].concat();
         // The request arrives in two parts, and the first one ends within the head.
         for socket in &mut sockets {

@@ -1,7 +1,7 @@
 //! Requests to the raw servers.
 //!
-//! A request has eight bytes, the length of its payload and that of its reply (`u32`, little-endian), and then the
-//! payload.
+//! A request has eight bytes, the length of its payload and that of its reply (`u32`,
+//! little-endian), and then the payload.
 
 /// Length of the head of a request.
 pub(crate) const HEAD_BYTES: usize = 8;
@@ -25,8 +25,8 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    /// Parses received bytes. Returns the number of used bytes, and the length of the replies that are due. Fewer than
-    /// [`HEAD_BYTES`] bytes remain.
+    /// Parses received bytes. Returns the number of used bytes, and the length of the replies that
+    /// are due. Fewer than [`HEAD_BYTES`] bytes remain.
     pub(crate) fn take(&mut self, received: &[u8]) -> (usize, u64) {
         let (mut at, mut owed_bytes) = (0, 0);
         loop {
@@ -37,8 +37,12 @@ impl Requests {
                 return (at, owed_bytes);
             }
             owed_bytes += std::mem::take(&mut self.reply_bytes);
-            let Some((head, _)) = received[at..].split_first_chunk::<HEAD_BYTES>() else { return (at, owed_bytes) };
-            let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
+            let Some((head, _)) = received[at..].split_first_chunk::<HEAD_BYTES>() else {
+                return (at, owed_bytes);
+            };
+            let word = |at: usize| {
+                u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]])
+            };
             (self.payload_left, self.reply_bytes) = (u64::from(word(0)), u64::from(word(4)));
             at += HEAD_BYTES;
         }
@@ -67,7 +71,11 @@ mod tests {
             let mut requests = Requests::default();
             let (used, owed) = requests.take(&request[..cut]);
             assert_eq!(owed, 0, "cut at {cut}");
-            assert_eq!(requests.take(&request[used..]), (request.len() - used, 100), "cut at {cut}");
+            assert_eq!(
+                requests.take(&request[used..]),
+                (request.len() - used, 100),
+                "cut at {cut}"
+            );
         }
     }
 }

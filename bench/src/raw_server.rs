@@ -1,11 +1,11 @@
 //! Raw server: the limit of a thread for each connection with blocking sockets.
 //!
-//! The server drops the payload of a request ([`crate::raw_request`]), and sends as many bytes as the request says. It
-//! replies to all requests of a receive in one write. It checks nothing, and allocates no memory by a received length.
-//! Only `mcomp-bench` starts it, on loopback addresses.
+//! The server drops the payload of a request ([`crate::raw_request`]), and sends as many bytes as
+//! the request says. It replies to all requests of a receive in one write. It checks nothing, and
+//! allocates no memory by a received length. Only `mcomp-bench` starts it, on loopback addresses.
 //!
-//! With a memory of its own, replies come from it and payloads go into it, in sequence. This is the limit of a server
-//! with memory, because the data is not always in the cache.
+//! With a memory of its own, replies come from it and payloads go into it, in sequence. This is the
+//! limit of a server with memory, because the data is not always in the cache.
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex};
@@ -30,7 +30,8 @@ enum Store {
     Memory(Arc<Mutex<Buffer>>),
 }
 
-/// Serves on all addresses until the process ends. With `loops`, the connections share that many threads.
+/// Serves on all addresses until the process ends. With `loops`, the connections share that many
+/// threads.
 pub(crate) fn run(
     addresses: &[Address],
     buffer_bytes: Option<usize>,
@@ -39,7 +40,9 @@ pub(crate) fn run(
 ) -> anyhow::Result<()> {
     let listening: Vec<Listening> = addresses
         .iter()
-        .map(|address| Listening::bind(address).with_context(|| format!("cannot listen on {address}")))
+        .map(|address| {
+            Listening::bind(address).with_context(|| format!("cannot listen on {address}"))
+        })
         .collect::<anyhow::Result<_>>()?;
     // Zeros would come from one shared page of the kernel, and would be faster than real memory.
     let store = match memory_bytes {
@@ -62,8 +65,11 @@ pub(crate) fn run(
         })
         .collect();
     for acceptor in acceptors {
-        let ended = acceptor.join().map_err(|_| anyhow::anyhow!("an accepting thread panicked"))?;
-        // There are no more descriptors or threads. Existing connections are served, and new ones are refused.
+        let ended = acceptor
+            .join()
+            .map_err(|_| anyhow::anyhow!("an accepting thread panicked"))?;
+        // There are no more descriptors or threads. Existing connections are served, and new ones
+        // are refused.
         eprintln!("accepts no more: {:?}", ended.err());
     }
     loop {
@@ -78,7 +84,10 @@ fn accept(listening: Listening, buffer_bytes: Option<usize>, store: &Store) -> i
         let store = store.clone();
         let serve = move || match store {
             Store::Nothing(reply) => serve(socket, &reply),
-            Store::Memory(memory) => serve_memory(socket, &mut memory.lock().expect("no connection has panicked")),
+            Store::Memory(memory) => serve_memory(
+                socket,
+                &mut memory.lock().expect("no connection has panicked"),
+            ),
         };
         // A client that leaves is no error.
         thread::Builder::new().stack_size(64 << 10).spawn(serve)?;
@@ -91,9 +100,20 @@ fn serve_memory(mut socket: Socket, memory: &mut [u8]) -> io::Result<()> {
     let mut at = 0;
     loop {
         if let Err(error) = socket.read_exact(&mut request) {
-            return if error.kind() == io::ErrorKind::UnexpectedEof { Ok(()) } else { Err(error) };
+            return if error.kind() == io::ErrorKind::UnexpectedEof {
+                Ok(())
+            } else {
+                Err(error)
+            };
         }
-        let word = |at: usize| u32::from_le_bytes([request[at], request[at + 1], request[at + 2], request[at + 3]]);
+        let word = |at: usize| {
+            u32::from_le_bytes([
+                request[at],
+                request[at + 1],
+                request[at + 2],
+                request[at + 3],
+            ])
+        };
         let (mut payload_left, mut owed_left) = (word(0) as usize, word(4) as usize);
         while payload_left > 0 {
             let end = memory.len().min(at + payload_left);

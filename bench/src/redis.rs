@@ -1,7 +1,7 @@
 //! Redis and Valkey with their protocol (RESP): plain keys, and ranges of one large value.
 //!
-//! Programs mostly use plain keys. GETRANGE and SETRANGE of one value are comparable to mcomp, which has bytes at
-//! addresses.
+//! Programs mostly use plain keys. GETRANGE and SETRANGE of one value are comparable to mcomp,
+//! which has bytes at addresses.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -32,7 +32,11 @@ pub(crate) struct Redis {
 
 impl Redis {
     /// Starts a server, and returns all ways of using it. `name` is its name in tables.
-    pub(crate) fn start(scratch: &Scratch, name: &str, program: &Path) -> anyhow::Result<Vec<Box<dyn Peer>>> {
+    pub(crate) fn start(
+        scratch: &Scratch,
+        name: &str,
+        program: &Path,
+    ) -> anyhow::Result<Vec<Box<dyn Peer>>> {
         let tcp = scratch.free_address()?;
         let path = scratch.path(&format!("{}.sock", scratch.unique(name)));
         let args = [
@@ -45,7 +49,10 @@ impl Redis {
             ("--maxclients", ADMITTED_CONNECTIONS.to_string()),
             ("--dir", scratch.folder().to_string_lossy().into_owned()),
         ];
-        let args: Vec<String> = args.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
+        let args: Vec<String> = args
+            .into_iter()
+            .flat_map(|(flag, value)| [flag.to_owned(), value])
+            .collect();
         let process = Rc::new(Process::start(scratch, name, program, &args)?);
         let addresses = [Address::Tcp(tcp), Address::Path(path)];
         for address in &addresses {
@@ -53,16 +60,32 @@ impl Redis {
         }
         make_big_value(&addresses[0])?;
         let peer = |(address, ranges): (&Address, bool)| {
-            let name = if ranges { format!("{name} range") } else { name.to_owned() };
-            Box::new(Redis { name, process: Rc::clone(&process), address: address.clone(), ranges }) as Box<dyn Peer>
+            let name = if ranges {
+                format!("{name} range")
+            } else {
+                name.to_owned()
+            };
+            Box::new(Redis {
+                name,
+                process: Rc::clone(&process),
+                address: address.clone(),
+                ranges,
+            }) as Box<dyn Peer>
         };
-        Ok(addresses.iter().flat_map(|address| [(address, false), (address, true)]).map(peer).collect())
+        Ok(addresses
+            .iter()
+            .flat_map(|address| [(address, false), (address, true)])
+            .map(peer)
+            .collect())
     }
 
     fn script(&self, work: Work) -> (Vec<u8>, Reply) {
         let value = "v".repeat(work.size_bytes);
         let key = format!("key:{}", work.lane);
-        let (from, to) = (work.addr().to_string(), (work.addr() + work.size_bytes as u64 - 1).to_string());
+        let (from, to) = (
+            work.addr().to_string(),
+            (work.addr() + work.size_bytes as u64 - 1).to_string(),
+        );
         let bulk = || {
             let begin = format!("${}\r\n", work.size_bytes);
             (begin.len() + work.size_bytes + 2, begin)
@@ -71,12 +94,24 @@ impl Redis {
             (Op::Get, false) => (resp(&["GET", &key]), bulk()),
             (Op::Get, true) => (resp(&["GETRANGE", BIG, &from, &to]), bulk()),
             (Op::Set, false) => (resp(&["SET", &key, &value]), whole("+OK\r\n".to_owned())),
-            (Op::Set, true) => (resp(&["SETRANGE", BIG, &from, &value]), whole(format!(":{BIG_BYTES}\r\n"))),
+            (Op::Set, true) => (
+                resp(&["SETRANGE", BIG, &from, &value]),
+                whole(format!(":{BIG_BYTES}\r\n")),
+            ),
             (Op::Add | Op::Exchange, _) => {
-                return (resp(&["INCR", "counter"]).repeat(work.depth), Reply::Lines(work.depth));
+                return (
+                    resp(&["INCR", "counter"]).repeat(work.depth),
+                    Reply::Lines(work.depth),
+                );
             }
         };
-        (request.repeat(work.depth), Reply::Bytes { count: count * work.depth, begin: begin.into_bytes() })
+        (
+            request.repeat(work.depth),
+            Reply::Bytes {
+                count: count * work.depth,
+                begin: begin.into_bytes(),
+            },
+        )
     }
 }
 
@@ -105,10 +140,21 @@ impl Peer for Redis {
         let (request, reply) = self.script(work);
         if work.op == Op::Get && !self.ranges {
             // The value must exist.
-            let (set, done) = self.script(Work { op: Op::Set, depth: 1, ..work });
-            Scripted::connect(&self.address, set, done, None)?.run().context("cannot set the value to be read")?;
+            let (set, done) = self.script(Work {
+                op: Op::Set,
+                depth: 1,
+                ..work
+            });
+            Scripted::connect(&self.address, set, done, None)?
+                .run()
+                .context("cannot set the value to be read")?;
         }
-        Ok(Box::new(Scripted::connect(&self.address, request, reply, None)?))
+        Ok(Box::new(Scripted::connect(
+            &self.address,
+            request,
+            reply,
+            None,
+        )?))
     }
 }
 
@@ -121,8 +167,13 @@ fn whole(reply: String) -> (usize, String) {
 fn make_big_value(address: &Address) -> anyhow::Result<()> {
     let request = resp(&["SETRANGE", BIG, &(BIG_BYTES - 1).to_string(), "v"]);
     let (count, begin) = whole(format!(":{BIG_BYTES}\r\n"));
-    let reply = Reply::Bytes { count, begin: begin.into_bytes() };
-    Scripted::connect(address, request, reply, None)?.run().context("cannot make the value for ranges")
+    let reply = Reply::Bytes {
+        count,
+        begin: begin.into_bytes(),
+    };
+    Scripted::connect(address, request, reply, None)?
+        .run()
+        .context("cannot make the value for ranges")
 }
 
 /// Encodes a command.
@@ -143,6 +194,9 @@ mod tests {
 
     #[test]
     fn a_command_is_an_array_of_counted_words() {
-        assert_eq!(resp(&["GET", "key:0"]), b"*2\r\n$3\r\nGET\r\n$5\r\nkey:0\r\n");
+        assert_eq!(
+            resp(&["GET", "key:0"]),
+            b"*2\r\n$3\r\nGET\r\n$5\r\nkey:0\r\n"
+        );
     }
 }

@@ -33,8 +33,14 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
     let cluster = servers.client(Transport::Tcp, 1)?;
     let (mut first, mut second) = (cluster.map_release("grid")?, cluster.map_release("grid")?);
     let systems: Vec<System<'_>> = vec![
-        (RELEASE.to_owned(), Box::new(|window| mean_ms(&mut first, false, window))),
-        ("mcomp release and acquire".to_owned(), Box::new(|window| mean_ms(&mut second, true, window))),
+        (
+            RELEASE.to_owned(),
+            Box::new(|window| mean_ms(&mut first, false, window)),
+        ),
+        (
+            "mcomp release and acquire".to_owned(),
+            Box::new(|window| mean_ms(&mut second, true, window)),
+        ),
     ];
     let rows = bench.interleave(ID, systems)?;
     let title = "release mode over TCP, 512 pages with 8 changed bytes each".to_owned();
@@ -52,12 +58,21 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
 fn mean_ms(grid: &mut ReleaseMapping, acquires: bool, window: Duration) -> anyhow::Result<Sample> {
     let (start, mut count) = (Instant::now(), 0);
     while start.elapsed() < window {
-        grid.values_mut::<u64>().iter_mut().step_by(BLOCK_BYTES / 8).for_each(|word| *word = !*word);
-        anyhow::ensure!(grid.release()? == 512 * 8, "other bytes than the changed ones were sent");
+        grid.values_mut::<u64>()
+            .iter_mut()
+            .step_by(BLOCK_BYTES / 8)
+            .for_each(|word| *word = !*word);
+        anyhow::ensure!(
+            grid.release()? == 512 * 8,
+            "other bytes than the changed ones were sent"
+        );
         if acquires {
             grid.acquire()?;
         }
         count += 1;
     }
-    Ok(Sample { value: start.elapsed().as_secs_f64() * 1e3 / f64::from(count), ..Sample::default() })
+    Ok(Sample {
+        value: start.elapsed().as_secs_f64() * 1e3 / f64::from(count),
+        ..Sample::default()
+    })
 }

@@ -1,8 +1,9 @@
 //! Replicated memory: three servers with three replicas of each block.
 //!
-//! It is measured beside the same servers without replicas, beside a three-node etcd, and beside the minimum work of a
-//! client that uses a majority; and also with one dead or frozen server. Each call of a client uses the next home
-//! server, so that all servers have the same load. The clients use TCP.
+//! It is measured beside the same servers without replicas, beside a three-node etcd, and beside
+//! the minimum work of a client that uses a majority; and also with one dead or frozen server. Each
+//! call of a client uses the next home server, so that all servers have the same load. The clients
+//! use TCP.
 
 mod cost;
 mod faults;
@@ -44,21 +45,74 @@ struct Case {
 }
 
 const CASES: [Case; 10] = [
-    Case { id: "replicas/get-4KiB-1", op: Op::Get, clients: 1, measure: rates::run },
-    Case { id: "replicas/set-4KiB-1", op: Op::Set, clients: 1, measure: rates::run },
-    Case { id: "replicas/get-4KiB-64", op: Op::Get, clients: 64, measure: rates::run },
-    Case { id: "replicas/set-4KiB-64", op: Op::Set, clients: 64, measure: rates::run },
-    Case { id: "replicas/majority-get-4KiB", op: Op::Get, clients: 1, measure: majority::run },
-    Case { id: "replicas/majority-set-4KiB", op: Op::Set, clients: 1, measure: majority::run },
-    Case { id: "replicas/cpu-get-4KiB", op: Op::Get, clients: 1, measure: cost::processor_time },
-    Case { id: "replicas/cpu-set-4KiB", op: Op::Set, clients: 1, measure: cost::processor_time },
-    Case { id: "replicas/get-1MiB", op: Op::Get, clients: 1, measure: cost::bulk },
-    Case { id: "replicas/set-1MiB", op: Op::Set, clients: 1, measure: cost::bulk },
+    Case {
+        id: "replicas/get-4KiB-1",
+        op: Op::Get,
+        clients: 1,
+        measure: rates::run,
+    },
+    Case {
+        id: "replicas/set-4KiB-1",
+        op: Op::Set,
+        clients: 1,
+        measure: rates::run,
+    },
+    Case {
+        id: "replicas/get-4KiB-64",
+        op: Op::Get,
+        clients: 64,
+        measure: rates::run,
+    },
+    Case {
+        id: "replicas/set-4KiB-64",
+        op: Op::Set,
+        clients: 64,
+        measure: rates::run,
+    },
+    Case {
+        id: "replicas/majority-get-4KiB",
+        op: Op::Get,
+        clients: 1,
+        measure: majority::run,
+    },
+    Case {
+        id: "replicas/majority-set-4KiB",
+        op: Op::Set,
+        clients: 1,
+        measure: majority::run,
+    },
+    Case {
+        id: "replicas/cpu-get-4KiB",
+        op: Op::Get,
+        clients: 1,
+        measure: cost::processor_time,
+    },
+    Case {
+        id: "replicas/cpu-set-4KiB",
+        op: Op::Set,
+        clients: 1,
+        measure: cost::processor_time,
+    },
+    Case {
+        id: "replicas/get-1MiB",
+        op: Op::Get,
+        clients: 1,
+        measure: cost::bulk,
+    },
+    Case {
+        id: "replicas/set-1MiB",
+        op: Op::Set,
+        clients: 1,
+        measure: cost::bulk,
+    },
 ];
 
 /// Measures all cases. A failure is recorded, and the run continues.
 pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
-    let wanted: Vec<Case> = CASES.into_iter().filter(|case| bench.wants(case.id)).collect();
+    let wanted: Vec<Case> = CASES
+        .into_iter()
+        .filter(|case| bench.wants(case.id))
+        .collect();
     if !wanted.is_empty() {
         match Pair::start(bench) {
             Ok(pair) => {
@@ -81,13 +135,18 @@ struct Pair {
 
 impl Pair {
     fn start(bench: &Bench) -> anyhow::Result<Pair> {
-        Ok(Pair { replicated: start(bench, 3)?, single: start(bench, 1)? })
+        Ok(Pair {
+            replicated: start(bench, 3)?,
+            single: start(bench, 1)?,
+        })
     }
 
     /// The selected clusters with the names of their rows.
     fn wanted(&self, bench: &Bench) -> Vec<(&'static str, &Servers)> {
         let both = [(SINGLE, &self.single), (REPLICATED, &self.replicated)];
-        both.into_iter().filter(|(name, _)| bench.wants_system(name)).collect()
+        both.into_iter()
+            .filter(|(name, _)| bench.wants_system(name))
+            .collect()
     }
 }
 
@@ -105,13 +164,19 @@ fn await_serving(bench: &Bench, servers: &Servers) -> anyhow::Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let said = cluster.statuses().into_iter();
-        let said: Vec<String> = said.map(|status| status.map_or_else(|error| error.to_string(), |s| s.state)).collect();
+        let said: Vec<String> = said
+            .map(|status| status.map_or_else(|error| error.to_string(), |s| s.state))
+            .collect();
         if said.iter().all(|state| state == "serving") {
             return Ok(());
         }
         bench.check_asked()?;
         if Instant::now() >= deadline {
-            bail!("after {} s the servers do not all serve; they say: {}", TIMEOUT.as_secs(), said.join("; "));
+            bail!(
+                "after {} s the servers do not all serve; they say: {}",
+                TIMEOUT.as_secs(),
+                said.join("; ")
+            );
         }
         thread::sleep(Duration::from_millis(20));
     }
@@ -130,14 +195,32 @@ impl Client {
     /// Each client has its own blocks.
     fn connect(servers: &Servers, work: Work) -> anyhow::Result<Client> {
         let cluster = servers.client(Transport::Tcp, 1)?;
-        Ok(Client { cluster, op: work.op, addr: work.addr(), buffer: vec![0x5a; work.size_bytes] })
+        Ok(Client {
+            cluster,
+            op: work.op,
+            addr: work.addr(),
+            buffer: vec![0x5a; work.size_bytes],
+        })
     }
 }
 
 /// Connects several clients.
-fn connect(servers: &Servers, op: Op, size_bytes: usize, clients: usize) -> anyhow::Result<Vec<Box<dyn Conn>>> {
+fn connect(
+    servers: &Servers,
+    op: Op,
+    size_bytes: usize,
+    clients: usize,
+) -> anyhow::Result<Vec<Box<dyn Conn>>> {
     let one = |lane| {
-        let mut client = Client::connect(servers, Work { op, size_bytes, depth: 1, lane })?;
+        let mut client = Client::connect(
+            servers,
+            Work {
+                op,
+                size_bytes,
+                depth: 1,
+                lane,
+            },
+        )?;
         // Connects to all home servers before the measurement.
         (0..SERVERS).try_for_each(|_| client.run())?;
         Ok(Box::new(client) as Box<dyn Conn>)

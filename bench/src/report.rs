@@ -18,8 +18,11 @@ use crate::target::Target;
 const HEAD: &str = "\
 # Measurements
 
-Raw tables of one run. `scripts/bench-peers --markdown bench/measurements.md` replaces this file; do not edit it.
-[performance.md](../docs/performance.md) has the summary, [performance-notes.md](../docs/internals/performance-notes.md) explains the cases.
+Raw tables of one run. `scripts/bench-peers --markdown bench/measurements.md` replaces this file; \
+                    do not edit it.
+[performance.md](../docs/performance.md) has the summary, \
+                    [performance-notes.md](../docs/internals/performance-notes.md) explains the \
+                    cases.
 ";
 
 /// Results of a run.
@@ -53,7 +56,12 @@ impl Report {
     pub(crate) fn text(&self) -> String {
         let mut text = String::new();
         for (group, results) in self.groups() {
-            let _ = write!(text, "\n{}\n{}\n", group.title(), table::text(&table::long(&results)));
+            let _ = write!(
+                text,
+                "\n{}\n{}\n",
+                group.title(),
+                table::text(&table::long(&results))
+            );
         }
         text.push_str("\nTargets\n");
         text.extend(self.targets.iter().map(|target| format!("  {target}\n")));
@@ -62,34 +70,70 @@ impl Report {
     }
 
     fn markdown(&self) -> String {
-        let Machine { processor, cores, kernel, memory_bytes, date, commit, load, command, versions } = &self.machine;
+        let Machine {
+            processor,
+            cores,
+            kernel,
+            memory_bytes,
+            date,
+            commit,
+            load,
+            command,
+            versions,
+        } = &self.machine;
         let mut text = format!("{HEAD}\n| | |\n|---|---|\n");
         for (name, value) in [
             ("date", date.clone()),
             ("commit", commit.clone()),
-            ("machine", format!("{processor}, {cores} cores, {} GiB, {kernel}", memory_bytes >> 30)),
+            (
+                "machine",
+                format!(
+                    "{processor}, {cores} cores, {} GiB, {kernel}",
+                    memory_bytes >> 30
+                ),
+            ),
             ("load average at the start", load.clone()),
             ("command", format!("`{command}`")),
-            ("rounds", format!("{} of {} ms for each system in each case", self.rounds, self.window_ms)),
+            (
+                "rounds",
+                format!(
+                    "{} of {} ms for each system in each case",
+                    self.rounds, self.window_ms
+                ),
+            ),
             ("systems", versions.join("; ")),
         ] {
             let _ = writeln!(text, "| {name} | {value} |");
         }
         text.extend(self.notes.iter().map(|note| format!("\nNote: {note}.\n")));
-        text.extend(self.failures.iter().map(|failure| format!("\nFailed: {failure}.\n")));
+        text.extend(
+            self.failures
+                .iter()
+                .map(|failure| format!("\nFailed: {failure}.\n")),
+        );
         text.push_str("\n## Targets\n\n");
         text.extend(self.targets.iter().map(Target::markdown));
         for (group, results) in self.groups() {
-            let (wide, long) = (table::markdown(&table::wide(&results)), table::markdown(&table::long(&results)));
+            let (wide, long) = (
+                table::markdown(&table::wide(&results)),
+                table::markdown(&table::long(&results)),
+            );
             let _ = write!(text, "\n## {}\n\n{wide}", group.title());
-            let _ = write!(text, "\n<details><summary>Spread, tails, server CPU</summary>\n\n{long}\n</details>\n");
+            let _ = write!(
+                text,
+                "\n<details><summary>Spread, tails, server CPU</summary>\n\n{long}\n</details>\n"
+            );
         }
         text
     }
 
     fn groups(&self) -> impl Iterator<Item = (Group, Vec<&CaseResult>)> {
         Group::ALL.into_iter().filter_map(|group| {
-            let results: Vec<&CaseResult> = self.results.iter().filter(|result| result.group == group).collect();
+            let results: Vec<&CaseResult> = self
+                .results
+                .iter()
+                .filter(|result| result.group == group)
+                .collect();
             (!results.is_empty()).then_some((group, results))
         })
     }

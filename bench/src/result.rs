@@ -105,9 +105,14 @@ impl CaseResult {
     pub(crate) fn compare(&mut self, baseline_of: impl Fn(&Row) -> Option<String>) {
         for index in 0..self.rows.len() {
             let baseline = baseline_of(&self.rows[index]);
-            let found = baseline.as_ref().and_then(|name| self.row(name)).map(|row| row.median);
+            let found = baseline
+                .as_ref()
+                .and_then(|name| self.row(name))
+                .map(|row| row.median);
             let row = &mut self.rows[index];
-            row.ratio = found.filter(|value| *value > 0.0).map(|value| row.median / value);
+            row.ratio = found
+                .filter(|value| *value > 0.0)
+                .map(|value| row.median / value);
             row.baseline = baseline.filter(|_| row.ratio.is_some());
         }
     }
@@ -117,7 +122,11 @@ impl CaseResult {
 fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;
-    if values.len() % 2 == 1 { values[middle] } else { (values[middle - 1] + values[middle]) / 2.0 }
+    if values.len() % 2 == 1 {
+        values[middle]
+    } else {
+        (values[middle - 1] + values[middle]) / 2.0
+    }
 }
 
 #[cfg(test)]
@@ -132,17 +141,41 @@ mod tests {
 
     #[test]
     fn a_row_is_compared_with_its_baseline() {
-        let row = |system: &str, value| Row::of(system.to_owned(), &[Sample { value, ..Sample::default() }]);
+        let row = |system: &str, value| {
+            Row::of(
+                system.to_owned(),
+                &[Sample {
+                    value,
+                    ..Sample::default()
+                }],
+            )
+        };
         let mut result = CaseResult {
             group: Group::Trip,
             id: "trip/get-8B".to_owned(),
             title: String::new(),
             placement: Placement::Free,
             unit: Unit::Microseconds,
-            rows: vec![row("raw TCP", 4.0), row("mcomp TCP", 5.0), row("mcomp Unix", 5.0)],
+            rows: vec![
+                row("raw TCP", 4.0),
+                row("mcomp TCP", 5.0),
+                row("mcomp Unix", 5.0),
+            ],
         };
-        result.compare(|row| Some(if row.system.ends_with("TCP") { "raw TCP" } else { "raw Unix" }.to_owned()));
+        result.compare(|row| {
+            Some(
+                if row.system.ends_with("TCP") {
+                    "raw TCP"
+                } else {
+                    "raw Unix"
+                }
+                .to_owned(),
+            )
+        });
         assert_eq!(result.rows[1].ratio, Some(1.25));
-        assert_eq!((result.rows[2].ratio, &result.rows[2].baseline), (None, &None));
+        assert_eq!(
+            (result.rows[2].ratio, &result.rows[2].baseline),
+            (None, &None)
+        );
     }
 }

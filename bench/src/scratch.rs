@@ -20,7 +20,10 @@ impl Scratch {
     /// Creates the folder.
     pub(crate) fn create() -> anyhow::Result<Scratch> {
         let cluster = ScratchCluster::create().context("cannot make a scratch folder")?;
-        Ok(Scratch { cluster, next: Cell::new(0) })
+        Ok(Scratch {
+            cluster,
+            next: Cell::new(0),
+        })
     }
 
     /// A file in the folder.
@@ -33,28 +36,36 @@ impl Scratch {
         self.cluster.dir.path()
     }
 
-    /// Creates a folder on a disk, which is deleted when it is dropped. /tmp is in memory on many machines, so the
-    /// default is /var/tmp.
+    /// Creates a folder on a disk, which is deleted when it is dropped. /tmp is in memory on many
+    /// machines, so the default is /var/tmp.
     pub(crate) fn disk_folder() -> anyhow::Result<TempDir> {
         let disk = Path::new("/var/tmp");
         let parent = match std::env::var_os("TMPDIR") {
             None if disk.is_dir() => disk.to_owned(),
             _ => std::env::temp_dir(),
         };
-        let made = tempfile::Builder::new().prefix("mcomp-bench-").tempdir_in(&parent);
+        let made = tempfile::Builder::new()
+            .prefix("mcomp-bench-")
+            .tempdir_in(&parent);
         made.with_context(|| format!("cannot make a folder in {}", parent.display()))
     }
 
     /// Creates a folder in memory, which is deleted when it is dropped.
     pub(crate) fn memory_folder() -> anyhow::Result<TempDir> {
-        let made = tempfile::Builder::new().prefix("mcomp-bench-").tempdir_in("/dev/shm");
+        let made = tempfile::Builder::new()
+            .prefix("mcomp-bench-")
+            .tempdir_in("/dev/shm");
         made.context("cannot make a folder in /dev/shm")
     }
 
     /// Returns a unique name for a segment, a socket or a log.
     pub(crate) fn unique(&self, what: &str) -> String {
         let number = self.next.replace(self.next.get() + 1);
-        format!("bench-{}-{number}-{}", std::process::id(), what.to_lowercase())
+        format!(
+            "bench-{}-{number}-{}",
+            std::process::id(),
+            what.to_lowercase()
+        )
     }
 
     /// Returns a free port on the address of this run.

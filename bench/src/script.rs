@@ -1,5 +1,6 @@
-//! Connections that send prepared requests and expect replies of a known form. This is the fastest possible blocking
-//! client. It checks only the start of each reply, so that errors are not measured as results.
+//! Connections that send prepared requests and expect replies of a known form. This is the fastest
+//! possible blocking client. It checks only the start of each reply, so that errors are not
+//! measured as results.
 
 use std::io::{self, Read, Write};
 
@@ -40,12 +41,18 @@ impl Scripted {
         reply: Reply,
         buffer_bytes: Option<usize>,
     ) -> anyhow::Result<Scripted> {
-        let socket = Socket::connect(address, buffer_bytes).with_context(|| format!("cannot connect to {address}"))?;
+        let socket = Socket::connect(address, buffer_bytes)
+            .with_context(|| format!("cannot connect to {address}"))?;
         let room = match &reply {
             Reply::Bytes { count, .. } => *count,
             Reply::Lines(_) => 4096,
         };
-        Ok(Scripted { socket, request, reply, buffer: Buffer::new(room) })
+        Ok(Scripted {
+            socket,
+            request,
+            reply,
+            buffer: Buffer::new(room),
+        })
     }
 
     fn read_lines(&mut self, count: usize) -> io::Result<()> {
@@ -55,7 +62,10 @@ impl Scripted {
             if received == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            seen += self.buffer[..received].iter().filter(|byte| **byte == b'\n').count();
+            seen += self.buffer[..received]
+                .iter()
+                .filter(|byte| **byte == b'\n')
+                .count();
         }
         Ok(())
     }
@@ -74,7 +84,10 @@ impl Conn for Scripted {
                     filled += received;
                     let seen = &self.buffer[..filled.min(begin.len())];
                     if received == 0 || seen != &begin[..seen.len()] {
-                        bail!("unexpected answer: {:?}", String::from_utf8_lossy(&self.buffer[..filled.min(200)]));
+                        bail!(
+                            "unexpected answer: {:?}",
+                            String::from_utf8_lossy(&self.buffer[..filled.min(200)])
+                        );
                     }
                 }
             }

@@ -1,5 +1,5 @@
-//! Clusters of mcomp for a run, with a secret as after `mcomp config init`. They are stopped, and their memory is
-//! deleted, when they are dropped.
+//! Clusters of mcomp for a run, with a secret as after `mcomp config init`. They are stopped, and
+//! their memory is deleted, when they are dropped.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -41,8 +41,19 @@ impl Servers {
     }
 
     /// Starts `n` servers with replicas. They may not be ready yet.
-    pub(crate) fn start_replicated(scratch: &Scratch, n: u32, k_bytes: u64, replicas: u32) -> anyhow::Result<Servers> {
-        let mut servers = Servers::configured(Shape { replicas, ..Shape::new(n, k_bytes) }, scratch.folder())?;
+    pub(crate) fn start_replicated(
+        scratch: &Scratch,
+        n: u32,
+        k_bytes: u64,
+        replicas: u32,
+    ) -> anyhow::Result<Servers> {
+        let mut servers = Servers::configured(
+            Shape {
+                replicas,
+                ..Shape::new(n, k_bytes)
+            },
+            scratch.folder(),
+        )?;
         for id in 0..n {
             servers.start_one(scratch, id)?;
         }
@@ -50,7 +61,12 @@ impl Servers {
     }
 
     /// Starts `n` servers with their configuration and metadata in `folder`.
-    pub(crate) fn start_in(scratch: &Scratch, n: u32, k_bytes: u64, folder: &Path) -> anyhow::Result<Servers> {
+    pub(crate) fn start_in(
+        scratch: &Scratch,
+        n: u32,
+        k_bytes: u64,
+        folder: &Path,
+    ) -> anyhow::Result<Servers> {
         let mut servers = Servers::configured(Shape::new(n, k_bytes), folder)?;
         for id in 0..n {
             servers.start_one(scratch, id)?;
@@ -68,7 +84,8 @@ impl Servers {
 
     /// Starts one server with `k_bytes` and without a secret, so that frames over TCP have no MACs.
     pub(crate) fn start_without_secret(scratch: &Scratch, k_bytes: u64) -> anyhow::Result<Servers> {
-        let mut servers = Servers::configured_without_secret(Shape::new(1, k_bytes), scratch.folder())?;
+        let mut servers =
+            Servers::configured_without_secret(Shape::new(1, k_bytes), scratch.folder())?;
         servers.start_one(scratch, 0)?;
         Ok(servers)
     }
@@ -78,14 +95,27 @@ impl Servers {
         Servers::configured(Shape::new(n, k_bytes), scratch.folder())
     }
 
-    /// Starts `n` servers and their snapshot processes with `mcomp up`. Snapshots are written to `folder`.
-    pub(crate) fn up(scratch: &Scratch, n: u32, k_bytes: u64, folder: &Path) -> anyhow::Result<Servers> {
-        let mut servers = Servers::configured(Shape { has_snapshotters: true, ..Shape::new(n, k_bytes) }, folder)?;
+    /// Starts `n` servers and their snapshot processes with `mcomp up`. Snapshots are written to
+    /// `folder`.
+    pub(crate) fn up(
+        scratch: &Scratch,
+        n: u32,
+        k_bytes: u64,
+        folder: &Path,
+    ) -> anyhow::Result<Servers> {
+        let mut servers = Servers::configured(
+            Shape {
+                has_snapshotters: true,
+                ..Shape::new(n, k_bytes)
+            },
+            folder,
+        )?;
         servers.start_process(scratch, &["up"])?;
         Ok(servers)
     }
 
-    /// Writes the configuration and its secret to `folder`, because snapshots are written beside them.
+    /// Writes the configuration and its secret to `folder`, because snapshots are written beside
+    /// them.
     fn configured(shape: Shape, folder: &Path) -> anyhow::Result<Servers> {
         let mut servers = Servers::configured_without_secret(shape, folder)?;
         let secret = servers.config.with_extension("secret");
@@ -102,9 +132,19 @@ impl Servers {
         let shape = shape.with("[snapshot]\nevery = \"off\"").with(&limits);
         let config = folder.join(format!("{}.cfg", cluster.name));
         let text = cluster.config_text(&shape);
-        std::fs::write(&config, text).with_context(|| format!("cannot write {}", config.display()))?;
-        let space = Space::new(shape.k.parse()?, shape.n).context("the address space does not fit into 64 bits")?;
-        Ok(Servers { processes: Vec::new(), cluster, space, shape, config, secret: None, program: program()? })
+        std::fs::write(&config, text)
+            .with_context(|| format!("cannot write {}", config.display()))?;
+        let space = Space::new(shape.k.parse()?, shape.n)
+            .context("the address space does not fit into 64 bits")?;
+        Ok(Servers {
+            processes: Vec::new(),
+            cluster,
+            space,
+            shape,
+            config,
+            secret: None,
+            program: program()?,
+        })
     }
 
     /// Starts server `id`, and waits until it is ready.
@@ -112,24 +152,47 @@ impl Servers {
         self.start_process(scratch, &["server", "--id", &id.to_string()])
     }
 
-    /// Starts the target of a move of server `id`, and returns its address. It has a /dev/shm of its own, so the folder of the
-    /// cluster must be elsewhere.
+    /// Starts the target of a move of server `id`, and returns its address. It has a /dev/shm of
+    /// its own, so the folder of the cluster must be elsewhere.
     pub(crate) fn start_target(&mut self, scratch: &Scratch, id: u32) -> anyhow::Result<String> {
-        let (address, folder) = (self.address(self.shape.n), self.config.with_extension("target"));
+        let (address, folder) = (
+            self.address(self.shape.n),
+            self.config.with_extension("target"),
+        );
         let config = folder.join("mcomp.cfg");
         std::fs::create_dir(&folder)?;
-        std::fs::write(&config, std::fs::read_to_string(&self.config)?.replace(&self.address(id), &address))?;
-        let namespaces = if mcomp_net::own_user() == 0 { "-m" } else { "-Urm" };
-        let script = format!("mount -t tmpfs tmpfs /dev/shm && exec \"$0\" server --id {id} --config \"$1\"");
-        let args = [namespaces, "sh", "-c", &script, &self.program.to_string_lossy(), &config.to_string_lossy()]
-            .map(str::to_owned);
-        let unshare = on_path("unshare").context("the program `unshare` is missing: install util-linux")?;
-        self.processes.push(Process::start_until_ready(scratch, "mcomp", &unshare, &args)?);
+        std::fs::write(
+            &config,
+            std::fs::read_to_string(&self.config)?.replace(&self.address(id), &address),
+        )?;
+        let namespaces = if mcomp_net::own_user() == 0 {
+            "-m"
+        } else {
+            "-Urm"
+        };
+        let script = format!(
+            "mount -t tmpfs tmpfs /dev/shm && exec \"$0\" server --id {id} --config \"$1\""
+        );
+        let args = [
+            namespaces,
+            "sh",
+            "-c",
+            &script,
+            &self.program.to_string_lossy(),
+            &config.to_string_lossy(),
+        ]
+        .map(str::to_owned);
+        let unshare =
+            on_path("unshare").context("the program `unshare` is missing: install util-linux")?;
+        self.processes.push(Process::start_until_ready(
+            scratch, "mcomp", &unshare, &args,
+        )?);
         Ok(address)
     }
 
     fn start_process(&mut self, scratch: &Scratch, words: &[&str]) -> anyhow::Result<()> {
-        let process = Process::start_until_ready(scratch, "mcomp", &self.program, &self.args(words))?;
+        let process =
+            Process::start_until_ready(scratch, "mcomp", &self.program, &self.args(words))?;
         self.processes.push(process);
         Ok(())
     }
@@ -137,13 +200,23 @@ impl Servers {
     /// Runs a command of `mcomp`, and returns its output.
     pub(crate) fn command(&self, bench: &Bench, words: &[&str]) -> anyhow::Result<Value> {
         let args = self.args(&[words, &["--json"]].concat());
-        let said = Process::run(&bench.scratch, "mcomp", &self.program, &args, || bench.check_asked())?;
-        serde_json::from_str(&said).with_context(|| format!("`mcomp {}` answered {said:?}", words.join(" ")))
+        let said = Process::run(&bench.scratch, "mcomp", &self.program, &args, || {
+            bench.check_asked()
+        })?;
+        serde_json::from_str(&said)
+            .with_context(|| format!("`mcomp {}` answered {said:?}", words.join(" ")))
     }
 
     fn args(&self, words: &[&str]) -> Vec<String> {
-        let config = ["--config".to_owned(), self.config.to_string_lossy().into_owned()];
-        words.iter().map(|word| (*word).to_owned()).chain(config).collect()
+        let config = [
+            "--config".to_owned(),
+            self.config.to_string_lossy().into_owned(),
+        ];
+        words
+            .iter()
+            .map(|word| (*word).to_owned())
+            .chain(config)
+            .collect()
     }
 
     /// Makes a client with this transport, and one connection to each server for each thread.
@@ -199,7 +272,10 @@ fn program() -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe().context("cannot find this executable")?;
     let program = own.with_file_name("mcomp");
     if !program.is_file() {
-        bail!("{} does not exist: build the package mcomp-cli too, as scripts/bench-peers does", program.display());
+        bail!(
+            "{} does not exist: build the package mcomp-cli too, as scripts/bench-peers does",
+            program.display()
+        );
     }
     Ok(program)
 }

@@ -1,7 +1,7 @@
 //! Blocking TCP and Unix sockets for the raw server and other systems.
 //!
-//! They are independent of mcomp's own sockets, so that a change there cannot affect the comparison. Leaves out TLS,
-//! host names and reconnection.
+//! They are independent of mcomp's own sockets, so that a change there cannot affect the
+//! comparison. Leaves out TLS, host names and reconnection.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -73,7 +73,9 @@ impl Socket {
     pub(crate) fn connect(address: &Address, buffer_bytes: Option<usize>) -> io::Result<Socket> {
         let socket = match address {
             Address::Tcp(address) => Socket::Tcp(connect(&(*address).into())?),
-            Address::Abstract(name) => Socket::Unix(connect(&SockAddr::unix(format!("\0{name}"))?)?),
+            Address::Abstract(name) => {
+                Socket::Unix(connect(&SockAddr::unix(format!("\0{name}"))?)?)
+            }
             Address::Path(path) => Socket::Unix(connect(&SockAddr::unix(path)?)?),
         };
         socket.tune(buffer_bytes)?;
@@ -146,7 +148,9 @@ impl Listening {
     pub(crate) fn bind(address: &Address) -> io::Result<Listening> {
         Ok(match address {
             Address::Tcp(address) => Listening::Tcp(TcpListener::bind(address)?),
-            Address::Abstract(name) => Listening::Unix(UnixListener::bind_addr(&UnixAddr::from_abstract_name(name)?)?),
+            Address::Abstract(name) => Listening::Unix(UnixListener::bind_addr(
+                &UnixAddr::from_abstract_name(name)?,
+            )?),
             Address::Path(path) => Listening::Unix(UnixListener::bind(path)?),
         })
     }

@@ -21,7 +21,9 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
         }
         if !bench.cores.allow(placement) {
             let word = placement.word();
-            bench.notes.push(format!("there is one core only: the cases of placement {word:?} are left out"));
+            bench.notes.push(format!(
+                "there is one core only: the cases of placement {word:?} are left out"
+            ));
             continue;
         }
         let peers = systems::start(bench, placement)?;
@@ -38,7 +40,9 @@ fn run_case(bench: &mut Bench, case: Case, peers: &[Box<dyn Peer>]) -> anyhow::R
     let mut systems: Vec<System<'_>> = Vec::new();
     for peer in peers.iter().filter(|peer| case.fits(peer.as_ref())) {
         match connect(case, peer.as_ref()) {
-            Err(error) => bench.failures.push(format!("{id}, {}: {error:#}", peer.label())),
+            Err(error) => bench
+                .failures
+                .push(format!("{id}, {}: {error:#}", peer.label())),
             Ok(mut conns) => {
                 let (pids, depth) = ([peer.pid()], case.work.depth);
                 let measure = move |window: Duration| match case.is_trip() {
@@ -49,16 +53,35 @@ fn run_case(bench: &mut Bench, case: Case, peers: &[Box<dyn Peer>]) -> anyhow::R
             }
         }
     }
-    let rows = if case.is_trip() { bench.interleave_trips(&id, systems) } else { bench.interleave(&id, systems) }?;
-    let unit = if case.is_trip() { Unit::Microseconds } else { Unit::KiloOperations };
-    let Case { group, placement, .. } = case;
-    let mut result = CaseResult { group, id, title: case.title(), placement, unit, rows };
+    let rows = if case.is_trip() {
+        bench.interleave_trips(&id, systems)
+    } else {
+        bench.interleave(&id, systems)
+    }?;
+    let unit = if case.is_trip() {
+        Unit::Microseconds
+    } else {
+        Unit::KiloOperations
+    };
+    let Case {
+        group, placement, ..
+    } = case;
+    let mut result = CaseResult {
+        group,
+        id,
+        title: case.title(),
+        placement,
+        unit,
+        rows,
+    };
     result.compare(baseline);
     Ok(result)
 }
 
 fn connect(case: Case, peer: &dyn Peer) -> anyhow::Result<Vec<Box<dyn Conn>>> {
-    (0..case.connections).map(|lane| peer.connect(Work { lane, ..case.work })).collect()
+    (0..case.connections)
+        .map(|lane| peer.connect(Work { lane, ..case.work }))
+        .collect()
 }
 
 /// Returns the raw row with the same transport.

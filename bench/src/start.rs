@@ -1,5 +1,5 @@
-//! Time until a server is ready, beside writing as many bytes to new memory. The start allocates all memory, so that no
-//! later write has a page fault.
+//! Time until a server is ready, beside writing as many bytes to new memory. The start allocates
+//! all memory, so that no later write has a page fault.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -23,7 +23,10 @@ type Measure = fn(&Bench, u64) -> anyhow::Result<Duration>;
 
 /// Measures a large segment and one of a quarter of its size, to show whether the time is linear.
 pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
-    for (name, bytes) in [("whole", bench.settings.large_bytes), ("quarter", bench.settings.large_bytes / 4)] {
+    for (name, bytes) in [
+        ("whole", bench.settings.large_bytes),
+        ("quarter", bench.settings.large_bytes / 4),
+    ] {
         let id = format!("start/{name}");
         if bench.wants(&id) {
             let result = run_case(bench, id, bytes >> 12 << 12)?;
@@ -36,15 +39,21 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
 fn run_case(bench: &mut Bench, id: String, k_bytes: u64) -> anyhow::Result<CaseResult> {
     bench.cores.enter_client(Placement::Free)?;
     let mut rows = Vec::new();
-    let measures: [(&str, Measure); 3] =
-        [(MEMSET, memset), ("write to /dev/shm", write_fresh), (mcomp::NAME, start_server)];
+    let measures: [(&str, Measure); 3] = [
+        (MEMSET, memset),
+        ("write to /dev/shm", write_fresh),
+        (mcomp::NAME, start_server),
+    ];
     let mut samples = [const { Vec::new() }; 3];
     eprintln!("{id}");
     for _ in 0..bench.settings.rounds {
         for ((_, measure), samples) in measures.iter().zip(&mut samples) {
             bench.check_asked()?;
             let value = measure(bench, k_bytes)?.as_secs_f64() * 1e3;
-            samples.push(Sample { value, ..Sample::default() });
+            samples.push(Sample {
+                value,
+                ..Sample::default()
+            });
         }
     }
     for ((name, _), samples) in measures.iter().zip(&samples) {
@@ -52,7 +61,14 @@ fn run_case(bench: &mut Bench, id: String, k_bytes: u64) -> anyhow::Result<CaseR
     }
     let title = format!("k = {}", size_word(k_bytes as usize));
     let (group, placement, unit) = (Group::Start, Placement::Free, Unit::Milliseconds);
-    let mut result = CaseResult { group, id, title, placement, unit, rows };
+    let mut result = CaseResult {
+        group,
+        id,
+        title,
+        placement,
+        unit,
+        rows,
+    };
     result.compare(|_| Some(MEMSET.to_owned()));
     Ok(result)
 }
@@ -74,9 +90,9 @@ fn write_fresh(bench: &Bench, bytes: u64) -> anyhow::Result<Duration> {
     let written = File::create_new(&path).and_then(|mut file| {
         // The file is unlinked, so its memory is freed when this process closes it or ends.
         fs::remove_file(&path)?;
-        (0..bytes)
-            .step_by(part.len())
-            .try_for_each(|at| file.write_all(&part[..(bytes - at).min(part.len() as u64) as usize]))?;
+        (0..bytes).step_by(part.len()).try_for_each(|at| {
+            file.write_all(&part[..(bytes - at).min(part.len() as u64) as usize])
+        })?;
         Ok(start.elapsed())
     });
     written.with_context(|| format!("cannot write {path}"))

@@ -1,10 +1,13 @@
-//! Sequential transfers of a gigabyte with three servers and one client, beside raw streams to as many servers.
+//! Sequential transfers of a gigabyte with three servers and one client, beside raw streams to as
+//! many servers.
 //!
-//! In the order of addresses, one server is busy at a time. With three threads, each one uses one server. The speed
-//! depends on socket buffers, so raw streams are measured with the normal ones and with small ones. mcomp is compared
-//! with the fastest of them, over TCP and with the default transport on the same machine.
+//! In the order of addresses, one server is busy at a time. With three threads, each one uses one
+//! server. The speed depends on socket buffers, so raw streams are measured with the normal ones
+//! and with small ones. mcomp is compared with the fastest of them, over TCP and with the default
+//! transport on the same machine.
 //!
-//! These raw streams always send the same megabyte from the cache. The last raw rows use a memory, as mcomp does.
+//! These raw streams always send the same megabyte from the cache. The last raw rows use a memory,
+//! as mcomp does.
 
 use std::io::{Read, Write};
 use std::thread;
@@ -55,13 +58,22 @@ struct RawStreams {
 
 /// Measures reads and writes, sequential and parallel, and the memory of the client.
 pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
-    let cases = [(Op::Get, 1), (Op::Get, SERVERS), (Op::Set, 1), (Op::Set, SERVERS)];
-    let wanted: Vec<_> = cases.into_iter().filter(|&(op, threads)| bench.wants(&id(op, threads))).collect();
+    let cases = [
+        (Op::Get, 1),
+        (Op::Get, SERVERS),
+        (Op::Set, 1),
+        (Op::Set, SERVERS),
+    ];
+    let wanted: Vec<_> = cases
+        .into_iter()
+        .filter(|&(op, threads)| bench.wants(&id(op, threads)))
+        .collect();
     if wanted.is_empty() && !bench.wants(MEMORY_ID) {
         return Ok(());
     }
     bench.cores.enter_server(Placement::Free)?;
-    let k_bytes = bench.settings.large_bytes / SERVERS as u64 / PART_BYTES as u64 * PART_BYTES as u64;
+    let k_bytes =
+        bench.settings.large_bytes / SERVERS as u64 / PART_BYTES as u64 * PART_BYTES as u64;
     let servers = Servers::start(&bench.scratch, SERVERS as u32, k_bytes)?;
     let cluster = servers.client(Transport::Tcp, SERVERS)?;
     let free = servers.client(Transport::Segment, SERVERS)?;
@@ -71,7 +83,9 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
     }
     let hot = BUFFERS.into_iter().map(|bytes| (bytes, None));
     let cold = BUFFERS.into_iter().map(|bytes| (bytes, Some(k_bytes)));
-    let raws = hot.chain(cold).map(|(buffer_bytes, memory_bytes)| start_raw(bench, buffer_bytes, memory_bytes));
+    let raws = hot
+        .chain(cold)
+        .map(|(buffer_bytes, memory_bytes)| start_raw(bench, buffer_bytes, memory_bytes));
     let raws = raws.collect::<anyhow::Result<Vec<_>>>()?;
     for (op, threads) in wanted {
         let result = run_case(bench, op, threads, [&cluster, &free], &raws)?;
@@ -89,28 +103,54 @@ fn run_case(
 ) -> anyhow::Result<CaseResult> {
     let (k_bytes, full) = (cluster.space().k(), bench.settings.window);
     // The first measurement, which does not count, uses a part of the range.
-    let bytes_of = move |window: Duration| if window < full { (k_bytes / 4).max(PART_BYTES as u64) } else { k_bytes };
+    let bytes_of = move |window: Duration| {
+        if window < full {
+            (k_bytes / 4).max(PART_BYTES as u64)
+        } else {
+            k_bytes
+        }
+    };
     let mut systems: Vec<System<'_>> = Vec::new();
     for raw in raws {
-        let measure = move |window| timed(threads, bytes_of(window), |server, bytes| raw.transfer(op, server, bytes));
+        let measure = move |window| {
+            timed(threads, bytes_of(window), |server, bytes| {
+                raw.transfer(op, server, bytes)
+            })
+        };
         systems.push((raw.name.clone(), Box::new(measure)));
     }
-    for (name, cluster) in [(format!("{} TCP", mcomp::NAME), cluster), (FREE_NAME.to_owned(), free)] {
+    for (name, cluster) in [
+        (format!("{} TCP", mcomp::NAME), cluster),
+        (FREE_NAME.to_owned(), free),
+    ] {
         let measure = move |window| {
-            timed(threads, bytes_of(window), |server, bytes| transfer(cluster, op, server as u64 * k_bytes, bytes))
+            timed(threads, bytes_of(window), |server, bytes| {
+                transfer(cluster, op, server as u64 * k_bytes, bytes)
+            })
         };
         systems.push((name, Box::new(measure)));
     }
     let rows = bench.interleave(&id(op, threads), systems)?;
-    let is_hot = |row: &&Row| row.system.starts_with(raw::NAME) && !row.system.starts_with(MEMORY_NAME);
-    let best = rows.iter().filter(is_hot).max_by(|a, b| a.median.total_cmp(&b.median));
+    let is_hot =
+        |row: &&Row| row.system.starts_with(raw::NAME) && !row.system.starts_with(MEMORY_NAME);
+    let best = rows
+        .iter()
+        .filter(is_hot)
+        .max_by(|a, b| a.median.total_cmp(&b.median));
     let best = best.map(|row| row.system.clone());
     let title = match threads {
         1 => format!("{}, one server after the other", op.word()),
         _ => format!("{}, {SERVERS} servers side by side", op.word()),
     };
     let (group, placement, unit) = (Group::Stream, Placement::Free, Unit::GigabytesPerSecond);
-    let mut result = CaseResult { group, id: id(op, threads), title, placement, unit, rows };
+    let mut result = CaseResult {
+        group,
+        id: id(op, threads),
+        title,
+        placement,
+        unit,
+        rows,
+    };
     result.compare(|_| best.clone());
     Ok(result)
 }
@@ -131,14 +171,21 @@ fn timed(
     } else {
         let transfer = &transfer;
         thread::scope(|scope| {
-            let threads: Vec<_> = (0..SERVERS).map(|server| scope.spawn(move || transfer(server, bytes))).collect();
-            threads
-                .into_iter()
-                .try_for_each(|thread| thread.join().map_err(|_| anyhow::anyhow!("a measuring thread panicked"))?)
+            let threads: Vec<_> = (0..SERVERS)
+                .map(|server| scope.spawn(move || transfer(server, bytes)))
+                .collect();
+            threads.into_iter().try_for_each(|thread| {
+                thread
+                    .join()
+                    .map_err(|_| anyhow::anyhow!("a measuring thread panicked"))?
+            })
         })?;
     }
     let total = (bytes * SERVERS as u64) as f64;
-    Ok(Sample { value: total / start.elapsed().as_secs_f64() / 1e9, ..Sample::default() })
+    Ok(Sample {
+        value: total / start.elapsed().as_secs_f64() / 1e9,
+        ..Sample::default()
+    })
 }
 
 /// Transfers data with the library, a part at a time.
@@ -160,10 +207,15 @@ fn client_memory(cluster: &Cluster) -> anyhow::Result<CaseResult> {
     let before_bytes = usage::own_bytes()?;
     let k_bytes = cluster.space().k();
     for op in [Op::Set, Op::Get] {
-        timed(SERVERS, k_bytes, |server, bytes| transfer(cluster, op, server as u64 * k_bytes, bytes))?;
+        timed(SERVERS, k_bytes, |server, bytes| {
+            transfer(cluster, op, server as u64 * k_bytes, bytes)
+        })?;
     }
     let grown = usage::own_peak_bytes()?.saturating_sub(before_bytes);
-    let sample = Sample { value: grown as f64 / f64::from(1 << 20), ..Sample::default() };
+    let sample = Sample {
+        value: grown as f64 / f64::from(1 << 20),
+        ..Sample::default()
+    };
     Ok(CaseResult {
         group: Group::Stream,
         id: MEMORY_ID.to_owned(),
@@ -174,20 +226,37 @@ fn client_memory(cluster: &Cluster) -> anyhow::Result<CaseResult> {
     })
 }
 
-fn start_raw(bench: &Bench, buffer_bytes: Option<usize>, memory_bytes: Option<u64>) -> anyhow::Result<RawStreams> {
+fn start_raw(
+    bench: &Bench,
+    buffer_bytes: Option<usize>,
+    memory_bytes: Option<u64>,
+) -> anyhow::Result<RawStreams> {
     let (mut addresses, mut processes) = (Vec::new(), Vec::new());
     for _ in 0..SERVERS {
         let address = Address::Tcp(bench.scratch.free_address()?);
-        processes.push(Raw::server(&bench.scratch, std::slice::from_ref(&address), buffer_bytes, memory_bytes)?);
+        processes.push(Raw::server(
+            &bench.scratch,
+            std::slice::from_ref(&address),
+            buffer_bytes,
+            memory_bytes,
+        )?);
         addresses.push(address);
     }
-    let buffers = buffer_bytes.map_or("system's buffers".to_owned(), |bytes| format!("{} KiB buffers", bytes >> 10));
+    let buffers = buffer_bytes.map_or("system's buffers".to_owned(), |bytes| {
+        format!("{} KiB buffers", bytes >> 10)
+    });
     let (name, part_bytes) = match memory_bytes {
         None => (raw::NAME, PART_BYTES.min(1 << 20)),
         Some(_) => (MEMORY_NAME, PART_BYTES),
     };
     let name = format!("{name}, {buffers}");
-    Ok(RawStreams { name, buffer_bytes, part_bytes, addresses, _processes: processes })
+    Ok(RawStreams {
+        name,
+        buffer_bytes,
+        part_bytes,
+        addresses,
+        _processes: processes,
+    })
 }
 
 impl RawStreams {
@@ -195,7 +264,11 @@ impl RawStreams {
     fn transfer(&self, op: Op, server: usize, bytes: u64) -> anyhow::Result<()> {
         let mut socket = Socket::connect(&self.addresses[server], self.buffer_bytes)?;
         let mut part = vec![0x5a; self.part_bytes];
-        let (to_send, to_receive) = if op == Op::Get { (0, bytes) } else { (bytes, 8) };
+        let (to_send, to_receive) = if op == Op::Get {
+            (0, bytes)
+        } else {
+            (bytes, 8)
+        };
         socket.write_all(&head(to_send as usize, to_receive as usize))?;
         for offset in (0..to_send).step_by(part.len()) {
             socket.write_all(&part[..(to_send - offset).min(part.len() as u64) as usize])?;

@@ -1,4 +1,5 @@
-//! Tables of results for terminals and Markdown: a wide one with all systems, and a long one with all values.
+//! Tables of results for terminals and Markdown: a wide one with all systems, and a long one with
+//! all values.
 
 use comfy_table::{Cell, CellAlignment, Table, presets};
 
@@ -24,12 +25,19 @@ pub(crate) fn wide(results: &[&CaseResult]) -> Grid {
         ours if ours.starts_with(mcomp::NAME) => 1,
         _ => 2,
     });
-    let head = std::iter::once("case").chain(systems.iter().copied()).map(str::to_owned).collect();
+    let head = std::iter::once("case")
+        .chain(systems.iter().copied())
+        .map(str::to_owned)
+        .collect();
     let line = |result: &&CaseResult| {
         let cell = |system: &&str| result.row(system).map_or_else(|| "-".to_owned(), cell_of);
-        std::iter::once(format!("{} ({})", result.title, result.unit.word())).chain(systems.iter().map(cell)).collect()
+        std::iter::once(format!("{} ({})", result.title, result.unit.word()))
+            .chain(systems.iter().map(cell))
+            .collect()
     };
-    std::iter::once(head).chain(results.iter().map(line)).collect()
+    std::iter::once(head)
+        .chain(results.iter().map(line))
+        .collect()
 }
 
 fn cell_of(row: &Row) -> String {
@@ -38,20 +46,35 @@ fn cell_of(row: &Row) -> String {
         median.push_str(" (see below)");
     }
     match (row.ratio, &row.baseline) {
-        (Some(ratio), Some(baseline)) if *baseline != row.system => format!("{median} ({ratio:.2}x)"),
+        (Some(ratio), Some(baseline)) if *baseline != row.system => {
+            format!("{median} ({ratio:.2}x)")
+        }
         _ => median,
     }
 }
 
 /// One row for each case and system: median, spread, tail, ratio and processor time.
 pub(crate) fn long(results: &[&CaseResult]) -> Grid {
-    let head = ["case", "system", "median", "rounds", "p99 us", "ratio", "server CPU us/op"];
+    let head = [
+        "case",
+        "system",
+        "median",
+        "rounds",
+        "p99 us",
+        "ratio",
+        "server CPU us/op",
+    ];
     let mut grid = vec![head.map(str::to_owned).to_vec()];
     for result in results {
         for row in &result.rows {
             let optional = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), number);
-            let ratio = row.ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}"));
-            let remark = row.remark.as_ref().map_or_else(String::new, |remark| format!(" ({remark})"));
+            let ratio = row
+                .ratio
+                .map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}"));
+            let remark = row
+                .remark
+                .as_ref()
+                .map_or_else(String::new, |remark| format!(" ({remark})"));
             grid.push(vec![
                 result.title.clone(),
                 row.system.clone(),
@@ -78,7 +101,11 @@ pub(crate) fn text(grid: &Grid) -> String {
         table.add_row(row.iter().enumerate().map(|(index, word)| {
             let is_number = word.starts_with(|first: char| first.is_ascii_digit() || first == '-');
             let right = index > 1 && is_number;
-            Cell::new(word).set_alignment(if right { CellAlignment::Right } else { CellAlignment::Left })
+            Cell::new(word).set_alignment(if right {
+                CellAlignment::Right
+            } else {
+                CellAlignment::Left
+            })
         }));
     }
     table.to_string()
@@ -87,7 +114,9 @@ pub(crate) fn text(grid: &Grid) -> String {
 /// Formats a table as Markdown.
 pub(crate) fn markdown(grid: &Grid) -> String {
     let line = |row: &Vec<String>| format!("| {} |\n", row.join(" | "));
-    let Some((head, rows)) = grid.split_first() else { return String::new() };
+    let Some((head, rows)) = grid.split_first() else {
+        return String::new();
+    };
     let rule = format!("|{}\n", "---|".repeat(head.len()));
     line(head) + &rule + &rows.iter().map(line).collect::<String>()
 }
@@ -111,12 +140,18 @@ mod tests {
 
     #[test]
     fn numbers_have_three_digits_that_matter() {
-        assert_eq!([0.5, 4.917, 43.21, 1160.4].map(number), ["0.50", "4.92", "43.2", "1160"]);
+        assert_eq!(
+            [0.5, 4.917, 43.21, 1160.4].map(number),
+            ["0.50", "4.92", "43.2", "1160"]
+        );
     }
 
     #[test]
     fn markdown_has_a_rule_below_its_head() {
-        let grid = vec![vec!["a".to_owned(), "b".to_owned()], vec!["1".to_owned(), "2".to_owned()]];
+        let grid = vec![
+            vec!["a".to_owned(), "b".to_owned()],
+            vec!["1".to_owned(), "2".to_owned()],
+        ];
         assert_eq!(markdown(&grid), "| a | b |\n|---|---|\n| 1 | 2 |\n");
     }
 }

@@ -7,10 +7,13 @@ use anyhow::Context;
 use nix::time::ClockId;
 use nix::unistd::Pid;
 
-/// Processor time of a process in nanoseconds, including threads that have ended; see `clock_getcpuclockid(3)`.
+/// Processor time of a process in nanoseconds, including threads that have ended; see
+/// `clock_getcpuclockid(3)`.
 pub(crate) fn cpu_ns(pid: u32) -> anyhow::Result<u64> {
     let now = ClockId::pid_cpu_clock_id(Pid::from_raw(pid as i32)).and_then(ClockId::now);
-    let now = now.with_context(|| format!("cannot read the clock of process {pid}: has the server ended?"))?;
+    let now = now.with_context(|| {
+        format!("cannot read the clock of process {pid}: has the server ended?")
+    })?;
     Ok(Duration::from(now).as_nanos() as u64)
 }
 
@@ -31,7 +34,8 @@ pub(crate) fn own_peak_bytes() -> anyhow::Result<u64> {
 
 /// Resets the maximum.
 pub(crate) fn forget_own_peak() -> anyhow::Result<()> {
-    fs::write("/proc/self/clear_refs", "5").context("cannot reset the peak of this process's memory")
+    fs::write("/proc/self/clear_refs", "5")
+        .context("cannot reset the peak of this process's memory")
 }
 
 /// Reads a field in kB from a file in /proc.

@@ -1,4 +1,5 @@
-//! The lab separates its machines, and leaves nothing behind. python/tests/test_lab.py tests its network.
+//! The lab separates its machines, and leaves nothing behind. python/tests/test_lab.py tests its
+//! network.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -9,7 +10,17 @@ use mcomp_test_support::skip::is_root_or_skip;
 /// A lab that runs a shell script. The lab ends after a minute, so no test can hang.
 fn lab(script: &str) -> Option<Command> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_mcomp-bench"));
-    command.args(["lab", "--machines", "2", "--", "timeout", "60", "sh", "-ec", script]);
+    command.args([
+        "lab",
+        "--machines",
+        "2",
+        "--",
+        "timeout",
+        "60",
+        "sh",
+        "-ec",
+        script,
+    ]);
     is_root_or_skip("a lab needs root").then_some(command)
 }
 
@@ -25,8 +36,14 @@ fn machines_share_only_the_folder() {
         mcomp-bench on 1 -- sh -c 'exit 7'"#;
     let Some(mut lab) = lab(script) else { return };
     let output = lab.current_dir("/usr").output().expect("a lab");
-    let words = String::from_utf8_lossy(&output.stdout).split_whitespace().collect::<Vec<_>>().join(" ");
-    assert_eq!(words, "of-the-lab /run/lab/shared /dev/shm: m1 192.0.2.2 m1 /usr 6", "{output:?}");
+    let words = String::from_utf8_lossy(&output.stdout)
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ");
+    assert_eq!(
+        words, "of-the-lab /run/lab/shared /dev/shm: m1 192.0.2.2 m1 /usr 6",
+        "{output:?}"
+    );
     assert_eq!(output.status.code(), Some(7));
     assert!(!Path::new("/dev/shm/of-the-lab").exists() && !Path::new("/run/lab").exists());
 }
@@ -37,17 +54,23 @@ fn a_missing_machine_is_an_error() {
         let Some(mut lab) = lab(script) else { return };
         let output = lab.output().expect("a lab");
         assert_eq!(output.status.code(), Some(1));
-        assert!(String::from_utf8_lossy(&output.stderr).contains("no machine 2"), "{output:?}");
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains("no machine 2"),
+            "{output:?}"
+        );
     }
 }
 
 #[test]
 fn sigkill_ends_all_processes_of_the_lab() {
-    let script =
-        "mcomp-bench on 1 -- setsid --fork sh -c 'echo started; sleep 50; echo survived'; sleep 50; echo survived";
+    let script = "mcomp-bench on 1 -- setsid --fork sh -c 'echo started; sleep 50; echo \
+                  survived'; sleep 50; echo survived";
     let Some(mut lab) = lab(script) else { return };
     let mut lab = lab.stdout(Stdio::piped()).spawn().expect("a lab");
-    let (mut stdout, mut text) = (BufReader::new(lab.stdout.take().expect("a pipe")), String::new());
+    let (mut stdout, mut text) = (
+        BufReader::new(lab.stdout.take().expect("a pipe")),
+        String::new(),
+    );
     stdout.read_line(&mut text).expect("a line");
     lab.kill().expect("a signal");
     lab.wait().expect("an end");

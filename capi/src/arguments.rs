@@ -1,4 +1,5 @@
-//! Pointers of C as types. Only callers in C make values of them, and mcomp.h obliges those to pass valid memory or NULL.
+//! Pointers of C as types. Only callers in C make values of them, and mcomp.h obliges those to pass
+//! valid memory or NULL.
 
 use std::ffi::{CStr, c_char, c_int};
 use std::mem::MaybeUninit;
@@ -8,14 +9,25 @@ use mcomp_client::Error;
 
 /// Rejects NULL.
 pub(crate) fn required<T>(pointer: Option<T>, name: &str) -> Result<T, Error> {
-    pointer.ok_or_else(|| Error::Usage(format!("the argument `{name}` is NULL: pass a valid pointer")))
+    pointer.ok_or_else(|| {
+        Error::Usage(format!(
+            "the argument `{name}` is NULL: pass a valid pointer"
+        ))
+    })
 }
 
 /// Converts a constant of mcomp.h that has the number of the protocol.
-pub(crate) fn constant<T>(number: c_int, from_wire: fn(u8) -> Option<T>, name: &str) -> Result<T, Error> {
+pub(crate) fn constant<T>(
+    number: c_int,
+    from_wire: fn(u8) -> Option<T>,
+    name: &str,
+) -> Result<T, Error> {
     let value = u8::try_from(number).ok().and_then(from_wire);
-    value
-        .ok_or_else(|| Error::Usage(format!("the argument `{name}` is {number}: pass one of its constants in mcomp.h")))
+    value.ok_or_else(|| {
+        Error::Usage(format!(
+            "the argument `{name}` is {number}: pass one of its constants in mcomp.h"
+        ))
+    })
 }
 
 /// A string that ends with a zero byte, or NULL.
@@ -24,8 +36,10 @@ pub(crate) struct Text(Option<NonNull<c_char>>);
 
 impl Text {
     pub(crate) fn bytes(&self) -> Option<&[u8]> {
-        // SAFETY: the caller in C keeps the string during the call, and this value ends with the call.
-        self.0.map(|text| unsafe { CStr::from_ptr(text.as_ptr()) }.to_bytes())
+        // SAFETY: the caller in C keeps the string during the call, and this value ends with the
+        // call.
+        self.0
+            .map(|text| unsafe { CStr::from_ptr(text.as_ptr()) }.to_bytes())
     }
 
     pub(crate) fn required(&self, name: &str) -> Result<&str, Error> {
@@ -47,11 +61,22 @@ impl<T> Out<'_, T> {
 }
 
 /// The `len` elements at `first`, which may be NULL for no elements.
-pub(crate) fn buffer<T>(first: Option<NonNull<T>>, len: usize, name: &str) -> Result<NonNull<[T]>, Error> {
+pub(crate) fn buffer<T>(
+    first: Option<NonNull<T>>,
+    len: usize,
+    name: &str,
+) -> Result<NonNull<[T]>, Error> {
     let bytes = len.saturating_mul(size_of::<T>());
     if isize::try_from(bytes).is_err() {
-        return Err(Error::TooLarge { len: bytes as u64, max: isize::MAX as u64 });
+        return Err(Error::TooLarge {
+            len: bytes as u64,
+            max: isize::MAX as u64,
+        });
     }
-    let first = if len == 0 { NonNull::dangling() } else { required(first, name)? };
+    let first = if len == 0 {
+        NonNull::dangling()
+    } else {
+        required(first, name)?
+    };
     Ok(NonNull::slice_from_raw_parts(first, len))
 }

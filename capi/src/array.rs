@@ -1,4 +1,5 @@
-//! Functions that create and open allocations with a dtype and a shape. Python attaches the same arrays.
+//! Functions that create and open allocations with a dtype and a shape. Python attaches the same
+//! arrays.
 
 use std::ffi::{c_char, c_int};
 use std::ptr::NonNull;
@@ -23,8 +24,15 @@ unsafe extern "C" fn mcomp_create_array(
     code_of(|| {
         let handle = required(handle.0, "handle")?.write(None);
         // SAFETY: the caller keeps `ndim` lengths during this call.
-        let layout = new_layout(&dtype, order, unsafe { buffer(shape, ndim, "shape")?.as_ref() })?;
-        *handle = Some(create(required(cluster, "cluster")?, &name, &layout, Vec::new())?);
+        let layout = new_layout(&dtype, order, unsafe {
+            buffer(shape, ndim, "shape")?.as_ref()
+        })?;
+        *handle = Some(create(
+            required(cluster, "cluster")?,
+            &name,
+            &layout,
+            Vec::new(),
+        )?);
         Ok(())
     })
 }
@@ -49,7 +57,12 @@ unsafe extern "C" fn mcomp_create_array_on(
         // SAFETY: the caller keeps `ndim` lengths and `count` ids during this call.
         let (shape, servers) = unsafe { (shape.as_ref(), servers.as_ref()) };
         let layout = new_layout(&dtype, order, shape)?;
-        *handle = Some(create(cluster, &name, &layout, parts_of(cluster, &layout, servers)?)?);
+        *handle = Some(create(
+            cluster,
+            &name,
+            &layout,
+            parts_of(cluster, &layout, servers)?,
+        )?);
         Ok(())
     })
 }
@@ -91,7 +104,8 @@ unsafe extern "C" fn mcomp_describe_array(
         let layout = layout_of(handle)?;
         dtype.set(layout.dtype.name.as_ptr());
         ndim.set(layout.shape.len());
-        // SAFETY: the caller leaves `MAX_DIMS` numbers at each pointer to this call, and no layout has more.
+        // SAFETY: the caller leaves `MAX_DIMS` numbers at each pointer to this call, and no layout
+        // has more.
         unsafe {
             store(&layout.shape, shape);
             store(&layout.strides, strides);
@@ -101,8 +115,11 @@ unsafe extern "C" fn mcomp_describe_array(
 }
 
 fn new_layout(dtype: &Text, order: u8, shape: &[u64]) -> Result<Layout, Error> {
-    let too_large =
-        || Error::Usage(format!("the shape {shape:?} is too large: use at most {MAX_DIMS} smaller lengths"));
+    let too_large = || {
+        Error::Usage(format!(
+            "the shape {shape:?} is too large: use at most {MAX_DIMS} smaller lengths"
+        ))
+    };
     Layout::dense(dtype_of(dtype)?, shape, order_of(order)?).ok_or_else(too_large)
 }
 
@@ -112,50 +129,93 @@ fn parts_of(cluster: &Cluster, layout: &Layout, servers: &[u32]) -> Result<Vec<(
         ([_], ..) => cluster.split_rows(1, layout.size, servers),
         (_, [rows, ..], Order::C) => cluster.split_rows(*rows, layout.strides[0], servers),
         _ => Err(Error::Usage(
-            "the array has no rows to split: give a dimension and order 'C', or one server".to_owned(),
+            "the array has no rows to split: give a dimension and order 'C', or one server"
+                .to_owned(),
         )),
     }
 }
 
-fn create(cluster: &Cluster, name: &Text, layout: &Layout, parts: Vec<(u32, u64)>) -> Result<Box<Cluster>, Error> {
+fn create(
+    cluster: &Cluster,
+    name: &Text,
+    layout: &Layout,
+    parts: Vec<(u32, u64)>,
+) -> Result<Box<Cluster>, Error> {
     let size = layout.size.max(1);
     let name = Some(name.required("name")?.to_owned());
     let labels = layout.labels();
-    let spec = AllocationSpec { size, name, labels, parts, ..AllocationSpec::default() };
+    let spec = AllocationSpec {
+        size,
+        name,
+        labels,
+        parts,
+        ..AllocationSpec::default()
+    };
     // The end of the session leaves the allocation to the cluster.
-    cluster.open_allocation(&cluster.session()?.allocate(spec)?).map(Box::new)
+    cluster
+        .open_allocation(&cluster.session()?.allocate(spec)?)
+        .map(Box::new)
 }
 
-/// Rejects an array that a plain pointer with this type, order and number of dimensions would misread.
-fn check_layout(name: &str, layout: &Layout, dtype: Dtype, order: Order, ndim: usize) -> Result<(), Error> {
+/// Rejects an array that a plain pointer with this type, order and number of dimensions would
+/// misread.
+fn check_layout(
+    name: &str,
+    layout: &Layout,
+    dtype: Dtype,
+    order: Order,
+    ndim: usize,
+) -> Result<(), Error> {
     let Layout { shape, strides, .. } = layout;
     let problem = if layout.dtype != dtype {
-        format!("has dtype {:?}, not {:?}: open it with that one", layout.dtype.name, dtype.name)
+        format!(
+            "has dtype {:?}, not {:?}: open it with that one",
+            layout.dtype.name, dtype.name
+        )
     } else if shape.len() != ndim {
-        format!("has the shape {shape:?}, not {ndim} dimensions: open it with {}", shape.len())
+        format!(
+            "has the shape {shape:?}, not {ndim} dimensions: open it with {}",
+            shape.len()
+        )
     } else if layout.is_dense_in(order) {
         return Ok(());
     } else if layout.is_dense_in(layout.order) {
-        format!("has order {:?}, not {order:?}: open it with that one, and reverse the indices", layout.order)
+        format!(
+            "has order {:?}, not {order:?}: open it with that one, and reverse the indices",
+            layout.order
+        )
     } else {
-        format!("has padded rows, with the strides {strides:?}: use mcomp_open and mcomp_describe_array")
+        format!(
+            "has padded rows, with the strides {strides:?}: use mcomp_open and \
+             mcomp_describe_array"
+        )
     };
     Err(Error::Usage(format!("{name:?} {problem}")))
 }
 
 fn layout_of(handle: &Cluster) -> Result<Layout, Error> {
-    let no_handle = || Error::Usage("the whole cluster is no array: pass a result of mcomp_open".to_owned());
+    let no_handle =
+        || Error::Usage("the whole cluster is no array: pass a result of mcomp_open".to_owned());
     Layout::of(handle.allocation().ok_or_else(no_handle)?)
 }
 
 fn dtype_of(text: &Text) -> Result<Dtype, Error> {
     let text = text.required("dtype")?;
-    let unknown = || Error::Usage(format!("{text:?} is not a dtype of numbers: use one like \"float64\" or \"i4\""));
+    let unknown = || {
+        Error::Usage(format!(
+            "{text:?} is not a dtype of numbers: use one like \"float64\" or \"i4\""
+        ))
+    };
     Dtype::parse(text).ok_or_else(unknown)
 }
 
 fn order_of(letter: u8) -> Result<Order, Error> {
-    let unknown = || Error::Usage(format!("{:?} is not an order: use 'C' or 'F'", char::from(letter)));
+    let unknown = || {
+        Error::Usage(format!(
+            "{:?} is not an order: use 'C' or 'F'",
+            char::from(letter)
+        ))
+    };
     Order::parse(&[letter]).ok_or_else(unknown)
 }
 
@@ -166,6 +226,10 @@ fn order_of(letter: u8) -> Result<Order, Error> {
 unsafe fn store(numbers: &[u64], target: Option<NonNull<u64>>) {
     if let Some(target) = target {
         // SAFETY: the caller has checked the space, and `numbers` is memory of this library.
-        unsafe { target.as_ptr().copy_from_nonoverlapping(numbers.as_ptr(), numbers.len()) };
+        unsafe {
+            target
+                .as_ptr()
+                .copy_from_nonoverlapping(numbers.as_ptr(), numbers.len())
+        };
     }
 }

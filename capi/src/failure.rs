@@ -23,7 +23,11 @@ thread_local! {
 impl Failure {
     fn new(code: u8, kind: &str, message: &str) -> Failure {
         let text = |text: &str| CString::new(printable::line(text)).unwrap_or_default();
-        Failure { code, kind: text(kind), message: text(message) }
+        Failure {
+            code,
+            kind: text(kind),
+            message: text(message),
+        }
     }
 
     pub(crate) fn timeout(message: &str) -> Failure {
@@ -39,8 +43,16 @@ impl From<Error> for Failure {
 
 /// Runs the body of an exported function, and returns its code.
 pub(crate) fn code_of(call: impl FnOnce() -> Result<(), Failure>) -> c_int {
-    let bug = |_| Err(Failure::new(70, "bug", "a bug in mcomp: please report it, with the message on stderr"));
-    let Err(failure) = catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(bug) else { return 0 };
+    let bug = |_| {
+        Err(Failure::new(
+            70,
+            "bug",
+            "a bug in mcomp: please report it, with the message on stderr",
+        ))
+    };
+    let Err(failure) = catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(bug) else {
+        return 0;
+    };
     let code = failure.code.into();
     // A handler of `atexit` runs after the variables of its thread have ended.
     let _ = LAST.try_with(|last| last.replace(failure));
@@ -48,16 +60,21 @@ pub(crate) fn code_of(call: impl FnOnce() -> Result<(), Failure>) -> c_int {
 }
 
 /// Like [`code_of`], for a function whose first argument is a cluster or a handle.
-pub(crate) fn with(cluster: Option<&Cluster>, call: impl FnOnce(&Cluster) -> Result<(), Error>) -> c_int {
+pub(crate) fn with(
+    cluster: Option<&Cluster>,
+    call: impl FnOnce(&Cluster) -> Result<(), Error>,
+) -> c_int {
     code_of(|| Ok(call(required(cluster, "cluster")?)?))
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_error() -> *const c_char {
-    LAST.try_with(|last| last.borrow().message.as_ptr()).unwrap_or(c"".as_ptr())
+    LAST.try_with(|last| last.borrow().message.as_ptr())
+        .unwrap_or(c"".as_ptr())
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_error_kind() -> *const c_char {
-    LAST.try_with(|last| last.borrow().kind.as_ptr()).unwrap_or(c"".as_ptr())
+    LAST.try_with(|last| last.borrow().kind.as_ptr())
+        .unwrap_or(c"".as_ptr())
 }

@@ -1,7 +1,7 @@
 //! The label that makes an allocation an array, for the types of numbers that C and Fortran have.
 //!
-//! `python/python/mcomp/_label.py` defines the label for all types. Any client can write a label, so [`Layout::of`] trusts no
-//! part of it, and rejects keys that it does not know.
+//! `python/python/mcomp/_label.py` defines the label for all types. Any client can write a label,
+//! so [`Layout::of`] trusts no part of it, and rejects keys that it does not know.
 
 use mcomp_client::Error;
 use mcomp_client::meta::Allocation;
@@ -25,27 +25,91 @@ pub(crate) struct Dtype {
 }
 
 const DTYPES: [Dtype; 14] = [
-    Dtype { name: c"bool", code: "|b1", size: 1 },
-    Dtype { name: c"int8", code: "|i1", size: 1 },
-    Dtype { name: c"int16", code: "<i2", size: 2 },
-    Dtype { name: c"int32", code: "<i4", size: 4 },
-    Dtype { name: c"int64", code: "<i8", size: 8 },
-    Dtype { name: c"uint8", code: "|u1", size: 1 },
-    Dtype { name: c"uint16", code: "<u2", size: 2 },
-    Dtype { name: c"uint32", code: "<u4", size: 4 },
-    Dtype { name: c"uint64", code: "<u8", size: 8 },
-    Dtype { name: c"float16", code: "<f2", size: 2 },
-    Dtype { name: c"float32", code: "<f4", size: 4 },
-    Dtype { name: c"float64", code: "<f8", size: 8 },
-    Dtype { name: c"complex64", code: "<c8", size: 8 },
-    Dtype { name: c"complex128", code: "<c16", size: 16 },
+    Dtype {
+        name: c"bool",
+        code: "|b1",
+        size: 1,
+    },
+    Dtype {
+        name: c"int8",
+        code: "|i1",
+        size: 1,
+    },
+    Dtype {
+        name: c"int16",
+        code: "<i2",
+        size: 2,
+    },
+    Dtype {
+        name: c"int32",
+        code: "<i4",
+        size: 4,
+    },
+    Dtype {
+        name: c"int64",
+        code: "<i8",
+        size: 8,
+    },
+    Dtype {
+        name: c"uint8",
+        code: "|u1",
+        size: 1,
+    },
+    Dtype {
+        name: c"uint16",
+        code: "<u2",
+        size: 2,
+    },
+    Dtype {
+        name: c"uint32",
+        code: "<u4",
+        size: 4,
+    },
+    Dtype {
+        name: c"uint64",
+        code: "<u8",
+        size: 8,
+    },
+    Dtype {
+        name: c"float16",
+        code: "<f2",
+        size: 2,
+    },
+    Dtype {
+        name: c"float32",
+        code: "<f4",
+        size: 4,
+    },
+    Dtype {
+        name: c"float64",
+        code: "<f8",
+        size: 8,
+    },
+    Dtype {
+        name: c"complex64",
+        code: "<c8",
+        size: 8,
+    },
+    Dtype {
+        name: c"complex128",
+        code: "<c16",
+        size: 16,
+    },
 ];
 
 impl Dtype {
     /// The type with a name such as "float64", or a code such as "f8" or "<f8".
     pub(crate) fn parse(text: &str) -> Option<Dtype> {
-        let names = |dtype: &Dtype| [dtype.name.to_bytes(), dtype.code.as_bytes(), &dtype.code.as_bytes()[1..]];
-        DTYPES.into_iter().find(|dtype| names(dtype).contains(&text.as_bytes()))
+        let names = |dtype: &Dtype| {
+            [
+                dtype.name.to_bytes(),
+                dtype.code.as_bytes(),
+                &dtype.code.as_bytes()[1..],
+            ]
+        };
+        DTYPES
+            .into_iter()
+            .find(|dtype| names(dtype).contains(&text.as_bytes()))
     }
 }
 
@@ -85,21 +149,37 @@ pub(crate) struct Layout {
 impl Layout {
     /// An array without gaps. `None` if NumPy cannot have it.
     pub(crate) fn dense(dtype: Dtype, shape: &[u64], order: Order) -> Option<Layout> {
-        let bound = shape.iter().try_fold(dtype.size, |bytes, length| bytes.checked_mul((*length).max(1)))?;
+        let bound = shape.iter().try_fold(dtype.size, |bytes, length| {
+            bytes.checked_mul((*length).max(1))
+        })?;
         if shape.len() > MAX_DIMS || isize::try_from(bound).is_err() {
             return None;
         }
-        let faster = |axis: usize| if order == Order::C { &shape[axis + 1..] } else { &shape[..axis] };
+        let faster = |axis: usize| {
+            if order == Order::C {
+                &shape[axis + 1..]
+            } else {
+                &shape[..axis]
+            }
+        };
         let bytes = |lengths: &[u64]| dtype.size * lengths.iter().product::<u64>();
         let strides = (0..shape.len()).map(|axis| bytes(faster(axis))).collect();
-        Some(Layout { dtype, shape: shape.to_vec(), order, strides, size: bytes(shape) })
+        Some(Layout {
+            dtype,
+            shape: shape.to_vec(),
+            order,
+            strides,
+            size: bytes(shape),
+        })
     }
 
     /// The array of an allocation. All its elements are inside the allocation.
     pub(crate) fn of(allocation: &Allocation) -> Result<Layout, Error> {
         let name = allocation.name.as_deref().unwrap_or_default();
         let Some((_, text)) = allocation.labels.iter().find(|(key, _)| key == KEY) else {
-            return Err(Error::Usage(format!("{name:?} is no array: mcomp_open gives its bytes")));
+            return Err(Error::Usage(format!(
+                "{name:?} is no array: mcomp_open gives its bytes"
+            )));
         };
         match Layout::parse(text) {
             Some(layout) if layout.size <= allocation.size => Ok(layout),
@@ -108,7 +188,8 @@ impl Layout {
                 allocation.size
             ))),
             None => Err(Error::Usage(format!(
-                "the label {text} of {name:?} describes no array of plain numbers: mcomp_open gives its bytes"
+                "the label {text} of {name:?} describes no array of plain numbers: mcomp_open \
+                 gives its bytes"
             ))),
         }
     }
@@ -140,14 +221,22 @@ impl Layout {
     pub(crate) fn is_dense_in(&self, order: Order) -> bool {
         let dense = Layout::dense(self.dtype, &self.shape, order).expect("the shape has a layout");
         self.size == 0
-            || (0..self.shape.len()).all(|axis| self.shape[axis] == 1 || self.strides[axis] == dense.strides[axis])
+            || (0..self.shape.len())
+                .all(|axis| self.shape[axis] == 1 || self.strides[axis] == dense.strides[axis])
     }
 
     /// The labels of an array without gaps.
     pub(crate) fn labels(&self) -> Vec<(String, String)> {
-        let Layout { dtype: Dtype { code, .. }, order, .. } = self;
+        let Layout {
+            dtype: Dtype { code, .. },
+            order,
+            ..
+        } = self;
         let shape = Value::from(&self.shape[..]);
-        let array = (KEY.to_owned(), format!(r#"{{"dtype":"{code}","shape":{shape},"order":"{order:?}"}}"#));
+        let array = (
+            KEY.to_owned(),
+            format!(r#"{{"dtype":"{code}","shape":{shape},"order":"{order:?}"}}"#),
+        );
         let empty = (self.size == 0).then(|| (EMPTY.0.to_owned(), EMPTY.1.to_owned()));
         [array].into_iter().chain(empty).collect()
     }

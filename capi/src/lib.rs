@@ -1,7 +1,9 @@
-//! The client library for C, and for each language that calls C. `include/mcomp.h` describes the functions.
+//! The client library for C, and for each language that calls C. `include/mcomp.h` describes the
+//! functions.
 //!
-//! This crate only converts arguments and errors. It needs `unsafe` code to export names, and to use strings and buffers of
-//! the caller. Handles are `Option<&T>` and `Option<Box<T>>`, which have the layout of a pointer that may be NULL.
+//! This crate only converts arguments and errors. It needs `unsafe` code to export names, and to
+//! use strings and buffers of the caller. Handles are `Option<&T>` and `Option<Box<T>>`, which have
+//! the layout of a pointer that may be NULL.
 #![expect(unsafe_code, reason = "exported names, and memory of the caller")]
 
 mod arguments;
@@ -20,7 +22,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
 use mcomp_client::{
-    AccumulateOp, Cancellation, Cluster, ElementType, Error, Mapping, Options, PinnedPages, Place, ask_seeds,
+    AccumulateOp, Cancellation, Cluster, ElementType, Error, Mapping, Options, PinnedPages, Place,
+    ask_seeds,
 };
 use mcomp_config::{Config, HostPort, Search, parse_seeds};
 
@@ -31,7 +34,12 @@ use crate::failure::{code_of, with};
 static IS_CANCELLED: AtomicBool = AtomicBool::new(false);
 
 fn find(cluster: &Cluster, name: &Text) -> Result<Allocation, Error> {
-    Place::Named { name: name.required("name")?.to_owned(), from: 0, to: None }.allocation(cluster)
+    Place::Named {
+        name: name.required("name")?.to_owned(),
+        from: 0,
+        to: None,
+    }
+    .allocation(cluster)
 }
 
 /// The allocation that has the name, or else that of the handle.
@@ -73,31 +81,44 @@ extern "C" fn mcomp_connect(config: Text, cluster: Out<'_, Option<Box<Cluster>>>
 extern "C" fn mcomp_connect_seeds(seeds: Text, cluster: Out<'_, Option<Box<Cluster>>>) -> c_int {
     code_of(|| {
         let handle = required(cluster.0, "cluster")?.write(None);
-        let seeds = parse_seeds(seeds.required("seeds")?).map_err(|error| Error::Usage(error.to_string()))?;
+        let seeds = parse_seeds(seeds.required("seeds")?)
+            .map_err(|error| Error::Usage(error.to_string()))?;
         *handle = Some(Box::new(connect(seeds, &Search::of_process(None))?));
         Ok(())
     })
 }
 
 fn connect(seeds: Vec<HostPort>, search: &Search) -> Result<Cluster, Error> {
-    let config = Config::of_client(seeds, search).map_err(|error| Error::Options(error.to_string()))?;
+    let config =
+        Config::of_client(seeds, search).map_err(|error| Error::Options(error.to_string()))?;
     let cancellation = Cancellation::when(|| IS_CANCELLED.load(Ordering::Relaxed));
     let config = ask_seeds(config, &cancellation)?;
-    Cluster::with_options(Options { cancellation, ..Options::from_config(&config) })
+    Cluster::with_options(Options {
+        cancellation,
+        ..Options::from_config(&config)
+    })
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_open(cluster: Option<&Cluster>, name: Text, handle: Out<'_, Option<Box<Cluster>>>) -> c_int {
+extern "C" fn mcomp_open(
+    cluster: Option<&Cluster>,
+    name: Text,
+    handle: Out<'_, Option<Box<Cluster>>>,
+) -> c_int {
     code_of(|| {
         let handle = required(handle.0, "handle")?.write(None);
-        *handle = Some(Box::new(required(cluster, "cluster")?.open(name.required("name")?)?));
+        *handle = Some(Box::new(
+            required(cluster, "cluster")?.open(name.required("name")?)?,
+        ));
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_size(cluster: Option<&Cluster>) -> u64 {
-    cluster.map_or(0, |cluster| cluster.present_size().unwrap_or_else(|_| cluster.size()))
+    cluster.map_or(0, |cluster| {
+        cluster.present_size().unwrap_or_else(|_| cluster.size())
+    })
 }
 
 #[unsafe(no_mangle)]
@@ -116,20 +137,39 @@ extern "C" fn mcomp_cancel(is_cancelled: c_int) {
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_alloc(cluster: Option<&Cluster>, name: Text, size: u64, addr: Out<'_, u64>) -> c_int {
+extern "C" fn mcomp_alloc(
+    cluster: Option<&Cluster>,
+    name: Text,
+    size: u64,
+    addr: Out<'_, u64>,
+) -> c_int {
     with(cluster, |cluster| {
-        let spec = AllocationSpec { size, name: Some(name.required("name")?.to_owned()), ..AllocationSpec::default() };
+        let spec = AllocationSpec {
+            size,
+            name: Some(name.required("name")?.to_owned()),
+            ..AllocationSpec::default()
+        };
         // The end of the session leaves the allocation to the cluster.
-        cluster.session()?.allocate(spec).map(|allocation| addr.set(allocation.addr))
+        cluster
+            .session()?
+            .allocate(spec)
+            .map(|allocation| addr.set(allocation.addr))
     })
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_find(cluster: Option<&Cluster>, name: Text, addr: Out<'_, u64>, size: Out<'_, u64>) -> c_int {
+extern "C" fn mcomp_find(
+    cluster: Option<&Cluster>,
+    name: Text,
+    addr: Out<'_, u64>,
+    size: Out<'_, u64>,
+) -> c_int {
     with(cluster, |cluster| {
         let allocation = find(cluster, &name)?;
         if allocation.is_split() && addr.0.is_some() {
-            return Err(Error::Usage("a split allocation has no address: use mcomp_open".to_owned()));
+            return Err(Error::Usage(
+                "a split allocation has no address: use mcomp_open".to_owned(),
+            ));
         }
         addr.set(allocation.addr);
         size.set(allocation.size);
@@ -141,20 +181,38 @@ extern "C" fn mcomp_find(cluster: Option<&Cluster>, name: Text, addr: Out<'_, u6
 extern "C" fn mcomp_free(cluster: Option<&Cluster>, name: Text) -> c_int {
     with(cluster, |cluster| {
         let allocation = find_or_own(cluster, &name)?;
-        cluster.session()?.free(allocation.addr, Some(allocation.generation)).map(drop)
+        cluster
+            .session()?
+            .free(allocation.addr, Some(allocation.generation))
+            .map(drop)
     })
 }
 
 #[unsafe(no_mangle)]
-unsafe extern "C" fn mcomp_read(cluster: Option<&Cluster>, addr: u64, into: Option<NonNull<u8>>, len: usize) -> c_int {
+unsafe extern "C" fn mcomp_read(
+    cluster: Option<&Cluster>,
+    addr: u64,
+    into: Option<NonNull<u8>>,
+    len: usize,
+) -> c_int {
     // SAFETY: the caller leaves `len` bytes at `into` to this call.
-    with(cluster, |cluster| cluster.read_at(addr, unsafe { buffer(into, len, "into")?.as_mut() }))
+    with(cluster, |cluster| {
+        cluster.read_at(addr, unsafe { buffer(into, len, "into")?.as_mut() })
+    })
 }
 
 #[unsafe(no_mangle)]
-unsafe extern "C" fn mcomp_write(cluster: Option<&Cluster>, addr: u64, data: Option<NonNull<u8>>, len: usize) -> c_int {
-    // SAFETY: the caller keeps `len` bytes at `data` during this call. Mapped bytes are copied before the call changes them.
-    with(cluster, |cluster| cluster.write_at(addr, unsafe { buffer(data, len, "data")?.as_ref() }))
+unsafe extern "C" fn mcomp_write(
+    cluster: Option<&Cluster>,
+    addr: u64,
+    data: Option<NonNull<u8>>,
+    len: usize,
+) -> c_int {
+    // SAFETY: the caller keeps `len` bytes at `data` during this call. Mapped bytes are copied
+    // before the call changes them.
+    with(cluster, |cluster| {
+        cluster.write_at(addr, unsafe { buffer(data, len, "data")?.as_ref() })
+    })
 }
 
 #[unsafe(no_mangle)]
@@ -166,10 +224,13 @@ unsafe extern "C" fn mcomp_gather(
     into: Option<NonNull<u8>>,
 ) -> c_int {
     with(cluster, |cluster| {
-        // SAFETY: the caller keeps `count` offsets during this call. They are copied, because `into` may contain them.
+        // SAFETY: the caller keeps `count` offsets during this call. They are copied, because
+        // `into` may contain them.
         let offsets = unsafe { buffer(offsets, count, "offsets")?.as_ref() }.to_vec();
         // SAFETY: the caller leaves `count * len` bytes at `into` to this call.
-        cluster.gather(&offsets, len, unsafe { buffer(into, count.saturating_mul(len), "into")?.as_mut() })
+        cluster.gather(&offsets, len, unsafe {
+            buffer(into, count.saturating_mul(len), "into")?.as_mut()
+        })
     })
 }
 
@@ -184,7 +245,8 @@ unsafe extern "C" fn mcomp_scatter(
     with(cluster, |cluster| {
         let offsets = buffer(offsets, count, "offsets")?;
         let data = buffer(data, count.saturating_mul(len), "data")?;
-        // SAFETY: the caller keeps both buffers during this call. Mapped ones are read before the call changes them.
+        // SAFETY: the caller keeps both buffers during this call. Mapped ones are read before the
+        // call changes them.
         unsafe { cluster.scatter(offsets.as_ref(), len, data.as_ref()) }
     })
 }
@@ -215,8 +277,17 @@ extern "C" fn mcomp_fill(cluster: Option<&Cluster>, addr: u64, len: u64, byte: u
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_fetch_add(cluster: Option<&Cluster>, addr: u64, delta: u64, previous: Out<'_, u64>) -> c_int {
-    with(cluster, |cluster| cluster.fetch_add(addr, delta).map(|value| previous.set(value)))
+extern "C" fn mcomp_fetch_add(
+    cluster: Option<&Cluster>,
+    addr: u64,
+    delta: u64,
+    previous: Out<'_, u64>,
+) -> c_int {
+    with(cluster, |cluster| {
+        cluster
+            .fetch_add(addr, delta)
+            .map(|value| previous.set(value))
+    })
 }
 
 #[unsafe(no_mangle)]
@@ -227,7 +298,11 @@ extern "C" fn mcomp_compare_exchange(
     desired: u64,
     previous: Out<'_, u64>,
 ) -> c_int {
-    with(cluster, |cluster| cluster.compare_exchange(addr, expected, desired).map(|done| previous.set(done.previous)))
+    with(cluster, |cluster| {
+        cluster
+            .compare_exchange(addr, expected, desired)
+            .map(|done| previous.set(done.previous))
+    })
 }
 
 #[unsafe(no_mangle)]
@@ -238,7 +313,15 @@ extern "C" fn mcomp_map(
     data: Out<'_, *mut u8>,
     len: Out<'_, usize>,
 ) -> c_int {
-    map_with(cluster, place, mapping, data, len, Cluster::map_range, Cluster::map)
+    map_with(
+        cluster,
+        place,
+        mapping,
+        data,
+        len,
+        Cluster::map_range,
+        Cluster::map,
+    )
 }
 
 #[unsafe(no_mangle)]
@@ -249,7 +332,15 @@ extern "C" fn mcomp_map_read_only(
     data: Out<'_, *mut u8>,
     len: Out<'_, usize>,
 ) -> c_int {
-    map_with(cluster, place, mapping, data, len, Cluster::map_range_read_only, Cluster::map_read_only)
+    map_with(
+        cluster,
+        place,
+        mapping,
+        data,
+        len,
+        Cluster::map_range_read_only,
+        Cluster::map_read_only,
+    )
 }
 
 #[unsafe(no_mangle)]
@@ -261,9 +352,20 @@ extern "C" fn mcomp_map_at(
     data: Out<'_, *mut u8>,
     len: Out<'_, usize>,
 ) -> c_int {
-    let start = || NonZeroUsize::new(start).ok_or_else(|| Error::Usage("start is NULL: give an address".to_owned()));
+    let start = || {
+        NonZeroUsize::new(start)
+            .ok_or_else(|| Error::Usage("start is NULL: give an address".to_owned()))
+    };
     let map_range = |cluster: &Cluster, addr, len| cluster.map_range_at(addr, len, start()?);
-    map_with(cluster, place, mapping, data, len, map_range, |cluster, place| cluster.map_at(place, start()?))
+    map_with(
+        cluster,
+        place,
+        mapping,
+        data,
+        len,
+        map_range,
+        |cluster, place| cluster.map_at(place, start()?),
+    )
 }
 
 #[unsafe(no_mangle)]
@@ -306,7 +408,11 @@ extern "C" fn mcomp_sync(mapping: Option<&Mapping>) -> c_int {
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_prefetch(mapping: Option<&Mapping>, offset: usize, len: usize) -> c_int {
-    code_of(|| Ok(required(mapping, "mapping")?.prefetch(bytes(offset, len)).map_err(Error::from)?))
+    code_of(|| {
+        Ok(required(mapping, "mapping")?
+            .prefetch(bytes(offset, len))
+            .map_err(Error::from)?)
+    })
 }
 
 #[unsafe(no_mangle)]
@@ -318,7 +424,9 @@ extern "C" fn mcomp_pin(
 ) -> c_int {
     code_of(|| {
         let handle = required(pinned.0, "pinned")?.write(None);
-        let pages = required(mapping, "mapping")?.pin(bytes(offset, len)).map_err(Error::from)?;
+        let pages = required(mapping, "mapping")?
+            .pin(bytes(offset, len))
+            .map_err(Error::from)?;
         *handle = Some(Box::new(pages));
         Ok(())
     })

@@ -20,17 +20,32 @@ unsafe extern "C" fn mcomp_alloc_on(
 ) -> c_int {
     code_of(|| {
         let cluster = required(cluster, "cluster")?;
-        let space = if count > cluster.space().n() as usize { cluster.present_space()? } else { cluster.space() };
+        let space = if count > cluster.space().n() as usize {
+            cluster.present_space()?
+        } else {
+            cluster.space()
+        };
         let n = space.n();
         if count > n as usize {
-            return Err(Error::Usage(format!("{count} servers are listed: this cluster has {n}")).into());
+            return Err(
+                Error::Usage(format!("{count} servers are listed: this cluster has {n}")).into(),
+            );
         }
-        let first = if count == 0 { NonNull::dangling() } else { required(servers, "servers")? };
+        let first = if count == 0 {
+            NonNull::dangling()
+        } else {
+            required(servers, "servers")?
+        };
         // SAFETY: the caller keeps `count` ids at `servers` during this call.
         let servers = unsafe { NonNull::slice_from_raw_parts(first, count).as_ref() };
         let parts = cluster.split_rows(rows, row_bytes, servers)?;
         let name = Some(name.required("name")?.to_owned());
-        let spec = AllocationSpec { size: rows * row_bytes, name, parts, ..AllocationSpec::default() };
+        let spec = AllocationSpec {
+            size: rows * row_bytes,
+            name,
+            parts,
+            ..AllocationSpec::default()
+        };
         cluster.session()?.allocate(spec)?;
         Ok(())
     })
@@ -52,7 +67,12 @@ extern "C" fn mcomp_shard(
     code_of(|| {
         let cluster = required(cluster, "cluster")?;
         let shards = cluster.shards();
-        let missing = || Error::Usage(format!("there is no shard {index}: use an index below {}", shards.len()));
+        let missing = || {
+            Error::Usage(format!(
+                "there is no shard {index}: use an index below {}",
+                shards.len()
+            ))
+        };
         let shard = shards.get(index).ok_or_else(missing)?;
         server.set(shard.server);
         offset.set(shard.bytes.start);
@@ -65,7 +85,10 @@ extern "C" fn mcomp_shard(
 extern "C" fn mcomp_local_server(cluster: Option<&Cluster>, server: Out<'_, u32>) -> c_int {
     code_of(|| {
         let cluster = required(cluster, "cluster")?;
-        let none = || Error::Metadata { status: Status::NotFound, message: "no server is on this machine".to_owned() };
+        let none = || Error::Metadata {
+            status: Status::NotFound,
+            message: "no server is on this machine".to_owned(),
+        };
         server.set(cluster.local_server()?.ok_or_else(none)?);
         Ok(())
     })

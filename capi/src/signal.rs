@@ -19,8 +19,12 @@ unsafe extern "C" fn mcomp_write_signal(
     counter: u64,
 ) -> c_int {
     with(cluster, |cluster| {
-        let signal = Signal { counters: required(counters, "counters")?, addr: counter };
-        // SAFETY: the caller keeps `len` bytes at `data` during this call. Mapped bytes are copied before the call changes them.
+        let signal = Signal {
+            counters: required(counters, "counters")?,
+            addr: counter,
+        };
+        // SAFETY: the caller keeps `len` bytes at `data` during this call. Mapped bytes are copied
+        // before the call changes them.
         cluster.write_and_signal(addr, unsafe { buffer(data, len, "data")?.as_ref() }, signal)
     })
 }
@@ -34,8 +38,13 @@ extern "C" fn mcomp_wait(
     value: Out<'_, u64>,
 ) -> c_int {
     code_of(|| {
-        let changed = required(cluster, "cluster")?.wait(addr, seen, Duration::from_millis(timeout_ms))?;
-        let timeout = || Failure::timeout(&format!("the word at {addr} is still {seen} after {timeout_ms} ms"));
+        let changed =
+            required(cluster, "cluster")?.wait(addr, seen, Duration::from_millis(timeout_ms))?;
+        let timeout = || {
+            Failure::timeout(&format!(
+                "the word at {addr} is still {seen} after {timeout_ms} ms"
+            ))
+        };
         value.set(changed.ok_or_else(timeout)?);
         Ok(())
     })
@@ -50,8 +59,16 @@ extern "C" fn mcomp_wait_at_least(
     value: Out<'_, u64>,
 ) -> c_int {
     code_of(|| {
-        let reached = required(cluster, "cluster")?.wait_at_least(addr, minimum, Duration::from_millis(timeout_ms))?;
-        let timeout = || Failure::timeout(&format!("the word at {addr} is below {minimum} after {timeout_ms} ms"));
+        let reached = required(cluster, "cluster")?.wait_at_least(
+            addr,
+            minimum,
+            Duration::from_millis(timeout_ms),
+        )?;
+        let timeout = || {
+            Failure::timeout(&format!(
+                "the word at {addr} is below {minimum} after {timeout_ms} ms"
+            ))
+        };
         value.set(reached.ok_or_else(timeout)?);
         Ok(())
     })
@@ -63,6 +80,16 @@ extern "C" fn mcomp_notify(cluster: Option<&Cluster>, addr: u64) -> c_int {
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_barrier(cluster: Option<&Cluster>, addr: u64, parties: u32, timeout_ms: u64) -> c_int {
-    with(cluster, |cluster| cluster.barrier(addr, parties)?.wait(Duration::from_millis(timeout_ms)).map(drop))
+extern "C" fn mcomp_barrier(
+    cluster: Option<&Cluster>,
+    addr: u64,
+    parties: u32,
+    timeout_ms: u64,
+) -> c_int {
+    with(cluster, |cluster| {
+        cluster
+            .barrier(addr, parties)?
+            .wait(Duration::from_millis(timeout_ms))
+            .map(drop)
+    })
 }

@@ -1,7 +1,7 @@
 //! Arguments of this command, and its executable.
 //!
-//! They are those of the process, unless a Python interpreter runs the command. Then the first argument is the script that
-//! the interpreter runs.
+//! They are those of the process, unless a Python interpreter runs the command. Then the first
+//! argument is the script that the interpreter runs.
 
 use std::env;
 use std::ffi::OsString;
@@ -18,7 +18,11 @@ pub(crate) fn set(arguments: Vec<OsString>) {
 
 /// All arguments, beginning with the program.
 pub(crate) fn all() -> impl Iterator<Item = OsString> {
-    ARGUMENTS.get().cloned().unwrap_or_else(|| env::args_os().collect()).into_iter()
+    ARGUMENTS
+        .get()
+        .cloned()
+        .unwrap_or_else(|| env::args_os().collect())
+        .into_iter()
 }
 
 /// The arguments without the program.
@@ -28,7 +32,9 @@ pub(crate) fn flags() -> impl Iterator<Item = OsString> {
 
 /// The file that runs this command.
 pub(crate) fn executable() -> io::Result<PathBuf> {
-    let is_inside_interpreter = ARGUMENTS.get().is_some_and(|arguments| !env::args_os().eq(arguments.iter().cloned()));
+    let is_inside_interpreter = ARGUMENTS
+        .get()
+        .is_some_and(|arguments| !env::args_os().eq(arguments.iter().cloned()));
     match all().next() {
         Some(script) if is_inside_interpreter => std::path::absolute(script)?.canonicalize(),
         _ => env::current_exe(),

@@ -2,7 +2,8 @@
 //!
 //! Promises
 //! - Changes memory only inside the range of `--at` and `--len`.
-//! - Ctrl-C and SIGTERM stop it early and print the results so far; a second signal ends it at once.
+//! - Ctrl-C and SIGTERM stop it early and print the results so far; a second signal ends it at
+//!   once.
 //! - Counts errors by kind. If no request succeeds, the first error decides the exit code.
 //!
 //! Leaves out comparisons with other systems, see `mcomp-bench`.
@@ -47,7 +48,16 @@ pub(crate) fn run(globals: &Globals, args: &BenchArgs) -> anyhow::Result<Exit> {
     let stop = stop_on_signal().map_err(|error| CliError::io("catch signals", &error))?;
     let runs = measure(globals, &plan, &options, &stop)?;
     let interrupted = stop.load(Ordering::Relaxed);
-    finish(globals, &BenchReport { config: &config, plan: &plan, paths, runs, interrupted })
+    finish(
+        globals,
+        &BenchReport {
+            config: &config,
+            plan: &plan,
+            paths,
+            runs,
+            interrupted,
+        },
+    )
 }
 
 /// Returns a flag that the first signal sets. The second signal ends the process as usual.
@@ -88,9 +98,20 @@ fn measure(
     Ok(runs)
 }
 
-fn label(index: usize, total: usize, RunShape { size_bytes, depth, connections }: RunShape) -> String {
+fn label(
+    index: usize,
+    total: usize,
+    RunShape {
+        size_bytes,
+        depth,
+        connections,
+    }: RunShape,
+) -> String {
     let size = format_size(size_bytes);
-    format!("run {} of {total}: {size}, depth {depth}, connections {connections}", index + 1)
+    format!(
+        "run {} of {total}: {size}, depth {depth}, connections {connections}",
+        index + 1
+    )
 }
 
 /// Prints the results, and returns the exit code.
@@ -104,17 +125,22 @@ fn finish(globals: &Globals, report: &BenchReport<'_>) -> anyhow::Result<Exit> {
         let measured = report.runs.len();
         let all = report.plan.shapes.len();
         globals.note(format_args!(
-            "interrupted: {measured} of {all} runs were measured, the last one only up to the signal"
+            "interrupted: {measured} of {all} runs were measured, the last one only up to the \
+             signal"
         ));
     }
-    let Some(error) = failure else { return Ok(Exit::DONE) };
+    let Some(error) = failure else {
+        return Ok(Exit::DONE);
+    };
     message(&error.sentence);
     Ok(error.exit)
 }
 
 /// The first error, if no request succeeded.
 fn failure(runs: &[MeasuredRun]) -> Option<ErrorReport> {
-    let (_, error) = runs.iter().find_map(|run| run.measurements.first_error.as_ref())?;
+    let (_, error) = runs
+        .iter()
+        .find_map(|run| run.measurements.first_error.as_ref())?;
     let succeeded = runs.iter().any(|run| run.measurements.operations() > 0);
     (!succeeded).then(|| ErrorReport::of(&error.clone().into()))
 }

@@ -1,10 +1,12 @@
 //! `mcomp demo`: demonstrates the main features on a temporary cluster within seconds.
 //!
 //! Promises
-//! - Each step checks its result with real processes and a real file. The first wrong result ends the demo with an error.
-//! - Everything is removed at the end, also after an error, a signal or a panic. Only SIGKILL leaves segments and a folder,
-//!   and the next demo of the same user removes them.
-//! - Other clusters are not affected. Name, ports and folder are new, and mcomp.cfg and `MCOMP_*` variables are ignored.
+//! - Each step checks its result with real processes and a real file. The first wrong result ends
+//!   the demo with an error.
+//! - Everything is removed at the end, also after an error, a signal or a panic. Only SIGKILL
+//!   leaves segments and a folder, and the next demo of the same user removes them.
+//! - Other clusters are not affected. Name, ports and folder are new, and mcomp.cfg and `MCOMP_*`
+//!   variables are ignored.
 
 mod cluster;
 mod layout;
@@ -36,14 +38,17 @@ pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
         args.parent.die_with.map_or(Ok(()), end_with)?;
         return programs::run_one(&globals.config()?, program.into());
     }
-    let events =
-        Events::listen(&[SIGINT, SIGTERM, SIGHUP]).map_err(|error| CliError::io("listen for signals", &error))?;
+    let events = Events::listen(&[SIGINT, SIGTERM, SIGHUP])
+        .map_err(|error| CliError::io("listen for signals", &error))?;
     let result = run_steps(globals, &events);
     let signal = events.stop_signal();
     drop(events);
     match (result, signal) {
         (Err(_), Some(signal)) => {
-            globals.note(format_args!("mcomp demo: stopped by {}; everything was removed", signal_name(signal)));
+            globals.note(format_args!(
+                "mcomp demo: stopped by {}; everything was removed",
+                signal_name(signal)
+            ));
             // The parent process can then see that a signal ended this one.
             let _ = emulate_default_handler(signal);
             Ok(Exit::TRY_AGAIN)
@@ -61,7 +66,10 @@ fn run_steps(globals: &Globals, events: &Events) -> anyhow::Result<()> {
     let result = DemoSteps::new(&context).and_then(|steps| steps.run(&mut report));
     if result.is_err() && events.stop_signal().is_none() {
         // The messages of the processes may explain the error.
-        context.messages().iter().for_each(|line| drop(writeln!(std::io::stderr(), "{line}")));
+        context
+            .messages()
+            .iter()
+            .for_each(|line| drop(writeln!(std::io::stderr(), "{line}")));
     }
     result?;
     report.finish()
@@ -70,9 +78,14 @@ fn run_steps(globals: &Globals, events: &Events) -> anyhow::Result<()> {
 fn print_removed(globals: &Globals, removed: &RemovedLeftovers) {
     let RemovedLeftovers { segments, folders } = removed;
     if *segments > 0 {
-        globals.note_on_terminal(format_args!("removed {segments} memory segments of a killed demo"));
+        globals.note_on_terminal(format_args!(
+            "removed {segments} memory segments of a killed demo"
+        ));
     }
     for folder in folders {
-        globals.note_on_terminal(format_args!("removed {}, a folder of a killed demo", folder.display()));
+        globals.note_on_terminal(format_args!(
+            "removed {}, a folder of a killed demo",
+            folder.display()
+        ));
     }
 }

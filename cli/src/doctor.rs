@@ -1,11 +1,15 @@
-//! `mcomp doctor`: finds problems on this machine before they cause errors, and prints the fix for each.
+//! `mcomp doctor`: finds problems on this machine before they cause errors, and prints the fix for
+//! each.
 //!
 //! Promises
-//! - Changes nothing, and listens on no port. It writes only a small file to the backup, and removes it again.
+//! - Changes nothing, and listens on no port. It writes only a small file to the backup, and
+//!   removes it again.
 //! - Works without a running cluster. It requests the status of a running one like `mcomp status`.
 //! - Each warning and each failure has a fix, as a command or an edit to copy.
-//! - No fix deletes memory that a server could use again, or takes a file from the user of the servers.
-//! - Exits with 0 if nothing will fail, with 1 if something will or the cluster is down, and with 78 if mcomp.cfg is wrong.
+//! - No fix deletes memory that a server could use again, or takes a file from the user of the
+//!   servers.
+//! - Exits with 0 if nothing will fail, with 1 if something will or the cluster is down, and with
+//!   78 if mcomp.cfg is wrong.
 //!
 //! Leaves out the speed of disks and networks, and resources that other programs may need later.
 
@@ -58,12 +62,21 @@ const CHECKS: [fn(&Environment) -> Vec<Finding>; 18] = [
 
 pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     let environment = Environment::collect(globals.config()?, globals.verbose > 0, is_local)?;
-    let report = DoctorReport::new(CHECKS.iter().flat_map(|check| check(&environment)).collect());
+    let report = DoctorReport::new(
+        CHECKS
+            .iter()
+            .flat_map(|check| check(&environment))
+            .collect(),
+    );
     match globals.json {
         true => output::json(&output::OkReply::with(&report))?,
         false => output::line(report.text(globals.quiet))?,
     }
-    Ok(if report.is_ok() { Exit::DONE } else { Exit::NEGATIVE })
+    Ok(if report.is_ok() {
+        Exit::DONE
+    } else {
+        Exit::NEGATIVE
+    })
 }
 
 #[cfg(test)]
@@ -94,48 +107,98 @@ mod tests {
 
     fn findings(is_local: impl Fn(SocketAddr) -> bool) -> Vec<Finding> {
         let environment = Environment::collect(parse(CONFIG), false, is_local).unwrap();
-        CHECKS.iter().flat_map(|check| check(&environment)).collect()
+        CHECKS
+            .iter()
+            .flat_map(|check| check(&environment))
+            .collect()
     }
 
     fn levels<'a>(findings: &'a [Finding], check: &'a str) -> Vec<Level> {
-        findings.iter().filter(|finding| finding.check == check).map(|finding| finding.level).collect()
+        findings
+            .iter()
+            .filter(|finding| finding.check == check)
+            .map(|finding| finding.level)
+            .collect()
     }
 
     #[test]
     fn a_machine_without_servers_needs_only_the_cluster() {
         let findings = findings(|_| false);
-        let servers = findings.iter().find(|finding| finding.check == "servers").unwrap();
+        let servers = findings
+            .iter()
+            .find(|finding| finding.check == "servers")
+            .unwrap();
         assert_eq!(servers.level, Level::Warn);
-        assert!(servers.what.contains("127.0.0.1:1, 127.0.0.2:1"), "{}", servers.what);
-        for check in
-            ["remove_ipc", "open_files", "file_size", "address_space", "threads", "address", "metadata", "snapshot_dir"]
-        {
+        assert!(
+            servers.what.contains("127.0.0.1:1, 127.0.0.2:1"),
+            "{}",
+            servers.what
+        );
+        for check in [
+            "remove_ipc",
+            "open_files",
+            "file_size",
+            "address_space",
+            "threads",
+            "address",
+            "metadata",
+            "snapshot_dir",
+        ] {
             assert_eq!(levels(&findings, check), [Level::Skipped], "{check}");
         }
-        assert_eq!(levels(&findings, "reach"), [Level::Warn; 4], "two servers and two snapshot processes");
-        let failures = findings.iter().filter(|finding| finding.level == Level::Fail);
-        assert_eq!(failures.map(|finding| finding.check).collect::<Vec<_>>(), ["health"]);
+        assert_eq!(
+            levels(&findings, "reach"),
+            [Level::Warn; 4],
+            "two servers and two snapshot processes"
+        );
+        let failures = findings
+            .iter()
+            .filter(|finding| finding.level == Level::Fail);
+        assert_eq!(
+            failures.map(|finding| finding.check).collect::<Vec<_>>(),
+            ["health"]
+        );
     }
 
     /// 192.0.2.0/24 is reserved for documentation (RFC 5737), and nothing is sent there.
     #[test]
     fn reachable_address_without_a_secret_fails() {
         let mut environment = Environment::collect(parse(CONFIG), false, |_| false).unwrap();
-        assert!(security::check_secret(&environment).iter().all(|finding| finding.level == Level::Ok));
+        assert!(
+            security::check_secret(&environment)
+                .iter()
+                .all(|finding| finding.level == Level::Ok)
+        );
         environment.config = parse(&CONFIG.replace("127.0.0.2:2", "192.0.2.1:2"));
         let findings = security::check_secret(&environment);
         assert_eq!((findings.len(), findings[0].level), (1, Level::Fail));
-        assert!(findings[0].what.contains("server.1.snapshot = 192.0.2.1:2"), "{findings:?}");
+        assert!(
+            findings[0].what.contains("server.1.snapshot = 192.0.2.1:2"),
+            "{findings:?}"
+        );
         let fix = findings[0].fix.as_deref().unwrap();
-        assert!(fix.starts_with("mcomp secret create --config /mcomp.cfg;"), "{fix}");
+        assert!(
+            fix.starts_with("mcomp secret create --config /mcomp.cfg;"),
+            "{fix}"
+        );
     }
 
     #[test]
     fn missing_replies_of_other_machines_are_warnings() {
         let findings = findings(|address| address.ip() == IpAddr::from([127, 0, 0, 1]));
         assert_eq!(levels(&findings, "reach"), [Level::Warn; 2]);
-        let fix = findings.iter().find(|finding| finding.check == "reach").and_then(|finding| finding.fix.as_deref());
-        assert_eq!(fix, Some("on that machine: mcomp doctor --config /mcomp.cfg"));
-        assert!(findings.iter().any(|finding| finding.check == "servers" && finding.what == "it has server 0"));
+        let fix = findings
+            .iter()
+            .find(|finding| finding.check == "reach")
+            .and_then(|finding| finding.fix.as_deref());
+        assert_eq!(
+            fix,
+            Some("on that machine: mcomp doctor --config /mcomp.cfg")
+        );
+        assert!(
+            findings
+                .iter()
+                .any(|finding| finding.check == "servers" && finding.what == "it has server 0")
+        );
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! Promises
 //! - The exit codes are stable. Only this file has their numbers.
-//! - Each error has a stable word, an outcome and a sentence, which are the same on stderr, in `--json` and in the shell.
-//!   The outcome is "unknown" whenever the memory may have changed.
+//! - Each error has a stable word, an outcome and a sentence, which are the same on stderr, in
+//!   `--json` and in the shell. The outcome is "unknown" whenever the memory may have changed.
 //! - A closed stdout, as after `| head`, is not an error.
 //!
 //! An error that is not listed here counts as a bug.
@@ -58,7 +58,8 @@ impl Exit {
     pub(crate) const NOT_PERMITTED: Exit = Exit(77);
     /// The configuration is wrong.
     pub(crate) const CONFIG: Exit = Exit(78);
-    /// The command of `mcomp lock` or `mcomp scratch` exists, but cannot be run. `env` uses the same code.
+    /// The command of `mcomp lock` or `mcomp scratch` exists, but cannot be run. `env` uses the
+    /// same code.
     pub(crate) const CANNOT_RUN: Exit = Exit(126);
     /// That command does not exist. `env` uses the same code.
     pub(crate) const NO_COMMAND: Exit = Exit(127);
@@ -71,7 +72,9 @@ impl Exit {
     /// The exit code of a command that has ended, as a shell reports it.
     pub(crate) fn of_command(status: ExitStatus) -> Exit {
         let of_code = |code| Exit(u8::try_from(code).unwrap_or(u8::MAX));
-        status.signal().map_or_else(|| of_code(status.code().unwrap_or(1)), Exit::of_signal)
+        status
+            .signal()
+            .map_or_else(|| of_code(status.code().unwrap_or(1)), Exit::of_signal)
     }
 
     /// The exit code of a command that a signal has ended.
@@ -94,10 +97,14 @@ pub(crate) struct CliError {
 }
 
 impl CliError {
-    /// `text` names the value and the solution; `kind` is the stable word. [`Exit::UNKNOWN`] means that the outcome is
-    /// unknown. With any other code, the command had no effect.
+    /// `text` names the value and the solution; `kind` is the stable word. [`Exit::UNKNOWN`] means
+    /// that the outcome is unknown. With any other code, the command had no effect.
     pub(crate) fn new(exit: Exit, kind: &'static str, text: impl Into<String>) -> CliError {
-        CliError { exit, kind, text: text.into() }
+        CliError {
+            exit,
+            kind,
+            text: text.into(),
+        }
     }
 
     /// An error in the arguments or the request.
@@ -109,14 +116,26 @@ impl CliError {
     pub(crate) fn too_long(name: &str, place: &OpenPlace) -> CliError {
         let first = Position::of(place);
         let room = place.len;
-        let text = format!("{name} is longer than the {room} bytes from {} to {}", first.phrase(), first.after(room));
+        let text = format!(
+            "{name} is longer than the {room} bytes from {} to {}",
+            first.phrase(),
+            first.after(room)
+        );
         CliError::new(Exit::USAGE, "out_of_range", text)
     }
 
     /// The failed start of the user's command.
     pub(crate) fn cannot_run(program: &OsStr, error: &io::Error) -> CliError {
-        let exit = if error.kind() == io::ErrorKind::NotFound { Exit::NO_COMMAND } else { Exit::CANNOT_RUN };
-        CliError::new(exit, "io", format!("cannot run {}: {error}", program.display()))
+        let exit = if error.kind() == io::ErrorKind::NotFound {
+            Exit::NO_COMMAND
+        } else {
+            Exit::CANNOT_RUN
+        };
+        CliError::new(
+            exit,
+            "io",
+            format!("cannot run {}: {error}", program.display()),
+        )
     }
 
     /// A failed operation of the system. `what` continues "cannot", as in "open image.bin".
@@ -146,18 +165,28 @@ pub(crate) struct ErrorReport {
 }
 
 impl ErrorReport {
-    /// Classifies the outermost known error. The sentence starts with the context around it. Causes of a known error are
-    /// left out, because its own text contains them.
+    /// Classifies the outermost known error. The sentence starts with the context around it. Causes
+    /// of a known error are left out, because its own text contains them.
     pub(crate) fn of(error: &anyhow::Error) -> ErrorReport {
         let mut sentence: Vec<String> = Vec::new();
         for cause in error.chain() {
             sentence.push(cause.to_string());
             if let Some((exit, kind)) = classify(cause) {
                 let unknown = exit == Exit::UNKNOWN;
-                return ErrorReport { exit, kind, unknown, sentence: sentence.join(": ") };
+                return ErrorReport {
+                    exit,
+                    kind,
+                    unknown,
+                    sentence: sentence.join(": "),
+                };
             }
         }
-        ErrorReport { exit: Exit::BUG, kind: "bug", unknown: false, sentence: sentence.join(": ") }
+        ErrorReport {
+            exit: Exit::BUG,
+            kind: "bug",
+            unknown: false,
+            sentence: sentence.join(": "),
+        }
     }
 
     /// "fail" or "unknown".
@@ -173,7 +202,9 @@ pub(crate) fn is_reader_gone(error: &anyhow::Error) -> bool {
             Some(mcomp_client::Error::Io { source, .. }) => Some(&**source),
             _ => None,
         };
-        let inner = by_client.or_else(|| cause.downcast_ref::<io::Error>()).and_then(io::Error::get_ref);
+        let inner = by_client
+            .or_else(|| cause.downcast_ref::<io::Error>())
+            .and_then(io::Error::get_ref);
         cause.is::<ReaderGone>() || inner.is_some_and(|inner| inner.is::<ReaderGone>())
     })
 }
@@ -240,11 +271,19 @@ fn of_file(error: &FileError) -> (Exit, &'static str) {
 }
 
 fn of_secret(error: &SecretError) -> (Exit, &'static str) {
-    if error.is_io() { (Exit::LOCAL_IO, "io") } else { (Exit::CONFIG, "config") }
+    if error.is_io() {
+        (Exit::LOCAL_IO, "io")
+    } else {
+        (Exit::CONFIG, "config")
+    }
 }
 
 fn of_tls(error: &TlsError) -> (Exit, &'static str) {
-    if error.is_io() { (Exit::LOCAL_IO, "io") } else { (Exit::CONFIG, "config") }
+    if error.is_io() {
+        (Exit::LOCAL_IO, "io")
+    } else {
+        (Exit::CONFIG, "config")
+    }
 }
 
 fn of_start(error: &StartError) -> (Exit, &'static str) {
@@ -256,7 +295,10 @@ fn of_start(error: &StartError) -> (Exit, &'static str) {
         StartError::Listen { source, .. } => of_listen(source),
         StartError::OpLog { .. } => (Exit::LOCAL_IO, "io"),
         StartError::Metadata(
-            MetadataError::Corrupt { source: CorruptState::Space { .. }, .. }
+            MetadataError::Corrupt {
+                source: CorruptState::Space { .. },
+                ..
+            }
             | MetadataError::Copy { .. }
             | MetadataError::Elsewhere { .. }
             | MetadataError::OtherCluster { .. }
@@ -294,7 +336,9 @@ fn of_gateway(error: &GatewayError) -> (Exit, &'static str) {
 fn of_shm(error: &ShmError) -> (Exit, &'static str) {
     match error {
         ShmError::Full { .. } => (Exit::FULL, "full"),
-        ShmError::Busy { .. } | ShmError::Unfinished { .. } | ShmError::Saving { .. } => (Exit::TRY_AGAIN, "busy"),
+        ShmError::Busy { .. } | ShmError::Unfinished { .. } | ShmError::Saving { .. } => {
+            (Exit::TRY_AGAIN, "busy")
+        }
         ShmError::Foreign { .. } => (Exit::NOT_PERMITTED, "denied"),
         ShmError::Layout { .. } => (Exit::VERSION, "version"),
         ShmError::Mismatch { .. } | ShmError::Spec(_) => (Exit::CONFIG, "config"),
@@ -304,7 +348,9 @@ fn of_shm(error: &ShmError) -> (Exit, &'static str) {
 
 /// An error of the client inside an `io::Error` keeps its exit code.
 fn of_io(error: &io::Error) -> (Exit, &'static str) {
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<mcomp_client::Error>());
+    let inner = error
+        .get_ref()
+        .and_then(|inner| inner.downcast_ref::<mcomp_client::Error>());
     inner.map_or((Exit::LOCAL_IO, "io"), of_client)
 }
 
@@ -326,41 +372,94 @@ mod tests {
     fn client_errors_keep_code_word_and_outcome() {
         use mcomp_client::Error;
         let (server, address, message) = server();
-        let error = mcomp_client::ServerError { server, address, message, cause: mcomp_client::Cause::Other };
+        let error = mcomp_client::ServerError {
+            server,
+            address,
+            message,
+            cause: mcomp_client::Cause::Other,
+        };
         let unavailable = Error::Unavailable(error.clone().into());
         assert_eq!(classified(unavailable.clone()), (69, "unavailable", "fail"));
-        assert_eq!(classified(io::Error::from(unavailable)), (69, "unavailable", "fail"));
-        assert_eq!(classified(Error::Unknown(error.into())), (2, "unknown", "unknown"));
-        assert_eq!(classified(Error::OutOfRange { addr: 9, len: 1, size: 9 }), (64, "out_of_range", "fail"));
+        assert_eq!(
+            classified(io::Error::from(unavailable)),
+            (69, "unavailable", "fail")
+        );
+        assert_eq!(
+            classified(Error::Unknown(error.into())),
+            (2, "unknown", "unknown")
+        );
+        assert_eq!(
+            classified(Error::OutOfRange {
+                addr: 9,
+                len: 1,
+                size: 9
+            }),
+            (64, "out_of_range", "fail")
+        );
     }
 
     #[test]
     fn start_errors_have_distinct_exit_codes() {
-        assert_eq!(classified(StartError::NoSuchServer { id: 9, last: 2 }), (78, "config", "fail"));
+        assert_eq!(
+            classified(StartError::NoSuchServer { id: 9, last: 2 }),
+            (78, "config", "fail")
+        );
         let path = std::path::PathBuf::from("/dev/shm/mcomp.demo.0");
-        let busy = ShmError::Busy { path: path.clone(), pid: 7 };
+        let busy = ShmError::Busy {
+            path: path.clone(),
+            pid: 7,
+        };
         assert_eq!(classified(StartError::Segment(busy)), (75, "busy", "fail"));
         let unfinished = ShmError::Unfinished { path: path.clone() };
-        assert_eq!(classified(StartError::Segment(unfinished)), (75, "busy", "fail"));
-        let layout = ShmError::Layout { path: path.clone(), found: 1, ours: 2 };
-        assert_eq!(classified(StartError::Segment(layout)), (76, "version", "fail"));
-        let too_small = StartError::FileSize { needed_bytes: 2 << 20, limit_bytes: 1 << 20 };
+        assert_eq!(
+            classified(StartError::Segment(unfinished)),
+            (75, "busy", "fail")
+        );
+        let layout = ShmError::Layout {
+            path: path.clone(),
+            found: 1,
+            ours: 2,
+        };
+        assert_eq!(
+            classified(StartError::Segment(layout)),
+            (76, "version", "fail")
+        );
+        let too_small = StartError::FileSize {
+            needed_bytes: 2 << 20,
+            limit_bytes: 1 << 20,
+        };
         assert_eq!(classified(too_small), (78, "config", "fail"));
-        let foreign = ShmError::Foreign { path, owner: 0, ours: 1000 };
+        let foreign = ShmError::Foreign {
+            path,
+            owner: 0,
+            ours: 1000,
+        };
         assert_eq!(classified(foreign), (77, "denied", "fail"));
     }
 
     #[test]
     fn file_and_config_errors_have_their_codes() {
         let folder = std::path::PathBuf::from("snapshots");
-        let missing = FileError::NotFound { name: "x".into(), folder: folder.clone() };
+        let missing = FileError::NotFound {
+            name: "x".into(),
+            folder: folder.clone(),
+        };
         assert_eq!(classified(missing), (1, "not_found", "fail"));
-        let chain = FileError::Chain { path: folder, why: "its parent is missing".into() };
+        let chain = FileError::Chain {
+            path: folder,
+            why: "its parent is missing".into(),
+        };
         assert_eq!(classified(chain), (65, "bad_data", "fail"));
-        let unproved = FileError::Unproved { path: "x.mcs".into(), why: "it is not signed".into() };
+        let unproved = FileError::Unproved {
+            path: "x.mcs".into(),
+            why: "it is not signed".into(),
+        };
         assert_eq!(classified(unproved), (77, "denied", "fail"));
         assert_eq!(
-            classified(ConfigError::NotFound { looked: Vec::new(), passed: Vec::new() }),
+            classified(ConfigError::NotFound {
+                looked: Vec::new(),
+                passed: Vec::new()
+            }),
             (78, "config", "fail")
         );
         assert_eq!(classified(io::Error::other("disk")), (74, "io", "fail"));
@@ -370,17 +469,28 @@ mod tests {
 
     #[test]
     fn sentence_has_context_and_no_repeated_causes() {
-        let error = Err::<(), _>(CliError::io("open image.bin", &io::Error::other("it is full")));
+        let error = Err::<(), _>(CliError::io(
+            "open image.bin",
+            &io::Error::other("it is full"),
+        ));
         let error = error.context("writing to address 64").unwrap_err();
-        assert_eq!(ErrorReport::of(&error).sentence, "writing to address 64: cannot open image.bin: it is full");
+        assert_eq!(
+            ErrorReport::of(&error).sentence,
+            "writing to address 64: cannot open image.bin: it is full"
+        );
     }
 
     #[test]
     fn closed_stdout_is_found_inside_other_errors() {
         let gone = || io::Error::new(io::ErrorKind::BrokenPipe, ReaderGone);
-        let by_client = mcomp_client::Error::Io { what: "writing", source: std::sync::Arc::new(gone()) };
+        let by_client = mcomp_client::Error::Io {
+            what: "writing",
+            source: std::sync::Arc::new(gone()),
+        };
         assert!(is_reader_gone(&gone().into()));
         assert!(is_reader_gone(&by_client.into()));
-        assert!(!is_reader_gone(&io::Error::from(io::ErrorKind::BrokenPipe).into()));
+        assert!(!is_reader_gone(
+            &io::Error::from(io::ErrorKind::BrokenPipe).into()
+        ));
     }
 }

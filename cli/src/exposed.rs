@@ -1,6 +1,7 @@
-//! Addresses of mcomp.cfg that other machines can reach although the cluster has no secret. Servers and snapshot processes
-//! do not start there: `mcomp config check` warns, and `mcomp doctor` reports a failure. They also do not start at an
-//! address that other machines need and cannot reach.
+//! Addresses of mcomp.cfg that other machines can reach although the cluster has no secret. Servers
+//! and snapshot processes do not start there: `mcomp config check` warns, and `mcomp doctor`
+//! reports a failure. They also do not start at an address that other machines need and cannot
+//! reach.
 //!
 //! Leaves out names that cannot be resolved, because no process can listen there either.
 
@@ -18,20 +19,28 @@ pub(crate) fn exposed(config: &Config) -> Vec<String> {
         return Vec::new();
     }
     let open = endpoints(config).filter(|(_, endpoint)| is_open_to_others(endpoint.as_str()));
-    open.map(|(key, endpoint)| format!("{key} = {endpoint}")).collect()
+    open.map(|(key, endpoint)| format!("{key} = {endpoint}"))
+        .collect()
 }
 
-/// Fails if `own` is a host name with a loopback address here, and the cluster has other machines. The default /etc/hosts
-/// of Debian has such a line for the name of the machine.
+/// Fails if `own` is a host name with a loopback address here, and the cluster has other machines.
+/// The default /etc/hosts of Debian has such a line for the name of the machine.
 pub(crate) fn check_reachable(config: &Config, own: &HostPort) -> Result<(), CliError> {
     let first_ip = |endpoint: &HostPort| Some(endpoint.resolve().ok()?.first()?.ip());
-    let Some(ip) = first_ip(own).filter(|ip| own.ip().is_none() && ip.is_loopback()) else { return Ok(()) };
-    if config.servers().iter().filter_map(|server| first_ip(&server.address)).all(|ip| ip.is_loopback()) {
+    let Some(ip) = first_ip(own).filter(|ip| own.ip().is_none() && ip.is_loopback()) else {
+        return Ok(());
+    };
+    if config
+        .servers()
+        .iter()
+        .filter_map(|server| first_ip(&server.address))
+        .all(|ip| ip.is_loopback())
+    {
         return Ok(());
     }
     let text = format!(
-        "{own} is the loopback address {ip} here, which other machines cannot reach: correct /etc/hosts, write an IP \
-         address in mcomp.cfg, or pass --listen 0.0.0.0:{}",
+        "{own} is the loopback address {ip} here, which other machines cannot reach: correct \
+         /etc/hosts, write an IP address in mcomp.cfg, or pass --listen 0.0.0.0:{}",
         own.port()
     );
     Err(CliError::new(Exit::CONFIG, "config", text))
@@ -39,10 +48,17 @@ pub(crate) fn check_reachable(config: &Config, own: &HostPort) -> Result<(), Cli
 
 /// Addresses of all servers and snapshot processes, with their keys in mcomp.cfg.
 pub(crate) fn endpoints(config: &Config) -> impl Iterator<Item = (String, &HostPort)> {
-    config.servers().iter().enumerate().flat_map(|(id, server)| {
-        let snapshot = server.snapshot.iter().map(move |endpoint| (format!("server.{id}.snapshot"), endpoint));
-        std::iter::once((format!("server.{id}.address"), &server.address)).chain(snapshot)
-    })
+    config
+        .servers()
+        .iter()
+        .enumerate()
+        .flat_map(|(id, server)| {
+            let snapshot = server
+                .snapshot
+                .iter()
+                .map(move |endpoint| (format!("server.{id}.snapshot"), endpoint));
+            std::iter::once((format!("server.{id}.address"), &server.address)).chain(snapshot)
+        })
 }
 
 #[cfg(test)]
@@ -64,7 +80,13 @@ mod tests {
             );
             exposed(&Config::parse(&text, Path::new("mcomp.cfg"), &Overrides::default()).unwrap())
         };
-        assert_eq!(exposed_with(""), ["server.0.snapshot = 192.0.2.1:2", "server.1.address = 192.0.2.2:1"]);
+        assert_eq!(
+            exposed_with(""),
+            [
+                "server.0.snapshot = 192.0.2.1:2",
+                "server.1.address = 192.0.2.2:1"
+            ]
+        );
         assert!(exposed_with("[security]\nsecret_file = 'mcomp.secret'").is_empty());
     }
 }

@@ -30,12 +30,14 @@ use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use mcomp_client::meta::Fence;
 use mcomp_config::HostPort;
 
-pub(crate) use allocations::{AllocArgs, FreeArgs, GcArgs, LeaseArgs, LeaseCommand, LockArgs, ReallocArgs, StatArgs};
+pub(crate) use allocations::{
+    AllocArgs, FreeArgs, GcArgs, LeaseArgs, LeaseCommand, LockArgs, ReallocArgs, StatArgs,
+};
 pub(crate) use bench::BenchArgs;
 pub(crate) use command_groups::COMMAND_GROUPS;
 pub(crate) use data::{
-    AddArgs, CasArgs, CompareArgs, CopyArgs, FillArgs, Format, InputSource, ReadArgs, SourceFlags, SwapArgs, WatchArgs,
-    WriteArgs,
+    AddArgs, CasArgs, CompareArgs, CopyArgs, FillArgs, Format, InputSource, ReadArgs, SourceFlags,
+    SwapArgs, WatchArgs, WriteArgs,
 };
 pub(crate) use gateway::{Buttons, GatewayArgs};
 #[cfg(feature = "tls")]
@@ -51,8 +53,8 @@ pub(crate) use scratch::{Machines, ScratchArgs};
 pub(crate) use secret::{SecretArgs, SecretCommand, SecretExport, SecretRole};
 pub(crate) use session::{SessionArgs, SessionCommand};
 pub(crate) use snapshot::{
-    CreateArgs, ExportArgs, FileArgs, FolderFlag, PruneArgs, RestoreArgs, SnapshotArgs, SnapshotCommand, UnsignedFlag,
-    VerifyArgs,
+    CreateArgs, ExportArgs, FileArgs, FolderFlag, PruneArgs, RestoreArgs, SnapshotArgs,
+    SnapshotCommand, UnsignedFlag, VerifyArgs,
 };
 
 const EXAMPLES: &str = "\
@@ -65,12 +67,14 @@ Examples:
 
 `mcomp COMMAND --help` explains a command and has examples.
 
-Addresses are decimal or 0x hexadecimal. Sizes take K, M, G, KiB, MiB, GiB, all powers of two. Durations take ms, s, \
-min, h; without a unit they are seconds.
+Addresses are decimal or 0x hexadecimal. Sizes take K, M, G, KiB, MiB, GiB, all powers of two. \
+                        Durations take ms, s, min, h; without a unit they are seconds.
 
-Exit codes: 0 done, 1 negative answer, 2 outcome unknown, 64 usage, 65 bad data, 69 unavailable, 70 a bug in mcomp, \
-73 memory full, 74 local I/O, 75 try again, 76 protocol, 77 not permitted, 78 configuration, 124 timed out. \
-`mcomp lock` and `mcomp scratch` also exit with 126 if their command cannot be run, and with 127 if there is no such command.";
+Exit codes: 0 done, 1 negative answer, 2 outcome unknown, 64 usage, 65 bad data, 69 unavailable, \
+                        70 a bug in mcomp, 73 memory full, 74 local I/O, 75 try again, 76 \
+                        protocol, 77 not permitted, 78 configuration, 124 timed out. `mcomp lock` \
+                        and `mcomp scratch` also exit with 126 if their command cannot be run, \
+                        and with 127 if there is no such command.";
 
 /// Shared memory for processes on many machines
 #[derive(Debug, Parser)]
@@ -94,13 +98,16 @@ impl Cli {
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct GlobalFlags {
-    /// Configuration file or bundle [default: $MCOMP_CONFIG, or mcomp.cfg in ., ~/.config/mcomp or /etc/mcomp]
+    /// Configuration file or bundle [default: $MCOMP_CONFIG, or mcomp.cfg in ., ~/.config/mcomp or
+    /// /etc/mcomp]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Ask this server for the cluster, in place of a file; repeat it, or use commas [default: $MCOMP_SEEDS]
+    /// Ask this server for the cluster, in place of a file; repeat it, or use commas [default:
+    /// $MCOMP_SEEDS]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub(crate) seed: Vec<HostPort>,
-    /// Base folder of the configuration's snapshots, metadata and logs [default: folder of the file]
+    /// Base folder of the configuration's snapshots, metadata and logs [default: folder of the
+    /// file]
     #[arg(long, global = true, value_name = "DIR")]
     pub(crate) base_dir: Option<PathBuf>,
     /// Print the result as JSON
@@ -112,7 +119,8 @@ pub(crate) struct GlobalFlags {
     /// Use TCP for all servers, also for those on this machine
     #[arg(long, global = true)]
     pub(crate) remote: bool,
-    /// Write only while this lease or lock is held, as ID:NUMBER; `mcomp lock` sets it for its command
+    /// Write only while this lease or lock is held, as ID:NUMBER; `mcomp lock` sets it for its
+    /// command
     #[arg(long, global = true, value_name = "FENCE", env = "MCOMP_FENCE", hide_env_values = true, value_parser = allocations::fence)]
     pub(crate) fence: Option<Fence>,
     /// Print only errors
@@ -133,9 +141,12 @@ impl Command {
         match self {
             Snapshot(args) => matches!(args.command, SnapshotCommand::Create(_)),
             Pager(args) => !args.on_demand,
-            Read(_) | Write(_) | Fill(_) | Copy(_) | Compare(_) | Cas(_) | Add(_) | Swap(_) | Watch(_) | Map(_) => true,
-            Alloc(_) | Free(_) | Realloc(_) | Ls | Stat(_) | Gc(_) | Lease(_) | Session(_) | Lock(_) | Run(_) => true,
-            Member(_) | Restore(_) | Status | Health | Top | OkToStop(_) | Bench(_) | Gateway(_) | Repl | Shell => true,
+            Read(_) | Write(_) | Fill(_) | Copy(_) | Compare(_) | Cas(_) | Add(_) | Swap(_)
+            | Watch(_) | Map(_) => true,
+            Alloc(_) | Free(_) | Realloc(_) | Ls | Stat(_) | Gc(_) | Lease(_) | Session(_)
+            | Lock(_) | Run(_) => true,
+            Member(_) | Restore(_) | Status | Health | Top | OkToStop(_) | Bench(_)
+            | Gateway(_) | Repl | Shell => true,
             _ => false,
         }
     }
@@ -275,25 +286,29 @@ Examples:
   mcomp ls --json | jq '.allocations[] | select(.lease)'";
 
 const STATUS_EXAMPLES: &str = "\
-Exits with 69 if a server does not reply, if memory is lost, or if `mcomp health` says DOWN more than 5 seconds \
-after the start of the servers. Exits with 77 if all servers reject this user. \
-The other processes are shown in any case.
+Exits with 69 if a server does not reply, if memory is lost, or if `mcomp health` says DOWN more \
+                               than 5 seconds after the start of the servers. Exits with 77 if \
+                               all servers reject this user. The other processes are shown in any \
+                               case.
 
 Examples:
   mcomp status
   mcomp status --json | jq '.servers[].counters.ops'";
 
 const TOP_EXAMPLES: &str = "\
-Shows the picture of the web page of `mcomp gateway` in a terminal. Up and down scroll the servers, and q ends it. \
-Without a terminal, or with --json, it measures for a second and prints one picture.
+Shows the picture of the web page of `mcomp gateway` in a terminal. Up and down scroll the \
+                            servers, and q ends it. Without a terminal, or with --json, it \
+                            measures for a second and prints one picture.
 
 Examples:
   mcomp top
   mcomp top --json | jq .rates";
 
 const HEALTH_EXAMPLES: &str = "\
-Exits with 0 if the cluster has no problem (OK), with 1 if it works with a problem (DEGRADED), and with 69 if some \
-memory or the metadata cannot be used (DOWN). Exits with 77 and without a verdict if the servers reject this user.
+Exits with 0 if the cluster has no problem (OK), with 1 if it works with a problem (DEGRADED), and \
+                               with 69 if some memory or the metadata cannot be used (DOWN). \
+                               Exits with 77 and without a verdict if the servers reject this \
+                               user.
 
 Examples:
   mcomp health
@@ -302,8 +317,9 @@ Examples:
 /// `mcomp ok-to-stop`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Exits with 0 if all memory and the metadata keep a majority of their copies without these servers, and with 75 if not. \
-The copies of the metadata are the voters. Without replicas, the memory of a server has no other copy.
+Exits with 0 if all memory and the metadata keep a majority of their copies without these servers, \
+                        and with 75 if not. The copies of the metadata are the voters. Without \
+                        replicas, the memory of a server has no other copy.
 
 Examples:
   mcomp ok-to-stop 1 && mcomp up --restart 1
@@ -311,7 +327,11 @@ Examples:
   until mcomp ok-to-stop --zone 10.0.0.2; do sleep 1; done")]
 pub(crate) struct OkToStopArgs {
     /// Ids of the servers that stop together
-    #[arg(value_name = "ID", value_delimiter = ',', required_unless_present = "zones")]
+    #[arg(
+        value_name = "ID",
+        value_delimiter = ',',
+        required_unless_present = "zones"
+    )]
     pub(crate) ids: Vec<u32>,
     /// Stop all servers of this zone, which by default is a host; may be repeated
     #[arg(long = "zone", value_name = "ZONE")]
@@ -319,14 +339,16 @@ pub(crate) struct OkToStopArgs {
 }
 
 const DOCTOR_EXAMPLES: &str = "\
-Checks shared memory, segments, limits, addresses, other machines, clocks and the snapshot folder, and changes \
-nothing. It tries the backup with a small file, which it removes again. \
-Each line has a level (ok, warn: may fail, fail: will fail, skipped), the name of the check, its subject and \
-the result. The fix is below the line. -q hides lines without a fix, -v adds the segments of other clusters. Run this \
-command as the user that runs the servers. For other users, and with the key of a client, it checks only the cluster.
+Checks shared memory, segments, limits, addresses, other machines, clocks and the snapshot folder, \
+     and changes nothing. It tries the backup with a small file, which it removes again. Each \
+     line has a level (ok, warn: may fail, fail: will fail, skipped), the name of the check, its \
+     subject and the result. The fix is below the line. -q hides lines without a fix, -v adds the \
+     segments of other clusters. Run this command as the user that runs the servers. For other \
+     users, and with the key of a client, it checks only the cluster.
 
-Exits with 0 if nothing will fail, with 1 if something will, and with 78 if the configuration is wrong. A cluster that is \
-DOWN is a failure, except before the servers of this machine are started.
+Exits with 0 if nothing will fail, with 1 if something will, and with 78 if the configuration is \
+     wrong. A cluster that is DOWN is a failure, except before the servers of this machine are \
+     started.
 
 Examples:
   mcomp doctor
@@ -334,9 +356,11 @@ Examples:
   mcomp doctor --json | jq '.findings[] | select(.level == \"fail\")'";
 
 const SHELL_EXAMPLES: &str = "\
-A request is a JSON object on one line: \"op\" names the operation, and other fields are its arguments. The reply is one \
-line too. It repeats the \"id\" of the request, if any, and has an \"outcome\": ok, fail (no effect) or unknown (may have \
-had an effect). After a failure it has \"kind\" and \"error\".
+A request is a JSON object on one line: \"op\" names the operation, and other fields are its \
+                              arguments. The reply is one line too. It repeats the \"id\" of the \
+                              request, if any, and has an \"outcome\": ok, fail (no effect) or \
+                              unknown (may have had an effect). After a failure it has \"kind\" \
+                              and \"error\".
 
 Examples:
   echo '{\"id\":1,\"op\":\"write\",\"addr\":0,\"text\":\"hello\"}' | mcomp shell
@@ -345,13 +369,16 @@ Examples:
   echo '{\"id\":4,\"op\":\"read\",\"addr\":\"results\"}' | mcomp shell";
 
 const PURGE_EXAMPLES: &str = "\
-Deletes the memory segments and the metadata files of the cluster on this machine. Only a snapshot can bring the memory \
-back. The other servers send a purged server the metadata, as long as a majority of them has it.
+Deletes the memory segments and the metadata files of the cluster on this machine. Only a snapshot \
+                              can bring the memory back. The other servers send a purged server \
+                              the metadata, as long as a majority of them has it.
 
-Deletes none of these while a server of the cluster runs on this machine. Add the ids of stopped servers to delete only their \
-files. Asks first if stdin is a terminal.
+Deletes none of these while a server of the cluster runs on this machine. Add the ids of stopped \
+                              servers to delete only their files. Asks first if stdin is a \
+                              terminal.
 
-Unused copies of the objects of Python's mcomp.get are deleted in any case, because the cluster has their bytes.
+Unused copies of the objects of Python's mcomp.get are deleted in any case, because the cluster \
+                              has their bytes.
 
 Examples:
   mcomp purge
@@ -387,22 +414,26 @@ pub(crate) struct ConfigArgs {
 pub(crate) enum ConfigCommand {
     /// Create a configuration for three local servers, with all keys explained, and its secret
     #[command(after_help = "\
-Creates ./mcomp.cfg, or the file of --config, and mcomp.secret beside it. Exits with 1 if the configuration exists. An \
-existing secret is kept.
+Creates ./mcomp.cfg, or the file of --config, and mcomp.secret beside it. Exits with 1 if the \
+                            configuration exists. An existing secret is kept.
 
 Examples:
   mcomp config init && mcomp up")]
     Init,
     /// Check the configuration and list all errors
     #[command(after_help = "\
-Also tries the secret and the certificates on the processes that run, so use it before a reload. Exits with 78 if the \
-configuration is wrong or would cut a process off, and with 74 if a file that it names cannot be read.
+Also tries the secret and the certificates on the processes that run, so use it before a reload. \
+                            Exits with 78 if the configuration is wrong or would cut a process \
+                            off, and with 74 if a file that it names cannot be read.
 
 Examples:
   mcomp config check --config new.cfg")]
     Check,
     /// Print all values and their origins
-    #[command(after_help = "Examples:\n  mcomp config show\n  MCOMP_CLIENT_TIMEOUT=1s mcomp config show --json")]
+    #[command(
+        after_help = "Examples:\n  mcomp config show\n  MCOMP_CLIENT_TIMEOUT=1s mcomp config show \
+                      --json"
+    )]
     Show,
 }
 

@@ -1,10 +1,13 @@
-//! Signals for a command that this process runs. The command shares the terminal and the process group.
+//! Signals for a command that this process runs. The command shares the terminal and the process
+//! group.
 
 use std::io;
 use std::thread;
 
 use rustix::process::{Pid, Signal, getpgid, getpgrp, kill_process};
-use signal_hook::consts::{SIGABRT, SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGXCPU};
+use signal_hook::consts::{
+    SIGABRT, SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGXCPU,
+};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 
@@ -20,17 +23,29 @@ pub(crate) struct Caught {
     is_from_terminal: bool,
 }
 
-/// Calls `take` in a thread for each signal that users send. An ignored signal stays ignored, so that the command inherits that.
+/// Calls `take` in a thread for each signal that users send. An ignored signal stays ignored, so
+/// that the command inherits that.
 pub(crate) fn catch(take: impl Fn(Caught) + Send + 'static) -> io::Result<()> {
-    let caught = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGABRT, SIGXCPU];
-    let mut signals = SignalsInfo::<WithRawSiginfo>::new(caught.into_iter().filter(|signal| !is_ignored(*signal)))?;
+    let caught = [
+        SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGABRT, SIGXCPU,
+    ];
+    let mut signals = SignalsInfo::<WithRawSiginfo>::new(
+        caught.into_iter().filter(|signal| !is_ignored(*signal)),
+    )?;
     let forward = move || {
         for info in signals.forever() {
-            let is_from_terminal = info.si_code == SI_KERNEL && [SIGINT, SIGQUIT].contains(&info.si_signo);
-            take(Caught { signal: info.si_signo, is_from_terminal });
+            let is_from_terminal =
+                info.si_code == SI_KERNEL && [SIGINT, SIGQUIT].contains(&info.si_signo);
+            take(Caught {
+                signal: info.si_signo,
+                is_from_terminal,
+            });
         }
     };
-    thread::Builder::new().name("signals".into()).spawn(forward).map(drop)
+    thread::Builder::new()
+        .name("signals".into())
+        .spawn(forward)
+        .map(drop)
 }
 
 impl Caught {

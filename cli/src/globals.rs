@@ -1,4 +1,5 @@
-//! Global flags, and what follows from them: the configuration, the cluster, and the amount of output.
+//! Global flags, and what follows from them: the configuration, the cluster, and the amount of
+//! output.
 
 use std::ffi::OsString;
 use std::fmt::Display;
@@ -47,7 +48,18 @@ pub(crate) struct Globals {
 
 impl From<GlobalFlags> for Globals {
     fn from(flags: GlobalFlags) -> Globals {
-        let GlobalFlags { config, seed, base_dir, json, timeout, remote, fence, quiet, verbose, log_format } = flags;
+        let GlobalFlags {
+            config,
+            seed,
+            base_dir,
+            json,
+            timeout,
+            remote,
+            fence,
+            quiet,
+            verbose,
+            log_format,
+        } = flags;
         Globals {
             config_path: config,
             seeds: seed,
@@ -68,7 +80,14 @@ impl From<GlobalFlags> for Globals {
 impl Globals {
     /// The flags for one command. If it is a client and has seeds, this asks them for the cluster.
     pub(crate) fn for_command(&self, command: &Command) -> anyhow::Result<Globals> {
-        if command.is_client() { self.with_seeds() } else { Ok(Globals { of_seeds: None, ..self.clone() }) }
+        if command.is_client() {
+            self.with_seeds()
+        } else {
+            Ok(Globals {
+                of_seeds: None,
+                ..self.clone()
+            })
+        }
     }
 
     /// The same flags with the cluster of the seeds, if there are any.
@@ -78,21 +97,32 @@ impl Globals {
         let of_seeds = match &self.of_seeds {
             _ if seeds.is_empty() => None,
             Some(known) => Some(Arc::clone(known)),
-            None => Some(Arc::new(ask_seeds(Config::of_client(seeds, &search)?, &Cancellation::default())?)),
+            None => Some(Arc::new(ask_seeds(
+                Config::of_client(seeds, &search)?,
+                &Cancellation::default(),
+            )?)),
         };
-        Ok(Globals { of_seeds, ..self.clone() })
+        Ok(Globals {
+            of_seeds,
+            ..self.clone()
+        })
     }
 
     /// Whether the flags or the environment have seeds.
     pub(crate) fn has_seeds(&self) -> bool {
-        self.search().seeds(self.seeds.clone()).is_ok_and(|seeds| !seeds.is_empty())
+        self.search()
+            .seeds(self.seeds.clone())
+            .is_ok_and(|seeds| !seeds.is_empty())
     }
 
     fn search(&self) -> Search {
         let mut search = Search::of_process(self.config_path.clone());
         search.overrides.base_dir = self.base_dir.clone();
         if let Some(timeout) = self.timeout {
-            search.overrides.flags.push(("client.timeout".into(), format_duration(timeout)));
+            search
+                .overrides
+                .flags
+                .push(("client.timeout".into(), format_duration(timeout)));
         }
         if self.remote {
             let off = ["client.segment", "client.unix"].map(|key| (key.into(), "false".into()));
@@ -109,27 +139,44 @@ impl Globals {
         let config = Config::load(&self.search())?;
         // A command may load the configuration several times.
         static WARNED: Once = Once::new();
-        WARNED.call_once(|| config.distrusted().for_each(|file| self.note(format_args!("WARNING: {file}"))));
+        WARNED.call_once(|| {
+            config
+                .distrusted()
+                .for_each(|file| self.note(format_args!("WARNING: {file}")))
+        });
         Ok(config)
     }
 
-    /// Loads the configuration of a server or snapshot process, and creates the folder of `--base-dir`.
+    /// Loads the configuration of a server or snapshot process, and creates the folder of
+    /// `--base-dir`.
     pub(crate) fn config_of_process(&self) -> anyhow::Result<Config> {
         if let Some(base_dir) = &self.base_dir {
-            fs::create_dir_all(base_dir).with_context(|| format!("cannot create the folder {}", base_dir.display()))?;
+            fs::create_dir_all(base_dir)
+                .with_context(|| format!("cannot create the folder {}", base_dir.display()))?;
         }
         Ok(self.config()?)
     }
 
-    /// Flags of a REPL line, with those of the REPL as defaults. A line with another cluster, or with other connection
-    /// settings, does not use the session of the REPL.
+    /// Flags of a REPL line, with those of the REPL as defaults. A line with another cluster, or
+    /// with other connection settings, does not use the session of the REPL.
     pub(crate) fn with_line(&self, line: GlobalFlags) -> Globals {
         let has_cluster = line.config.is_some() || !line.seed.is_empty();
-        let own = has_cluster || line.base_dir.is_some() || line.timeout.is_some() || line.fence.is_some();
+        let own = has_cluster
+            || line.base_dir.is_some()
+            || line.timeout.is_some()
+            || line.fence.is_some();
         let uses_session = !own && (self.remote || !line.remote);
         Globals {
-            config_path: if has_cluster { line.config } else { self.config_path.clone() },
-            seeds: if has_cluster { line.seed } else { self.seeds.clone() },
+            config_path: if has_cluster {
+                line.config
+            } else {
+                self.config_path.clone()
+            },
+            seeds: if has_cluster {
+                line.seed
+            } else {
+                self.seeds.clone()
+            },
             of_seeds: self.of_seeds.clone().filter(|_| uses_session),
             base_dir: line.base_dir.or_else(|| self.base_dir.clone()),
             json: line.json || self.json,

@@ -1,8 +1,9 @@
-//! The `mcomp` command: parses arguments, and calls the library that does the work. `main.rs` and the Python package run
-//! it.
+//! The `mcomp` command: parses arguments, and calls the library that does the work. `main.rs` and
+//! the Python package run it.
 //!
 //! Promises
-//! - Data goes to stdout, messages go to stderr. With `--json`, an error is also one object on stdout.
+//! - Data goes to stdout, messages go to stderr. With `--json`, an error is also one object on
+//!   stdout.
 //! - Exit codes are stable, see `exit.rs`. A panic is a bug and ends with 70.
 //! - A closed stdout ends the command without an error.
 
@@ -43,7 +44,8 @@ use crate::exit::Exit;
 use crate::flags::{Cli, Command};
 use crate::globals::Globals;
 
-/// Runs a command. `arguments` begin with the program, which the processes of `mcomp up` use as well.
+/// Runs a command. `arguments` begin with the program, which the processes of `mcomp up` use as
+/// well.
 pub fn run(arguments: Vec<OsString>) -> ExitCode {
     ExitCode::from(exit_code_of(arguments))
 }
@@ -56,15 +58,19 @@ pub fn exit_code_of(arguments: Vec<OsString>) -> u8 {
     let exit = panic::catch_unwind(parse_and_run).unwrap_or_else(|panic| {
         // The panic hook has printed the message. The outcome is unknown.
         if report::has_json_flag(arguments::flags()) {
-            report::json_error("unknown", "bug", &format!("a bug in mcomp: {}", panic_message(&*panic)));
+            report::json_error(
+                "unknown",
+                "bug",
+                &format!("a bug in mcomp: {}", panic_message(&*panic)),
+            );
         }
         Exit::BUG
     });
     exit.code()
 }
 
-/// Handles SIGXFSZ, whose default action ends the process. A write beyond the limit on file sizes (`ulimit -f`) then
-/// returns an error.
+/// Handles SIGXFSZ, whose default action ends the process. A write beyond the limit on file sizes
+/// (`ulimit -f`) then returns an error.
 fn ignore_file_size_signal() {
     // Nothing reads the flag. Without the handler, only the error message is lost.
     let _ = signal_hook::flag::register(SIGXFSZ, Arc::default());
@@ -78,18 +84,26 @@ fn parse_and_run() -> Exit {
     let globals = Globals::from(global);
     output::logging::start(&globals);
     if !globals.seeds.is_empty() && !command.is_client() {
-        let text = "--seed is for clients, and this command needs mcomp.cfg or no cluster: remove the flag";
+        let text = "--seed is for clients, and this command needs mcomp.cfg or no cluster: remove \
+                    the flag";
         return report::finish(&globals, Err(exit::CliError::usage(text).into()));
     }
     report::finish(&globals, execute(&globals, command))
 }
 
-/// Parses the command line. An empty `$MCOMP_FENCE` counts as unset, like the variables of mcomp.cfg.
+/// Parses the command line. An empty `$MCOMP_FENCE` counts as unset, like the variables of
+/// mcomp.cfg.
 fn parse() -> Result<Cli, clap::Error> {
     let is_empty = env::var_os("MCOMP_FENCE").is_some_and(|fence| fence.is_empty());
-    let parser = if is_empty { Cli::without_fence_variable() } else { Cli::command() };
+    let parser = if is_empty {
+        Cli::without_fence_variable()
+    } else {
+        Cli::command()
+    };
     let parser = parser.mut_subcommand("shell", shell::with_operations);
-    parser.try_get_matches_from(arguments::all()).and_then(|matches| Cli::from_arg_matches(&matches))
+    parser
+        .try_get_matches_from(arguments::all())
+        .and_then(|matches| Cli::from_arg_matches(&matches))
 }
 
 fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
@@ -146,9 +160,9 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
         #[cfg(feature = "tls")]
         Command::Bundle(args) => commands::bundle::run(globals, &args),
         #[cfg(not(feature = "tls"))]
-        Command::Cert(_) | Command::Init(_) | Command::Join(_) | Command::Bundle(_) => {
-            Err(exit::CliError::usage("this build has no TLS: build it with the feature `tls`").into())
-        }
+        Command::Cert(_) | Command::Init(_) | Command::Join(_) | Command::Bundle(_) => Err(
+            exit::CliError::usage("this build has no TLS: build it with the feature `tls`").into(),
+        ),
         Command::Man(args) => commands::man::run(globals, &args),
         Command::Repl => repl::run(globals, execute),
         Command::Shell => shell::run(globals),
@@ -161,14 +175,21 @@ fn report_bug(info: &PanicHookInfo<'_>) {
     if mcomp_server::is_reading_damage() {
         return;
     }
-    let location = info.location().map(|location| format!(" at {location}")).unwrap_or_default();
+    let location = info
+        .location()
+        .map(|location| format!(" at {location}"))
+        .unwrap_or_default();
     let text = panic_message(info.payload()).replace('\n', " ");
-    report::message(&format!("a bug in mcomp{location}: {text}; please report it, with the steps that led to it"));
+    report::message(&format!(
+        "a bug in mcomp{location}: {text}; please report it, with the steps that led to it"
+    ));
 }
 
 fn panic_message(payload: &(dyn Any + Send)) -> &str {
     let literal = payload.downcast_ref::<&str>().copied();
-    literal.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
+    literal
+        .or_else(|| payload.downcast_ref::<String>().map(String::as_str))
+        .unwrap_or("no message")
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 //!
 //! Each has one reply type, so both print the same fields. docs/shell.md describes them.
 //!
-//! Leaves out reads, writes, fills and copies: the commands stream their bytes and report interruptions.
+//! Leaves out reads, writes, fills and copies: the commands stream their bytes and report
+//! interruptions.
 
 use std::collections::BTreeMap;
 
@@ -142,69 +143,127 @@ pub(crate) struct SnapshotReply {
 #[derive(Debug)]
 pub(crate) struct WholeAllocation {
     addr: u64,
-    /// Missing if no allocation began at an address. A name always has it, so a later owner of the memory is safe.
+    /// Missing if no allocation began at an address. A name always has it, so a later owner of the
+    /// memory is safe.
     found: Option<Allocation>,
 }
 
-pub(crate) fn cas(cluster: &Cluster, place: &Place, old: u64, new: u64) -> Result<ExchangeReply, Error> {
+pub(crate) fn cas(
+    cluster: &Cluster,
+    place: &Place,
+    old: u64,
+    new: u64,
+) -> Result<ExchangeReply, Error> {
     let OpenPlace { memory, offset, .. } = place.open(cluster, Some(8))?;
     let exchanged = memory.compare_exchange(offset, old, new)?;
-    Ok(ExchangeReply { swapped: exchanged.swapped, value: exchanged.previous })
+    Ok(ExchangeReply {
+        swapped: exchanged.swapped,
+        value: exchanged.previous,
+    })
 }
 
 pub(crate) fn add(cluster: &Cluster, place: &Place, delta: u64) -> Result<ValueReply, Error> {
     let OpenPlace { memory, offset, .. } = place.open(cluster, Some(8))?;
-    Ok(ValueReply { value: memory.fetch_add(offset, delta)? })
+    Ok(ValueReply {
+        value: memory.fetch_add(offset, delta)?,
+    })
 }
 
 pub(crate) fn swap(cluster: &Cluster, place: &Place, new: u64) -> Result<ValueReply, Error> {
     let OpenPlace { memory, offset, .. } = place.open(cluster, Some(8))?;
-    Ok(ValueReply { value: memory.swap(offset, new)? })
+    Ok(ValueReply {
+        value: memory.swap(offset, new)?,
+    })
 }
 
 pub(crate) fn alloc(session: &Session, spec: AllocationSpec) -> Result<AllocationReply, Error> {
-    Ok(AllocationReply::of(&session.allocate(spec)?, session.cluster().space().k()))
+    Ok(AllocationReply::of(
+        &session.allocate(spec)?,
+        session.cluster().space().k(),
+    ))
 }
 
-pub(crate) fn realloc(session: &Session, target: &WholeAllocation, size: u64) -> Result<AllocationReply, Error> {
-    Ok(AllocationReply::of(&session.resize(target.addr, size, target.generation())?, session.cluster().space().k()))
+pub(crate) fn realloc(
+    session: &Session,
+    target: &WholeAllocation,
+    size: u64,
+) -> Result<AllocationReply, Error> {
+    Ok(AllocationReply::of(
+        &session.resize(target.addr, size, target.generation())?,
+        session.cluster().space().k(),
+    ))
 }
 
 /// Frees the allocation. With a `generation`, frees only that one.
-pub(crate) fn free(session: &Session, target: WholeAllocation, generation: Option<u64>) -> Result<FreeReply, Error> {
+pub(crate) fn free(
+    session: &Session,
+    target: WholeAllocation,
+    generation: Option<u64>,
+) -> Result<FreeReply, Error> {
     let generation = generation.or(target.generation());
     let size = session.free(target.addr, generation)?;
-    let freed = target.found.filter(|found| Some(found.generation) == generation);
+    let freed = target
+        .found
+        .filter(|found| Some(found.generation) == generation);
     let addr = freed.as_ref().map_or(Some(target.addr), addr_of);
     let details = freed.map(|freed| AllocationDetails::of(&freed, session.cluster().space().k()));
-    Ok(FreeReply { addr, size, details })
+    Ok(FreeReply {
+        addr,
+        size,
+        details,
+    })
 }
 
 pub(crate) fn renew(session: &Session, lease: Uuid, lease_ms: u64) -> Result<RenewReply, Error> {
     let lease = session.renew(lease, lease_ms)?;
-    Ok(RenewReply { deadline_ms: lease.deadline_ms, remaining_ms: lease.remaining_ms })
+    Ok(RenewReply {
+        deadline_ms: lease.deadline_ms,
+        remaining_ms: lease.remaining_ms,
+    })
 }
 
 pub(crate) fn release(session: &Session, lease: Uuid) -> Result<ReleaseReply, Error> {
-    Ok(ReleaseReply { deadline_ms: 0, size: session.release(lease)? })
+    Ok(ReleaseReply {
+        deadline_ms: 0,
+        size: session.release(lease)?,
+    })
 }
 
-/// Fails if the lock or lease of `fence` is lost, because servers then reject a read of `addr`. `cluster` carries `fence`.
+/// Fails if the lock or lease of `fence` is lost, because servers then reject a read of `addr`.
+/// `cluster` carries `fence`.
 pub(crate) fn check_fence(cluster: &Cluster, fence: Option<Fence>, addr: u64) -> Result<(), Error> {
-    if fence.is_some() { cluster.read_at(addr, &mut [0]) } else { Ok(()) }
+    if fence.is_some() {
+        cluster.read_at(addr, &mut [0])
+    } else {
+        Ok(())
+    }
 }
 
 impl WholeAllocation {
-    /// Looks the place up, and then checks `fence`. So the allocation existed while its lock or lease was held.
-    pub(crate) fn find(cluster: &Cluster, place: &Place, fence: Option<Fence>) -> Result<WholeAllocation, Error> {
+    /// Looks the place up, and then checks `fence`. So the allocation existed while its lock or
+    /// lease was held.
+    pub(crate) fn find(
+        cluster: &Cluster,
+        place: &Place,
+        fence: Option<Fence>,
+    ) -> Result<WholeAllocation, Error> {
         let (addr, found) = match *place {
-            Place::Addr(addr) => (addr, cluster.peek_allocation_at(addr)?.filter(|found| found.addr == addr)),
-            Place::Named { from: 0, to: None, .. } => {
+            Place::Addr(addr) => (
+                addr,
+                cluster
+                    .peek_allocation_at(addr)?
+                    .filter(|found| found.addr == addr),
+            ),
+            Place::Named {
+                from: 0, to: None, ..
+            } => {
                 let found = place.allocation(cluster)?;
                 (found.addr, Some(found))
             }
             Place::Named { ref name, .. } => {
-                return Err(Error::Usage(format!("this changes whole allocations only: write {name} without a part")));
+                return Err(Error::Usage(format!(
+                    "this changes whole allocations only: write {name} without a part"
+                )));
             }
         };
         check_fence(cluster, fence, addr)?;
@@ -229,7 +288,11 @@ impl AllocationReply {
 
 impl AllocationDetails {
     fn of(allocation: &Allocation, k: u64) -> AllocationDetails {
-        let extent = |&Extent { addr, size }| ExtentReply { server: addr / k, addr, size };
+        let extent = |&Extent { addr, size }| ExtentReply {
+            server: addr / k,
+            addr,
+            size,
+        };
         let lease = allocation.lease.as_ref();
         let owner = match allocation.owner {
             Owner::Session(id) => Some(id.to_string()),
@@ -255,13 +318,25 @@ impl AllocationDetails {
 
 impl ListReply {
     pub(crate) fn of(allocations: &[Allocation], k: u64) -> ListReply {
-        ListReply { allocations: allocations.iter().map(|allocation| AllocationReply::of(allocation, k)).collect() }
+        ListReply {
+            allocations: allocations
+                .iter()
+                .map(|allocation| AllocationReply::of(allocation, k))
+                .collect(),
+        }
     }
 }
 
 impl SpaceReply {
     pub(crate) fn of(report: &SpaceReport) -> SpaceReply {
-        let SpaceReport { size, requested, allocated, retained, largest_free, .. } = *report;
+        let SpaceReport {
+            size,
+            requested,
+            allocated,
+            retained,
+            largest_free,
+            ..
+        } = *report;
         let free = size - allocated - retained;
         SpaceReply {
             size,
@@ -275,14 +350,22 @@ impl SpaceReply {
             allocations: report.allocations,
             leases: report.leases,
             sessions: report.sessions,
-            servers: report.servers.iter().map(|&(free, largest_free)| ServerSpace { free, largest_free }).collect(),
+            servers: report
+                .servers
+                .iter()
+                .map(|&(free, largest_free)| ServerSpace { free, largest_free })
+                .collect(),
         }
     }
 }
 
 /// A part as a fraction of the whole, from 0 to 1.
 fn share(part: u64, whole: u64) -> f64 {
-    if whole == 0 { 0.0 } else { part as f64 / whole as f64 }
+    if whole == 0 {
+        0.0
+    } else {
+        part as f64 / whole as f64
+    }
 }
 
 impl SnapshotReply {

@@ -1,8 +1,11 @@
-//! Output of commands: results on stdout, as text or JSON; notes, log events and progress on stderr.
+//! Output of commands: results on stdout, as text or JSON; notes, log events and progress on
+//! stderr.
 //!
-//! Text, JSON and log events pass through [`mcomp_wire::printable`]. Only [`Stdout`] itself writes raw bytes.
+//! Text, JSON and log events pass through [`mcomp_wire::printable`]. Only [`Stdout`] itself writes
+//! raw bytes.
 //!
-//! Nothing here panics when a stream is closed. Writing to a closed stdout returns an error that contains [`ReaderGone`].
+//! Nothing here panics when a stream is closed. Writing to a closed stdout returns an error that
+//! contains [`ReaderGone`].
 
 mod hexdump;
 mod log_file;

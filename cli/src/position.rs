@@ -1,7 +1,8 @@
 //! The position of a byte, as commands print it.
 //!
-//! Scripts pass a printed address to other commands, and add lengths to it. The bytes after an extent belong to other
-//! allocations. So a byte of a split allocation has no address in the output, and is shown by name and offset.
+//! Scripts pass a printed address to other commands, and add lengths to it. The bytes after an
+//! extent belong to other allocations. So a byte of a split allocation has no address in the
+//! output, and is shown by name and offset.
 
 use std::fmt;
 
@@ -9,7 +10,8 @@ use mcomp_client::OpenPlace;
 use mcomp_client::meta::{Allocation, is_plain_name};
 use serde::{Serialize, Serializer};
 
-/// Position of a byte. In JSON an address is a number, and an offset is a string such as `"grid+64"`.
+/// Position of a byte. In JSON an address is a number, and an offset is a string such as
+/// `"grid+64"`.
 #[derive(Clone, Debug)]
 pub(crate) enum Position {
     /// Address in the cluster.
@@ -22,9 +24,10 @@ impl Position {
     /// The first byte of a place.
     pub(crate) fn of(place: &OpenPlace) -> Position {
         match place.memory.allocation() {
-            Some(split) if split.is_split() => {
-                Position::Offset(split.name.clone().filter(|name| is_plain_name(name)), place.offset)
-            }
+            Some(split) if split.is_split() => Position::Offset(
+                split.name.clone().filter(|name| is_plain_name(name)),
+                place.offset,
+            ),
             Some(allocation) => Position::Address(allocation.addr + place.offset),
             None => Position::Address(place.offset),
         }
@@ -53,7 +56,8 @@ impl Position {
 
     /// The position inside a sentence: `address 4096` or `grid+64`.
     pub(crate) fn phrase(&self) -> String {
-        self.addr().map_or_else(|| self.to_string(), |addr| format!("address {addr}"))
+        self.addr()
+            .map_or_else(|| self.to_string(), |addr| format!("address {addr}"))
     }
 }
 
@@ -81,7 +85,8 @@ pub(crate) fn addr_of(allocation: &Allocation) -> Option<u64> {
     (!allocation.is_split()).then_some(allocation.addr)
 }
 
-/// The offset of an address in an allocation that reserves it. An address in the padding is at or after its size.
+/// The offset of an address in an allocation that reserves it. An address in the padding is at or
+/// after its size.
 pub(crate) fn offset_in(allocation: &Allocation, addr: u64) -> Option<u64> {
     let mut before = 0;
     for (start, len) in allocation.reserved_ranges() {

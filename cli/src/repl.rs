@@ -1,10 +1,11 @@
 //! `mcomp repl`: executes commands line by line, on a terminal or from a script.
 //!
 //! Promises
-//! - Each line is an `mcomp` command that ends by itself, or a short command that `h` lists. After a failed line, the next
-//!   one is executed.
+//! - Each line is an `mcomp` command that ends by itself, or a short command that `h` lists. After
+//!   a failed line, the next one is executed.
 //! - All lines share one session with the servers, see [`crate::repl_session`].
-//! - On a terminal, the exit code is 0. Otherwise there is no prompt, and the exit code is that of the first failed line.
+//! - On a terminal, the exit code is 0. Otherwise there is no prompt, and the exit code is that of
+//!   the first failed line.
 //! - A closed stdout ends the REPL without an error.
 //!
 //! Leaves out variables, pipes and conditions: use a shell that runs `mcomp`.
@@ -41,14 +42,22 @@ type RunCommand = fn(&Globals, Command) -> anyhow::Result<Exit>;
 
 pub(crate) fn run(globals: &Globals, run_command: RunCommand) -> anyhow::Result<Exit> {
     let session = Arc::new(RenewedSession::new(globals.cluster()?));
-    let globals = Globals { repl: Some(Arc::clone(&session)), ..globals.clone() };
-    let repl = Repl { globals: &globals, run_command };
+    let globals = Globals {
+        repl: Some(Arc::clone(&session)),
+        ..globals.clone()
+    };
+    let repl = Repl {
+        globals: &globals,
+        run_command,
+    };
     let result = match io::stdin().is_terminal() && io::stdout().is_terminal() {
         true => repl.run_on_terminal(&session),
         false => repl.run_script(),
     };
     if let Err(error) = session.close() {
-        globals.note(format_args!("cannot close the session, so it ends when it expires: {error}"));
+        globals.note(format_args!(
+            "cannot close the session, so it ends when it expires: {error}"
+        ));
     }
     result
 }
@@ -74,7 +83,9 @@ impl Repl<'_> {
         let interrupts = Interrupts::catch(session)?;
         let n = session.cluster().space().n();
         let size = format_size(session.cluster().size());
-        self.globals.note_on_terminal(format_args!("{size} on {n} servers; h lists the commands, Ctrl-D ends"));
+        self.globals.note_on_terminal(format_args!(
+            "{size} on {n} servers; h lists the commands, Ctrl-D ends"
+        ));
         while let EditorInput::Line(line) = editor.line()? {
             let command = interrupts.command();
             let outcome = self.execute(&line);
@@ -95,9 +106,13 @@ impl Repl<'_> {
     fn run_script(&self) -> anyhow::Result<Exit> {
         let mut first_failure = Exit::DONE;
         loop {
-            // stdin is not locked while a line is executed: a command that reads stdin gets the next lines, as in a shell.
+            // stdin is not locked while a line is executed: a command that reads stdin gets the
+            // next lines, as in a shell.
             let mut lines = LineReader::new(io::stdin().lock());
-            let line = match lines.next().map_err(|error| CliError::io("read stdin", &error))? {
+            let line = match lines
+                .next()
+                .map_err(|error| CliError::io("read stdin", &error))?
+            {
                 Some(line) => text_of(line),
                 None => return Ok(first_failure),
             };
@@ -119,7 +134,9 @@ impl Repl<'_> {
         let result = match ReplCommand::parse(line) {
             Ok(ReplCommand::Exit) => return LineOutcome::End,
             Ok(ReplCommand::Empty) => return LineOutcome::Exit(Exit::DONE),
-            Ok(ReplCommand::Help) => output::line(help::text()).map(|()| Exit::DONE).map_err(Into::into),
+            Ok(ReplCommand::Help) => output::line(help::text())
+                .map(|()| Exit::DONE)
+                .map_err(Into::into),
             Ok(ReplCommand::Command(words)) => return self.execute_command(&words),
             Ok(command) => classic::run(self.globals, command),
             Err(error) => Err(error.into()),
@@ -131,14 +148,16 @@ impl Repl<'_> {
     fn execute_command(&self, words: &[String]) -> LineOutcome {
         // `$MCOMP_FENCE` is part of the globals of the REPL.
         let parser = Cli::without_fence_variable();
-        let matches = parser.try_get_matches_from(std::iter::once("mcomp").chain(words.iter().map(String::as_str)));
-        let Cli { global, command } = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
-            Ok(cli) => cli,
-            Err(error) => {
-                let json = self.globals.json || report::has_json_flag(words.iter());
-                return LineOutcome::Exit(report::usage(&error, json));
-            }
-        };
+        let matches = parser
+            .try_get_matches_from(std::iter::once("mcomp").chain(words.iter().map(String::as_str)));
+        let Cli { global, command } =
+            match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+                Ok(cli) => cli,
+                Err(error) => {
+                    let json = self.globals.json || report::has_json_flag(words.iter());
+                    return LineOutcome::Exit(report::usage(&error, json));
+                }
+            };
         let globals = self.globals.with_line(global);
         self.finish(&globals, self.run(&globals, command))
     }
@@ -163,9 +182,17 @@ impl Repl<'_> {
             }
             // The error says that the memory was restored, so the next line may use it.
             let is_stale = |cause: &(dyn std::error::Error + 'static)| {
-                matches!(cause.downcast_ref(), Some(mcomp_client::Error::StaleEpoch { .. }))
+                matches!(
+                    cause.downcast_ref(),
+                    Some(mcomp_client::Error::StaleEpoch { .. })
+                )
             };
-            if let Some(repl) = self.globals.repl.as_ref().filter(|_| error.chain().any(is_stale)) {
+            if let Some(repl) = self
+                .globals
+                .repl
+                .as_ref()
+                .filter(|_| error.chain().any(is_stale))
+            {
                 repl.cluster().reconnect();
             }
         }
@@ -175,9 +202,12 @@ impl Repl<'_> {
 
 fn text_of(line: Line<'_>) -> Result<String, CliError> {
     match line {
-        Line::Whole(bytes) => String::from_utf8(bytes.to_vec())
-            .map_err(|_| CliError::usage("the line is not UTF-8: use `write ADDR --hex` or a file")),
-        Line::TooLong => Err(CliError::usage(format!("the line is longer than {LINE_LEN_MAX} bytes: use a file"))),
+        Line::Whole(bytes) => String::from_utf8(bytes.to_vec()).map_err(|_| {
+            CliError::usage("the line is not UTF-8: use `write ADDR --hex` or a file")
+        }),
+        Line::TooLong => Err(CliError::usage(format!(
+            "the line is longer than {LINE_LEN_MAX} bytes: use a file"
+        ))),
     }
 }
 
@@ -189,15 +219,24 @@ mod tests {
     use crate::flags::GlobalFlags;
 
     fn flags(line: &str) -> GlobalFlags {
-        Cli::from_arg_matches(&Cli::command().get_matches_from(line.split_whitespace())).unwrap().global
+        Cli::from_arg_matches(&Cli::command().get_matches_from(line.split_whitespace()))
+            .unwrap()
+            .global
     }
 
     #[test]
     fn line_for_another_cluster_has_its_own_session() {
-        let config = "[cluster]\nname = \"repl\"\nk = \"4KiB\"\nn = 1\n[[server]]\naddress = \"127.0.0.1:7401\"\n";
-        let config = mcomp_config::Config::parse(config, "mcomp.cfg".as_ref(), &Default::default()).unwrap();
-        let session = Arc::new(RenewedSession::new(mcomp_client::Cluster::connect(&config).unwrap()));
-        let repl = Globals { repl: Some(session), ..Globals::from(flags("mcomp --quiet --timeout 3s repl")) };
+        let config = "[cluster]\nname = \"repl\"\nk = \"4KiB\"\nn = 1\n[[server]]\naddress = \
+                      \"127.0.0.1:7401\"\n";
+        let config =
+            mcomp_config::Config::parse(config, "mcomp.cfg".as_ref(), &Default::default()).unwrap();
+        let session = Arc::new(RenewedSession::new(
+            mcomp_client::Cluster::connect(&config).unwrap(),
+        ));
+        let repl = Globals {
+            repl: Some(session),
+            ..Globals::from(flags("mcomp --quiet --timeout 3s repl"))
+        };
         for (line, uses_session) in [
             ("mcomp ls", true),
             ("mcomp ls --json -v", true),

@@ -1,7 +1,7 @@
 //! Sessions of commands. A command has one of its own, unless it is a line of the REPL.
 //!
-//! The servers see the REPL as one program. The allocations of all its lines have one owner, and become orphans only if the
-//! REPL dies.
+//! The servers see the REPL as one program. The allocations of all its lines have one owner, and
+//! become orphans only if the REPL dies.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -48,14 +48,16 @@ pub(crate) fn close_before_exit(session: Arc<RenewedSession>) {
     run_before_exit(move || drop(session.close()));
 }
 
-/// Runs `close`, which tells the servers that a session ends, and waits for it for [`CLOSE_TIMEOUT`]. Without the message
-/// the session expires.
+/// Runs `close`, which tells the servers that a session ends, and waits for it for
+/// [`CLOSE_TIMEOUT`]. Without the message the session expires.
 pub(crate) fn run_before_exit(close: impl FnOnce() + Send + 'static) {
     let (done, closed) = channel();
     let work = move || {
         close();
         let _ = done.send(());
     };
-    let thread = std::thread::Builder::new().name("close-session".into()).spawn(work);
+    let thread = std::thread::Builder::new()
+        .name("close-session".into())
+        .spawn(work);
     let _ = thread.map(|_| closed.recv_timeout(CLOSE_TIMEOUT));
 }

@@ -1,4 +1,5 @@
-//! Reports how a command ended: errors and hints on stderr, and with `--json` also one object on stdout.
+//! Reports how a command ended: errors and hints on stderr, and with `--json` also one object on
+//! stdout.
 
 use std::ffi::OsStr;
 use std::io::Write;
@@ -13,29 +14,51 @@ use crate::exit::{ErrorReport, Exit, is_reader_gone};
 use crate::globals::Globals;
 use crate::{hint, output};
 
-/// Reports the error of a command, if any, and returns the exit code. A closed stdout is not an error.
+/// Reports the error of a command, if any, and returns the exit code. A closed stdout is not an
+/// error.
 pub(crate) fn finish(globals: &Globals, result: anyhow::Result<Exit>) -> Exit {
-    let config = (result.is_err() && !globals.has_seeds()).then(|| globals.config().ok()).flatten();
-    let flags = config.as_ref().and_then(|config| missing_flags(globals, config));
+    let config = (result.is_err() && !globals.has_seeds())
+        .then(|| globals.config().ok())
+        .flatten();
+    let flags = config
+        .as_ref()
+        .and_then(|config| missing_flags(globals, config));
     finish_with(globals.json, config.as_ref(), flags.as_deref(), result)
 }
 
 /// The flags without which a command in the same folder would find another configuration.
 fn missing_flags(globals: &Globals, config: &Config) -> Option<String> {
-    let plain = Globals { config_path: None, base_dir: None, ..globals.clone() };
-    let is_found = plain.config().is_ok_and(|found| found.location() == config.location());
+    let plain = Globals {
+        config_path: None,
+        base_dir: None,
+        ..globals.clone()
+    };
+    let is_found = plain
+        .config()
+        .is_ok_and(|found| found.location() == config.location());
     (!is_found).then(|| Installation::new(config, &[]).flags())
 }
 
-/// Adds flags to the `mcomp` commands in an error. `mcomp up` without arguments is the name of a process.
+/// Adds flags to the `mcomp` commands in an error. `mcomp up` without arguments is the name of a
+/// process.
 fn with_flags(sentence: &str, flags: &str) -> String {
     map_commands(sentence, |command| {
-        let lacks_flags = command.starts_with("mcomp ") && command != "mcomp up" && !command.contains("--config");
-        if lacks_flags { format!("{command} {flags}") } else { command.to_owned() }
+        let lacks_flags =
+            command.starts_with("mcomp ") && command != "mcomp up" && !command.contains("--config");
+        if lacks_flags {
+            format!("{command} {flags}")
+        } else {
+            command.to_owned()
+        }
     })
 }
 
-fn finish_with(json: bool, config: Option<&Config>, flags: Option<&str>, result: anyhow::Result<Exit>) -> Exit {
+fn finish_with(
+    json: bool,
+    config: Option<&Config>,
+    flags: Option<&str>,
+    result: anyhow::Result<Exit>,
+) -> Exit {
     let error = match result {
         Ok(exit) => return exit,
         Err(error) if is_reader_gone(&error) => return Exit::DONE,
@@ -66,11 +89,19 @@ pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
     let sentence = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
             let printed = output::Stdout::lock().write_all(text.as_bytes());
-            return finish_with(false, None, None, printed.map(|()| Exit::DONE).map_err(Into::into));
+            return finish_with(
+                false,
+                None,
+                None,
+                printed.map(|()| Exit::DONE).map_err(Into::into),
+            );
         }
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             line(text.trim_end());
-            let usage = text.lines().find_map(|line| line.strip_prefix("Usage: ")).unwrap_or("mcomp <COMMAND>");
+            let usage = text
+                .lines()
+                .find_map(|line| line.strip_prefix("Usage: "))
+                .unwrap_or("mcomp <COMMAND>");
             format!("a subcommand is missing: {usage}")
         }
         _ => {
@@ -90,7 +121,8 @@ pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
 
 /// Returns whether `--json` is on a command line, even if the line has errors.
 pub(crate) fn has_json_flag(mut args: impl Iterator<Item = impl AsRef<OsStr>>) -> bool {
-    args.find(|arg| arg.as_ref() == "--json" || arg.as_ref() == "--").is_some_and(|arg| arg.as_ref() == "--json")
+    args.find(|arg| arg.as_ref() == "--json" || arg.as_ref() == "--")
+        .is_some_and(|arg| arg.as_ref() == "--json")
 }
 
 /// Prints an error as a JSON object. Ignores a closed stdout.
@@ -118,8 +150,14 @@ mod tests {
 
     #[test]
     fn commands_in_an_error_get_the_flags_once() {
-        let found = with_flags("`mcomp up` says: `mcomp ls`, `kill 7`, `mcomp thaw 1 --config b`", "--config a");
-        assert_eq!(found, "`mcomp up` says: `mcomp ls --config a`, `kill 7`, `mcomp thaw 1 --config b`");
+        let found = with_flags(
+            "`mcomp up` says: `mcomp ls`, `kill 7`, `mcomp thaw 1 --config b`",
+            "--config a",
+        );
+        assert_eq!(
+            found,
+            "`mcomp up` says: `mcomp ls --config a`, `kill 7`, `mcomp thaw 1 --config b`"
+        );
     }
 
     #[test]

@@ -1,10 +1,13 @@
-//! The private folder of a scratch cluster on one machine, and the removal of all that the cluster has there.
+//! The private folder of a scratch cluster on one machine, and the removal of all that the cluster
+//! has there.
 //!
-//! The folder is `/dev/shm/mcomp-CLUSTER`. That path is local on every machine, unlike `$TMPDIR`, and a process that sees the
-//! segments sees the folder too. It holds the configuration, the secret and the metadata.
+//! The folder is `/dev/shm/mcomp-CLUSTER`. That path is local on every machine, unlike `$TMPDIR`,
+//! and a process that sees the segments sees the folder too. It holds the configuration, the secret
+//! and the metadata.
 //!
-//! Several node daemons of one cluster may share a machine. Each holds a shared lock on the file `node_daemons`, so a folder without that
-//! lock is dead, also after SIGKILL. A lock on the folder itself keeps a node daemon that enters apart from a removal.
+//! Several node daemons of one cluster may share a machine. Each holds a shared lock on the file
+//! `node_daemons`, so a folder without that lock is dead, also after SIGKILL. A lock on the folder
+//! itself keeps a node daemon that enters apart from a removal.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
@@ -44,7 +47,8 @@ pub(crate) struct ScratchFolder {
     path: PathBuf,
 }
 
-/// A node daemon's claim to the folder. Dropping the last one removes the cluster from this machine.
+/// A node daemon's claim to the folder. Dropping the last one removes the cluster from this
+/// machine.
 #[derive(Debug)]
 pub(crate) struct Presence {
     folder: ScratchFolder,
@@ -61,9 +65,13 @@ impl ScratchFolder {
     /// Returns `None` if the name is not that of a scratch cluster.
     pub(crate) fn of(cluster: &str) -> Option<ScratchFolder> {
         let digits = cluster.strip_prefix(CLUSTER_PREFIX)?;
-        let is_random = digits.len() == DIGITS && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+        let is_random =
+            digits.len() == DIGITS && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
         let path = Path::new(SHM).join(format!("{FOLDER_PREFIX}{cluster}"));
-        is_random.then(|| ScratchFolder { cluster: cluster.to_owned(), path })
+        is_random.then(|| ScratchFolder {
+            cluster: cluster.to_owned(),
+            path,
+        })
     }
 
     pub(crate) fn cluster(&self) -> &str {
@@ -97,10 +105,15 @@ impl ScratchFolder {
                 _ => {}
             }
             // A node daemon of another cluster removes a new folder that has no lock yet.
-            let Some(_gate) = self.lock(TIMEOUT)? else { continue };
+            let Some(_gate) = self.lock(TIMEOUT)? else {
+                continue;
+            };
             let node_daemons = self.open(NODE_DAEMONS)?;
             node_daemons.lock_shared()?;
-            return Ok(Presence { folder: self.clone(), node_daemons });
+            return Ok(Presence {
+                folder: self.clone(),
+                node_daemons,
+            });
         }
     }
 
@@ -112,7 +125,8 @@ impl ScratchFolder {
         Ok(pagers)
     }
 
-    /// Removes the cluster from this machine if it has no node daemon here. The next node daemon tries again after an error.
+    /// Removes the cluster from this machine if it has no node daemon here. The next node daemon
+    /// tries again after an error.
     pub(crate) fn remove_if_dead(&self) {
         let _ = self.try_remove(TIMEOUT);
     }
@@ -129,7 +143,9 @@ impl ScratchFolder {
 
     /// Removes the folder last, because the next node daemon finds a dead cluster by it.
     fn try_remove(&self, timeout: Duration) -> io::Result<()> {
-        let Some(_gate) = self.lock(timeout)? else { return Ok(()) };
+        let Some(_gate) = self.lock(timeout)? else {
+            return Ok(());
+        };
         self.open(NODE_DAEMONS)?.try_lock()?;
         self.kill_pagers()?;
         self.remove_memory()?;
@@ -143,7 +159,9 @@ impl ScratchFolder {
     fn kill_pagers(&self) -> io::Result<()> {
         let pagers = self.open(PAGERS)?;
         let deadline = Instant::now() + TIMEOUT;
-        while let Some(pid) = fcntl_getlk(&pagers, &FlockType::WriteLock.into())?.and_then(|lock| lock.pid) {
+        while let Some(pid) =
+            fcntl_getlk(&pagers, &FlockType::WriteLock.into())?.and_then(|lock| lock.pid)
+        {
             if kill_process(pid, Signal::KILL).is_err() || Instant::now() >= deadline {
                 break;
             }
@@ -155,16 +173,23 @@ impl ScratchFolder {
     /// Unlike `mcomp purge`, this also removes files that programs still map.
     fn remove_memory(&self) -> io::Result<()> {
         let prefix = format!("mcomp.{}.", self.cluster);
-        for name in names_in_shm()?.iter().filter(|name| name.starts_with(&prefix)) {
+        for name in names_in_shm()?
+            .iter()
+            .filter(|name| name.starts_with(&prefix))
+        {
             let path = Path::new(SHM).join(name);
-            if path.symlink_metadata().is_ok_and(|file| file.is_file() && file.uid() == own_user()) {
+            if path
+                .symlink_metadata()
+                .is_ok_and(|file| file.is_file() && file.uid() == own_user())
+            {
                 ignore_missing(fs::remove_file(path))?;
             }
         }
         Ok(())
     }
 
-    /// Locks the folder until the returned file is closed. Returns `None` if it does not exist, and fails if it is not private.
+    /// Locks the folder until the returned file is closed. Returns `None` if it does not exist, and
+    /// fails if it is not private.
     fn lock(&self, timeout: Duration) -> io::Result<Option<File>> {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let folder = match rustix::fs::open(&self.path, flags, Mode::empty()) {
@@ -173,12 +198,17 @@ impl ScratchFolder {
         };
         let found = folder.metadata()?;
         if found.uid() != own_user() || found.mode() & 0o077 != 0 {
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "another user controls it"));
+            return Err(io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                "another user controls it",
+            ));
         }
         let deadline = Instant::now() + timeout;
         while let Err(error) = folder.try_lock() {
             match error {
-                TryLockError::WouldBlock if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
+                TryLockError::WouldBlock if Instant::now() < deadline => {
+                    thread::sleep(POLL_INTERVAL)
+                }
                 error => return Err(error.into()),
             }
         }
@@ -186,7 +216,13 @@ impl ScratchFolder {
     }
 
     fn open(&self, name: &str) -> io::Result<File> {
-        File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(self.path.join(name))
+        File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(self.path.join(name))
     }
 }
 
@@ -216,7 +252,8 @@ impl Presence {
 
 impl Drop for Presence {
     fn drop(&mut self) {
-        // After an error, the lock ends with this process, and the next node daemon removes the cluster.
+        // After an error, the lock ends with this process, and the next node daemon removes the
+        // cluster.
         let _ = self.node_daemons.unlock();
         self.folder.remove_if_dead();
     }
@@ -228,11 +265,19 @@ fn random_digits() -> io::Result<String> {
 
 fn names_in_shm() -> io::Result<Vec<String>> {
     let entries = fs::read_dir(SHM)?.flatten();
-    Ok(entries.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+    Ok(entries
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .collect())
 }
 
 fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
-    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    removed.or_else(|error| {
+        if error.kind() == io::ErrorKind::NotFound {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }
 
 #[cfg(test)]
@@ -246,7 +291,11 @@ mod tests {
         first.create_snapshots().unwrap();
         let segment = Path::new(SHM).join(format!("mcomp.{}.0", folder.cluster()));
         fs::write(&segment, "").unwrap();
-        let files = [segment, folder.snapshots().canonicalize().unwrap(), folder.path.clone()];
+        let files = [
+            segment,
+            folder.snapshots().canonicalize().unwrap(),
+            folder.path.clone(),
+        ];
         drop(first);
         folder.remove_if_dead();
         assert!(files.iter().all(|file| file.exists()));

@@ -1,7 +1,7 @@
 //! Writing a secret, for all commands that make one.
 //!
-//! A configuration can be published without its keys, because the first process of a new cluster on one machine creates
-//! them.
+//! A configuration can be published without its keys, because the first process of a new cluster on
+//! one machine creates them.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -15,7 +15,8 @@ use crate::exposed::endpoints;
 /// Default name of the secret.
 pub(crate) const NAME: &str = "mcomp.secret";
 
-const HEAD: &str = "Keys of an mcomp cluster. With read access to this file, any user can use the cluster.";
+const HEAD: &str =
+    "Keys of an mcomp cluster. With read access to this file, any user can use the cluster.";
 
 /// Writes new keys for all roles. Fails if the file exists.
 pub(crate) fn create(path: &Path) -> anyhow::Result<()> {
@@ -27,9 +28,12 @@ pub(crate) fn write(keyring: &Keyring, path: &Path, replace: bool) -> Result<(),
     keyring.store(path, HEAD, replace)
 }
 
-/// Creates the secret if it is [`pending`]. Of several processes that start together, all use that of the first one.
+/// Creates the secret if it is [`pending`]. Of several processes that start together, all use that
+/// of the first one.
 pub(crate) fn create_pending(config: &Config) -> anyhow::Result<()> {
-    let Some(path) = pending(config) else { return Ok(()) };
+    let Some(path) = pending(config) else {
+        return Ok(());
+    };
     match write(&Keyring::random()?, path, false) {
         Err(SecretError::Io { source, .. }) if source.kind() == ErrorKind::AlreadyExists => Ok(()),
         written => Ok(written?),
@@ -38,20 +42,28 @@ pub(crate) fn create_pending(config: &Config) -> anyhow::Result<()> {
 
 /// Path of the missing secret that the first process will create.
 ///
-/// Other machines and an existing cluster need the keys that they know, and another name than the default may be
-/// misspelled. In these cases, a missing secret stays an error.
+/// Other machines and an existing cluster need the keys that they know, and another name than the
+/// default may be misspelled. In these cases, a missing secret stays an error.
 pub(crate) fn pending(config: &Config) -> Option<&Path> {
-    let path = config.secret_file().filter(|path| path.ends_with(NAME) && is_missing(path))?;
+    let path = config
+        .secret_file()
+        .filter(|path| path.ends_with(NAME) && is_missing(path))?;
     let has_folder = path.parent().is_some_and(Path::is_dir);
     let is_on_loopback = endpoints(config).all(|(_, endpoint)| is_loopback(endpoint.as_str()));
     (has_folder && is_on_loopback && is_new(config)).then_some(path)
 }
 
-/// Whether the cluster is known to have no running server, no metadata and no snapshots on this machine.
+/// Whether the cluster is known to have no running server, no metadata and no snapshots on this
+/// machine.
 fn is_new(config: &Config) -> bool {
-    let is_stopped = mcomp_shm::list(config.name()).is_ok_and(|all| all.iter().all(|one| one.served_by.is_none()));
+    let is_stopped = mcomp_shm::list(config.name())
+        .is_ok_and(|all| all.iter().all(|one| one.served_by.is_none()));
     let lacks_metadata = (0..config.n()).all(|id| is_missing(&config.metadata_file(id)));
-    let lacks_snapshots = config.snapshot().dir.read_dir().map_or_else(is_not_found, |mut all| all.next().is_none());
+    let lacks_snapshots = config
+        .snapshot()
+        .dir
+        .read_dir()
+        .map_or_else(is_not_found, |mut all| all.next().is_none());
     is_stopped && lacks_metadata && lacks_snapshots
 }
 

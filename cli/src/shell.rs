@@ -1,10 +1,11 @@
-//! `mcomp shell`: reads one JSON request a line, and writes one JSON reply a line, in the same order.
+//! `mcomp shell`: reads one JSON request a line, and writes one JSON reply a line, in the same
+//! order.
 //!
 //! docs/shell.md describes the operations.
 //!
 //! Promises
-//! - Every line gets exactly one reply, with the `id` of the request. The reply is written at once. A malformed line gets
-//!   an error, and the shell continues.
+//! - Every line gets exactly one reply, with the `id` of the request. The reply is written at once.
+//!   A malformed line gets an error, and the shell continues.
 //! - The shell ends with its input, or without a message when the reader of its output has left.
 //! - Memory is bounded by the longest line, the longest read, and the list of allocations.
 //!
@@ -30,14 +31,20 @@ use session::ShellState;
 
 /// Adds all operations to `mcomp shell --help`. `-h` stays short.
 pub(crate) fn with_operations(command: clap::Command) -> clap::Command {
-    let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let help = command
+        .get_after_help()
+        .map(ToString::to_string)
+        .unwrap_or_default();
     command.after_long_help(format!("{help}\n\n{}", help::text()))
 }
 
 pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     let mut state = ShellState::open(globals)?;
     let mut lines = LineReader::new(io::stdin().lock());
-    while let Some(line) = lines.next().map_err(|error| CliError::io("read stdin", &error))? {
+    while let Some(line) = lines
+        .next()
+        .map_err(|error| CliError::io("read stdin", &error))?
+    {
         reply_to(&mut state, line)?;
     }
     Ok(Exit::DONE)
@@ -46,13 +53,26 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
 /// Executes one line, and prints the reply.
 fn reply_to(state: &mut ShellState, line: Line<'_>) -> io::Result<()> {
     let (id, request) = ShellRequest::parse(line);
-    let result = request.map_err(|error| CliError::from(error).into()).and_then(|request| state.run(request));
+    let result = request
+        .map_err(|error| CliError::from(error).into())
+        .and_then(|request| state.run(request));
     match result {
-        Ok(fields) => output::json(&Reply { id: &id, outcome: "ok", fields }),
+        Ok(fields) => output::json(&Reply {
+            id: &id,
+            outcome: "ok",
+            fields,
+        }),
         Err(error) => {
             let report = ErrorReport::of(&error);
-            let fields = FailureReply { kind: report.kind, error: &report.sentence };
-            output::json(&Reply { id: &id, outcome: report.outcome(), fields })
+            let fields = FailureReply {
+                kind: report.kind,
+                error: &report.sentence,
+            };
+            output::json(&Reply {
+                id: &id,
+                outcome: report.outcome(),
+                fields,
+            })
         }
     }
 }
@@ -89,10 +109,24 @@ mod tests {
     #[test]
     fn a_reply_is_one_line_with_the_id_first() {
         let id = to_raw_value("a\nb").unwrap();
-        let reply = Reply { id: &id, outcome: "ok", fields: ShellReply::Value(ValueReply { value: u64::MAX }) };
+        let reply = Reply {
+            id: &id,
+            outcome: "ok",
+            fields: ShellReply::Value(ValueReply { value: u64::MAX }),
+        };
         let text = serde_json::to_string(&reply).unwrap();
-        assert_eq!(text, r#"{"id":"a\nb","outcome":"ok","value":18446744073709551615}"#);
-        let reply = Reply { id: &to_raw_value(&()).unwrap(), outcome: "ok", fields: ShellReply::Nothing {} };
-        assert_eq!(serde_json::to_string(&reply).unwrap(), r#"{"id":null,"outcome":"ok"}"#);
+        assert_eq!(
+            text,
+            r#"{"id":"a\nb","outcome":"ok","value":18446744073709551615}"#
+        );
+        let reply = Reply {
+            id: &to_raw_value(&()).unwrap(),
+            outcome: "ok",
+            fields: ShellReply::Nothing {},
+        };
+        assert_eq!(
+            serde_json::to_string(&reply).unwrap(),
+            r#"{"id":null,"outcome":"ok"}"#
+        );
     }
 }

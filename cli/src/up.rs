@@ -1,13 +1,16 @@
-//! `mcomp up`: runs all servers and snapshot processes of mcomp.cfg that belong to this machine, as child processes.
+//! `mcomp up`: runs all servers and snapshot processes of mcomp.cfg that belong to this machine, as
+//! child processes.
 //!
 //! Promises
-//! - It prints one line on stdout when all processes are ready. If the whole cluster runs here, it also waits until the
-//!   cluster works. If a process does not start, its exit code is returned, the others are stopped, and new memory is
-//!   deleted; existing memory stays.
-//! - Ctrl-C, SIGTERM or the end of the terminal stops all processes successfully. The memory stays for the next `mcomp up`.
-//! - If a process dies later, the command that starts it again is printed, and the others continue. `mcomp up` ends when no
-//!   server is left, except after `mcomp kill`.
-//! - `mcomp up --restart`, `kill`, `freeze`, `thaw` and `start` control the processes through a socket for the same user.
+//! - It prints one line on stdout when all processes are ready. If the whole cluster runs here, it
+//!   also waits until the cluster works. If a process does not start, its exit code is returned,
+//!   the others are stopped, and new memory is deleted; existing memory stays.
+//! - Ctrl-C, SIGTERM or the end of the terminal stops all processes successfully. The memory stays
+//!   for the next `mcomp up`.
+//! - If a process dies later, the command that starts it again is printed, and the others continue.
+//!   `mcomp up` ends when no server is left, except after `mcomp kill`.
+//! - `mcomp up --restart`, `kill`, `freeze`, `thaw` and `start` control the processes through a
+//!   socket for the same user.
 //!
 //! Leaves out automatic restarts, and other machines.
 
@@ -66,15 +69,18 @@ pub(crate) fn run(globals: &Globals, args: &UpArgs) -> anyhow::Result<Exit> {
     let config = globals.config_of_process()?;
     let mut processes = LocalProcesses::find(&config, is_local)?;
     let timeout = ready_timeout(&processes);
-    let events = Events::listen(&stop_signals()).map_err(|error| CliError::io("listen for signals", &error))?;
+    let events = Events::listen(&stop_signals())
+        .map_err(|error| CliError::io("listen for signals", &error))?;
     let existing = ExistingSegments::find(&config)?;
     secret_file::create_pending(&config)?;
     let mut supervisor = Supervisor::new(&events, launch(globals, &config)?);
-    let started = supervisor.start(&processes.roles(), timeout).and_then(|()| match processes.is_whole_cluster() {
-        true => supervisor.wait_for_cluster(&config, processes.server_ids()),
-        // Other machines may start much later.
-        false => Ok(wait_ready::readiness(&config, processes.server_ids())),
-    });
+    let started = supervisor
+        .start(&processes.roles(), timeout)
+        .and_then(|()| match processes.is_whole_cluster() {
+            true => supervisor.wait_for_cluster(&config, processes.server_ids()),
+            // Other machines may start much later.
+            false => Ok(wait_ready::readiness(&config, processes.server_ids())),
+        });
     let problem = match started {
         Ok(readiness) => report_readiness(&config, &mut processes, readiness),
         Err(LaunchError::Signal { signal }) => {
@@ -83,14 +89,24 @@ pub(crate) fn run(globals: &Globals, args: &UpArgs) -> anyhow::Result<Exit> {
         }
         Err(error) => {
             report_killed(&supervisor);
-            report_cleanup(globals, &config, &existing.delete_new(&processes.roles(), &supervisor));
+            report_cleanup(
+                globals,
+                &config,
+                &existing.delete_new(&processes.roles(), &supervisor),
+            );
             return Err(CliError::from(error).into());
         }
     };
     let control = open_control(&config, &events);
     print_ready(globals, &config, &processes, &supervisor, problem)?;
     let has_control = control.is_some();
-    let mut run = RunLoop { globals, config: &config, has_control, timeout, killed: BTreeSet::new() };
+    let mut run = RunLoop {
+        globals,
+        config: &config,
+        has_control,
+        timeout,
+        killed: BTreeSet::new(),
+    };
     let result = run.run(&mut supervisor);
     supervisor.stop();
     report_killed(&supervisor);
@@ -100,10 +116,17 @@ pub(crate) fn run(globals: &Globals, args: &UpArgs) -> anyhow::Result<Exit> {
 /// Asks the running `mcomp up` to restart servers.
 fn restart(globals: &Globals, which: &[WhichServer]) -> anyhow::Result<Exit> {
     send(globals, |processes| {
-        let command = |id, is_named| ControlCommand { request: ControlRequest::Restart { id }, is_named };
+        let command = |id, is_named| ControlCommand {
+            request: ControlRequest::Restart { id },
+            is_named,
+        };
         let commands = which.iter().flat_map(|which| match which {
             WhichServer::One(id) => vec![command(*id, true)],
-            WhichServer::All => processes.server_ids().iter().map(|id| command(*id, false)).collect(),
+            WhichServer::All => processes
+                .server_ids()
+                .iter()
+                .map(|id| command(*id, false))
+                .collect(),
         });
         commands.collect()
     })
@@ -115,17 +138,33 @@ pub(crate) fn control_process(
     request: fn(Role) -> ControlRequest,
     args: &ProcessArgs,
 ) -> anyhow::Result<Exit> {
-    let role = if args.snapshotter { Role::Snapshotter(args.id) } else { Role::Server(args.id) };
-    send(globals, |_| vec![ControlCommand { request: request(role), is_named: true }])
+    let role = if args.snapshotter {
+        Role::Snapshotter(args.id)
+    } else {
+        Role::Server(args.id)
+    };
+    send(globals, |_| {
+        vec![ControlCommand {
+            request: request(role),
+            is_named: true,
+        }]
+    })
 }
 
 /// Sends a request to the running `mcomp up`, and returns its result as a sentence.
 pub(crate) fn request(globals: &Globals, request: ControlRequest) -> anyhow::Result<String> {
-    with_client(globals, |client, _| Ok(client.request(request)?.to_string()))
+    with_client(globals, |client, _| {
+        Ok(client.request(request)?.to_string())
+    })
 }
 
-fn send(globals: &Globals, commands: impl Fn(&LocalProcesses<'_>) -> Vec<ControlCommand>) -> anyhow::Result<Exit> {
-    with_client(globals, |client, processes| client.send(&commands(processes)))
+fn send(
+    globals: &Globals,
+    commands: impl Fn(&LocalProcesses<'_>) -> Vec<ControlCommand>,
+) -> anyhow::Result<Exit> {
+    with_client(globals, |client, processes| {
+        client.send(&commands(processes))
+    })
 }
 
 fn with_client<T>(
@@ -135,18 +174,29 @@ fn with_client<T>(
     let config = globals.config()?;
     let processes = LocalProcesses::find(&config, is_local)?;
     // Twice the time for one request, because an earlier request may be in progress.
-    let timeout = globals.timeout.unwrap_or(2 * (STOP_TIMEOUT + ready_timeout(&processes)));
+    let timeout = globals
+        .timeout
+        .unwrap_or(2 * (STOP_TIMEOUT + ready_timeout(&processes)));
     let start = command("up", &config);
-    call(ControlClient { globals, config: &config, timeout, start: &start }, &processes)
+    call(
+        ControlClient {
+            globals,
+            config: &config,
+            timeout,
+            start: &start,
+        },
+        &processes,
+    )
 }
 
-/// Opens the control socket. The cluster runs also without it, for example if another `mcomp up` of this user has it.
+/// Opens the control socket. The cluster runs also without it, for example if another `mcomp up` of
+/// this user has it.
 fn open_control(config: &Config, events: &Events) -> Option<ControlServer> {
     let opened = ControlServer::open(config, events.sender());
     let report = |error: &std::io::Error| {
         print_line(&format!(
-            "mcomp up: cannot open the control socket: {error}. `mcomp up --restart`, `kill`, `freeze`, `thaw` and `start` \
-             do not work"
+            "mcomp up: cannot open the control socket: {error}. `mcomp up --restart`, `kill`, \
+             `freeze`, `thaw` and `start` do not work"
         ));
     };
     opened.inspect_err(report).ok()
@@ -157,7 +207,14 @@ fn launch(globals: &Globals, config: &Config) -> Result<Launch, CliError> {
     let flags = globals.child_flags(config);
     let cluster = config.name().to_owned();
     let metadata_dir = config.metadata().dir.clone();
-    Ok(Launch { cluster, metadata_dir, program, flags, hidden_variables: Vec::new(), messages: Messages::Shown })
+    Ok(Launch {
+        cluster,
+        metadata_dir,
+        program,
+        flags,
+        hidden_variables: Vec::new(),
+        messages: Messages::Shown,
+    })
 }
 
 fn ready_timeout(processes: &LocalProcesses<'_>) -> Duration {
@@ -165,7 +222,8 @@ fn ready_timeout(processes: &LocalProcesses<'_>) -> Duration {
     READY_TIMEOUT + READY_TIMEOUT_PER_GIB.saturating_mul(gib)
 }
 
-/// Reports differences between the cluster and mcomp.cfg. Returns the reason if the cluster is not ready.
+/// Reports differences between the cluster and mcomp.cfg. Returns the reason if the cluster is not
+/// ready.
 fn report_readiness(
     config: &Config,
     processes: &mut LocalProcesses<'_>,
@@ -176,13 +234,19 @@ fn report_readiness(
         ClusterReadiness::NotReady(problem) => return Some(problem),
         ClusterReadiness::Smaller { n, was_removed } => {
             processes.keep_first(n);
-            let add = command(&format!("member add {}", config.servers()[n as usize].address), config);
+            let add = command(
+                &format!("member add {}", config.servers()[n as usize].address),
+                config,
+            );
             let advice = match was_removed {
-                true => format!("server {n} was removed, so delete its [[server]], and set n = {n}"),
+                true => {
+                    format!("server {n} was removed, so delete its [[server]], and set n = {n}")
+                }
                 false => format!("{add} adds server {n}"),
             };
             print_line(&format!(
-                "mcomp up: {} lists {} servers, but the cluster has only the first {n}, with {}: {advice}",
+                "mcomp up: {} lists {} servers, but the cluster has only the first {n}, with {}: \
+                 {advice}",
                 config.path().display(),
                 config.n(),
                 format_size(processes.memory_bytes()),
@@ -192,8 +256,8 @@ fn report_readiness(
     None
 }
 
-/// Prints the ready line. If the cluster is not ready because of `problem`, prints that, and the ready line later. Ignores a
-/// closed stdout.
+/// Prints the ready line. If the cluster is not ready because of `problem`, prints that, and the
+/// ready line later. Ignores a closed stdout.
 fn print_ready(
     globals: &Globals,
     config: &Config,
@@ -210,7 +274,9 @@ fn print_ready(
     let printed = match (&problem, json) {
         (_, true) => output::json(&fields),
         (None, false) => output::line(format_args!("mcomp up: ready: {text}")),
-        (Some(problem), false) => output::line(format_args!("mcomp up: not ready yet: {text}: {problem}")),
+        (Some(problem), false) => {
+            output::line(format_args!("mcomp up: not ready yet: {text}: {problem}"))
+        }
     };
     if problem.is_some() {
         let config = config.clone();
@@ -219,10 +285,16 @@ fn print_ready(
             wait_ready::wait_without_limit(&config, &servers);
             fields["ready"] = true.into();
             // A closed stdout is not an error here.
-            let _ = if json { output::json(&fields) } else { output::line(format_args!("mcomp up: ready: {text}")) };
+            let _ = if json {
+                output::json(&fields)
+            } else {
+                output::line(format_args!("mcomp up: ready: {text}"))
+            };
         };
         // Without the thread, `mcomp health` still tells when the cluster is ready.
-        let _ = std::thread::Builder::new().name("ready".into()).spawn(print_later);
+        let _ = std::thread::Builder::new()
+            .name("ready".into())
+            .spawn(print_later);
     }
     printed.or_else(|error| match error.kind() {
         std::io::ErrorKind::BrokenPipe => Ok(()),
@@ -232,31 +304,48 @@ fn print_ready(
 
 /// An `mcomp` command for the same cluster that works in any folder, in backquotes.
 fn command(subcommand: &str, config: &Config) -> String {
-    format!("`mcomp {subcommand} {}`", Installation::new(config, &[]).flags())
+    format!(
+        "`mcomp {subcommand} {}`",
+        Installation::new(config, &[]).flags()
+    )
 }
 
 fn stopped(globals: &Globals, config: &Config, signal: i32) -> Exit {
     let purge = command("purge", config);
-    globals
-        .note(format_args!("mcomp up: stopped by {}; the memory stays until a reboot or {purge}", signal_name(signal)));
+    globals.note(format_args!(
+        "mcomp up: stopped by {}; the memory stays until a reboot or {purge}",
+        signal_name(signal)
+    ));
     Exit::DONE
 }
 
 /// Reports processes that did not stop in time and were killed.
 fn report_killed(supervisor: &Supervisor<'_>) {
     for (role, pid) in supervisor.killed() {
-        let memory = if role.is_server() { "; its memory stays" } else { "" };
-        print_line(&format!("mcomp up: {role} (pid {pid}) did not stop in time and was killed{memory}"));
+        let memory = if role.is_server() {
+            "; its memory stays"
+        } else {
+            ""
+        };
+        print_line(&format!(
+            "mcomp up: {role} (pid {pid}) did not stop in time and was killed{memory}"
+        ));
     }
 }
 
 /// Reports the deletion of the memory after a failed start.
 fn report_cleanup(globals: &Globals, config: &Config, report: &CleanupReport) {
     if report.deleted > 0 {
-        globals.note(format_args!("mcomp up: deleted {} of this start", count(report.deleted, "new memory segment")));
+        globals.note(format_args!(
+            "mcomp up: deleted {} of this start",
+            count(report.deleted, "new memory segment")
+        ));
     }
     for path in &report.left {
         let purge = command("purge", config);
-        print_line(&format!("mcomp up: cannot delete {}, which this start created: run {purge}", path.display()));
+        print_line(&format!(
+            "mcomp up: cannot delete {}, which this start created: run {purge}",
+            path.display()
+        ));
     }
 }

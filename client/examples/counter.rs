@@ -1,6 +1,7 @@
 //! Counts its own runs in shared memory. The guide shows this program.
 //!
-//! Run it where a cluster runs: start `mcomp up` in the top folder of the repository, and in a second terminal
+//! Run it where a cluster runs: start `mcomp up` in the top folder of the repository, and in a
+//! second terminal
 //!
 //!     cargo run -p mcomp-client --example counter
 //!

@@ -1,16 +1,17 @@
 //! Conway's Game of Life on one grid in shared memory, computed by several processes.
 //!
-//! Run it where a cluster runs: start `mcomp up` in the top folder of the repository, and in a second terminal
+//! Run it where a cluster runs: start `mcomp up` in the top folder of the repository, and in a
+//! second terminal
 //!
 //!     for part in 0 1 2; do cargo run -p mcomp-client --example life -- $part 3 100 & done; wait
 //!
-//! That is three processes, each with a third of the rows, until step 100. They read ./mcomp.cfg, or the file that
-//! $MCOMP_CONFIG names. A later run with a larger number continues.
+//! That is three processes, each with a third of the rows, until step 100. They read ./mcomp.cfg,
+//! or the file that $MCOMP_CONFIG names. A later run with a larger number continues.
 //!
-//! Any snapshot is a checkpoint, without a line of code for it. There are two copies of the grid: a step reads one and
-//! writes the other. Each process stores the number of complete steps before it overwrites the older copy. A snapshot
-//! holds the memory of one instant, so the copy that this number names is always complete. After `mcomp restore`, the
-//! same command continues from there.
+//! Any snapshot is a checkpoint, without a line of code for it. There are two copies of the grid: a
+//! step reads one and writes the other. Each process stores the number of complete steps before it
+//! overwrites the older copy. A snapshot holds the memory of one instant, so the copy that this
+//! number names is always complete. After `mcomp restore`, the same command continues from there.
 
 use std::error::Error;
 use std::time::Duration;
@@ -21,7 +22,8 @@ use mcomp_config::{Config, Search};
 
 /// Cells in a row, and rows. The grid has no edges: the last column is beside the first one.
 const SIZE: u64 = 64;
-/// The first block holds the number of complete steps. The two copies of the grid follow, one byte a cell.
+/// The first block holds the number of complete steps. The two copies of the grid follow, one byte
+/// a cell.
 const GRID: u64 = 4096;
 /// Five living cells that keep changing for a thousand steps.
 const START: [(u64, u64); 5] = [(33, 32), (34, 32), (32, 33), (33, 33), (33, 34)];
@@ -46,15 +48,22 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     for step in complete_steps(&memory)?..*last_step {
         let cells = memory.read_vec(copy(step), SIZE * SIZE)?;
-        let next: Vec<u8> =
-            rows.clone().flat_map(|y| (0..SIZE).map(move |x| (x, y))).map(|at| next(&cells, at)).collect();
+        let next: Vec<u8> = rows
+            .clone()
+            .flat_map(|y| (0..SIZE).map(move |x| (x, y)))
+            .map(|at| next(&cells, at))
+            .collect();
         memory.write_at(copy(step + 1) + rows.start * SIZE, &next)?;
         all_are_here()?;
         memory.fetch_max(0, step + 1)?;
     }
     if *part == 0 {
         let step = complete_steps(&memory)?;
-        let living = memory.read_vec(copy(step), SIZE * SIZE)?.iter().filter(|cell| **cell == 1).count();
+        let living = memory
+            .read_vec(copy(step), SIZE * SIZE)?
+            .iter()
+            .filter(|cell| **cell == 1)
+            .count();
         println!("step {step}: {living} living cells");
     }
     Ok(())
@@ -66,12 +75,18 @@ fn create_grid(session: &Session) -> Result<(), mcomp_client::Error> {
         Some(grid) => grid,
         None => {
             let size = GRID + 2 * SIZE * SIZE;
-            session.allocate(AllocationSpec { size, name: Some("life".to_owned()), ..AllocationSpec::default() })?
+            session.allocate(AllocationSpec {
+                size,
+                name: Some("life".to_owned()),
+                ..AllocationSpec::default()
+            })?
         }
     };
     let memory = cluster.open_allocation(&grid)?;
     if complete_steps(&memory)? == 0 {
-        START.iter().try_for_each(|(x, y)| memory.write_at(GRID + y * SIZE + x, &[1]))?;
+        START
+            .iter()
+            .try_for_each(|(x, y)| memory.write_at(GRID + y * SIZE + x, &[1]))?;
     }
     Ok(())
 }
@@ -87,7 +102,10 @@ fn next(cells: &[u8], (x, y): (u64, u64)) -> u8 {
     // One less than SIZE is the neighbour before.
     const NEAR: [u64; 3] = [SIZE - 1, 0, 1];
     let cell = |dx: u64, dy: u64| cells[((y + dy) % SIZE * SIZE + (x + dx) % SIZE) as usize];
-    let living: u8 = NEAR.iter().map(|dy| NEAR.iter().map(|dx| cell(*dx, *dy)).sum::<u8>()).sum();
+    let living: u8 = NEAR
+        .iter()
+        .map(|dy| NEAR.iter().map(|dx| cell(*dx, *dy)).sum::<u8>())
+        .sum();
     // The sum includes the cell itself.
     u8::from(living == 3 || living == 4 && cell(0, 0) == 1)
 }

@@ -1,6 +1,8 @@
-//! Multiplies two matrices with several processes, which may run on different machines. All map the same memory.
+//! Multiplies two matrices with several processes, which may run on different machines. All map the
+//! same memory.
 //!
-//! Run it where a cluster runs: start `mcomp up` in the top folder of the repository, and in a second terminal
+//! Run it where a cluster runs: start `mcomp up` in the top folder of the repository, and in a
+//! second terminal
 //!
 //!     for worker in 0 1 2; do cargo run -p mcomp-client --example matrix -- $worker 3 & done; wait
 //!
@@ -21,18 +23,32 @@ const PRODUCT: usize = B + N * N;
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let numbers = std::env::args().skip(1).map(|word| word.parse()).collect::<Result<Vec<usize>, _>>()?;
+    let numbers = std::env::args()
+        .skip(1)
+        .map(|word| word.parse())
+        .collect::<Result<Vec<usize>, _>>()?;
     let (worker, workers) = match numbers[..] {
         [worker, workers] if worker < workers => (worker, workers),
-        _ => return Err("give the number of this worker, from 0, and the number of all workers".into()),
+        _ => {
+            return Err(
+                "give the number of this worker, from 0, and the number of all workers".into(),
+            );
+        }
     };
     let cluster = Cluster::connect(&Config::load(&Search::of_process(None))?)?;
     let (size, name) = (8 * (PRODUCT + N * N) as u64, Some("matrices".to_owned()));
-    let allocation = match cluster.session()?.allocate(AllocationSpec { size, name, ..AllocationSpec::default() }) {
+    let allocation = match cluster.session()?.allocate(AllocationSpec {
+        size,
+        name,
+        ..AllocationSpec::default()
+    }) {
         // Another process was faster.
-        Err(mcomp_client::Error::Metadata { status: Status::Exists, .. }) => {
-            cluster.allocation_named("matrices")?.ok_or("the matrices were freed")?
-        }
+        Err(mcomp_client::Error::Metadata {
+            status: Status::Exists,
+            ..
+        }) => cluster
+            .allocation_named("matrices")?
+            .ok_or("the matrices were freed")?,
         allocated => allocated?,
     };
     let matrices = cluster.open_allocation(&allocation)?;
@@ -49,12 +65,16 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     barrier.wait(TIMEOUT)?;
     for (row, column) in cells {
-        let products = (0..N).map(|at| numbers.get(A + row * N + at) * numbers.get(B + at * N + column));
+        let products =
+            (0..N).map(|at| numbers.get(A + row * N + at) * numbers.get(B + at * N + column));
         numbers.set(PRODUCT + row * N + column, products.sum());
     }
     barrier.wait(TIMEOUT)?;
     if worker == 0 {
-        println!("sum of the product: {}", numbers.iter().skip(PRODUCT).sum::<f64>());
+        println!(
+            "sum of the product: {}",
+            numbers.iter().skip(PRODUCT).sum::<f64>()
+        );
     }
     Ok(())
 }

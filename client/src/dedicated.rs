@@ -19,8 +19,8 @@ use crate::{Cluster, Error, Space};
 
 /// A connection to one server for one caller; made by [`Cluster::dedicated`].
 ///
-/// Writes are sent without waiting for replies. Control calls are executed after all earlier writes. Nothing is retried:
-/// after an error, discard the connection and open another one.
+/// Writes are sent without waiting for replies. Control calls are executed after all earlier
+/// writes. Nothing is retried: after an error, discard the connection and open another one.
 #[derive(Debug)]
 pub struct DedicatedConnection {
     label: ServerLabel,
@@ -48,10 +48,13 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`Error::Usage`] on a [handle](Cluster::open), because the connection uses the addresses of the whole cluster.
+    /// [`Error::Usage`] on a [handle](Cluster::open), because the connection uses the addresses of
+    /// the whole cluster.
     pub fn dedicated(&self, server: u32) -> Result<DedicatedConnection, Error> {
         if self.handle().is_some() {
-            return Err(Error::Usage("a handle has no dedicated connections: use the whole cluster".to_owned()));
+            return Err(Error::Usage(
+                "a handle has no dedicated connections: use the whole cluster".to_owned(),
+            ));
         }
         let pool = self.listed_pool(server)?;
         Ok(DedicatedConnection {
@@ -69,20 +72,36 @@ impl Cluster {
 impl DedicatedConnection {
     /// The server's part of the handshake, with its restore epoch, incarnation and segment id.
     pub fn welcome(&self) -> &Welcome {
-        self.connection.as_ref().expect("present until drop").welcome()
+        self.connection
+            .as_ref()
+            .expect("present until drop")
+            .welcome()
     }
 
     /// Waits until all writes are executed, then sends a control request and returns its reply.
-    pub fn call<Q: Serialize, A: DeserializeOwned>(&mut self, kind: Kind, request: &Q) -> Result<A, Error> {
+    pub fn call<Q: Serialize, A: DeserializeOwned>(
+        &mut self,
+        kind: Kind,
+        request: &Q,
+    ) -> Result<A, Error> {
         self.finish()?;
         let deadline = Instant::now() + self.timeout;
-        let result = self.connection()?.control(kind, control::encode(request), deadline);
+        let result = self
+            .connection()?
+            .control(kind, control::encode(request), deadline);
         result.map_err(|error| self.error_after_change(error))
     }
 
-    /// Sends a control request with an empty reply. Returns after sending, and a later call may report the failure.
+    /// Sends a control request with an empty reply. Returns after sending, and a later call may
+    /// report the failure.
     pub fn start<Q: Serialize>(&mut self, kind: Kind, request: &Q) -> Result<(), Error> {
-        self.send(&OutgoingRequest::from_bytes(0, kind, control::encode(request), 0, true))?;
+        self.send(&OutgoingRequest::from_bytes(
+            0,
+            kind,
+            control::encode(request),
+            0,
+            true,
+        ))?;
         self.flush()
     }
 
@@ -95,7 +114,9 @@ impl DedicatedConnection {
     ///
     /// Returns after sending. A later call may report the failure.
     pub fn write(&mut self, addr: u64, data: &[u8]) -> Result<(), Error> {
-        for ServerRange { addr: at, len, .. } in self.check_range(addr, data.len() as u64)?.pieces(MAX_PART) {
+        for ServerRange { addr: at, len, .. } in
+            self.check_range(addr, data.len() as u64)?.pieces(MAX_PART)
+        {
             let from = (at - addr) as usize;
             let data = &data[from..from + len as usize];
             self.send(&OutgoingRequest::new(0, Request::Write { addr: at, data }))?;
@@ -103,7 +124,8 @@ impl DedicatedConnection {
         Ok(())
     }
 
-    /// Writes `byte` to each of the `len` bytes from `addr` on, which must all be on this server. Returns after sending.
+    /// Writes `byte` to each of the `len` bytes from `addr` on, which must all be on this server.
+    /// Returns after sending.
     pub fn fill(&mut self, addr: u64, len: u64, byte: u8) -> Result<(), Error> {
         for ServerRange { addr, len, .. } in self.check_range(addr, len)?.pieces(limits::MAX_SPAN) {
             self.send(&OutgoingRequest::new(0, Request::Fill { addr, len, byte }))?;
@@ -111,10 +133,18 @@ impl DedicatedConnection {
         Ok(())
     }
 
-    /// Sends a change of zero bytes, which tells the server that changes follow. Returns after sending.
+    /// Sends a change of zero bytes, which tells the server that changes follow. Returns after
+    /// sending.
     pub fn change_nothing(&mut self) -> Result<(), Error> {
         let addr = u64::from(self.label.server) * self.space.k();
-        self.send(&OutgoingRequest::new(0, Request::Fill { addr, len: 0, byte: 0 }))
+        self.send(&OutgoingRequest::new(
+            0,
+            Request::Fill {
+                addr,
+                len: 0,
+                byte: 0,
+            },
+        ))
     }
 
     /// Waits until everything sent so far is executed.
@@ -132,7 +162,9 @@ impl DedicatedConnection {
         let start = u64::from(self.label.server) * self.space.k();
         if len > 0 && (addr < start || range.end() > start + self.space.k()) {
             let server = self.label.server;
-            return Err(Error::Usage(format!("address {addr} + {len} bytes is not all on server {server}")));
+            return Err(Error::Usage(format!(
+                "address {addr} + {len} bytes is not all on server {server}"
+            )));
         }
         Ok(range)
     }
@@ -146,7 +178,11 @@ impl DedicatedConnection {
         let id = self.connection()?.next_id();
         let sent = self.connection()?.send(id, request);
         self.window.add(request_len, reply_len);
-        self.in_flight.push_back(InFlight { id, kind: request.kind, frame_lens: (request_len, reply_len) });
+        self.in_flight.push_back(InFlight {
+            id,
+            kind: request.kind,
+            frame_lens: (request_len, reply_len),
+        });
         sent.map_err(|error| self.label.no_reply(error, true, self.timeout))
     }
 
@@ -156,7 +192,14 @@ impl DedicatedConnection {
     }
 
     fn receive(&mut self) -> Result<(), Error> {
-        let Some(InFlight { id, kind, frame_lens }) = self.in_flight.pop_front() else { return Ok(()) };
+        let Some(InFlight {
+            id,
+            kind,
+            frame_lens,
+        }) = self.in_flight.pop_front()
+        else {
+            return Ok(());
+        };
         self.window.remove(frame_lens.0, frame_lens.1);
         let deadline = Instant::now() + self.timeout;
         let received = self.connection()?.receive(id, kind, deadline).map(drop);

@@ -1,6 +1,7 @@
 //! Errors, sorted by what the caller can do about them.
 //!
-//! [`Error::outcome`] tells whether a failed call may have changed memory. An error never stands for a success.
+//! [`Error::outcome`] tells whether a failed call may have changed memory. An error never stands
+//! for a success.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use crate::records::Records;
 
 /// Reason for which a call failed. Each variant says what the caller should do.
 ///
-/// Variants about one server carry a [`ServerError`], which [`Error::server`] returns for all of them.
+/// Variants about one server carry a [`ServerError`], which [`Error::server`] returns for all of
+/// them.
 ///
 /// ```no_run
 /// use mcomp_client::{Cluster, Error};
@@ -38,8 +40,11 @@ use crate::records::Records;
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The range is not in the address space, or not in the allocation of a handle. Fix the address or the length; nothing was sent.
-    #[error("address {addr} + {len} bytes is outside the address space of {size} bytes (0..{size})")]
+    /// The range is not in the address space, or not in the allocation of a handle. Fix the address
+    /// or the length; nothing was sent.
+    #[error(
+        "address {addr} + {len} bytes is outside the address space of {size} bytes (0..{size})"
+    )]
     OutOfRange {
         /// Requested address.
         addr: u64,
@@ -56,7 +61,8 @@ pub enum Error {
         /// Size of the atomic or of the element in bytes.
         align: u64,
     },
-    /// The range is larger than this machine or the protocol allows in one call. Use smaller ranges; nothing was sent.
+    /// The range is larger than this machine or the protocol allows in one call. Use smaller
+    /// ranges; nothing was sent.
     #[error("{len} bytes are more than one call can hold, at most {max}: use smaller ranges")]
     TooLarge {
         /// Requested length in bytes.
@@ -64,10 +70,12 @@ pub enum Error {
         /// Maximum in bytes.
         max: u64,
     },
-    /// The [`Options`](crate::Options) are contradictory, or do not fit the cluster. Fix them; nothing was sent.
+    /// The [`Options`](crate::Options) are contradictory, or do not fit the cluster. Fix them;
+    /// nothing was sent.
     #[error("{0}")]
     Options(String),
-    /// A file that the [`Options`](crate::Options) name cannot be read. Check its path and permissions.
+    /// A file that the [`Options`](crate::Options) name cannot be read. Check its path and
+    /// permissions.
     #[error("{0}")]
     File(String),
     /// The call makes no sense for this cluster. Fix the call; nothing was sent.
@@ -76,71 +84,86 @@ pub enum Error {
     /// The memory cannot be mapped, or its mapping has ended. The message says what to do.
     #[error(transparent)]
     Map(Arc<MapError>),
-    /// The server cannot be reached, or cannot serve requests now. Retry later; the call had no effect.
+    /// The server cannot be reached, or cannot serve requests now. Retry later; the call had no
+    /// effect.
     #[error("server {} at {} is unavailable: {}", .0.server, .0.address, .0.message)]
     Unavailable(Box<ServerError>),
-    /// No reply arrived in time. Retry, or raise [`Options::timeout`](crate::Options::timeout); the call had no effect.
+    /// No reply arrived in time. Retry, or raise [`Options::timeout`](crate::Options::timeout); the
+    /// call had no effect.
     #[error("server {} at {} timed out: {}", .0.server, .0.address, .0.message)]
     Timeout(Box<ServerError>),
-    /// The call may have changed memory in whole, in part, or not at all. Read the memory before repeating the call.
+    /// The call may have changed memory in whole, in part, or not at all. Read the memory before
+    /// repeating the call.
     ///
     /// Only this error and [`Error::Cancelled`] can have [`Outcome::Unknown`].
     #[error("outcome unknown at server {} at {}: {}", .0.server, .0.address, .0.message)]
     Unknown(Box<ServerError>),
-    /// The program cancelled the call with [`Options::cancellation`](crate::Options::cancellation). The outcome tells whether
-    /// the call may have changed memory.
+    /// The program cancelled the call with [`Options::cancellation`](crate::Options::cancellation).
+    /// The outcome tells whether the call may have changed memory.
     #[error("the program has cancelled the call, which {}", match .0 {
         Outcome::Fail => "had no effect",
         Outcome::Unknown => "may have had an effect",
     })]
     Cancelled(Outcome),
-    /// The memory was restored from a snapshot, or lost with its server, since this cluster connected.
+    /// The memory was restored from a snapshot, or lost with its server, since this cluster
+    /// connected.
     ///
-    /// Discard what the program computed from the old memory, call [`Cluster::reconnect`](crate::Cluster::reconnect),
-    /// and start again. All calls fail until then.
+    /// Discard what the program computed from the old memory, call
+    /// [`Cluster::reconnect`](crate::Cluster::reconnect), and start again. All calls fail until
+    /// then.
     #[error("server {} at {}: {}", .0.server, .0.address, .0.message)]
     StaleEpoch(Box<ServerError>),
-    /// [`Cluster::reconnect`](crate::Cluster::reconnect) was called during the call, or after its handle was opened. Open the
-    /// name again, and repeat the call if it still makes sense for the present memory.
-    #[error("the cluster was reconnected during this call, or after its allocation was opened: open it again")]
+    /// [`Cluster::reconnect`](crate::Cluster::reconnect) was called during the call, or after its
+    /// handle was opened. Open the name again, and repeat the call if it still makes sense for the
+    /// present memory.
+    #[error(
+        "the cluster was reconnected during this call, or after its allocation was opened: open \
+         it again"
+    )]
     Reconnected,
     /// A limit of the server is reached. Retry a little later; the call had no effect.
     #[error("server {} at {} is busy: {}", .0.server, .0.address, .0.message)]
     Busy(Box<ServerError>),
-    /// A restore is in progress, or was interrupted and must be repeated. Retry after it; the call had no effect.
+    /// A restore is in progress, or was interrupted and must be repeated. Retry after it; the call
+    /// had no effect.
     #[error("server {} at {} is being restored: {}", .0.server, .0.address, .0.message)]
     Restoring(Box<ServerError>),
-    /// The server has lost its memory, for example because its machine was restarted. Restore a snapshot, or accept the
-    /// loss with `mcomp member accept-loss`; the call had no effect.
+    /// The server has lost its memory, for example because its machine was restarted. Restore a
+    /// snapshot, or accept the loss with `mcomp member accept-loss`; the call had no effect.
     #[error("server {} at {} has lost its memory: {}", .0.server, .0.address, .0.message)]
     MemoryLost(Box<ServerError>),
-    /// A block is torn: its server was killed during a write, and could not repair it. Write the whole block, or restore a
-    /// snapshot.
+    /// A block is torn: its server was killed during a write, and could not repair it. Write the
+    /// whole block, or restore a snapshot.
     #[error("server {} at {}: {}", .0.server, .0.address, .0.message)]
     Torn(Box<ServerError>),
-    /// The [`Role`](crate::Role) of this client does not allow the request, or authentication failed. Check the role and
-    /// the secret.
+    /// The [`Role`](crate::Role) of this client does not allow the request, or authentication
+    /// failed. Check the role and the secret.
     #[error("server {} at {} does not permit this: {}", .0.server, .0.address, .0.message)]
     Denied(Box<ServerError>),
-    /// The server at this address belongs to another cluster, or has another mcomp.cfg. Fix the configuration.
+    /// The server at this address belongs to another cluster, or has another mcomp.cfg. Fix the
+    /// configuration.
     #[error("server {} at {} belongs to another cluster or configuration: {}", .0.server, .0.address, .0.message)]
     WrongCluster(Box<ServerError>),
-    /// The process at this address does not speak this version of the protocol. Check the address and both versions.
+    /// The process at this address does not speak this version of the protocol. Check the address
+    /// and both versions.
     #[error("server {} at {} breaks the protocol: {}", .0.server, .0.address, .0.message)]
     Protocol(Box<ServerError>),
     /// A checksum did not match: bytes were damaged on the network. Retry; the call had no effect.
     #[error("server {} at {}: damaged in transit: {}", .0.server, .0.address, .0.message)]
     Corrupt(Box<ServerError>),
-    /// The server rejected the request for another reason, which the status names. The call had no effect.
+    /// The server rejected the request for another reason, which the status names. The call had no
+    /// effect.
     ///
     /// [`Status::Fenced`]: the memory is leased to another session, or the lease or lock behind
     /// [`Cluster::fenced`](crate::Cluster::fenced) has ended. Stop using the memory.
     #[error("server {} at {} refused ({status}): {}", .1.server, .1.address, .1.message, status = .0)]
     Rejected(Status, Box<ServerError>),
-    /// The servers rejected a command or query about allocations, sessions, leases or locks. The status tells why: for
-    /// example, [`Status::Locked`] after waiting for a lock in vain. The call had no effect.
+    /// The servers rejected a command or query about allocations, sessions, leases or locks. The
+    /// status tells why: for example, [`Status::Locked`] after waiting for a lock in vain. The call
+    /// had no effect.
     ///
-    /// [`Status::NotFound`] from a [handle](crate::Cluster::open): its allocation has ended. Open the name again.
+    /// [`Status::NotFound`] from a [handle](crate::Cluster::open): its allocation has ended. Open
+    /// the name again.
     #[error("{message}")]
     Metadata {
         /// Reason as a code.
@@ -177,9 +200,11 @@ pub struct ServerError {
 pub enum Cause {
     /// No process listens on the address. Start it.
     NoListener,
-    /// The memory of the server is new, and the other replicas have not rebuilt it. `mcomp health` tells whether they can.
+    /// The memory of the server is new, and the other replicas have not rebuilt it. `mcomp health`
+    /// tells whether they can.
     NewMemory,
-    /// The server is being moved to another machine, and the move is not decided yet. `mcomp member ls` shows it.
+    /// The server is being moved to another machine, and the move is not decided yet.
+    /// `mcomp member ls` shows it.
     Moving,
     /// The server was removed from the cluster.
     Removed,
@@ -202,7 +227,9 @@ const _: () = assert!(size_of::<Error>() <= 32);
 impl Error {
     /// Error of a read into a read-only mapping.
     pub(crate) fn read_only_buffer() -> Error {
-        Error::Usage("the buffer lies in a read-only mapping: map the memory for writing".to_owned())
+        Error::Usage(
+            "the buffer lies in a read-only mapping: map the memory for writing".to_owned(),
+        )
     }
 
     /// Stable name of the error, for JSON and logs.
@@ -243,7 +270,10 @@ impl Error {
 
     /// Whether the call had no effect, for a reason that ends when a server has started.
     pub(crate) fn is_passing(&self) -> bool {
-        matches!(self, Error::Unavailable(_) | Error::Busy(_) | Error::Timeout(_))
+        matches!(
+            self,
+            Error::Unavailable(_) | Error::Busy(_) | Error::Timeout(_)
+        )
     }
 
     /// The same error for a call that may have had an effect.
@@ -285,7 +315,10 @@ impl Error {
         match self {
             Error::Unknown(_) | Error::Cancelled(Outcome::Unknown) => 2,
             Error::Cancelled(Outcome::Fail) => 130,
-            Error::OutOfRange { .. } | Error::Unaligned { .. } | Error::TooLarge { .. } | Error::Usage(_) => 64,
+            Error::OutOfRange { .. }
+            | Error::Unaligned { .. }
+            | Error::TooLarge { .. }
+            | Error::Usage(_) => 64,
             Error::Torn(_) | Error::Corrupt(_) => 65,
             Error::Unavailable(_) | Error::MemoryLost(_) => 69,
             Error::Io { .. } | Error::File(_) => 74,
@@ -307,7 +340,11 @@ impl Error {
                 Status::Unavailable | Status::MemoryLost => 69,
                 Status::Full => 73,
                 Status::LocalIo => 74,
-                Status::CutAborted | Status::Fenced | Status::StaleEpoch | Status::NoLease | Status::NoSession => 75,
+                Status::CutAborted
+                | Status::Fenced
+                | Status::StaleEpoch
+                | Status::NoLease
+                | Status::NoSession => 75,
                 Status::Restoring => 75,
                 Status::Malformed | Status::UnknownKind | Status::Version => 76,
                 Status::Denied => 77,
@@ -332,13 +369,18 @@ impl From<Cancelled> for Error {
 impl From<Error> for io::Error {
     fn from(error: Error) -> io::Error {
         let kind = match &error {
-            Error::OutOfRange { .. } | Error::Unaligned { .. } | Error::TooLarge { .. } => io::ErrorKind::InvalidInput,
+            Error::OutOfRange { .. } | Error::Unaligned { .. } | Error::TooLarge { .. } => {
+                io::ErrorKind::InvalidInput
+            }
             Error::Options(_) | Error::Usage(_) => io::ErrorKind::InvalidInput,
             Error::Unavailable(_) => io::ErrorKind::NotConnected,
             Error::Timeout(_) => io::ErrorKind::TimedOut,
             Error::Denied(_) => io::ErrorKind::PermissionDenied,
             Error::Torn(_) | Error::Corrupt(_) | Error::Protocol(_) => io::ErrorKind::InvalidData,
-            Error::Metadata { status: Status::NotFound, .. } => io::ErrorKind::NotFound,
+            Error::Metadata {
+                status: Status::NotFound,
+                ..
+            } => io::ErrorKind::NotFound,
             Error::Io { source, .. } => source.kind(),
             _ => io::ErrorKind::Other,
         };
@@ -362,12 +404,18 @@ enum LabelAddress {
 
 impl ServerLabel {
     pub(crate) fn new(server: u32, records: Arc<ArcSwap<Records>>) -> ServerLabel {
-        ServerLabel { server, address: LabelAddress::Listed(records) }
+        ServerLabel {
+            server,
+            address: LabelAddress::Listed(records),
+        }
     }
 
     /// A label whose address never changes.
     pub(crate) fn fixed(server: u32, address: &str) -> ServerLabel {
-        ServerLabel { server, address: LabelAddress::Fixed(address.to_owned()) }
+        ServerLabel {
+            server,
+            address: LabelAddress::Fixed(address.to_owned()),
+        }
     }
 
     pub(crate) fn address(&self) -> String {
@@ -383,7 +431,12 @@ impl ServerLabel {
 
     /// Contents of an error with a known cause.
     pub(crate) fn error_with(&self, cause: Cause, message: impl Into<String>) -> Box<ServerError> {
-        Box::new(ServerError { server: self.server, address: self.address(), message: message.into(), cause })
+        Box::new(ServerError {
+            server: self.server,
+            address: self.address(),
+            message: message.into(),
+            cause,
+        })
     }
 
     /// Error for a request that the server rejected with a status.
@@ -405,9 +458,13 @@ impl ServerLabel {
             Status::Unavailable | Status::Stopping | Status::Moved => Error::Unavailable(error),
             Status::Checksum => Error::Corrupt(error),
             // All servers would say the same, so the text does not name this one.
-            Status::NotFound => Error::Metadata { status, message: error.message },
+            Status::NotFound => Error::Metadata {
+                status,
+                message: error.message,
+            },
             Status::ResultLost | Status::Unknown | Status::RetryExpired => Error::Unknown(error),
-            // The client checks and splits each request before sending it, so the two sides disagree about the rules.
+            // The client checks and splits each request before sending it, so the two sides
+            // disagree about the rules.
             Status::Malformed
             | Status::OutOfRange
             | Status::Unaligned
@@ -423,11 +480,15 @@ impl ServerLabel {
         match error {
             CallError::Cancelled(_) if may_be_done => Error::Cancelled(Outcome::Unknown),
             CallError::Cancelled(cancelled) => cancelled.into(),
-            CallError::TimedOut(_) if may_be_done => self.unknown(format!("no reply within {timeout:?}")),
+            CallError::TimedOut(_) if may_be_done => {
+                self.unknown(format!("no reply within {timeout:?}"))
+            }
             error if may_be_done => self.unknown(error.to_string()),
             CallError::TimedOut(_) => self.timeout(format!("no reply within {timeout:?}")),
             CallError::Lost(source) => self.unavailable(source.to_string()),
-            CallError::Frame(error @ FrameError::BodyChecksum { .. }) => Error::Corrupt(self.error(error.to_string())),
+            CallError::Frame(error @ FrameError::BodyChecksum { .. }) => {
+                Error::Corrupt(self.error(error.to_string()))
+            }
             CallError::Rejected { status, message } => self.rejected(status, message),
             error => self.protocol(error.to_string()),
         }
@@ -445,7 +506,9 @@ impl ServerLabel {
                 }
                 _ => self.unavailable(source.to_string()),
             },
-            ConnectError::Rejected { status, message, .. } => self.rejected(status, message),
+            ConnectError::Rejected {
+                status, message, ..
+            } => self.rejected(status, message),
             ConnectError::Cancelled(cancelled) => cancelled.into(),
             error => self.protocol(error.to_string()),
         }
@@ -458,7 +521,10 @@ impl ServerLabel {
 
     /// Error for a server that is no longer on the list.
     pub(crate) fn removed(&self) -> Error {
-        Error::Unavailable(self.error_with(Cause::Removed, "it is no member of the cluster: see `mcomp member ls`"))
+        Error::Unavailable(self.error_with(
+            Cause::Removed,
+            "it is no member of the cluster: see `mcomp member ls`",
+        ))
     }
 
     /// Error for a server whose cluster is not that of `other`.
@@ -466,7 +532,8 @@ impl ServerLabel {
         let server = other.server;
         let address = other.address();
         let message = format!(
-            "the cluster of server {server} at {address} is another one with the same name: correct the addresses in mcomp.cfg"
+            "the cluster of server {server} at {address} is another one with the same name: \
+             correct the addresses in mcomp.cfg"
         );
         self.rejected(Status::WrongCluster, message)
     }
@@ -488,11 +555,13 @@ impl ServerLabel {
 
     /// Error for a call after a restore, or after the server lost its memory.
     pub(crate) fn stale_epoch(&self) -> Error {
-        let message = "the memory was restored or lost since this program connected: reconnect to continue";
+        let message =
+            "the memory was restored or lost since this program connected: reconnect to continue";
         Error::StaleEpoch(self.error(message))
     }
 
-    /// Turns the failure of one part of a call into that of the whole call, of which another part changed memory.
+    /// Turns the failure of one part of a call into that of the whole call, of which another part
+    /// changed memory.
     pub(crate) fn partly_done(&self, error: Error) -> Error {
         match error {
             error @ (Error::Unknown(_) | Error::Cancelled(_)) => error.into_unknown(self),
@@ -512,19 +581,32 @@ mod tests {
     #[test]
     fn errors_name_the_server_and_its_address() {
         // An allocation ends for all servers.
-        for &status in Status::ALL.iter().filter(|status| **status != Status::NotFound) {
+        for &status in Status::ALL
+            .iter()
+            .filter(|status| **status != Status::NotFound)
+        {
             let error = label().rejected(status, "because");
             let text = error.to_string();
-            assert!(text.contains("server 3 at 10.0.0.3:7401"), "{status}: {text}");
+            assert!(
+                text.contains("server 3 at 10.0.0.3:7401"),
+                "{status}: {text}"
+            );
             assert_eq!(error.server().map(|error| error.server), Some(3));
-            let is_unknown = matches!(status, Status::ResultLost | Status::Unknown | Status::RetryExpired);
+            let is_unknown = matches!(
+                status,
+                Status::ResultLost | Status::Unknown | Status::RetryExpired
+            );
             assert_eq!(error.outcome() == Outcome::Unknown, is_unknown, "{status}");
         }
     }
 
     #[test]
     fn a_rejection_has_the_cause_that_its_server_wrote() {
-        let cause = |message| label().rejected(Status::Unavailable, message).server_cause();
+        let cause = |message| {
+            label()
+                .rejected(Status::Unavailable, message)
+                .server_cause()
+        };
         assert_eq!(cause(NewMemory::NotJoined.message()), Cause::NewMemory);
         assert_eq!(cause(NewMemory::NotRebuilt.message()), Cause::NewMemory);
         assert_eq!(cause("Connection refused"), Cause::Other);
@@ -542,27 +624,46 @@ mod tests {
         assert_eq!(code(Status::WrongCluster), 76);
         assert_eq!(code(Status::Full), 73);
         assert_eq!(code(Status::ResultLost), 2);
-        assert_eq!(Error::from(OutOfRange { addr: 1, len: 2, size: 3 }).exit_code(), 64);
+        assert_eq!(
+            Error::from(OutOfRange {
+                addr: 1,
+                len: 2,
+                size: 3
+            })
+            .exit_code(),
+            64
+        );
     }
 
     #[test]
     fn a_cancelled_call_keeps_its_kind() {
-        let cancelled = |may_be_done| label().no_reply(Cancelled.into(), may_be_done, Duration::ZERO);
+        let cancelled =
+            |may_be_done| label().no_reply(Cancelled.into(), may_be_done, Duration::ZERO);
         for (error, outcome, code) in [
             (cancelled(false), Outcome::Fail, 130),
             (cancelled(true), Outcome::Unknown, 2),
             (label().partly_done(cancelled(false)), Outcome::Unknown, 2),
         ] {
-            assert_eq!((error.kind(), error.outcome(), error.exit_code()), ("cancelled", outcome, code));
+            assert_eq!(
+                (error.kind(), error.outcome(), error.exit_code()),
+                ("cancelled", outcome, code)
+            );
         }
     }
 
     #[test]
     fn a_timeout_is_unknown_if_a_change_was_sent() {
         let second = Duration::from_secs(1);
-        let timeout = |may_be_done| label().no_reply(CallError::TimedOut(second), may_be_done, second);
-        assert_eq!((timeout(false).kind(), timeout(false).exit_code()), ("timeout", 124));
-        assert_eq!((timeout(true).kind(), timeout(true).exit_code()), ("unknown", 2));
+        let timeout =
+            |may_be_done| label().no_reply(CallError::TimedOut(second), may_be_done, second);
+        assert_eq!(
+            (timeout(false).kind(), timeout(false).exit_code()),
+            ("timeout", 124)
+        );
+        assert_eq!(
+            (timeout(true).kind(), timeout(true).exit_code()),
+            ("unknown", 2)
+        );
         let busy = label().rejected(Status::Busy, "cap");
         assert_eq!(label().partly_done(busy).outcome(), Outcome::Unknown);
     }

@@ -2,27 +2,34 @@
 //!
 //! Servers check each request of a handle by its generation. Two things remain for the client:
 //!
-//! - **No request precedes AWAIT.** A server that is late has not zeroed the memory yet, so the bytes there still belong to the
-//!   previous owner.
-//! - **Reads from a segment** reach no server. The segment has a word, `ended`, that changes before memory gets another owner.
+//! - **No request precedes AWAIT.** A server that is late has not zeroed the memory yet, so the
+//!   bytes there still belong to the previous owner.
+//! - **Reads from a segment** reach no server. The segment has a word, `ended`, that changes before
+//!   memory gets another owner.
 //!
-//! Example: a handle copies 8 bytes, and then finds `ended` = 41. It sends an empty read, which the server accepts. So the
-//! allocation existed after the copy, and the handle remembers 41. Later reads that find 41 need no request. Then another
-//! allocation is freed, and the next read finds 57. That costs one more empty read.
+//! Example: a handle copies 8 bytes, and then finds `ended` = 41. It sends an empty read, which the
+//! server accepts. So the allocation existed after the copy, and the handle remembers 41. Later
+//! reads that find 41 need no request. Then another allocation is freed, and the next read
+//! finds 57. That costs one more empty read.
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use mcomp_wire::meta::Allocation;
 
-/// Key and value of the label of an allocation whose bytes never change. Its handles reject writes and writable mappings.
+/// Key and value of the label of an allocation whose bytes never change. Its handles reject writes
+/// and writable mappings.
 ///
-/// The label comes with [`Session::publish`](crate::Session::publish), after the bytes. Plain addresses are not checked.
+/// The label comes with [`Session::publish`](crate::Session::publish), after the bytes. Plain
+/// addresses are not checked.
 pub const IMMUTABLE: (&str, &str) = ("access", "immutable");
 
 /// Whether an allocation has the label [`IMMUTABLE`].
 pub(crate) fn is_immutable(allocation: &Allocation) -> bool {
-    allocation.labels.iter().any(|(key, value)| (key.as_str(), value.as_str()) == IMMUTABLE)
+    allocation
+        .labels
+        .iter()
+        .any(|(key, value)| (key.as_str(), value.as_str()) == IMMUTABLE)
 }
 
 /// In place of a value of `ended`: no server has confirmed the allocation yet.
@@ -42,9 +49,11 @@ pub(crate) struct Handle {
 /// The memory of an allocation on one server.
 #[derive(Debug)]
 struct Part {
-    /// Whether the server has zeroed the memory. Release and Acquire, so that reads from the segment see the zeros.
+    /// Whether the server has zeroed the memory. Release and Acquire, so that reads from the
+    /// segment see the zeros.
     is_ready: AtomicBool,
-    /// A value of `ended` after which the server has confirmed the allocation. Relaxed: each stored value stays valid.
+    /// A value of `ended` after which the server has confirmed the allocation. Relaxed: each stored
+    /// value stays valid.
     confirmed: AtomicU64,
 }
 
@@ -55,7 +64,10 @@ impl Handle {
         let is_ready = allocation.ready_at == 0;
         // A split allocation may leave out servers, for which no call waits.
         let is_ready_on = |server| is_ready || servers.binary_search(&server).is_err();
-        let part = |server| Part { is_ready: is_ready_on(server).into(), confirmed: UNCONFIRMED.into() };
+        let part = |server| Part {
+            is_ready: is_ready_on(server).into(),
+            confirmed: UNCONFIRMED.into(),
+        };
         let first_server = servers[0];
         let last_server = servers[servers.len() - 1];
         let is_immutable = is_immutable(&allocation);
@@ -95,13 +107,15 @@ impl Handle {
         }
     }
 
-    /// Whether bytes from the segment of `server` belong to the allocation, if `ended` was loaded after them.
+    /// Whether bytes from the segment of `server` belong to the allocation, if `ended` was loaded
+    /// after them.
     #[inline]
     pub(crate) fn is_confirmed(&self, server: u32, ended: u64) -> bool {
         self.part(server).confirmed.load(Relaxed) == ended
     }
 
-    /// Remembers a value of `ended` that was loaded *before* the server has confirmed the allocation.
+    /// Remembers a value of `ended` that was loaded *before* the server has confirmed the
+    /// allocation.
     pub(crate) fn set_confirmed(&self, server: u32, ended: u64) {
         self.part(server).confirmed.store(ended, Relaxed);
     }

@@ -1,4 +1,5 @@
-//! Order of the replicas for a request: a server that did not reply is tried last until it replies again.
+//! Order of the replicas for a request: a server that did not reply is tried last until it replies
+//! again.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,7 +8,8 @@ use rustix::time::{ClockId, clock_gettime};
 /// Interval at which a server that did not reply is asked again.
 const PROBE_INTERVAL_MS: u64 = 1000;
 
-/// Milliseconds since the machine started, up to 10 ms old. Costs a few nanoseconds and no system call.
+/// Milliseconds since the machine started, up to 10 ms old. Costs a few nanoseconds and no system
+/// call.
 #[inline]
 pub(crate) fn now_ms() -> u64 {
     let now = clock_gettime(ClockId::MonotonicCoarse);
@@ -34,7 +36,8 @@ impl ServerHealth {
         self.probe_at_ms.load(Ordering::Relaxed) == 0
     }
 
-    /// Whether the caller must ask the server in the background if it replies again. Only one caller per interval gets `true`.
+    /// Whether the caller must ask the server in the background if it replies again. Only one
+    /// caller per interval gets `true`.
     pub(crate) fn take_probe(&self) -> bool {
         let at = self.probe_at_ms.load(Ordering::Relaxed);
         if at == 0 {
@@ -42,12 +45,17 @@ impl ServerHealth {
         }
         let now = now_ms();
         let next = now + PROBE_INTERVAL_MS;
-        now >= at && self.probe_at_ms.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+        now >= at
+            && self
+                .probe_at_ms
+                .compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed)
+                .is_ok()
     }
 
     /// Notes that the server did not reply. It is tried last until it replies.
     pub(crate) fn record_failure(&self) {
-        self.probe_at_ms.store(now_ms() + PROBE_INTERVAL_MS, Ordering::Relaxed);
+        self.probe_at_ms
+            .store(now_ms() + PROBE_INTERVAL_MS, Ordering::Relaxed);
     }
 
     /// Notes that the server replied.

@@ -1,13 +1,14 @@
 //! Translation from the addresses of calls to addresses in the cluster.
 //!
-//! The memory of a [`Cluster`](crate::Cluster) is a sequence of extents. The whole address space and an ordinary allocation have
-//! one. A split allocation has several, on any servers in any order.
+//! The memory of a [`Cluster`](crate::Cluster) is a sequence of extents. The whole address space
+//! and an ordinary allocation have one. A split allocation has several, on any servers in any
+//! order.
 //!
-//! Example: the extents are 8192 bytes at address 40960, and 4096 bytes at address 0. The 16 bytes at offset 8184 are then two
-//! pieces: 8 bytes at address 49144, and 8 bytes at address 0.
+//! Example: the extents are 8192 bytes at address 40960, and 4096 bytes at address 0. The 16 bytes
+//! at offset 8184 are then two pieces: 8 bytes at address 49144, and 8 bytes at address 0.
 //!
-//! Each call gets its addresses from [`Layout::locate`]. The result has pieces and no address of its own, so no call can take
-//! a split allocation for a contiguous range.
+//! Each call gets its addresses from [`Layout::locate`]. The result has pieces and no address of
+//! its own, so no call can take a split allocation for a contiguous range.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,24 +45,45 @@ pub(crate) struct Located<'a> {
 }
 
 impl Layout {
-    /// The whole address space. It may have more servers than the cluster, whose present size the caller checks.
+    /// The whole address space. It may have more servers than the cluster, whose present size the
+    /// caller checks.
     pub(crate) fn whole(space: Space) -> Layout {
-        Layout { first: space.whole(), split: None, size: space.size() }
+        Layout {
+            first: space.whole(),
+            split: None,
+            size: space.size(),
+        }
     }
 
     /// The bytes of an allocation. It may come from a peer or from the program, so it is checked.
     pub(crate) fn of(allocation: &Allocation, space: Space) -> Result<Layout, Error> {
-        let Allocation { addr, size, capacity, generation, ref extents, .. } = *allocation;
+        let Allocation {
+            addr,
+            size,
+            capacity,
+            generation,
+            ref extents,
+            ..
+        } = *allocation;
         if generation == 0 || size > capacity || !are_extents(extents, addr, size, capacity) {
-            return Err(Error::Usage(format!("no server has returned this allocation: {allocation:?}")));
+            return Err(Error::Usage(format!(
+                "no server has returned this allocation: {allocation:?}"
+            )));
         }
         let mut placed = Vec::new();
         let mut offset = 0;
         for (addr, len) in allocation.ranges() {
-            placed.push(PlacedExtent { offset, range: space.check(addr, len)? });
+            placed.push(PlacedExtent {
+                offset,
+                range: space.check(addr, len)?,
+            });
             offset += len;
         }
-        Ok(Layout { first: placed[0].range, split: allocation.is_split().then(|| placed.into()), size })
+        Ok(Layout {
+            first: placed[0].range,
+            split: allocation.is_split().then(|| placed.into()),
+            size,
+        })
     }
 
     pub(crate) fn size(&self) -> u64 {
@@ -76,7 +98,11 @@ impl Layout {
     #[inline(always)]
     pub(crate) fn locate(&self, offset: u64, len: u64) -> Result<Located<'_>, OutOfRange> {
         match self.first.part(offset, len) {
-            Ok(head) => Ok(Located { head, tail: &[], len }),
+            Ok(head) => Ok(Located {
+                head,
+                tail: &[],
+                len,
+            }),
             Err(_) => self.search(offset, len),
         }
     }
@@ -85,16 +111,24 @@ impl Layout {
     fn search(&self, offset: u64, len: u64) -> Result<Located<'_>, OutOfRange> {
         let is_inside = offset.checked_add(len).is_some_and(|end| end <= self.size);
         let Some(extents) = self.split.as_deref().filter(|_| is_inside) else {
-            return Err(OutOfRange { addr: offset, len, size: self.size });
+            return Err(OutOfRange {
+                addr: offset,
+                len,
+                size: self.size,
+            });
         };
-        let (before, tail) = extents.split_at(extents.partition_point(|extent| extent.offset <= offset));
+        let (before, tail) =
+            extents.split_at(extents.partition_point(|extent| extent.offset <= offset));
         let extent = before.last().expect("the first extent has offset 0");
         let skipped = offset - extent.offset;
-        let head = extent.range.part(skipped, len.min(extent.range.len() - skipped))?;
+        let head = extent
+            .range
+            .part(skipped, len.min(extent.range.len() - skipped))?;
         Ok(Located { head, tail, len })
     }
 
-    /// Address in the cluster of the byte at `offset`. Offsets from the end on continue the last extent.
+    /// Address in the cluster of the byte at `offset`. Offsets from the end on continue the last
+    /// extent.
     pub(crate) fn address_of(&self, offset: u64) -> u64 {
         let mut extents = self.split.iter().flat_map(|extents| extents.iter());
         match extents.rfind(|extent| extent.offset <= offset) {
@@ -105,7 +139,8 @@ impl Layout {
 
     /// The address that the byte at `offset` would have if all extents followed the first one.
     ///
-    /// Ranks order the bytes of one allocation, and have their position in the block. They serve no request.
+    /// Ranks order the bytes of one allocation, and have their position in the block. They serve no
+    /// request.
     pub(crate) fn rank_of(&self, offset: u64) -> u64 {
         self.first.addr().saturating_add(offset)
     }
@@ -130,7 +165,8 @@ impl Located<'_> {
         std::iter::once(self.head).chain(tail)
     }
 
-    /// Pieces as for [`AddressRange::pieces`], in the order of the bytes. Their servers may come in any order.
+    /// Pieces as for [`AddressRange::pieces`], in the order of the bytes. Their servers may come in
+    /// any order.
     #[inline(always)]
     pub(crate) fn pieces(self, max: u64) -> impl Iterator<Item = ServerRange> + Clone {
         let mut ranges = self.ranges().skip(1);
@@ -145,17 +181,24 @@ impl Located<'_> {
 
     /// Like [`Located::pieces`], each with its position in the bytes of the call.
     #[inline(always)]
-    pub(crate) fn placed_pieces(self, max: u64) -> impl Iterator<Item = (u64, ServerRange)> + Clone {
+    pub(crate) fn placed_pieces(
+        self,
+        max: u64,
+    ) -> impl Iterator<Item = (u64, ServerRange)> + Clone {
         placed(0, self.pieces(max))
     }
 
     /// The only piece, if there is exactly one.
     #[inline(always)]
     pub(crate) fn single_piece(self, max: u64) -> Option<ServerRange> {
-        self.head.pieces(max).next().filter(|piece| piece.len == self.len)
+        self.head
+            .pieces(max)
+            .next()
+            .filter(|piece| piece.len == self.len)
     }
 
-    /// Like [`Located::placed_pieces`], for each server in rising order. The memory for this is independent of the length.
+    /// Like [`Located::placed_pieces`], for each server in rising order. The memory for this is
+    /// independent of the length.
     pub(crate) fn shares(
         self,
         space: Space,
@@ -167,12 +210,15 @@ impl Located<'_> {
             shares.entry(server).or_default().push((at, range));
         }
         let pieces = move |(at, range): (u64, AddressRange)| placed(at, range.pieces(max));
-        shares.into_iter().map(move |(server, ranges)| (server, ranges.into_iter().flat_map(pieces)))
+        shares
+            .into_iter()
+            .map(move |(server, ranges)| (server, ranges.into_iter().flat_map(pieces)))
     }
 
     /// Whether any byte has one of the `len` addresses from `addr` on.
     pub(crate) fn overlaps(self, addr: u64, len: u64) -> bool {
-        self.ranges().any(|range| range.addr().max(addr) < range.end().min(addr.saturating_add(len)))
+        self.ranges()
+            .any(|range| range.addr().max(addr) < range.end().min(addr.saturating_add(len)))
     }
 }
 

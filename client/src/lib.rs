@@ -1,7 +1,7 @@
 //! Shared memory on several machines: the client library of mcomp.
 //!
-//! The servers of a cluster provide one address space. A [`Cluster`] reads, writes and atomically updates any byte of it, from
-//! any process on any machine.
+//! The servers of a cluster provide one address space. A [`Cluster`] reads, writes and atomically
+//! updates any byte of it, from any process on any machine.
 //!
 //! ```no_run
 //! use mcomp_client::{Cluster, Options, Space};
@@ -19,64 +19,74 @@
 //! # Ok(()) }
 //! ```
 //!
-//! `mcomp config init` and `mcomp up` start such a cluster. Programs usually take the options from its mcomp.cfg, with
-//! [`Cluster::connect`].
+//! `mcomp config init` and `mcomp up` start such a cluster. Programs usually take the options from
+//! its mcomp.cfg, with [`Cluster::connect`].
 //!
 //! # Guarantees
 //!
-//! - A call inside one block of 4 KiB is linearizable. A longer call is a sequence of independent parts.
+//! - A call inside one block of 4 KiB is linearizable. A longer call is a sequence of independent
+//!   parts.
 //! - A request that is resent after a broken connection is executed at most once.
 //! - Every wait for a server ends after [`Options::timeout`].
-//! - A call on a *handle* ([`Cluster::open`]) uses the memory of its allocation or fails, however long a program was stopped.
-//!   Plain addresses are not checked: they reach the present owner of the memory.
+//! - A call on a *handle* ([`Cluster::open`]) uses the memory of its allocation or fails, however
+//!   long a program was stopped. Plain addresses are not checked: they reach the present owner of
+//!   the memory.
 //!
 //! # Servers come and go
 //!
-//! The addresses of the options are only seeds. The client gets the present list of servers from any of them, and follows
-//! added, moved and removed servers while it runs. [`ask_seeds`] starts from one address, without an mcomp.cfg.
+//! The addresses of the options are only seeds. The client gets the present list of servers from
+//! any of them, and follows added, moved and removed servers while it runs. [`ask_seeds`] starts
+//! from one address, without an mcomp.cfg.
 //!
 //! # Threads
 //!
-//! All methods block the calling thread. Any number of threads can share one [`Cluster`]: clone it, or borrow it. Each thread
-//! uses a connection of its own, up to [`Options::max_connections`] for each server. Only a [`Session`] and a
-//! [`Mapping`] have background threads.
+//! All methods block the calling thread. Any number of threads can share one [`Cluster`]: clone it,
+//! or borrow it. Each thread uses a connection of its own, up to [`Options::max_connections`] for
+//! each server. Only a [`Session`] and a [`Mapping`] have background threads.
 //!
-//! The library installs no signal handler and raises no SIGPIPE. Its threads block all signals except their own faults.
+//! The library installs no signal handler and raises no SIGPIPE. Its threads block all signals
+//! except their own faults.
 //!
 //! # Cancelling calls
 //!
-//! A program can end calls that wait, for example after Ctrl-C: see [`Options::cancellation`]. Such a call returns
-//! [`Error::Cancelled`] within 200 ms. Its outcome tells whether the call may have had an effect. Calls that need not wait are
-//! not affected. There are two exceptions: the drop of a [`Mapping`] delivers its stores, and an access to mapped memory waits
-//! for its page. That includes the accesses of a prefetch, of a pin, and of a call whose buffer is mapped.
+//! A program can end calls that wait, for example after Ctrl-C: see [`Options::cancellation`]. Such
+//! a call returns [`Error::Cancelled`] within 200 ms. Its outcome tells whether the call may have
+//! had an effect. Calls that need not wait are not affected. There are two exceptions: the drop of
+//! a [`Mapping`] delivers its stores, and an access to mapped memory waits for its page. That
+//! includes the accesses of a prefetch, of a pin, and of a call whose buffer is mapped.
 //!
 //! # Forked processes
 //!
-//! After a fork, both processes can use the same [`Cluster`]. The new process opens connections of its own. A [`Session`], its
-//! locks and a [`DedicatedConnection`] stay with the parent. In the new process, their methods fail with [`Error::Usage`], and
-//! dropping them has no effect on the parent. A [`Mapping`] stays with the parent too: an access in the new process is a SIGSEGV.
+//! After a fork, both processes can use the same [`Cluster`]. The new process opens connections of
+//! its own. A [`Session`], its locks and a [`DedicatedConnection`] stay with the parent. In the new
+//! process, their methods fail with [`Error::Usage`], and dropping them has no effect on the
+//! parent. A [`Mapping`] stays with the parent too: an access in the new process is a SIGSEGV.
 //!
-//! The new process may close all descriptors between calls, as a daemon does. The library then opens new connections, and neither
-//! uses nor closes the files that have taken the numbers. For that, a request of a forked process has two more system calls.
+//! The new process may close all descriptors between calls, as a daemon does. The library then
+//! opens new connections, and neither uses nor closes the files that have taken the numbers. For
+//! that, a request of a forked process has two more system calls.
 //!
-//! The new process never waits for a lock of the library that another thread held at the fork. It can wait for other locks: those
-//! of getaddrinfo(3), of the program's subscriber for `tracing`, and of `std::thread`. A thread of `std::thread::spawn` never
-//! starts if another one was starting or ending at the fork. The library starts its threads without that lock.
+//! The new process never waits for a lock of the library that another thread held at the fork. It
+//! can wait for other locks: those of getaddrinfo(3), of the program's subscriber for `tracing`,
+//! and of `std::thread`. A thread of `std::thread::spawn` never starts if another one was starting
+//! or ending at the fork. The library starts its threads without that lock.
 //!
-//! A process can also be copied with its virtual machine. A call that was in progress then is executed once for both
-//! copies. Later calls are independent of each other, and the first write of a copy may have an unknown outcome. That needs
-//! random numbers that differ in the copies, as the kernel has them if the machine has a `vmgenid` device. Both copies
-//! lose a [`Session`] within two thirds of its time to live, and neither gets the reply to a command of the other.
-//! Copies with the same network address are not supported.
+//! A process can also be copied with its virtual machine. A call that was in progress then is
+//! executed once for both copies. Later calls are independent of each other, and the first write of
+//! a copy may have an unknown outcome. That needs random numbers that differ in the copies, as the
+//! kernel has them if the machine has a `vmgenid` device. Both copies lose a [`Session`] within two
+//! thirds of its time to live, and neither gets the reply to a command of the other. Copies with
+//! the same network address are not supported.
 //!
 //! # Errors and outcomes
 //!
-//! [`Error`] says for each failure what to do next. [`Error::outcome`] tells whether memory may have changed:
+//! [`Error`] says for each failure what to do next. [`Error::outcome`] tells whether memory may
+//! have changed:
 //! - [`Outcome::Fail`]: the call had no effect, and can be repeated.
 //! - [`Outcome::Unknown`]: the call may have had an effect. Read the memory before repeating it.
 //!
-//! The library retries after broken connections. It does not retry after a restore, an unknown outcome, or if a server is
-//! busy, because only the program knows whether that makes sense.
+//! The library retries after broken connections. It does not retry after a restore, an unknown
+//! outcome, or if a server is busy, because only the program knows whether that makes sense.
 //!
 //! # Where to go next
 //!
@@ -94,7 +104,8 @@
 //! | memory on chosen servers, or split over several | [`split_rows`], [`Cluster::shards`], [`Cluster::local_server`] |
 //! | memory by name, leases, locks, barriers | [`Cluster::session`], [`Session::allocate`], [`Cluster::open`], [`Session::lock`] |
 //!
-//! The examples in `client/examples` are complete programs: a counter, a job queue, and a simulation on several processes.
+//! The examples in `client/examples` are complete programs: a counter, a job queue, and a
+//! simulation on several processes.
 
 // # Locks
 //
@@ -109,10 +120,11 @@
 // | `SessionInner::ended` | whether the session ends |
 // | `RenewedSession::current`, one for each process | the present session |
 //
-// The locks are those of `lock.rs`, the threads those of `mcomp_process::thread`, and `Servers` exists once for each process.
-// So a forked process never waits for a lock of its parent.
+// The locks are those of `lock.rs`, the threads those of `mcomp_process::thread`, and `Servers`
+// exists once for each process. So a forked process never waits for a lock of its parent.
 //
-// Lock-free: `Pool::thread_cache`, `Pool::segment` and `ServerList::records` (swapped pointers), `ReconnectEpoch` (one word).
+// Lock-free: `Pool::thread_cache`, `Pool::segment` and `ServerList::records` (swapped pointers),
+// `ReconnectEpoch` (one word).
 //
 // # Modules
 //
@@ -153,10 +165,13 @@ pub use mapping::pager::PagerRequest;
 pub use mapping::release::{ReleaseGuard, ReleaseMapping};
 pub use mcomp_net::Cancellation;
 pub use mcomp_pager::{
-    Element, MachinePager, MapError, MappedMemory, PinnedPages, Traffic, View, available_userfault, mapped_address,
+    Element, MachinePager, MapError, MappedMemory, PinnedPages, Traffic, View, available_userfault,
+    mapped_address,
 };
 pub use mcomp_wire::control::{Activity, ServerStatus, Welcome};
-pub use mcomp_wire::mapping::{BusyBlock, UserfaultLevel, MappingReport, MappingsReport, PagerReport};
+pub use mcomp_wire::mapping::{
+    BusyBlock, MappingReport, MappingsReport, PagerReport, UserfaultLevel,
+};
 pub use mcomp_wire::{AccumulateOp, AtomicOp, ElementType, Kind, Role, Space};
 pub use mcomp_wire::{ClusterSize, Status, meta, printable};
 pub use members::ask_seeds;

@@ -1,7 +1,8 @@
 //! Locks that still work after a fork.
 //!
-//! They use those of the standard library, whose only state is the lock itself. `parking_lot` keeps the waiting threads of
-//! all locks in one table. A forked process inherits the table without the threads, and could wait forever.
+//! They use those of the standard library, whose only state is the lock itself. `parking_lot` keeps
+//! the waiting threads of all locks in one table. A forked process inherits the table without the
+//! threads, and could wait forever.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{self, PoisonError};
@@ -59,7 +60,9 @@ impl Condvar {
 
     /// Waits for a notification, at most for `time`. May return without one.
     pub(crate) fn wait_for<T>(&self, guard: &mut MutexGuard<'_, T>, time: Duration) {
-        let waited = self.0.wait_timeout(guard.0.take().expect("absent only during a wait"), time);
+        let waited = self
+            .0
+            .wait_timeout(guard.0.take().expect("absent only during a wait"), time);
         guard.0 = Some(waited.unwrap_or_else(PoisonError::into_inner).0);
     }
 

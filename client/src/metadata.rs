@@ -1,7 +1,8 @@
-//! Allocations, names, leases, locks and members: queries, and how a request finds a server that replies.
+//! Allocations, names, leases, locks and members: queries, and how a request finds a server that
+//! replies.
 //!
-//! Any server can reply, so the client tries the next one if one does not reply. A query sees all commands that had a reply
-//! before it. Commands belong to a [`Session`].
+//! Any server can reply, so the client tries the next one if one does not reply. A query sees all
+//! commands that had a reply before it. Commands belong to a [`Session`].
 
 mod allocation;
 mod history;
@@ -15,7 +16,8 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::CallError;
 use mcomp_wire::meta::{
-    Allocation, ConsensusReport, LockReport, MembersReport, Query, QueryResult, SessionReport, SpaceReport,
+    Allocation, ConsensusReport, LockReport, MembersReport, Query, QueryResult, SessionReport,
+    SpaceReport,
 };
 use mcomp_wire::{Kind, Status, control};
 use serde::de::DeserializeOwned;
@@ -29,13 +31,15 @@ pub use renewed_session::RenewedSession;
 pub use restore::AllocationRestore;
 pub use session::{Lock, Session};
 
-/// Maximum time to wait for one server before the next one is tried. Slightly longer than the server's own timeout.
+/// Maximum time to wait for one server before the next one is tried. Slightly longer than the
+/// server's own timeout.
 const TIMEOUT: Duration = Duration::from_millis(2500);
 /// Minimum of the same, because a socket accepts no timeout of zero.
 const MIN_TIMEOUT: Duration = Duration::from_millis(10);
 /// Time in which a server that has just replied must name the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(100);
-/// Time for which servers are tried while none can be reached. A server that restarts is back by then.
+/// Time for which servers are tried while none can be reached. A server that restarts is back by
+/// then.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Random delay before the next server is tried.
 const RETRY_DELAY_MS: std::ops::Range<u64> = 10..50;
@@ -44,7 +48,8 @@ const RETRY_DELAY_MS: std::ops::Range<u64> = 10..50;
 enum MetadataCallError {
     /// The servers rejected the request.
     Rejected(Status, String),
-    /// The servers rejected the request, but a server that did not reply before may have executed it.
+    /// The servers rejected the request, but a server that did not reply before may have executed
+    /// it.
     RejectedLate(Status, String),
     /// No server could be reached, or all were busy, so the request was not executed.
     Unreachable(Error),
@@ -66,10 +71,12 @@ impl MetadataCallError {
 }
 
 impl Cluster {
-    /// Returns a *handle* for the allocation with this name: a cluster whose addresses are offsets in the allocation.
+    /// Returns a *handle* for the allocation with this name: a cluster whose addresses are offsets
+    /// in the allocation.
     ///
-    /// All calls for memory work on a handle. The servers check each of its requests. So a call uses the memory of this
-    /// allocation or fails, however long any program was stopped. That needs no majority of the servers.
+    /// All calls for memory work on a handle. The servers check each of its requests. So a call
+    /// uses the memory of this allocation or fails, however long any program was stopped. That
+    /// needs no majority of the servers.
     ///
     /// ```no_run
     /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -79,9 +86,10 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     ///
-    /// A handle keeps the size that the allocation had. Its calls fail with [`Status::NotFound`] after the allocation was freed,
-    /// replaced, moved or shrunk, and after its lease. They fail with [`Error::Reconnected`] after a reconnect. Sessions and
-    /// queries of a handle are those of the whole cluster.
+    /// A handle keeps the size that the allocation had. Its calls fail with [`Status::NotFound`]
+    /// after the allocation was freed, replaced, moved or shrunk, and after its lease. They fail
+    /// with [`Error::Reconnected`] after a reconnect. Sessions and queries of a handle are those of
+    /// the whole cluster.
     ///
     /// # Errors
     ///
@@ -89,15 +97,21 @@ impl Cluster {
     pub fn open(&self, name: &str) -> Result<Cluster, Error> {
         let missing = || format!("nothing is named {name:?}: `mcomp ls` lists the names");
         let found = self.allocation_named(name)?;
-        self.open_allocation(&found.ok_or_else(|| Error::Metadata { status: Status::NotFound, message: missing() })?)
+        self.open_allocation(&found.ok_or_else(|| Error::Metadata {
+            status: Status::NotFound,
+            message: missing(),
+        })?)
     }
 
-    /// Returns all allocations by address. Allocations may change while a long list is fetched in several parts.
+    /// Returns all allocations by address. Allocations may change while a long list is fetched in
+    /// several parts.
     pub fn allocations(&self) -> Result<Vec<Allocation>, Error> {
         let mut all = Vec::new();
         let mut from = Some(0);
         while let Some(at) = from {
-            let QueryResult::Allocations { allocations, next } = self.query(&Query::Allocations { from: at })? else {
+            let QueryResult::Allocations { allocations, next } =
+                self.query(&Query::Allocations { from: at })?
+            else {
                 return Err(self.unexpected_reply());
             };
             all.extend(allocations);
@@ -111,7 +125,10 @@ impl Cluster {
         let mut all = Vec::new();
         let mut from = Some(String::new());
         while let Some(at) = from {
-            let query = Query::Names { prefix: prefix.to_owned(), from: at };
+            let query = Query::Names {
+                prefix: prefix.to_owned(),
+                from: at,
+            };
             let QueryResult::Names { allocations, next } = self.query(&query)? else {
                 return Err(self.unexpected_reply());
             };
@@ -126,14 +143,17 @@ impl Cluster {
         self.find_allocation(&Query::At { addr })
     }
 
-    /// Like [`Cluster::allocation_at`], but does not wait for the servers of the memory. So its bytes may not be zeroed yet.
+    /// Like [`Cluster::allocation_at`], but does not wait for the servers of the memory. So its
+    /// bytes may not be zeroed yet.
     pub fn peek_allocation_at(&self, addr: u64) -> Result<Option<Allocation>, Error> {
         self.query_allocation(&Query::At { addr })
     }
 
     /// Returns the allocation with this name, if there is one.
     pub fn allocation_named(&self, name: &str) -> Result<Option<Allocation>, Error> {
-        self.find_allocation(&Query::Named { name: name.to_owned() })
+        self.find_allocation(&Query::Named {
+            name: name.to_owned(),
+        })
     }
 
     /// Returns the allocation with this lease, if the lease has not ended.
@@ -143,9 +163,12 @@ impl Cluster {
 
     /// The caller may use the allocation at once, so this waits until its memory is ready.
     fn find_allocation(&self, query: &Query) -> Result<Option<Allocation>, Error> {
-        let Some(mut allocation) = self.query_allocation(query)? else { return Ok(None) };
+        let Some(mut allocation) = self.query_allocation(query)? else {
+            return Ok(None);
+        };
         match self.await_memory(&mut allocation, allocation::Patience::Full) {
-            // The memory is down with its only server. The allocation itself is still worth knowing.
+            // The memory is down with its only server. The allocation itself is still worth
+            // knowing.
             Err((_, Error::Unavailable(_) | Error::Timeout(_))) if self.replicas() == 1 => {}
             ready => ready.map_err(|(_, error)| error)?,
         }
@@ -186,7 +209,9 @@ impl Cluster {
         let mut all = Vec::new();
         let mut from = Some(Uuid::nil());
         while let Some(at) = from {
-            let QueryResult::Sessions { sessions, next } = self.query(&Query::Sessions { from: at })? else {
+            let QueryResult::Sessions { sessions, next } =
+                self.query(&Query::Sessions { from: at })?
+            else {
                 return Err(self.unexpected_reply());
             };
             all.extend(sessions);
@@ -195,8 +220,8 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Returns the records of all servers, and the incarnations of their memory. It needs a leader, unlike
-    /// [`Cluster::renew_servers`].
+    /// Returns the records of all servers, and the incarnations of their memory. It needs a leader,
+    /// unlike [`Cluster::renew_servers`].
     pub fn members(&self) -> Result<MembersReport, Error> {
         match self.query(&Query::Members)? {
             QueryResult::Members(report) if report.shape.is_sound() => {
@@ -207,7 +232,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the Raft status of one server: the leader that it knows, and its position in the log.
+    /// Returns the Raft status of one server: the leader that it knows, and its position in the
+    /// log.
     pub fn consensus(&self, server: u32) -> Result<ConsensusReport, Error> {
         let pool = self.listed_pool(server)?;
         let mut connection = pool.dedicated()?;
@@ -222,22 +248,26 @@ impl Cluster {
 
     fn query(&self, query: &Query) -> Result<QueryResult, Error> {
         let deadline = Instant::now() + self.pool(0).timeout();
-        self.call_metadata(Kind::Query, || control::encode(query), deadline).map_err(|error| match error {
-            MetadataCallError::Rejected(status, message) | MetadataCallError::RejectedLate(status, message) => {
-                Error::Metadata { status, message }
-            }
-            MetadataCallError::Unreachable(error) => error,
-            MetadataCallError::NoReply(error) => explain_timeout(error),
-            MetadataCallError::Cancelled(_) => Error::Cancelled(Outcome::Fail),
-        })
+        self.call_metadata(Kind::Query, || control::encode(query), deadline)
+            .map_err(|error| match error {
+                MetadataCallError::Rejected(status, message)
+                | MetadataCallError::RejectedLate(status, message) => {
+                    Error::Metadata { status, message }
+                }
+                MetadataCallError::Unreachable(error) => error,
+                MetadataCallError::NoReply(error) => explain_timeout(error),
+                MetadataCallError::Cancelled(_) => Error::Cancelled(Outcome::Fail),
+            })
     }
 
     pub(crate) fn unexpected_reply(&self) -> Error {
-        self.pool(0).label().protocol("the reply to a metadata request has another type than expected")
+        self.pool(0)
+            .label()
+            .protocol("the reply to a metadata request has another type than expected")
     }
 
-    /// Tries one server after the other until one replies. A server that was reached but did not reply may still execute the
-    /// request.
+    /// Tries one server after the other until one replies. A server that was reached but did not
+    /// reply may still execute the request.
     fn call_metadata<A: DeserializeOwned>(
         &self,
         kind: Kind,
@@ -253,7 +283,8 @@ impl Cluster {
             let n = self.space().n();
             let server = (first + attempt) % n;
             let untried = n - attempt % n;
-            // Each server gets its share of the time, so that a paused one leaves time for the others.
+            // Each server gets its share of the time, so that a paused one leaves time for the
+            // others.
             let left = deadline.saturating_duration_since(Instant::now());
             match self.ask_server(server, kind, &encode(), TIMEOUT.min(left / untried)) {
                 Ok(reply) => {
@@ -268,20 +299,30 @@ impl Cluster {
                 {
                     return Err(MetadataCallError::RejectedLate(status, message));
                 }
-                Err(rejected @ (MetadataCallError::Rejected(..) | MetadataCallError::RejectedLate(..))) => {
+                Err(
+                    rejected @ (MetadataCallError::Rejected(..)
+                    | MetadataCallError::RejectedLate(..)),
+                ) => {
                     return Err(rejected);
                 }
-                Err(cancelled @ MetadataCallError::Cancelled(_)) => return Err(after(&failed, cancelled)),
+                Err(cancelled @ MetadataCallError::Cancelled(_)) => {
+                    return Err(after(&failed, cancelled));
+                }
                 // Keeps `NoReply`, because the request may have been executed.
-                Err(MetadataCallError::Unreachable(_)) if matches!(failed, Some(MetadataCallError::NoReply(_))) => {}
+                Err(MetadataCallError::Unreachable(_))
+                    if matches!(failed, Some(MetadataCallError::NoReply(_))) => {}
                 Err(error) => failed = Some(error),
             }
             let pause = Duration::from_millis(fastrand::u64(RETRY_DELAY_MS));
             let has_tried_all = untried == 1;
             let is_busy = matches!(&failed, Some(MetadataCallError::Unreachable(error))
                 if matches!(error, Error::Busy(_)) || error.server_cause() == Cause::Moving);
-            let none_reachable = has_tried_all && !is_busy && matches!(failed, Some(MetadataCallError::Unreachable(_)));
-            if Instant::now() + pause >= deadline || none_reachable && began.elapsed() >= UNREACHABLE_TIMEOUT {
+            let none_reachable = has_tried_all
+                && !is_busy
+                && matches!(failed, Some(MetadataCallError::Unreachable(_)));
+            if Instant::now() + pause >= deadline
+                || none_reachable && began.elapsed() >= UNREACHABLE_TIMEOUT
+            {
                 break;
             }
             if self.cancellation().sleep(pause).is_err() {
@@ -291,20 +332,24 @@ impl Cluster {
         Err(failed.expect("a cluster has at least one server"))
     }
 
-    /// Makes the leader the preferred server, because other servers would only forward commands to it. Asks the server that
-    /// replied last.
+    /// Makes the leader the preferred server, because other servers would only forward commands to
+    /// it. Asks the server that replied last.
     fn prefer_leader(&self) {
         let preferred = &self.metadata_pool().preferred;
         let body = control::encode(&Query::Consensus);
         let report = self.ask_server(preferred.load(Relaxed), Kind::Query, &body, LEADER_TIMEOUT);
-        if let Ok(QueryResult::Consensus(ConsensusReport { leader: Some(leader), .. })) = report
+        if let Ok(QueryResult::Consensus(ConsensusReport {
+            leader: Some(leader),
+            ..
+        })) = report
             && leader < self.space().n()
         {
             preferred.store(leader, Relaxed);
         }
     }
 
-    /// Sends a request that changes nothing and has an empty reply. It uses no connection that calls for memory need.
+    /// Sends a request that changes nothing and has an empty reply. It uses no connection that
+    /// calls for memory need.
     pub(crate) fn call_outside_pool<A: DeserializeOwned>(
         &self,
         server: u32,
@@ -312,24 +357,28 @@ impl Cluster {
         body: &[u8],
         timeout: Duration,
     ) -> Result<A, Error> {
-        self.ask_server(server, kind, body, timeout).map_err(|error| match error {
-            MetadataCallError::Cancelled(_) => Error::Cancelled(Outcome::Fail),
-            MetadataCallError::Unreachable(error) | MetadataCallError::NoReply(error) => error,
-            MetadataCallError::Rejected(status, message) | MetadataCallError::RejectedLate(status, message) => {
-                Error::Metadata { status, message }
-            }
-        })
+        self.ask_server(server, kind, body, timeout)
+            .map_err(|error| match error {
+                MetadataCallError::Cancelled(_) => Error::Cancelled(Outcome::Fail),
+                MetadataCallError::Unreachable(error) | MetadataCallError::NoReply(error) => error,
+                MetadataCallError::Rejected(status, message)
+                | MetadataCallError::RejectedLate(status, message) => {
+                    Error::Metadata { status, message }
+                }
+            })
     }
 
-    /// Time for which `server` may wait for dead pagers before it gives memory to a new owner or a restore. It is zero for a
-    /// server without pagers.
+    /// Time for which `server` may wait for dead pagers before it gives memory to a new owner or a
+    /// restore. It is zero for a server without pagers.
     pub fn revocation_time(&self, server: u32) -> Result<Duration, Error> {
         self.revocation_time_within(server, self.listed_pool(server)?.timeout())
     }
 
     fn revocation_time_within(&self, server: u32, timeout: Duration) -> Result<Duration, Error> {
         let ms: u64 = self.call_outside_pool(server, Kind::RevocationTime, &[], timeout)?;
-        Ok(Duration::from_millis(ms.min(mcomp_wire::limits::MAX_WAIT_MS)))
+        Ok(Duration::from_millis(
+            ms.min(mcomp_wire::limits::MAX_WAIT_MS),
+        ))
     }
 
     /// Sends a request to one server.
@@ -347,7 +396,9 @@ impl Cluster {
             Some(connection) => (connection, true),
             None => match pool.dedicated_within(timeout) {
                 Ok(connection) => (connection, false),
-                Err(Error::Cancelled(outcome)) => return Err(MetadataCallError::Cancelled(outcome)),
+                Err(Error::Cancelled(outcome)) => {
+                    return Err(MetadataCallError::Cancelled(outcome));
+                }
                 Err(error) => return Err(MetadataCallError::Unreachable(error)),
             },
         };
@@ -359,7 +410,8 @@ impl Cluster {
             // An idle connection may have ended long ago, so another one is opened at once.
             Err(CallError::Lost(_)) if was_idle => {
                 // It may also have ended after the server got the request.
-                self.ask_server(server, kind, body, timeout).map_err(MetadataCallError::after_attempt)
+                self.ask_server(server, kind, body, timeout)
+                    .map_err(MetadataCallError::after_attempt)
             }
             Err(CallError::Cancelled(_)) => Err(MetadataCallError::Cancelled(Outcome::Unknown)),
             Err(CallError::Rejected { status, message }) => {
@@ -373,21 +425,31 @@ impl Cluster {
                     self.metadata_pool().put(server, connection);
                 }
                 match status {
-                    Status::Busy => Err(MetadataCallError::Unreachable(pool.label().rejected(status, message))),
-                    Status::Unavailable | Status::Stopping => {
-                        Err(MetadataCallError::NoReply(pool.label().rejected(status, message)))
-                    }
+                    Status::Busy => Err(MetadataCallError::Unreachable(
+                        pool.label().rejected(status, message),
+                    )),
+                    Status::Unavailable | Status::Stopping => Err(MetadataCallError::NoReply(
+                        pool.label().rejected(status, message),
+                    )),
                     _ => Err(MetadataCallError::Rejected(status, message)),
                 }
             }
-            Err(error) => Err(MetadataCallError::NoReply(pool.label().no_reply(error, false, pool.timeout()))),
+            Err(error) => Err(MetadataCallError::NoReply(pool.label().no_reply(
+                error,
+                false,
+                pool.timeout(),
+            ))),
         }
     }
 }
 
 /// Error of a call whose earlier attempt has `failed`.
 fn after(failed: &Option<MetadataCallError>, error: MetadataCallError) -> MetadataCallError {
-    if matches!(failed, Some(MetadataCallError::NoReply(_))) { error.after_attempt() } else { error }
+    if matches!(failed, Some(MetadataCallError::NoReply(_))) {
+        error.after_attempt()
+    } else {
+        error
+    }
 }
 
 /// Adds the probable reason to the timeout of a server that was reached.

@@ -1,7 +1,7 @@
 //! Places in memory as text: an address, or bytes of a named allocation.
 //!
-//! [`Place::open`] looks a name up once, and returns a handle of its allocation. So all requests of an operation use that
-//! allocation or fail, however long the operation takes.
+//! [`Place::open`] looks a name up once, and returns a handle of its allocation. So all requests of
+//! an operation use that allocation or fail, however long the operation takes.
 
 use mcomp_config::{Quantity, QuantityError, parse_address, parse_size};
 use mcomp_wire::limits::MAX_NAME;
@@ -38,7 +38,8 @@ pub enum Place {
 /// Bytes of a place, ready for requests; made by [`Place::open`].
 #[derive(Clone, Debug)]
 pub struct OpenPlace {
-    /// Handle of the allocation. For an address it is the whole cluster, and servers check no allocation.
+    /// Handle of the allocation. For an address it is the whole cluster, and servers check no
+    /// allocation.
     pub memory: Cluster,
     /// First byte, as an address of `memory`.
     pub offset: u64,
@@ -47,27 +48,49 @@ pub struct OpenPlace {
 }
 
 impl Place {
-    /// Reads `NAME`, `NAME+64`, `NAME[0:64]` or an address. Addresses are decimal or `0x` hexadecimal numbers, or sizes
-    /// such as `64MiB`. A name with other characters than letters, digits and `_ - . /` needs quotes: `"NAME"`.
+    /// Reads `NAME`, `NAME+64`, `NAME[0:64]` or an address. Addresses are decimal or `0x`
+    /// hexadecimal numbers, or sizes such as `64MiB`. A name with other characters than letters,
+    /// digits and `_ - . /` needs quotes: `"NAME"`.
     pub fn parse(text: &str) -> Result<Place, Error> {
-        if let Some(name) = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
+        if let Some(name) = text
+            .strip_prefix('"')
+            .and_then(|text| text.strip_suffix('"'))
+        {
             return match is_name(name) {
-                true => Ok(Place::Named { name: name.to_owned(), from: 0, to: None }),
-                false => Err(Error::Usage(format!("{text} is not a name: use 1 to {MAX_NAME} bytes"))),
+                true => Ok(Place::Named {
+                    name: name.to_owned(),
+                    from: 0,
+                    to: None,
+                }),
+                false => Err(Error::Usage(format!(
+                    "{text} is not a name: use 1 to {MAX_NAME} bytes"
+                ))),
             };
         }
         if !text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') {
             return address(text).map(Place::Addr);
         }
-        let malformed =
-            || Error::Usage(format!("{text:?} is not a place: write an address, NAME, NAME+64 or NAME[0:64]"));
+        let malformed = || {
+            Error::Usage(format!(
+                "{text:?} is not a place: write an address, NAME, NAME+64 or NAME[0:64]"
+            ))
+        };
         if let Some((name, from)) = text.split_once('+') {
             return Place::named(name, address(from)?, None);
         }
-        let Some((name, part)) = text.split_once('[') else { return Place::named(text, 0, None) };
-        let (from, to) = part.strip_suffix(']').and_then(|part| part.split_once(':')).ok_or_else(malformed)?;
+        let Some((name, part)) = text.split_once('[') else {
+            return Place::named(text, 0, None);
+        };
+        let (from, to) = part
+            .strip_suffix(']')
+            .and_then(|part| part.split_once(':'))
+            .ok_or_else(malformed)?;
         let from = if from.is_empty() { 0 } else { address(from)? };
-        let to = if to.is_empty() { None } else { Some(address(to)?) };
+        let to = if to.is_empty() {
+            None
+        } else {
+            Some(address(to)?)
+        };
         if to.is_some_and(|to| to < from) {
             return Err(malformed());
         }
@@ -76,15 +99,20 @@ impl Place {
 
     fn named(name: &str, from: u64, to: Option<u64>) -> Result<Place, Error> {
         match is_plain_name(name) {
-            true => Ok(Place::Named { name: name.to_owned(), from, to }),
+            true => Ok(Place::Named {
+                name: name.to_owned(),
+                from,
+                to,
+            }),
             false => Err(Error::Usage(format!(
-                "{name:?} is not a name: write a letter or _, then letters, digits and _ - . /, at most {MAX_NAME} \
-                 characters; {QUOTES}"
+                "{name:?} is not a name: write a letter or _, then letters, digits and _ - . /, \
+                 at most {MAX_NAME} characters; {QUOTES}"
             ))),
         }
     }
 
-    /// Opens the first `len` bytes of the place. Without `len`, a name ends with its part, and an address with the memory.
+    /// Opens the first `len` bytes of the place. Without `len`, a name ends with its part, and an
+    /// address with the memory.
     ///
     /// ```no_run
     /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -95,14 +123,26 @@ impl Place {
     ///
     /// # Errors
     ///
-    /// [`Status::NotFound`] if no allocation has the name, and [`Status::OutOfRange`] if the bytes are outside of it. An
-    /// address with `len` is checked by the call that uses it.
+    /// [`Status::NotFound`] if no allocation has the name, and [`Status::OutOfRange`] if the bytes
+    /// are outside of it. An address with `len` is checked by the call that uses it.
     pub fn open(&self, cluster: &Cluster, len: Option<u64>) -> Result<OpenPlace, Error> {
         match *self {
             Place::Addr(addr) => {
-                let size = if len.is_some() { cluster.size() } else { cluster.present_size()? };
-                let len = len.or(size.checked_sub(addr)).ok_or(Error::OutOfRange { addr, len: 0, size })?;
-                Ok(OpenPlace { memory: cluster.clone(), offset: addr, len })
+                let size = if len.is_some() {
+                    cluster.size()
+                } else {
+                    cluster.present_size()?
+                };
+                let len = len.or(size.checked_sub(addr)).ok_or(Error::OutOfRange {
+                    addr,
+                    len: 0,
+                    size,
+                })?;
+                Ok(OpenPlace {
+                    memory: cluster.clone(),
+                    offset: addr,
+                    len,
+                })
             }
             Place::Named { ref name, from, to } => self.part_of(cluster.open(name)?, from, to, len),
         }
@@ -111,16 +151,31 @@ impl Place {
     /// Opens all bytes of a name or of its part. Rejects an address.
     pub(crate) fn open_named(&self, cluster: &Cluster) -> Result<OpenPlace, Error> {
         match self {
-            Place::Addr(_) => Err(Error::Usage(format!("{self} has no end: give the number of bytes"))),
+            Place::Addr(_) => Err(Error::Usage(format!(
+                "{self} has no end: give the number of bytes"
+            ))),
             Place::Named { .. } => self.open(cluster, None),
         }
     }
 
-    /// Opens `len` bytes at this place and at `other`, for a copy. Two parts of one name get the same allocation.
-    pub fn open_with(&self, other: &Place, cluster: &Cluster, len: u64) -> Result<(OpenPlace, OpenPlace), Error> {
+    /// Opens `len` bytes at this place and at `other`, for a copy. Two parts of one name get the
+    /// same allocation.
+    pub fn open_with(
+        &self,
+        other: &Place,
+        cluster: &Cluster,
+        len: u64,
+    ) -> Result<(OpenPlace, OpenPlace), Error> {
         let first = self.open(cluster, Some(len))?;
         let second = match (self, other) {
-            (Place::Named { name, .. }, Place::Named { name: other_name, from, to }) if name == other_name => {
+            (
+                Place::Named { name, .. },
+                Place::Named {
+                    name: other_name,
+                    from,
+                    to,
+                },
+            ) if name == other_name => {
                 other.part_of(first.memory.clone(), *from, *to, Some(len))?
             }
             _ => other.open(cluster, Some(len))?,
@@ -129,41 +184,71 @@ impl Place {
     }
 
     /// The first `len` bytes of the part between `from` and `to` of the handle `memory`.
-    fn part_of(&self, memory: Cluster, from: u64, to: Option<u64>, len: Option<u64>) -> Result<OpenPlace, Error> {
+    fn part_of(
+        &self,
+        memory: Cluster,
+        from: u64,
+        to: Option<u64>,
+        len: Option<u64>,
+    ) -> Result<OpenPlace, Error> {
         let size = memory.size();
         let to = to.unwrap_or(size);
         let last = from.max(to);
         if last > size {
-            return Err(out_of_range(format!("byte {last} is outside {self}, which has {size} bytes")));
+            return Err(out_of_range(format!(
+                "byte {last} is outside {self}, which has {size} bytes"
+            )));
         }
         let room = to.saturating_sub(from);
         let len = len.unwrap_or(room);
         if len > room {
-            return Err(out_of_range(format!("{len} bytes do not fit into the {room} bytes of this place in {self}")));
+            return Err(out_of_range(format!(
+                "{len} bytes do not fit into the {room} bytes of this place in {self}"
+            )));
         }
-        Ok(OpenPlace { memory, offset: from, len })
+        Ok(OpenPlace {
+            memory,
+            offset: from,
+            len,
+        })
     }
 
     /// The allocation that has the name, or contains the address.
     pub fn allocation(&self, cluster: &Cluster) -> Result<Allocation, Error> {
         let (found, missing) = match self {
-            Place::Addr(addr) => (cluster.allocation_at(*addr)?, format!("nothing is allocated at {addr}")),
-            Place::Named { name, .. } => {
-                (cluster.allocation_named(name)?, format!("nothing is named {name:?}: `mcomp ls` lists the names"))
-            }
+            Place::Addr(addr) => (
+                cluster.allocation_at(*addr)?,
+                format!("nothing is allocated at {addr}"),
+            ),
+            Place::Named { name, .. } => (
+                cluster.allocation_named(name)?,
+                format!("nothing is named {name:?}: `mcomp ls` lists the names"),
+            ),
         };
-        found.ok_or(Error::Metadata { status: Status::NotFound, message: missing })
+        found.ok_or(Error::Metadata {
+            status: Status::NotFound,
+            message: missing,
+        })
     }
 }
 
 impl OpenPlace {
-    /// Returns `memory` with the padding of the allocation, for atomics and waits on a word that contains its last bytes.
+    /// Returns `memory` with the padding of the allocation, for atomics and waits on a word that
+    /// contains its last bytes.
     ///
     /// Every allocation begins and ends at a multiple of 16 bytes, if its padding is counted.
     pub fn padded_memory(&self) -> Result<Cluster, Error> {
-        let Some(allocation) = self.memory.allocation() else { return Ok(self.memory.clone()) };
-        let mut padded = Allocation { size: allocation.capacity, ..allocation.clone() };
-        padded.extents.iter_mut().for_each(|extent| extent.size = extent.capacity());
+        let Some(allocation) = self.memory.allocation() else {
+            return Ok(self.memory.clone());
+        };
+        let mut padded = Allocation {
+            size: allocation.capacity,
+            ..allocation.clone()
+        };
+        padded
+            .extents
+            .iter_mut()
+            .for_each(|extent| extent.size = extent.capacity());
         self.memory.open_allocation(&padded)
     }
 }
@@ -179,20 +264,28 @@ impl std::fmt::Display for Place {
 }
 
 fn out_of_range(message: String) -> Error {
-    Error::Metadata { status: Status::OutOfRange, message }
+    Error::Metadata {
+        status: Status::OutOfRange,
+        message,
+    }
 }
 
 /// A number, or a size such as `64MiB`.
 fn address(text: &str) -> Result<u64, Error> {
     let quantity = Quantity::Address;
-    parse_address(text).or_else(|_| parse_size(text)).map_err(|error| {
-        Error::Usage(match error {
-            QuantityError::TooLarge { text, .. } => QuantityError::TooLarge { quantity, text }.to_string(),
-            _ => format!(
-                "{text:?} is not an address: write a decimal or 0x number, or a whole size such as 64MiB; {QUOTES}"
-            ),
+    parse_address(text)
+        .or_else(|_| parse_size(text))
+        .map_err(|error| {
+            Error::Usage(match error {
+                QuantityError::TooLarge { text, .. } => {
+                    QuantityError::TooLarge { quantity, text }.to_string()
+                }
+                _ => format!(
+                    "{text:?} is not an address: write a decimal or 0x number, or a whole size \
+                     such as 64MiB; {QUOTES}"
+                ),
+            })
         })
-    })
 }
 
 #[cfg(test)]
@@ -205,10 +298,24 @@ mod tests {
 
     #[test]
     fn addresses_are_numbers_or_sizes() {
-        for (text, addr) in [("0", 0), ("4096", 4096), ("0x1000", 4096), ("64MiB", 64 << 20), ("1k", 1024)] {
+        for (text, addr) in [
+            ("0", 0),
+            ("4096", 4096),
+            ("0x1000", 4096),
+            ("64MiB", 64 << 20),
+            ("1k", 1024),
+        ] {
             assert_eq!(Place::parse(text).unwrap(), Place::Addr(addr), "{text}");
         }
-        for text in ["", "-1", "64KB", "1.5M", "0x", "0x1M", "18446744073709551616"] {
+        for text in [
+            "",
+            "-1",
+            "64KB",
+            "1.5M",
+            "0x",
+            "0x1M",
+            "18446744073709551616",
+        ] {
             assert!(rejected(text).contains(&format!("{text:?}")), "{text}");
         }
         assert!(rejected("99999999999TiB").contains("too large for an address"));
@@ -224,9 +331,27 @@ mod tests {
             ("a/b[8:]", 8, None),
             ("a/b[8:8]", 8, Some(8)),
         ] {
-            assert_eq!(Place::parse(text).unwrap(), Place::Named { name: "a/b".into(), from, to }, "{text}");
+            assert_eq!(
+                Place::parse(text).unwrap(),
+                Place::Named {
+                    name: "a/b".into(),
+                    from,
+                    to
+                },
+                "{text}"
+            );
         }
-        for text in ["a+", "a+b", "a[", "a[1]", "a[3:2]", "a[0:4]x", "a b", "é", &"n".repeat(MAX_NAME + 1)] {
+        for text in [
+            "a+",
+            "a+b",
+            "a[",
+            "a[1]",
+            "a[3:2]",
+            "a[0:4]x",
+            "a b",
+            "é",
+            &"n".repeat(MAX_NAME + 1),
+        ] {
             assert!(Place::parse(text).is_err(), "{text}");
         }
     }

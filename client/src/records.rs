@@ -1,9 +1,11 @@
 //! The list of servers at one time, as a value.
 //!
-//! The first list has the addresses of the options. Each later one has the records of a server. It keeps an address of the
-//! options that leads to the recorded process, because a client behind NAT may have no other way there.
+//! The first list has the addresses of the options. Each later one has the records of a server. It
+//! keeps an address of the options that leads to the recorded process, because a client behind NAT
+//! may have no other way there.
 //!
-//! Leaves out when to ask for records, and which servers to believe: [`crate::transport::server_list`] decides that.
+//! Leaves out when to ask for records, and which servers to believe:
+//! [`crate::transport::server_list`] decides that.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,7 +21,8 @@ use crate::health::now_us;
 
 /// The servers of a cluster.
 ///
-/// - `addresses` has at least one entry for each server of `placement`. Removed servers keep theirs, for the texts of errors.
+/// - `addresses` has at least one entry for each server of `placement`. Removed servers keep
+///   theirs, for the texts of errors.
 #[derive(Clone, Debug)]
 pub(crate) struct Records {
     /// Cluster in whose log `position` counts.
@@ -33,13 +36,15 @@ pub(crate) struct Records {
     addresses: Vec<Arc<ServerAddress>>,
 }
 
-/// Address of one process that is or was a server. The atomics are relaxed, because an old value only costs another request.
+/// Address of one process that is or was a server. The atomics are relaxed, because an old value
+/// only costs another request.
 #[derive(Debug)]
 pub(crate) struct ServerAddress {
     pub(crate) peer: PeerAddress,
     /// Address in the record. `peer` may be another way to it.
     recorded: String,
-    /// [`Welcome::incarnation`](mcomp_wire::control::Welcome::incarnation) of the last checked handshake, or 0.
+    /// [`Welcome::incarnation`](mcomp_wire::control::Welcome::incarnation) of the last checked
+    /// handshake, or 0.
     incarnation: AtomicU64,
     is_stale: AtomicBool,
     /// Time of the first failure since the last handshake, or 0.
@@ -51,7 +56,10 @@ pub(crate) struct ServerAddress {
 impl Records {
     /// The list of checked options.
     pub(crate) fn of_options(addresses: &[String], replicas: u32) -> Records {
-        let shape = ClusterSize { n: addresses.len() as u32, ..ClusterSize::default() };
+        let shape = ClusterSize {
+            n: addresses.len() as u32,
+            ..ClusterSize::default()
+        };
         let position = ListPosition::default();
         Records {
             cluster_id: None,
@@ -59,37 +67,65 @@ impl Records {
             placement: ReplicaPlacement::new(shape, replicas).expect("the options were checked"),
             checksum: address_checksum(addresses),
             report: None,
-            addresses: addresses.iter().map(|address| ServerAddress::new(address, address)).collect(),
+            addresses: addresses
+                .iter()
+                .map(|address| ServerAddress::new(address, address))
+                .collect(),
         }
     }
 
     /// The same list for a forked process, which must not wait for a name lookup of its parent.
     pub(crate) fn after_fork(&self) -> Records {
         let copy = |old: &Arc<ServerAddress>| ServerAddress::new(old.as_str(), &old.recorded);
-        Records { addresses: self.addresses.iter().map(copy).collect(), ..self.clone() }
+        Records {
+            addresses: self.addresses.iter().map(copy).collect(),
+            ..self.clone()
+        }
     }
 
-    /// The same addresses as those of the cluster with this id. Positions in two logs cannot be compared.
+    /// The same addresses as those of the cluster with this id. Positions in two logs cannot be
+    /// compared.
     pub(crate) fn in_cluster(&self, cluster_id: Option<u64>) -> Records {
-        let position = if cluster_id == self.cluster_id { self.position } else { ListPosition::default() };
-        Records { cluster_id, position, ..self.clone() }
+        let position = if cluster_id == self.cluster_id {
+            self.position
+        } else {
+            ListPosition::default()
+        };
+        Records {
+            cluster_id,
+            position,
+            ..self.clone()
+        }
     }
 
     /// The list of a checked report, unless this one is newer.
     ///
-    /// `leads_to` tells whether the first address is one of the options, and has reached the process with the second one.
-    pub(crate) fn renewed(&self, report: &Arc<MembersReport>, leads_to: impl Fn(&str, &str) -> bool) -> Records {
+    /// `leads_to` tells whether the first address is one of the options, and has reached the
+    /// process with the second one.
+    pub(crate) fn renewed(
+        &self,
+        report: &Arc<MembersReport>,
+        leads_to: impl Fn(&str, &str) -> bool,
+    ) -> Records {
         let placement = ReplicaPlacement::new(report.shape, self.placement.replicas());
-        let Some(placement) = placement.filter(|_| report.position >= self.position) else { return self.clone() };
-        // The same entry has the same addresses. Servers that disagree about them must not lead the client in circles.
+        let Some(placement) = placement.filter(|_| report.position >= self.position) else {
+            return self.clone();
+        };
+        // The same entry has the same addresses. Servers that disagree about them must not lead the
+        // client in circles.
         if report.position == self.position && placement == self.placement {
-            return Records { report: Some(Arc::clone(report)), ..self.clone() };
+            return Records {
+                report: Some(Arc::clone(report)),
+                ..self.clone()
+            };
         }
         let address = |server: u32| {
             let recorded = &report.servers[server as usize].location.address;
             match self.listed(server) {
                 Some(old) if old.recorded == *recorded => Arc::clone(old),
-                Some(old) if leads_to(old.as_str(), recorded) => ServerAddress::new(old.as_str(), recorded),
+                Some(old) if leads_to(old.as_str(), recorded) => {
+                    ServerAddress::new(old.as_str(), recorded)
+                }
                 _ => ServerAddress::new(recorded, recorded),
             }
         };
@@ -108,7 +144,10 @@ impl Records {
     /// Marks the addresses that a later list has replaced or removed.
     pub(crate) fn mark_stale(&self, later: &Records) {
         for (server, old) in (0..self.servers()).zip(&self.addresses) {
-            if later.listed(server).is_none_or(|new| new.as_str() != old.as_str()) {
+            if later
+                .listed(server)
+                .is_none_or(|new| new.as_str() != old.as_str())
+            {
                 old.is_stale.store(true, Relaxed);
             }
         }
@@ -126,17 +165,23 @@ impl Records {
 
     /// Address of a present server.
     pub(crate) fn listed(&self, server: u32) -> Option<&Arc<ServerAddress>> {
-        self.addresses.get(server as usize).filter(|_| server < self.servers())
+        self.addresses
+            .get(server as usize)
+            .filter(|_| server < self.servers())
     }
 
     /// Whether this segment is that of a removed server.
     pub(crate) fn has_removed(&self, segment: Uuid) -> bool {
-        self.report.as_ref().is_some_and(|report| report.has_removed(0, segment))
+        self.report
+            .as_ref()
+            .is_some_and(|report| report.has_removed(0, segment))
     }
 
     /// Last known address of a server, also of a removed one. Empty if no list had this server.
     pub(crate) fn last_address(&self, server: u32) -> &str {
-        self.addresses.get(server as usize).map_or("", |address| address.as_str())
+        self.addresses
+            .get(server as usize)
+            .map_or("", |address| address.as_str())
     }
 }
 
@@ -167,14 +212,18 @@ impl ServerAddress {
         self.silent_since_us.load(Relaxed) != 0
     }
 
-    /// Notes the result of an attempt to connect. Returns the time of the first failure since the last success, or 0.
+    /// Notes the result of an attempt to connect. Returns the time of the first failure since the
+    /// last success, or 0.
     pub(crate) fn record_attempt(&self, has_replied: bool) -> u64 {
         if has_replied {
             self.silent_since_us.store(0, Relaxed);
             return 0;
         }
         let now = now_us();
-        self.silent_since_us.compare_exchange(0, now, Relaxed, Relaxed).err().unwrap_or(now)
+        self.silent_since_us
+            .compare_exchange(0, now, Relaxed, Relaxed)
+            .err()
+            .unwrap_or(now)
     }
 
     /// Whether the process here has been started again since the last checked handshake.
@@ -204,12 +253,18 @@ mod tests {
 
     fn report(log_number: u64, index: u64, addresses: &[&str]) -> Arc<MembersReport> {
         let record = |address: &&str| ServerRecord {
-            location: ServerLocation { address: (*address).to_owned(), ..ServerLocation::default() },
+            location: ServerLocation {
+                address: (*address).to_owned(),
+                ..ServerLocation::default()
+            },
             ..ServerRecord::default()
         };
         Arc::new(MembersReport {
             position: ListPosition { log_number, index },
-            shape: ClusterSize { n: addresses.len() as u32, ..ClusterSize::default() },
+            shape: ClusterSize {
+                n: addresses.len() as u32,
+                ..ClusterSize::default()
+            },
             servers: addresses.iter().map(record).collect(),
             ..MembersReport::default()
         })
@@ -227,10 +282,24 @@ mod tests {
     fn only_a_later_position_replaces_the_list() {
         let records = renewed(&first(), 1, 9, &["a:1", "c:1", "d:1"]);
         assert_eq!((records.n(), records.last_address(1)), (3, "c:1"));
-        assert_eq!(renewed(&records, 1, 8, &["a:1", "b:1"]).last_address(1), "c:1");
-        assert_eq!(renewed(&records, 1, 9, &["a:1", "b:1", "d:1"]).last_address(1), "c:1");
-        assert_eq!(renewed(&records, 2, 1, &["a:1"]).n(), 1, "the number of the log comes first");
-        assert_eq!(renewed(&records.in_cluster(Some(7)), 1, 1, &["a:1"]).n(), 1, "another cluster counts anew");
+        assert_eq!(
+            renewed(&records, 1, 8, &["a:1", "b:1"]).last_address(1),
+            "c:1"
+        );
+        assert_eq!(
+            renewed(&records, 1, 9, &["a:1", "b:1", "d:1"]).last_address(1),
+            "c:1"
+        );
+        assert_eq!(
+            renewed(&records, 2, 1, &["a:1"]).n(),
+            1,
+            "the number of the log comes first"
+        );
+        assert_eq!(
+            renewed(&records.in_cluster(Some(7)), 1, 1, &["a:1"]).n(),
+            1,
+            "another cluster counts anew"
+        );
     }
 
     #[test]
@@ -238,8 +307,14 @@ mod tests {
         let records = first();
         let smaller = renewed(&records, 1, 5, &["a:1"]);
         records.mark_stale(&smaller);
-        assert_eq!([0, 1].map(|server| records.listed(server).unwrap().is_stale()), [false, true]);
-        assert_eq!((smaller.listed(1).is_none(), smaller.last_address(1)), (true, "b:1"));
+        assert_eq!(
+            [0, 1].map(|server| records.listed(server).unwrap().is_stale()),
+            [false, true]
+        );
+        assert_eq!(
+            (smaller.listed(1).is_none(), smaller.last_address(1)),
+            (true, "b:1")
+        );
         let again = renewed(&smaller, 1, 6, &["a:1", "b:1"]);
         let address = again.listed(1).unwrap();
         assert!(!address.is_stale());
@@ -247,9 +322,20 @@ mod tests {
 
     #[test]
     fn another_way_to_a_server_stays_until_it_moves() {
-        let records = first().renewed(&report(1, 1, &["x:1", "y:1"]), |from, to| (from, to) == ("a:1", "x:1"));
-        assert_eq!([0, 1].map(|server| records.last_address(server)), ["a:1", "y:1"]);
-        assert_eq!(renewed(&records, 1, 2, &["x:1", "z:1"]).last_address(0), "a:1");
-        assert_eq!(renewed(&records, 1, 2, &["z:1", "y:1"]).last_address(0), "z:1");
+        let records = first().renewed(&report(1, 1, &["x:1", "y:1"]), |from, to| {
+            (from, to) == ("a:1", "x:1")
+        });
+        assert_eq!(
+            [0, 1].map(|server| records.last_address(server)),
+            ["a:1", "y:1"]
+        );
+        assert_eq!(
+            renewed(&records, 1, 2, &["x:1", "z:1"]).last_address(0),
+            "a:1"
+        );
+        assert_eq!(
+            renewed(&records, 1, 2, &["z:1", "y:1"]).last_address(0),
+            "z:1"
+        );
     }
 }

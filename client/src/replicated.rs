@@ -1,7 +1,8 @@
 //! Requests for replicated memory, which any replica of a block can execute.
 //!
-//! A request keeps its retry id when it is sent to another replica, so it is executed at most once. It fails if no replica can
-//! have executed it. Its outcome is unknown if a replica may have executed it, or still may.
+//! A request keeps its retry id when it is sent to another replica, so it is executed at most once.
+//! It fails if no replica can have executed it. Its outcome is unknown if a replica may have
+//! executed it, or still may.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,9 @@ use mcomp_net::{CallError, HelperThreads, ReceivedFrame};
 use mcomp_quorum::{Ballot, ReplicaVersion, is_chosen};
 use mcomp_wire::{Kind, ReadReplicaReply, Request, ServerRange, Status, limits};
 
-use crate::transport::pipeline::{PATIENT_TIMEOUT, Pipeline, is_for_other_replica, replica_timeout};
+use crate::transport::pipeline::{
+    PATIENT_TIMEOUT, Pipeline, is_for_other_replica, replica_timeout,
+};
 use crate::transport::pool::{Pool, PooledConnection, REPLICA_TIMEOUT};
 use crate::transport::request::{OutgoingRequest, ReplySink};
 use crate::transport::retry_ids::RetryIds;
@@ -20,8 +23,8 @@ use crate::{Cluster, Error};
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 5..=25;
 /// Number of times that this delay doubles.
 const MAX_DOUBLINGS: u32 = 3;
-/// Number of times that all replicas must report a repeated request as expired. Each time, a replica asks the others
-/// for the next part that its history lacks.
+/// Number of times that all replicas must report a repeated request as expired. Each time, a
+/// replica asks the others for the next part that its history lacks.
 const EXPIRED_ROUNDS: u32 = 16;
 
 /// Result of sending a request to one replica.
@@ -38,8 +41,8 @@ enum Attempt {
 }
 
 impl Cluster {
-    /// Whether a server replied to the last request. If not, another thread asks it from time to time, so that no call waits
-    /// for it.
+    /// Whether a server replied to the last request. If not, another thread asks it from time to
+    /// time, so that no call waits for it.
     pub(crate) fn seems_to_reply(&self, server: u32) -> bool {
         let health = self.pool(server).health();
         if health.take_probe() {
@@ -59,14 +62,23 @@ impl Cluster {
     fn probe(&self, server: u32) {
         let pool = self.pool(server);
         let deadline = Instant::now() + REPLICA_TIMEOUT;
-        let reply = pool.dedicated_within(REPLICA_TIMEOUT).ok().and_then(|mut connection| {
-            let id = connection.next_id();
-            let read = Request::Read { addr: u64::from(server) * self.k(), len: 1 };
-            connection.send(id, &OutgoingRequest::new(0, read)).and_then(|()| connection.flush()).ok()?;
-            let reply = connection.receive(id, Kind::Read, deadline);
-            connection.close();
-            reply.ok()
-        });
+        let reply = pool
+            .dedicated_within(REPLICA_TIMEOUT)
+            .ok()
+            .and_then(|mut connection| {
+                let id = connection.next_id();
+                let read = Request::Read {
+                    addr: u64::from(server) * self.k(),
+                    len: 1,
+                };
+                connection
+                    .send(id, &OutgoingRequest::new(0, read))
+                    .and_then(|()| connection.flush())
+                    .ok()?;
+                let reply = connection.receive(id, Kind::Read, deadline);
+                connection.close();
+                reply.ok()
+            });
         match reply {
             Some(_) => pool.health().record_reply(),
             None => {
@@ -79,13 +91,15 @@ impl Cluster {
 
     /// Replicas of the blocks of `home`. Those that seem to reply come first.
     pub(crate) fn replicas_to_try(&self, home: u32) -> Result<Vec<u32>, Error> {
-        let (mut servers, avoided): (Vec<u32>, Vec<u32>) =
-            self.replicas_of(home)?.partition(|server| self.seems_to_reply(*server));
+        let (mut servers, avoided): (Vec<u32>, Vec<u32>) = self
+            .replicas_of(home)?
+            .partition(|server| self.seems_to_reply(*server));
         servers.extend(avoided);
         Ok(servers)
     }
 
-    /// Servers with a replica of the blocks of `home`, starting with `home` itself. Fails if these blocks were removed.
+    /// Servers with a replica of the blocks of `home`, starting with `home` itself. Fails if these
+    /// blocks were removed.
     fn replicas_of(&self, home: u32) -> Result<impl Iterator<Item = u32> + use<>, Error> {
         let placement = self.list().records().placement;
         if home >= placement.shape().n {
@@ -96,8 +110,9 @@ impl Cluster {
 
     /// Sends a request to the replicas of `home`, one after the other, until one has executed it.
     ///
-    /// `may_be_done`: the request was already sent to one of them. Returns whether a replica may have executed the request
-    /// before the one that replied. An expired retry id is replaced, so `request` then has the id of the last attempt.
+    /// `may_be_done`: the request was already sent to one of them. Returns whether a replica may
+    /// have executed the request before the one that replied. An expired retry id is replaced, so
+    /// `request` then has the id of the last attempt.
     pub(crate) fn call_replicas(
         &self,
         home: u32,
@@ -119,9 +134,16 @@ impl Cluster {
             let mut has_expired = false;
             let mut expired_at = 0;
             let end = |error: Error, may_be_done| {
-                if may_be_done { error.into_unknown(self.pool(home).label()) } else { error }
+                if may_be_done {
+                    error.into_unknown(self.pool(home).label())
+                } else {
+                    error
+                }
             };
-            for server in self.replicas_to_try(home).map_err(|error| end(error, may_be_done))? {
+            for server in self
+                .replicas_to_try(home)
+                .map_err(|error| end(error, may_be_done))?
+            {
                 let pool = self.pool(server);
                 let attempt = match self.checkout(server, reconnect_epoch) {
                     Ok(connection) => {
@@ -131,9 +153,15 @@ impl Cluster {
                         let usual = now + timeout.min(replica_timeout(request));
                         let patient = usual.max(deadline.min(now + PATIENT_TIMEOUT));
                         let was_slow = slow_servers.contains(&server);
-                        let attempt =
-                            try_replica(connection, request, retry_ids, if was_slow { patient } else { usual }, sink);
-                        if !was_slow && !matches!(attempt, Attempt::Done) && Instant::now() >= usual {
+                        let attempt = try_replica(
+                            connection,
+                            request,
+                            retry_ids,
+                            if was_slow { patient } else { usual },
+                            sink,
+                        );
+                        if !was_slow && !matches!(attempt, Attempt::Done) && Instant::now() >= usual
+                        {
                             slow_servers.push(server);
                         }
                         attempt
@@ -147,9 +175,12 @@ impl Cluster {
                 match attempt {
                     Attempt::Done => return Ok(may_be_done),
                     Attempt::Rejected(error) if may_be_done => {
-                        return self.note_result(reconnect_epoch, Err(error.into_unknown(pool.label())));
+                        return self
+                            .note_result(reconnect_epoch, Err(error.into_unknown(pool.label())));
                     }
-                    Attempt::Rejected(error) => return self.note_result(reconnect_epoch, Err(error)),
+                    Attempt::Rejected(error) => {
+                        return self.note_result(reconnect_epoch, Err(error));
+                    }
                     Attempt::NotDone(error) => last = Some(error),
                     Attempt::Unknown(error) => {
                         may_be_done |= request.modifies;
@@ -168,7 +199,8 @@ impl Cluster {
                         request.retry_id = None;
                         last = Some(error);
                         has_expired = true;
-                        // Starts again with the same replica and a new id. Another coordinator would compete for the block.
+                        // Starts again with the same replica and a new id. Another coordinator
+                        // would compete for the block.
                         break;
                     }
                 }
@@ -177,40 +209,52 @@ impl Cluster {
                 }
             }
             if !has_expired {
-                self.list().renew_while_down().map_err(|error| end(error, may_be_done))?;
+                self.list()
+                    .renew_while_down()
+                    .map_err(|error| end(error, may_be_done))?;
             }
             let pause = retry_delay(rounds);
             // An expired id is retried without delay.
             if !has_expired || Instant::now() >= deadline {
                 if Instant::now() + pause >= deadline {
-                    let failed = last.or(unknown.clone()).expect("at least one replica was tried");
+                    let failed = last
+                        .or(unknown.clone())
+                        .expect("at least one replica was tried");
                     let label = self.pool(home).label();
                     return Err(match may_be_done {
                         true => {
                             let reason = unknown.unwrap_or(failed);
-                            label.unknown(format!("{reason}; a majority of the replicas must reply"))
+                            label
+                                .unknown(format!("{reason}; a majority of the replicas must reply"))
                         }
                         false => {
-                            let message = format!("no majority of the replicas replied in time; last error: {failed}");
+                            let message = format!(
+                                "no majority of the replicas replied in time; last error: {failed}"
+                            );
                             Error::Unavailable(label.error_with(failed.server_cause(), message))
                         }
                     });
                 }
                 rounds += 1;
                 let paused = self.pool(home).cancellation().sleep(pause);
-                paused.map_err(|cancelled| self.pool(home).label().no_reply(cancelled.into(), may_be_done, timeout))?;
+                paused.map_err(|cancelled| {
+                    self.pool(home)
+                        .label()
+                        .no_reply(cancelled.into(), may_be_done, timeout)
+                })?;
             }
         }
     }
 }
 
-/// Delay after all replicas were tried in vain `rounds` times before. It grows, so that many waiting clients leave the
-/// processors to the servers that start.
+/// Delay after all replicas were tried in vain `rounds` times before. It grows, so that many
+/// waiting clients leave the processors to the servers that start.
 fn retry_delay(rounds: u32) -> Duration {
     Duration::from_millis(fastrand::u64(RETRY_DELAY_MS) << rounds.min(MAX_DOUBLINGS))
 }
 
-/// Sends a request to one replica. `retry_ids` is the source of the request's id, and learns the clock of the block.
+/// Sends a request to one replica. `retry_ids` is the source of the request's id, and learns the
+/// clock of the block.
 fn try_replica(
     mut connection: PooledConnection<'_>,
     request: &OutgoingRequest<'_>,
@@ -229,17 +273,24 @@ fn try_replica(
     match received {
         Ok(received) => {
             pool.health().record_reply();
-            let Some(received) = received else { return Attempt::Done };
+            let Some(received) = received else {
+                return Attempt::Done;
+            };
             match deliver(pool, request, connection.body(&received), sink) {
                 Ok(()) => Attempt::Done,
                 Err(error) => {
                     connection.mark_broken();
-                    Attempt::Rejected(if request.modifies { pool.label().partly_done(error) } else { error })
+                    Attempt::Rejected(if request.modifies {
+                        pool.label().partly_done(error)
+                    } else {
+                        error
+                    })
                 }
             }
         }
         Err(error) => {
-            if !matches!(error, CallError::Rejected { status, .. } if status != Status::Moved) || connection.is_broken()
+            if !matches!(error, CallError::Rejected { status, .. } if status != Status::Moved)
+                || connection.is_broken()
             {
                 if !matches!(error, CallError::Cancelled(_)) {
                     pool.health().record_failure();
@@ -260,12 +311,18 @@ fn failed_attempt(pool: &Pool, error: CallError, is_sent: bool, modifies: bool) 
             Status::Unknown => Attempt::Unknown(label.rejected(status, message)),
             Status::RetryExpired => Attempt::RetryExpired(label.rejected(status, message)),
             Status::OutOfRange => Attempt::NotDone(label.rejected(Status::Unavailable, message)),
-            status if is_for_other_replica(status) => Attempt::NotDone(label.rejected(status, message)),
+            status if is_for_other_replica(status) => {
+                Attempt::NotDone(label.rejected(status, message))
+            }
             status => Attempt::Rejected(label.rejected(status, message)),
         },
         error @ (CallError::Lost(_) | CallError::TimedOut(_)) => {
             let error = label.no_reply(error, false, REPLICA_TIMEOUT);
-            if is_sent { Attempt::Unknown(error) } else { Attempt::NotDone(error) }
+            if is_sent {
+                Attempt::Unknown(error)
+            } else {
+                Attempt::NotDone(error)
+            }
         }
         error => Attempt::Rejected(label.no_reply(error, is_sent && modifies, REPLICA_TIMEOUT)),
     }
@@ -274,27 +331,37 @@ fn failed_attempt(pool: &Pool, error: CallError, is_sent: bool, modifies: bool) 
 impl Cluster {
     /// Like [`Cluster::call_many`], for replicated memory.
     ///
-    /// One replica of each share gets all requests. The others get what it leaves unfinished, one request at a time.
+    /// One replica of each share gets all requests. The others get what it leaves unfinished, one
+    /// request at a time.
     pub(crate) fn call_many_replicated<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
         &self,
         shares: impl Iterator<Item = (u32, W)>,
         sink: &mut impl ReplySink,
     ) -> Result<(), Error> {
         let reconnect_epoch = self.reconnect_epoch()?;
-        let mut shares: Vec<_> =
-            shares.enumerate().map(|(index, (home, work))| ReplicaShare { index, home, work }).collect();
+        let mut shares: Vec<_> = shares
+            .enumerate()
+            .map(|(index, (home, work))| ReplicaShare { index, home, work })
+            .collect();
         let mut is_partly_done = false;
         while let Some(ReplicaShare { home, .. }) = shares.first() {
             let label = self.pool(*home).label();
             let postponed = self.run_shares(reconnect_epoch, shares, &mut is_partly_done, sink);
-            shares = postponed.map_err(|error| if is_partly_done { label.partly_done(error) } else { error })?;
+            shares = postponed.map_err(|error| {
+                if is_partly_done {
+                    label.partly_done(error)
+                } else {
+                    error
+                }
+            })?;
         }
         Ok(())
     }
 
     /// Runs the shares that lead to different servers, and returns the others.
     ///
-    /// A call that holds a connection to a server must not wait for a second one, because it could wait for itself.
+    /// A call that holds a connection to a server must not wait for a second one, because it could
+    /// wait for itself.
     fn run_shares<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
         &self,
         reconnect_epoch: u32,
@@ -307,7 +374,9 @@ impl Cluster {
         let mut postponed = Vec::new();
         for ReplicaShare { index, home, work } in shares {
             let is_in_use = |server| {
-                pipelines.iter().any(|pipeline: &Pipeline<'_, '_, W>| pipeline.pool().label().server == server)
+                pipelines
+                    .iter()
+                    .any(|pipeline: &Pipeline<'_, '_, W>| pipeline.pool().label().server == server)
             };
             match self.checkout_replica(home, reconnect_epoch, is_in_use)? {
                 Some(connection) => {
@@ -318,16 +387,29 @@ impl Cluster {
             }
         }
         let indexes: Vec<usize> = started.iter().map(|(index, _)| *index).collect();
-        run_pipelines(&mut pipelines, OnFailure::StopAll, &mut IndexedSink { indexes: &indexes, sink: &mut *sink });
+        run_pipelines(
+            &mut pipelines,
+            OnFailure::StopAll,
+            &mut IndexedSink {
+                indexes: &indexes,
+                sink: &mut *sink,
+            },
+        );
         self.note_failures(reconnect_epoch, &pipelines);
         *is_partly_done |= pipelines.iter().any(Pipeline::may_have_changed_memory);
         combined_result(&pipelines)?;
         // Returns all connections before the next ones are checked out.
-        let unfinished: Vec<_> = pipelines.into_iter().map(Pipeline::into_unfinished).collect();
+        let unfinished: Vec<_> = pipelines
+            .into_iter()
+            .map(Pipeline::into_unfinished)
+            .collect();
         for (unfinished, (index, home)) in unfinished.into_iter().zip(started) {
             for (mut request, may_be_done) in unfinished {
                 let modifies = request.modifies;
-                let mut sink = IndexedSink { indexes: &[index], sink: &mut *sink };
+                let mut sink = IndexedSink {
+                    indexes: &[index],
+                    sink: &mut *sink,
+                };
                 self.call_replicas(home, &mut request, may_be_done, &mut sink)?;
                 *is_partly_done |= modifies;
             }
@@ -335,7 +417,8 @@ impl Cluster {
         Ok(postponed)
     }
 
-    /// Checks out a connection to the first replica that can be reached; `None` if this call already uses one to it.
+    /// Checks out a connection to the first replica that can be reached; `None` if this call
+    /// already uses one to it.
     ///
     /// Waits until the timeout, because all replicas may restart at the same time.
     fn checkout_replica(
@@ -356,7 +439,9 @@ impl Cluster {
                     Err(error) if error.is_passing() => {
                         self.pool(server).health().record_failure();
                         // Keeps "busy", because it tells the caller that a later call may succeed.
-                        failed = failed.filter(|failed| matches!(failed, Error::Busy(_))).or(Some(error));
+                        failed = failed
+                            .filter(|failed| matches!(failed, Error::Busy(_)))
+                            .or(Some(error));
                     }
                     result => return result.map(Some),
                 }
@@ -398,19 +483,31 @@ impl<S: ReplySink> ReplySink for IndexedSink<'_, S> {
 impl Cluster {
     /// Reads replicated memory in one round, and returns whether that worked.
     ///
-    /// The client asks a majority of the replicas at once. One sends the bytes, the others only their ballots. If the ballots
-    /// show that the value is chosen ([`mcomp_quorum::is_chosen`]), `buffer` gets the bytes. Otherwise the caller has to send
-    /// a normal read to one replica, which settles the blocks. That happens during a write to the same block, or if a replica
+    /// The client asks a majority of the replicas at once. One sends the bytes, the others only
+    /// their ballots. If the ballots show that the value is chosen ([`mcomp_quorum::is_chosen`]),
+    /// `buffer` gets the bytes. Otherwise the caller has to send a normal read to one replica,
+    /// which settles the blocks. That happens during a write to the same block, or if a replica
     /// does not reply.
-    pub(crate) fn read_in_one_round(&self, part: ServerRange, buffer: &mut [u8]) -> Result<bool, Error> {
-        let ServerRange { server: home, addr, len } = part;
+    pub(crate) fn read_in_one_round(
+        &self,
+        part: ServerRange,
+        buffer: &mut [u8],
+    ) -> Result<bool, Error> {
+        let ServerRange {
+            server: home,
+            addr,
+            len,
+        } = part;
         let majority = self.replicas() as usize / 2 + 1;
         if len > limits::MAX_REPLICA_READ as u64 || self.has_fence() {
             return Ok(false);
         }
         let reconnect_epoch = self.reconnect_epoch()?;
         let replicas = self.replicas_of(home)?;
-        let mut servers: Vec<u32> = replicas.filter(|server| self.seems_to_reply(*server)).take(majority).collect();
+        let mut servers: Vec<u32> = replicas
+            .filter(|server| self.seems_to_reply(*server))
+            .take(majority)
+            .collect();
         if servers.len() < majority {
             return Ok(false);
         }
@@ -428,7 +525,9 @@ impl Cluster {
                 Err(error) => return self.note_result(reconnect_epoch, Err(error)),
             }
         }
-        let Some(frames) = request_ballots(&mut connections, sender, addr, len) else { return Ok(false) };
+        let Some(frames) = request_ballots(&mut connections, sender, addr, len) else {
+            return Ok(false);
+        };
         let mut replies = Vec::with_capacity(majority);
         for (connection, frame) in connections.iter().zip(&frames) {
             match ReadReplicaReply::parse(connection.body(frame), addr, len) {
@@ -440,8 +539,16 @@ impl Cluster {
             epoch: reply.epoch,
             accepted: Ballot::from_bits(reply.ballot(block)),
         };
-        let is_chosen = |block| is_chosen(self.replicas() as u8, replies.iter().map(|reply| version(reply, block)));
-        let bytes = replies.iter().map(|reply| reply.bytes).find(|bytes| bytes.len() == buffer.len());
+        let is_chosen = |block| {
+            is_chosen(
+                self.replicas() as u8,
+                replies.iter().map(|reply| version(reply, block)),
+            )
+        };
+        let bytes = replies
+            .iter()
+            .map(|reply| reply.bytes)
+            .find(|bytes| bytes.len() == buffer.len());
         let chosen = bytes.filter(|_| (0..replies[0].blocks()).all(is_chosen));
         if let Some(bytes) = chosen {
             buffer.copy_from_slice(bytes);
@@ -450,7 +557,8 @@ impl Cluster {
     }
 }
 
-/// Asks all replicas for their ballots, and `sender` also for the bytes. Returns `None` unless all reply.
+/// Asks all replicas for their ballots, and `sender` also for the bytes. Returns `None` unless all
+/// reply.
 fn request_ballots(
     connections: &mut [PooledConnection<'_>],
     sender: u32,
@@ -462,20 +570,25 @@ fn request_ballots(
         let bytes = connection.pool().label().server == sender;
         let id = connection.next_id();
         let sent = connection
-            .send(id, &OutgoingRequest::new(0, Request::ReadReplica { addr, len, bytes }))
+            .send(
+                id,
+                &OutgoingRequest::new(0, Request::ReadReplica { addr, len, bytes }),
+            )
             .and_then(|()| connection.flush());
         ids.push(sent.ok().map(|()| id));
     }
     let deadline = Instant::now() + REPLICA_TIMEOUT.min(connections[0].pool().timeout());
     let mut frames = Vec::with_capacity(connections.len());
-    // Receives all replies even if one is missing, because a connection with an outstanding reply would be discarded.
+    // Receives all replies even if one is missing, because a connection with an outstanding reply
+    // would be discarded.
     for (connection, id) in connections.iter_mut().zip(ids) {
         match id.map(|id| connection.receive(id, Kind::ReadReplica, deadline)) {
             Some(Ok(received)) => {
                 connection.pool().health().record_reply();
                 frames.push(received);
             }
-            // The normal read that follows starts with `sender`, and finds out whether that one replies.
+            // The normal read that follows starts with `sender`, and finds out whether that one
+            // replies.
             _ if connection.is_broken() && connection.pool().label().server != sender => {
                 connection.pool().health().record_failure();
             }

@@ -1,4 +1,5 @@
-//! Each kind of wait ends soon after the program cancels it, and the error tells whether the call may have had an effect.
+//! Each kind of wait ends soon after the program cancels it, and the error tells whether the call
+//! may have had an effect.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use parking_lot::Mutex;
 use crate::fake::{Act, Connect, FakeServer};
 use crate::real::TestCluster;
 
-/// Maximum time of a cancelled call, with reserves for a busy machine. Without the cancellation, it would be a minute.
+/// Maximum time of a cancelled call, with reserves for a busy machine. Without the cancellation, it
+/// would be a minute.
 const MAX_TIME: Duration = Duration::from_secs(5);
 
 /// A program that cancels the calls of one thread, like the handler of Ctrl-C in Python.
@@ -32,7 +34,8 @@ impl Program {
             let is_caller = *asked.thread.lock() == Some(std::thread::current().id());
             is_caller && asked.asked.fetch_add(1, Relaxed) > 0
         });
-        (options.timeout, options.connect_timeout) = (Duration::from_secs(60), Duration::from_secs(60));
+        (options.timeout, options.connect_timeout) =
+            (Duration::from_secs(60), Duration::from_secs(60));
         program
     }
 
@@ -57,11 +60,23 @@ fn waits_for_replies_can_be_cancelled() {
     let cluster = Cluster::with_options(options).unwrap();
     fake.script(|_| Act::NoReply);
     assert_eq!(program.cancel(|| cluster.read_vec(0, 8)), Outcome::Fail);
-    assert_eq!(program.cancel(|| cluster.read_vec(0, 1 << 20)), Outcome::Fail);
+    assert_eq!(
+        program.cancel(|| cluster.read_vec(0, 1 << 20)),
+        Outcome::Fail
+    );
     assert_eq!(program.cancel(|| cluster.fetch_add(0, 1)), Outcome::Unknown);
-    assert_eq!(program.cancel(|| cluster.write_at(0, &[1; 16 << 20])), Outcome::Unknown);
-    assert_eq!(program.cancel(|| cluster.copy_from(&[1; 8][..], 0, 8, |_| ())), Outcome::Unknown);
-    assert_eq!(program.cancel(|| cluster.copy_to(0, 8, std::io::sink(), |_| ())), Outcome::Fail);
+    assert_eq!(
+        program.cancel(|| cluster.write_at(0, &[1; 16 << 20])),
+        Outcome::Unknown
+    );
+    assert_eq!(
+        program.cancel(|| cluster.copy_from(&[1; 8][..], 0, 8, |_| ())),
+        Outcome::Unknown
+    );
+    assert_eq!(
+        program.cancel(|| cluster.copy_to(0, 8, std::io::sink(), |_| ())),
+        Outcome::Fail
+    );
     let mut batch = cluster.batch();
     batch.write(0, b"x").read(0, 8);
     assert_eq!(program.cancel(|| batch.run().remove(0)), Outcome::Unknown);
@@ -78,7 +93,10 @@ fn retries_can_be_cancelled() {
     fake.script(|_| Act::CloseBefore);
     assert_eq!(program.cancel(|| cluster.read_vec(0, 8)), Outcome::Fail);
     fake.script(|_| Act::CloseAfter);
-    assert_eq!(program.cancel(|| cluster.write_at(0, b"x")), Outcome::Unknown);
+    assert_eq!(
+        program.cancel(|| cluster.write_at(0, b"x")),
+        Outcome::Unknown
+    );
 }
 
 #[test]
@@ -92,7 +110,10 @@ fn connecting_can_be_cancelled() {
     let cluster = Cluster::with_options(options).unwrap();
     assert_eq!(program.cancel(|| cluster.write_at(0, b"x")), Outcome::Fail);
     assert_eq!(program.cancel(|| cluster.session()), Outcome::Fail);
-    assert_eq!(program.cancel(|| cluster.statuses().remove(0)), Outcome::Fail);
+    assert_eq!(
+        program.cancel(|| cluster.statuses().remove(0)),
+        Outcome::Fail
+    );
 }
 
 #[test]
@@ -111,7 +132,11 @@ fn waiting_for_a_connection_can_be_cancelled() {
         assert_eq!(program.cancel(|| cluster.write_at(0, b"x")), Outcome::Fail);
         fake.script(|_| Act::Reject(Status::Busy));
         fake.restart();
-        assert_eq!(holder.join().unwrap().kind(), "busy", "the other thread was not cancelled");
+        assert_eq!(
+            holder.join().unwrap().kind(),
+            "busy",
+            "the other thread was not cancelled"
+        );
     });
 }
 
@@ -124,9 +149,19 @@ fn waiting_for_a_lock_can_be_cancelled() {
     let (holder, waiter) = (holder.session().unwrap(), waiter.session().unwrap());
     let held = holder.lock("job", Duration::ZERO).unwrap();
     let wait = Duration::from_secs(60);
-    assert_eq!(program.cancel(|| waiter.lock("job", wait).map(drop)), Outcome::Unknown);
-    assert_eq!(program.cancel(|| waiter.barrier("start", 2, wait)), Outcome::Unknown);
+    assert_eq!(
+        program.cancel(|| waiter.lock("job", wait).map(drop)),
+        Outcome::Unknown
+    );
+    assert_eq!(
+        program.cancel(|| waiter.barrier("start", 2, wait)),
+        Outcome::Unknown
+    );
     // The cancelled command does not keep the lock.
     held.unlock().unwrap();
-    holder.lock("job", Duration::from_secs(20)).unwrap().unlock().unwrap();
+    holder
+        .lock("job", Duration::from_secs(20))
+        .unwrap()
+        .unlock()
+        .unwrap();
 }

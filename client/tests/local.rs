@@ -1,5 +1,5 @@
-//! Reads from segments on this machine: when the client uses them, and that they never return bytes that the server would
-//! not return.
+//! Reads from segments on this machine: when the client uses them, and that they never return bytes
+//! that the server would not return.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -16,7 +16,14 @@ const K: u64 = 16 << 10;
 
 /// Number of requests of a kind that server 0 has executed.
 fn executed(cluster: &Cluster, kind: &str) -> u64 {
-    cluster.status(0).unwrap().counters.ops.get(kind).copied().unwrap_or(0)
+    cluster
+        .status(0)
+        .unwrap()
+        .counters
+        .ops
+        .get(kind)
+        .copied()
+        .unwrap_or(0)
 }
 
 pub(crate) fn wait_until(what: &str, mut event: impl FnMut() -> bool) {
@@ -36,26 +43,52 @@ fn in_role(servers: &TestCluster, role: Role) -> Cluster {
 /// Accepts the empty memory of a server, as an operator does.
 fn accept_loss(servers: &TestCluster, server: u32) {
     let mut admin = in_role(servers, Role::Admin).dedicated(server).unwrap();
-    wait_until("the server knows of its loss", || admin.call::<_, ()>(Kind::AcceptLoss, &()).is_ok());
+    wait_until("the server knows of its loss", || {
+        admin.call::<_, ()>(Kind::AcceptLoss, &()).is_ok()
+    });
 }
 
 #[test]
 fn reads_on_this_machine_send_no_requests() {
     let servers = TestCluster::start(K, 2, "");
     let cluster = servers.client();
-    assert!(!cluster.is_local(0).unwrap(), "no handshake has named the segment yet");
+    assert!(
+        !cluster.is_local(0).unwrap(),
+        "no handshake has named the segment yet"
+    );
     let bytes: Vec<u8> = (0..2 * K).map(|at| (at / 7) as u8).collect();
     cluster.write_at(0, &bytes).unwrap();
     assert!(cluster.is_local(0).unwrap() && cluster.is_local(1).unwrap());
-    assert!(!cluster.is_local(2).is_ok_and(|is| is), "there is no server 2");
-    for (addr, len) in [(0, 1), (5, 8), (4090, 12), (K - 3, 6), (0, 2 * K), (2 * K, 0)] {
-        assert!(cluster.read_vec(addr, len).unwrap() == bytes[addr as usize..(addr + len) as usize], "{addr} {len}");
+    assert!(
+        !cluster.is_local(2).is_ok_and(|is| is),
+        "there is no server 2"
+    );
+    for (addr, len) in [
+        (0, 1),
+        (5, 8),
+        (4090, 12),
+        (K - 3, 6),
+        (0, 2 * K),
+        (2 * K, 0),
+    ] {
+        assert!(
+            cluster.read_vec(addr, len).unwrap() == bytes[addr as usize..(addr + len) as usize],
+            "{addr} {len}"
+        );
     }
     let (mut head, mut tail) = ([0; 16], [0; 100]);
-    cluster.read_vectored(&mut [(8, &mut head), (K - 50, &mut tail)]).unwrap();
+    cluster
+        .read_vectored(&mut [(8, &mut head), (K - 50, &mut tail)])
+        .unwrap();
     assert!(head == bytes[8..24] && tail == bytes[K as usize - 50..][..100]);
-    assert_eq!((executed(&cluster, "read"), executed(&cluster, "readv")), (0, 0));
-    assert_eq!(cluster.read_vec(2 * K - 1, 2).unwrap_err().kind(), "out_of_range");
+    assert_eq!(
+        (executed(&cluster, "read"), executed(&cluster, "readv")),
+        (0, 0)
+    );
+    assert_eq!(
+        cluster.read_vec(2 * K - 1, 2).unwrap_err().kind(),
+        "out_of_range"
+    );
 }
 
 #[test]
@@ -66,21 +99,44 @@ fn reads_of_a_batch_send_no_requests_before_a_change() {
     cluster.write_at(0, &bytes).unwrap();
     let mut buffer = [0; 100];
     let mut batch = cluster.batch();
-    batch.read(3, 8).read_into(K - 50, &mut buffer).read(0, 2 * K).read(2 * K - 1, 2).read(9, 0);
+    batch
+        .read(3, 8)
+        .read_into(K - 50, &mut buffer)
+        .read(0, 2 * K)
+        .read(2 * K - 1, 2)
+        .read(9, 0);
     let outcomes = batch.run();
     let read = |range: std::ops::Range<usize>| BatchOutcome::Bytes(bytes[range].to_vec());
     assert_eq!(outcomes[0].as_ref().unwrap(), &read(3..11));
-    assert!(outcomes[1].as_ref().unwrap() == &BatchOutcome::Done && buffer == bytes[K as usize - 50..][..100]);
+    assert!(
+        outcomes[1].as_ref().unwrap() == &BatchOutcome::Done
+            && buffer == bytes[K as usize - 50..][..100]
+    );
     assert!(outcomes[2].as_ref().unwrap() == &read(0..2 * K as usize));
     assert_eq!(outcomes[3].as_ref().unwrap_err().kind(), "out_of_range");
     assert_eq!(outcomes[4].as_ref().unwrap(), &read(0..0));
     assert_eq!(executed(&cluster, "batch"), 0);
     // Each read sees the changes before it, and none after it.
     let mut batch = cluster.batch();
-    batch.read(0, 3).read(K, 1).write(0, b"new").read(0, 3).fill(0, 3, 7).read(0, 3);
+    batch
+        .read(0, 3)
+        .read(K, 1)
+        .write(0, b"new")
+        .read(0, 3)
+        .fill(0, 3, 7)
+        .read(0, 3);
     let outcomes: Vec<_> = batch.run().into_iter().map(Result::unwrap).collect();
-    let bytes_of = |item: usize| if let BatchOutcome::Bytes(bytes) = &outcomes[item] { &bytes[..] } else { &[] };
-    assert_eq!([0, 1, 3, 5].map(bytes_of), [&bytes[..3], &bytes[K as usize..][..1], b"new", &[7; 3]]);
+    let bytes_of = |item: usize| {
+        if let BatchOutcome::Bytes(bytes) = &outcomes[item] {
+            &bytes[..]
+        } else {
+            &[]
+        }
+    };
+    assert_eq!(
+        [0, 1, 3, 5].map(bytes_of),
+        [&bytes[..3], &bytes[K as usize..][..1], b"new", &[7; 3]]
+    );
     assert_eq!(executed(&cluster, "batch"), 1);
 }
 
@@ -102,7 +158,11 @@ fn a_stopped_servers_segment_is_detached_and_found_again() {
     assert_eq!(cluster.read_vec(0, 4).unwrap(), b"kept");
     assert!(cluster.is_local(0).unwrap());
     servers.stop_one(0);
-    wait_until("the client notices", || cluster.read_vec(0, 4).is_err_and(|error| error.kind() == "unavailable"));
+    wait_until("the client notices", || {
+        cluster
+            .read_vec(0, 4)
+            .is_err_and(|error| error.kind() == "unavailable")
+    });
     servers.start_one(0);
     assert_eq!(cluster.read_vec(0, 4).unwrap(), b"kept");
     assert!(cluster.is_local(0).unwrap());
@@ -118,12 +178,23 @@ fn a_replaced_segment_is_never_read_again() {
     mcomp_shm::purge(servers.config.name()).unwrap();
     servers.start_one(0);
     for _ in 0..3 {
-        assert_eq!(cluster.read_vec(0, 3).unwrap_err().kind(), "stale_epoch", "the program knows only the old memory");
-        assert_eq!(cluster.write_at(0, b"late").unwrap_err().kind(), "stale_epoch");
+        assert_eq!(
+            cluster.read_vec(0, 3).unwrap_err().kind(),
+            "stale_epoch",
+            "the program knows only the old memory"
+        );
+        assert_eq!(
+            cluster.write_at(0, b"late").unwrap_err().kind(),
+            "stale_epoch"
+        );
     }
     accept_loss(&servers, 0);
     cluster.reconnect();
-    assert_eq!(cluster.read_vec(0, 3).unwrap(), [0; 3], "new memory is zeros");
+    assert_eq!(
+        cluster.read_vec(0, 3).unwrap(),
+        [0; 3],
+        "new memory is zeros"
+    );
     assert!(cluster.is_local(0).unwrap());
     cluster.write_at(0, b"new").unwrap();
     assert_eq!(cluster.read_vec(0, 3).unwrap(), b"new");
@@ -137,12 +208,22 @@ fn a_restore_stops_local_reads_until_a_reconnect() {
     assert_eq!(cluster.read_vec(0, 3).unwrap(), b"old");
     let mut admin = in_role(&servers, Role::Admin).dedicated(0).unwrap();
     let restore = Uuid::new_v4();
-    admin.call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore }).unwrap();
+    admin
+        .call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore })
+        .unwrap();
     admin.write(0, b"half").unwrap();
     admin.finish().unwrap();
     assert_eq!(cluster.read_vec(0, 3).unwrap_err().kind(), "restoring");
     let restore_epoch = admin.welcome().restore_epoch + 1;
-    admin.call::<_, ()>(Kind::RestoreEnd, &RestoreEnd { restore, restore_epoch }).unwrap();
+    admin
+        .call::<_, ()>(
+            Kind::RestoreEnd,
+            &RestoreEnd {
+                restore,
+                restore_epoch,
+            },
+        )
+        .unwrap();
     for _ in 0..3 {
         assert_eq!(cluster.read_vec(0, 3).unwrap_err().kind(), "stale_epoch");
     }
@@ -155,14 +236,31 @@ fn a_restore_stops_local_reads_until_a_reconnect() {
 /// Restores all servers to the next restore epoch, without writing.
 fn restore(servers: &TestCluster, n: u32) {
     let admin = in_role(servers, Role::Admin);
-    let mut servers: Vec<_> = (0..n).map(|server| admin.dedicated(server).unwrap()).collect();
-    let restore_epoch = servers.iter().map(|server| server.welcome().restore_epoch).max().unwrap() + 1;
+    let mut servers: Vec<_> = (0..n)
+        .map(|server| admin.dedicated(server).unwrap())
+        .collect();
+    let restore_epoch = servers
+        .iter()
+        .map(|server| server.welcome().restore_epoch)
+        .max()
+        .unwrap()
+        + 1;
     let restore = Uuid::new_v4();
     for server in &mut servers {
-        server.call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore }).unwrap();
+        server
+            .call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore })
+            .unwrap();
     }
     for server in &mut servers {
-        server.call::<_, ()>(Kind::RestoreEnd, &RestoreEnd { restore, restore_epoch }).unwrap();
+        server
+            .call::<_, ()>(
+                Kind::RestoreEnd,
+                &RestoreEnd {
+                    restore,
+                    restore_epoch,
+                },
+            )
+            .unwrap();
     }
 }
 
@@ -174,8 +272,16 @@ fn a_restore_is_noticed_at_a_newly_connected_server() {
         cluster.read_vec(K, 8).unwrap();
         restore(&servers, 3);
         let error = cluster.write_at(0, b"from before").unwrap_err();
-        assert_eq!((error.kind(), error.outcome()), ("stale_epoch", Outcome::Fail), "{segment}");
-        assert_eq!(cluster.read_vec(2 * K, 8).unwrap_err().kind(), "stale_epoch", "{segment}");
+        assert_eq!(
+            (error.kind(), error.outcome()),
+            ("stale_epoch", Outcome::Fail),
+            "{segment}"
+        );
+        assert_eq!(
+            cluster.read_vec(2 * K, 8).unwrap_err().kind(),
+            "stale_epoch",
+            "{segment}"
+        );
         cluster.reconnect();
         assert_eq!(cluster.read_vec(0, 11).unwrap(), [0; 11], "{segment}");
     }
@@ -212,7 +318,9 @@ fn no_local_read_returns_later_writes_during_a_cut() {
     let cut = Uuid::new_v4();
     let prepared: CutPrepared = master.call(Kind::CutPrepare, &CutPrepare { cut }).unwrap();
     let epoch = prepared.restore_epoch + 1;
-    master.call::<_, ()>(Kind::CutSwitch, &CutSwitch { cut, epoch }).unwrap();
+    master
+        .call::<_, ()>(Kind::CutSwitch, &CutSwitch { cut, epoch })
+        .unwrap();
 
     let has_read = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -231,14 +339,22 @@ fn no_local_read_returns_later_writes_during_a_cut() {
         wait_until("the read is at the server", || {
             has_read.load(Ordering::SeqCst) || executed(&status, "read") > reads
         });
-        assert!(!has_read.load(Ordering::SeqCst), "a read returned while the cut held replies");
+        assert!(
+            !has_read.load(Ordering::SeqCst),
+            "a read returned while the cut held replies"
+        );
         let released: CutReleased = master.call(Kind::CutRelease, &CutRelease { cut }).unwrap();
         assert!(released.held_us > 0);
         assert_eq!(read.join().unwrap(), b"after!");
     });
-    master.call::<_, ()>(Kind::CutEnd, &CutEnd { cut, failure: None }).unwrap();
+    master
+        .call::<_, ()>(Kind::CutEnd, &CutEnd { cut, failure: None })
+        .unwrap();
     assert_eq!(reader.read_vec(0, 6).unwrap(), b"after!");
-    assert!(reader.is_local(0).unwrap(), "the segment stays attached after a cut");
+    assert!(
+        reader.is_local(0).unwrap(),
+        "the segment stays attached after a cut"
+    );
 }
 
 #[test]
@@ -247,5 +363,8 @@ fn the_first_call_to_a_dead_server_fails_as_unavailable() {
     servers.client().write_at(0, b"x").unwrap();
     servers.stop_one(0);
     let error = servers.client().read_vec(0, 1).unwrap_err();
-    assert_eq!((error.kind(), error.outcome()), ("unavailable", Outcome::Fail));
+    assert_eq!(
+        (error.kind(), error.outcome()),
+        ("unavailable", Outcome::Fail)
+    );
 }

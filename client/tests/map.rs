@@ -1,5 +1,5 @@
-//! Memory through plain pointers: programs that map it, and clients that do not, see the same bytes. Programs are processes of
-//! their own, which may be stopped and killed. So may servers.
+//! Memory through plain pointers: programs that map it, and clients that do not, see the same
+//! bytes. Programs are processes of their own, which may be stopped and killed. So may servers.
 //!
 //! A test starts itself again for each process, with the name of its part in the environment.
 
@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{
-    Cancellation, Cluster, DedicatedConnection, Kind, MapError, Mapping, Options, Role, available_userfault,
+    Cancellation, Cluster, DedicatedConnection, Kind, MapError, Mapping, Options, Role,
+    available_userfault,
 };
 use mcomp_config::Config;
 use mcomp_server::{Server, ServerOptions};
@@ -54,10 +55,24 @@ impl Process {
     /// Starts `part` of the test with this name, and waits until it says that it is ready.
     fn start(test: &str, part: &str, config: &Config) -> Process {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", test, "--nocapture"]).env(PART, part).env(CONFIG, config.path());
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (input, output) = (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()));
-        let mut process = Process { child, input, output };
+        command
+            .args(["--exact", test, "--nocapture"])
+            .env(PART, part)
+            .env(CONFIG, config.path());
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let (input, output) = (
+            child.stdin.take().unwrap(),
+            BufReader::new(child.stdout.take().unwrap()),
+        );
+        let mut process = Process {
+            child,
+            input,
+            output,
+        };
         process.wait_for("ready");
         process
     }
@@ -66,7 +81,11 @@ impl Process {
     fn wait_for(&mut self, word: &str) -> String {
         loop {
             let mut line = String::new();
-            assert_ne!(self.output.read_line(&mut line).unwrap(), 0, "the process has ended without {word:?}");
+            assert_ne!(
+                self.output.read_line(&mut line).unwrap(),
+                0,
+                "the process has ended without {word:?}"
+            );
             // The test harness prints a part of a line first.
             if let Some((_, rest)) = line.split_once(&format!("#{word}")) {
                 return rest.trim().to_owned();
@@ -79,7 +98,8 @@ impl Process {
     }
 
     fn signal(&self, signal: rustix::process::Signal) {
-        rustix::process::kill_process(rustix::process::Pid::from_child(&self.child), signal).unwrap();
+        rustix::process::kill_process(rustix::process::Pid::from_child(&self.child), signal)
+            .unwrap();
     }
 }
 
@@ -150,8 +170,13 @@ fn programs_and_clients_count_together() {
             });
         }
     });
-    programs.iter_mut().for_each(|program| drop(program.wait_for("done")));
-    assert_eq!(cluster.fetch_add(0, 0).unwrap(), (2 * THREADS * ADDS + THREADS * 200) as u64);
+    programs
+        .iter_mut()
+        .for_each(|program| drop(program.wait_for("done")));
+    assert_eq!(
+        cluster.fetch_add(0, 0).unwrap(),
+        (2 * THREADS * ADDS + THREADS * 200) as u64
+    );
     let counts = cluster.read_vec(BLOCK, 8 * 2 * THREADS as u64).unwrap();
     assert_eq!(counts, (ADDS as u64).to_le_bytes().repeat(2 * THREADS));
 }
@@ -160,7 +185,10 @@ fn programs_and_clients_count_together() {
 fn store_for_ever(mapping: &Mapping) -> ! {
     for round in 0u64.. {
         for block in 0..16 {
-            mapping.atomic_u64(block * BLOCK as usize).unwrap().store(round, Relaxed);
+            mapping
+                .atomic_u64(block * BLOCK as usize)
+                .unwrap()
+                .store(round, Relaxed);
         }
     }
     unreachable!()
@@ -175,14 +203,21 @@ fn a_stopped_program_delays_no_request() {
     }
     let servers = TestCluster::start(K, 1, "");
     let cluster = servers.client();
-    let program = Process::start("map::a_stopped_program_delays_no_request", "store", &servers.config);
+    let program = Process::start(
+        "map::a_stopped_program_delays_no_request",
+        "store",
+        &servers.config,
+    );
     let mut slowest = Duration::ZERO;
     for round in 0..20 {
         program.signal(rustix::process::Signal::STOP);
         let since = Instant::now();
         for block in 0..16 {
             cluster.write_at(block * BLOCK + 8, &[round; 4088]).unwrap();
-            assert_eq!(cluster.read_vec(block * BLOCK + 8, 4088).unwrap(), [round; 4088]);
+            assert_eq!(
+                cluster.read_vec(block * BLOCK + 8, 4088).unwrap(),
+                [round; 4088]
+            );
         }
         slowest = slowest.max(since.elapsed());
         program.signal(rustix::process::Signal::CONT);
@@ -190,7 +225,10 @@ fn a_stopped_program_delays_no_request() {
         let before = cluster.fetch_add(0, 0).unwrap();
         while cluster.fetch_add(0, 0).unwrap() == before {}
     }
-    assert!(slowest < Duration::from_secs(2), "{slowest:?} for 16 blocks of a stopped program");
+    assert!(
+        slowest < Duration::from_secs(2),
+        "{slowest:?} for 16 blocks of a stopped program"
+    );
 }
 
 #[test]
@@ -210,7 +248,10 @@ fn stores_survive_a_killed_server() {
             // Each round begins in a page that this program has not used yet.
             for round in 1..=200 {
                 count.fetch_add(1, SeqCst);
-                mapping.atomic_u64(round * BLOCK as usize).unwrap().store(round as u64, SeqCst);
+                mapping
+                    .atomic_u64(round * BLOCK as usize)
+                    .unwrap()
+                    .store(round as u64, SeqCst);
             }
             mapping.sync().unwrap();
             return say("done");
@@ -228,11 +269,16 @@ fn stores_survive_a_killed_server() {
         server = Process::start(TEST, "server", &servers.config);
         let seen = cluster.fetch_add(0, 0).unwrap();
         let first = cluster.read_vec(BLOCK, 8).unwrap();
-        assert!(seen <= 200 && [0u64.to_le_bytes(), 1u64.to_le_bytes()].contains(&first[..].try_into().unwrap()));
+        assert!(
+            seen <= 200
+                && [0u64.to_le_bytes(), 1u64.to_le_bytes()]
+                    .contains(&first[..].try_into().unwrap())
+        );
     }
     program.wait_for("done");
     let memory = cluster.read_vec(0, 201 * BLOCK).unwrap();
-    let word = |at: u64| u64::from_le_bytes(memory[at as usize..at as usize + 8].try_into().unwrap());
+    let word =
+        |at: u64| u64::from_le_bytes(memory[at as usize..at as usize + 8].try_into().unwrap());
     assert_eq!(word(0), 200);
     (1..=200).for_each(|round| assert_eq!(word(round * BLOCK), round));
 }
@@ -243,9 +289,15 @@ fn a_mapping_is_plain_memory() {
     let cluster = servers.client();
     // The range begins inside a block, and ends on another server.
     let mapping = map_range(&cluster, K - 100, 200);
-    assert_eq!((mapping.len(), mapping.userfault_level()), (200, available_userfault().unwrap()));
+    assert_eq!(
+        (mapping.len(), mapping.userfault_level()),
+        (200, available_userfault().unwrap())
+    );
     mapping.write_at(0, &[7; 200]).unwrap();
-    assert_eq!(cluster.read_vec(K - 101, 202).unwrap(), [&[0][..], &[7; 200], &[0]].concat());
+    assert_eq!(
+        cluster.read_vec(K - 101, 202).unwrap(),
+        [&[0][..], &[7; 200], &[0]].concat()
+    );
     cluster.write_at(K - 4, b"eight by").unwrap();
     let mut bytes = [0; 10];
     mapping.read_at(95, &mut bytes).unwrap();
@@ -255,16 +307,30 @@ fn a_mapping_is_plain_memory() {
     numbers.set(2, 0.5);
     assert_eq!(cluster.read_vec(16, 8).unwrap(), 0.5f64.to_le_bytes());
     assert_eq!(
-        (numbers.get(2), numbers.len(), numbers.iter().filter(|number| *number == 0.5).count()),
+        (
+            numbers.get(2),
+            numbers.len(),
+            numbers.iter().filter(|number| *number == 0.5).count()
+        ),
         (0.5, 32 << 13, 1)
     );
-    assert_eq!(whole.view::<u64>().unwrap().atomic(2).swap(7, SeqCst), 0.5f64.to_bits());
+    assert_eq!(
+        whole.view::<u64>().unwrap().atomic(2).swap(7, SeqCst),
+        0.5f64.to_bits()
+    );
     assert_eq!(cluster.read_vec(16, 8).unwrap(), 7u64.to_le_bytes());
-    assert!(whole.atomic_u64(4).is_err_and(|error| error.to_string().contains("aligned")));
+    assert!(
+        whole
+            .atomic_u64(4)
+            .is_err_and(|error| error.to_string().contains("aligned"))
+    );
     assert!(whole.atomic_u64(2 * K as usize).is_err() && mapping.read_at(191, &mut bytes).is_err());
     assert_eq!(cluster.map("nothing").unwrap_err().kind(), "not_found");
     assert_eq!(cluster.map_range(0, 0).unwrap_err().kind(), "usage");
-    assert_eq!(cluster.map_range(2 * K, 1).unwrap_err().kind(), "out_of_range");
+    assert_eq!(
+        cluster.map_range(2 * K, 1).unwrap_err().kind(),
+        "out_of_range"
+    );
 }
 
 /// Keeps the invariant of a chain: each link has the value of the one before it, or an older one.
@@ -275,25 +341,40 @@ struct Chain<'a> {
 
 impl Chain<'_> {
     fn load(&self, link: usize) -> u64 {
-        self.mapping.atomic_u64(self.links[link]).unwrap().load(SeqCst)
+        self.mapping
+            .atomic_u64(self.links[link])
+            .unwrap()
+            .load(SeqCst)
     }
 
     fn store(&self, link: usize, value: u64) {
-        self.mapping.atomic_u64(self.links[link]).unwrap().store(value, SeqCst);
+        self.mapping
+            .atomic_u64(self.links[link])
+            .unwrap()
+            .store(value, SeqCst);
     }
 }
 
-/// One thread counts in the first link. Others copy from link to link, over two servers, by pointers and by requests. At each
-/// instant no link is ahead of the one before it.
+/// One thread counts in the first link. Others copy from link to link, over two servers, by
+/// pointers and by requests. At each instant no link is ahead of the one before it.
 #[test]
 fn snapshots_of_mapped_memory_are_exact() {
     let cuts = scaled(500);
-    let servers = TestCluster::start(16 * BLOCK, 2, "timeout = \"30s\"\n[snapshot]\nhold_max = \"5s\"");
+    let servers = TestCluster::start(
+        16 * BLOCK,
+        2,
+        "timeout = \"30s\"\n[snapshot]\nhold_max = \"5s\"",
+    );
     let cluster = servers.client();
     let mapping = map_range(&cluster, 0, 32 * BLOCK);
     // Links 0 to 1 and 2 to 3 are copied by pointers, 1 to 2 and 3 to 4 by requests.
-    let links: Vec<usize> = [0, 16, 2, 18, 4].map(|block| block * BLOCK as usize).to_vec();
-    let chain = Chain { mapping: &mapping, links: &links };
+    let links: Vec<usize> = [0, 16, 2, 18, 4]
+        .map(|block| block * BLOCK as usize)
+        .to_vec();
+    let chain = Chain {
+        mapping: &mapping,
+        links: &links,
+    };
     let is_over = AtomicBool::new(false);
     let copies = std::thread::scope(|scope| {
         let _stop = StopOnDrop(&is_over);
@@ -305,24 +386,35 @@ fn snapshots_of_mapped_memory_are_exact() {
         run(Box::new(move |round| chain.store(0, round)));
         run(Box::new(move |_| chain.store(1, chain.load(0))));
         run(Box::new(move |_| chain.store(3, chain.load(2))));
-        for (from, to) in [(links[1] as u64, links[2] as u64), (links[3] as u64, links[4] as u64)] {
+        for (from, to) in [
+            (links[1] as u64, links[2] as u64),
+            (links[3] as u64, links[4] as u64),
+        ] {
             let cluster = cluster.clone();
             run(Box::new(move |round| {
                 let value = cluster.read_vec(from, 8).unwrap();
                 // A whole block as well, which has to be taken back from the program.
                 match round % 2 {
                     0 => cluster.write_at(to, &value).unwrap(),
-                    _ => cluster.write_at(to, &[&value[..], &[round as u8; 4088]].concat()).unwrap(),
+                    _ => cluster
+                        .write_at(to, &[&value[..], &[round as u8; 4088]].concat())
+                        .unwrap(),
                 }
             }));
         }
         (0..cuts).map(|_| cut(&servers, &links)).collect::<Vec<_>>()
     });
     for values in &copies {
-        assert!(values.is_sorted_by(|before, after| before >= after), "no instant has had these values: {values:?}");
+        assert!(
+            values.is_sorted_by(|before, after| before >= after),
+            "no instant has had these values: {values:?}"
+        );
     }
     let last = copies.last().unwrap();
-    assert!(last[4] > 0 && last[4] > copies[0][4], "values have moved along the whole chain: {last:?}");
+    assert!(
+        last[4] > 0 && last[4] > copies[0][4],
+        "values have moved along the whole chain: {last:?}"
+    );
 }
 
 /// Makes a cut of all servers, and returns the first word of these blocks.
@@ -330,41 +422,63 @@ fn cut(servers: &TestCluster, places: &[usize]) -> Vec<u64> {
     let mut options = Options::from_config(&servers.config);
     options.role = Role::Node;
     let node = Cluster::with_options(options).unwrap();
-    let mut masters: Vec<_> = (0..2).map(|server| node.dedicated(server).unwrap()).collect();
+    let mut masters: Vec<_> = (0..2)
+        .map(|server| node.dedicated(server).unwrap())
+        .collect();
     let cut = Uuid::new_v4();
     let prepare = |master: &mut DedicatedConnection| -> u64 {
-        master.call::<_, CutPrepared>(Kind::CutPrepare, &CutPrepare { cut }).unwrap().epoch
+        master
+            .call::<_, CutPrepared>(Kind::CutPrepare, &CutPrepare { cut })
+            .unwrap()
+            .epoch
     };
     let epoch = masters.iter_mut().map(prepare).max().unwrap() + 1;
     for master in &mut masters {
-        master.call::<_, ()>(Kind::CutSwitch, &CutSwitch { cut, epoch }).unwrap();
+        master
+            .call::<_, ()>(Kind::CutSwitch, &CutSwitch { cut, epoch })
+            .unwrap();
     }
     for master in &mut masters {
-        master.call::<_, CutReleased>(Kind::CutRelease, &CutRelease { cut }).unwrap();
+        master
+            .call::<_, CutReleased>(Kind::CutRelease, &CutRelease { cut })
+            .unwrap();
     }
     let readers = [0, 1].map(|server| SegmentReader::open(servers.config.name(), server).unwrap());
     let word = |place: &usize| {
         let (block, mut bytes) = (*place as u64 / BLOCK, [0; BLOCK as usize]);
         let deadline = Instant::now() + Duration::from_secs(10);
-        readers[block as usize / 16].cut_block(block % 16, epoch, &mut bytes, deadline).unwrap();
+        readers[block as usize / 16]
+            .cut_block(block % 16, epoch, &mut bytes, deadline)
+            .unwrap();
         u64::from_le_bytes(bytes[..8].try_into().unwrap())
     };
     let words = places.iter().map(word).collect();
     for master in &mut masters {
-        master.call::<_, ()>(Kind::CutEnd, &CutEnd { cut, failure: None }).unwrap();
+        master
+            .call::<_, ()>(Kind::CutEnd, &CutEnd { cut, failure: None })
+            .unwrap();
     }
     words
 }
 
-/// A system call of an ordinary user fails for the pages of a new mapping, and for those that a cut has protected.
+/// A system call of an ordinary user fails for the pages of a new mapping, and for those that a cut
+/// has protected.
 #[test]
 #[expect(unsafe_code, reason = "slices of mapped memory")]
 fn buffers_of_calls_may_be_mapped() {
     type WriteCall<'a> = dyn Fn(&[u8]) + 'a;
     type ReadCall<'a> = dyn Fn(&mut [u8]) + 'a;
     const LEN: usize = 8 * BLOCK as usize;
-    let servers = TestCluster::start(16 * BLOCK, 2, "timeout = \"30s\"\n[snapshot]\nhold_max = \"5s\"");
-    let cluster = Cluster::with_options(Options { segment: false, ..Options::from_config(&servers.config) }).unwrap();
+    let servers = TestCluster::start(
+        16 * BLOCK,
+        2,
+        "timeout = \"30s\"\n[snapshot]\nhold_max = \"5s\"",
+    );
+    let cluster = Cluster::with_options(Options {
+        segment: false,
+        ..Options::from_config(&servers.config)
+    })
+    .unwrap();
     let other = 16 * BLOCK;
     let writes: [&WriteCall<'_>; 5] = [
         &|data| cluster.write_at(other, data).unwrap(),
@@ -380,7 +494,9 @@ fn buffers_of_calls_may_be_mapped() {
             connection.finish().unwrap();
         },
         &|data| {
-            cluster.write_at(other, &cluster.read_vec(0, LEN as u64).unwrap()).unwrap();
+            cluster
+                .write_at(other, &cluster.read_vec(0, LEN as u64).unwrap())
+                .unwrap();
             assert_eq!(cluster.compare(other, data).unwrap(), None);
         },
     ];
@@ -406,7 +522,10 @@ fn buffers_of_calls_may_be_mapped() {
         cluster.fill(other, LEN as u64, byte).unwrap();
         // SAFETY: the bytes are mapped, and nothing else uses them during the call.
         read(unsafe { std::slice::from_raw_parts_mut(mapping.as_ptr(), LEN) });
-        assert_eq!(cut(&servers, &[0, LEN - BLOCK as usize]), [u64::from_le_bytes([byte; 8]); 2]);
+        assert_eq!(
+            cut(&servers, &[0, LEN - BLOCK as usize]),
+            [u64::from_le_bytes([byte; 8]); 2]
+        );
     }
 }
 
@@ -415,18 +534,34 @@ fn a_prefetch_is_checked_and_can_be_cancelled() {
     static IS_CANCELLED: AtomicBool = AtomicBool::new(false);
     let servers = TestCluster::start(K, 2, "timeout = \"30s\"");
     let cancellation = Cancellation::when(|| IS_CANCELLED.load(SeqCst));
-    let cluster = Cluster::with_options(Options { cancellation, ..Options::from_config(&servers.config) }).unwrap();
+    let cluster = Cluster::with_options(Options {
+        cancellation,
+        ..Options::from_config(&servers.config)
+    })
+    .unwrap();
     let mapping = cluster.map_range_read_only(100, K).unwrap();
     let len = mapping.len();
-    std::thread::scope(|scope| (0..8).for_each(|_| _ = scope.spawn(|| mapping.prefetch(0..len).unwrap())));
+    std::thread::scope(|scope| {
+        (0..8).for_each(|_| _ = scope.spawn(|| mapping.prefetch(0..len).unwrap()))
+    });
     mapping.prefetch(len..len).unwrap();
-    assert!(matches!(mapping.prefetch(1..len + 1), Err(MapError::Place(_))));
+    assert!(matches!(
+        mapping.prefetch(1..len + 1),
+        Err(MapError::Place(_))
+    ));
     IS_CANCELLED.store(true, SeqCst);
-    assert!(matches!(mapping.prefetch(0..len), Err(MapError::Cancelled(_))));
+    assert!(matches!(
+        mapping.prefetch(0..len),
+        Err(MapError::Cancelled(_))
+    ));
 }
 
 fn named(name: &str, size: u64) -> AllocationSpec {
-    AllocationSpec { size, name: Some(name.to_owned()), ..AllocationSpec::default() }
+    AllocationSpec {
+        size,
+        name: Some(name.to_owned()),
+        ..AllocationSpec::default()
+    }
 }
 
 #[test]
@@ -435,19 +570,28 @@ fn freed_memory_stays_until_its_last_mapping_ends() {
     let cluster = servers.client();
     let session = cluster.session().unwrap();
     let [freed, _] = ["freed", "other"].map(|name| session.allocate(named(name, K / 2)).unwrap());
-    let [first, second, _other] = ["freed", "freed[8:16]", "other"].map(|place| cluster.map(place).unwrap());
+    let [first, second, _other] =
+        ["freed", "freed[8:16]", "other"].map(|place| cluster.map(place).unwrap());
     let by_address = cluster.map_range(freed.addr, BLOCK).unwrap();
     session.free(freed.addr, None).unwrap();
     assert_eq!(cluster.map("freed").unwrap_err().kind(), "not_found");
     first.atomic_u64(8).unwrap().store(7, SeqCst);
     drop(first);
-    let rejection = session.allocate(named("freed", K / 2)).unwrap_err().to_string();
+    let rejection = session
+        .allocate(named("freed", K / 2))
+        .unwrap_err()
+        .to_string();
     assert!(rejection.contains("last mapping"), "{rejection}");
     assert_eq!(second.atomic_u64(0).unwrap().load(SeqCst), 7);
     drop(second);
     // A drop does not wait for slow servers.
-    wait_until("the references have ended", || cluster.space_report().unwrap().retained == 0);
-    assert_eq!(session.allocate(named("freed", K / 2)).unwrap().addr, freed.addr);
+    wait_until("the references have ended", || {
+        cluster.space_report().unwrap().retained == 0
+    });
+    assert_eq!(
+        session.allocate(named("freed", K / 2)).unwrap().addr,
+        freed.addr
+    );
     assert_eq!(by_address.atomic_u64(8).unwrap().load(SeqCst), 0);
 }
 
@@ -467,12 +611,19 @@ fn a_mapped_allocation_neither_moves_nor_shrinks() {
     }
     mapping.write_at(4, b" too").unwrap();
     drop(mapping);
-    wait_until("the session of the reference has ended", || cluster.sessions().unwrap().len() == 1);
+    wait_until("the session of the reference has ended", || {
+        cluster.sessions().unwrap().len() == 1
+    });
     let moved = session.resize(addr, 16 * BLOCK, None).unwrap().addr;
     assert!(moved != addr && cluster.read_vec(moved, 8).unwrap() == b"kept too");
 
     // Leased memory cannot be mapped without its fence.
-    session.allocate(AllocationSpec { lease_ms: Some(60_000), ..named("leased", BLOCK) }).unwrap();
+    session
+        .allocate(AllocationSpec {
+            lease_ms: Some(60_000),
+            ..named("leased", BLOCK)
+        })
+        .unwrap();
     assert_eq!(cluster.map("leased").unwrap_err().kind(), "map");
 }
 
@@ -487,11 +638,16 @@ fn many_threads_map_and_free() {
             let addr = session.allocate(named(&name, BLOCK)).unwrap().addr;
             let mapping = cluster.map(&name).unwrap();
             session.free(addr, None).unwrap();
-            assert_eq!(mapping.atomic_u64(0).unwrap().fetch_add(round + 1, SeqCst), 0);
+            assert_eq!(
+                mapping.atomic_u64(0).unwrap().fetch_add(round + 1, SeqCst),
+                0
+            );
             mapping.sync().unwrap();
         }
     };
-    std::thread::scope(|scope| (0..64).for_each(|thread| drop(scope.spawn(move || run(format!("of-{thread}"))))));
+    std::thread::scope(|scope| {
+        (0..64).for_each(|thread| drop(scope.spawn(move || run(format!("of-{thread}")))))
+    });
     wait_until("nothing but the own session is left", || {
         let report = cluster.space_report().unwrap();
         (report.allocated, report.retained, report.sessions) == (0, 0, 1)
@@ -505,7 +661,9 @@ fn a_segment_that_is_mapped_is_not_purged() {
     mapping.write_at(0, b"kept").unwrap();
     servers.stop_one(0);
     let purged = mcomp_shm::purge(servers.config.name()).unwrap();
-    assert!(matches!(&purged[0].outcome, PurgeOutcome::Failed(error) if error.to_string().contains("still maps")));
+    assert!(
+        matches!(&purged[0].outcome, PurgeOutcome::Failed(error) if error.to_string().contains("still maps"))
+    );
     // Without a server, the program has the pages that it has used.
     mapping.write_at(4, b" too").unwrap();
     servers.start_one(0);
@@ -513,5 +671,8 @@ fn a_segment_that_is_mapped_is_not_purged() {
     drop(mapping);
     servers.stop_one(0);
     let purged = mcomp_shm::purge(servers.config.name()).unwrap();
-    assert!(matches!(purged[0].outcome, PurgeOutcome::Removed), "{purged:?}");
+    assert!(
+        matches!(purged[0].outcome, PurgeOutcome::Removed),
+        "{purged:?}"
+    );
 }

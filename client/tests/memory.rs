@@ -11,7 +11,9 @@ use crate::real::TestCluster;
 const BLOCK: u64 = 4096;
 
 pub(crate) fn pattern(len: usize, seed: u64) -> Vec<u8> {
-    (0..len as u64).map(|at| (at.wrapping_mul(0x9e37_79b9).wrapping_add(seed) >> 7) as u8).collect()
+    (0..len as u64)
+        .map(|at| (at.wrapping_mul(0x9e37_79b9).wrapping_add(seed) >> 7) as u8)
+        .collect()
 }
 
 #[derive(Clone, Debug)]
@@ -31,14 +33,23 @@ pub(crate) fn ops(size: u64) -> impl Strategy<Value = Vec<Op>> {
     let len = prop_oneof![0..64u64, 0..size];
     let addr = 0..size;
     let range = (addr.clone(), len).prop_map(move |(addr, len)| (addr, len.min(size - addr)));
-    let many = prop::collection::vec((addr.clone(), 0..3000u64), 0..12)
-        .prop_map(move |list| list.into_iter().map(|(addr, len)| (addr, len.min(size - addr))).collect::<Vec<_>>());
+    let many = prop::collection::vec((addr.clone(), 0..3000u64), 0..12).prop_map(move |list| {
+        list.into_iter()
+            .map(|(addr, len)| (addr, len.min(size - addr)))
+            .collect::<Vec<_>>()
+    });
     let op = prop_oneof![
         range.clone().prop_map(|(addr, len)| Op::Write(addr, len)),
         range.clone().prop_map(|(addr, len)| Op::Read(addr, len)),
         (range.clone(), any::<u8>()).prop_map(|((addr, len), byte)| Op::Fill(addr, len, byte)),
-        (range.clone(), addr.clone()).prop_map(move |((from, len), to)| Op::Copy(from, to, len.min(size - to))),
-        range.clone().prop_map(|(addr, len)| Op::Checksum(addr, len)),
+        (range.clone(), addr.clone()).prop_map(move |((from, len), to)| Op::Copy(
+            from,
+            to,
+            len.min(size - to)
+        )),
+        range
+            .clone()
+            .prop_map(|(addr, len)| Op::Checksum(addr, len)),
         range.prop_map(|(addr, len)| Op::Compare(addr, len)),
         (addr, any::<u64>()).prop_map(|(addr, delta)| Op::Add(addr / 8 * 8, delta)),
         many.clone().prop_map(Op::Vectors),
@@ -58,7 +69,9 @@ pub(crate) fn apply(cluster: &Cluster, model: &mut [u8], op: &Op, seed: u64) {
             cluster.write_at(addr, &data).unwrap();
             model[span(addr, len)].copy_from_slice(&data);
         }
-        Op::Read(addr, len) => assert_eq!(cluster.read_vec(addr, len).unwrap(), model[span(addr, len)]),
+        Op::Read(addr, len) => {
+            assert_eq!(cluster.read_vec(addr, len).unwrap(), model[span(addr, len)])
+        }
         Op::Fill(addr, len, byte) => {
             cluster.fill(addr, len, byte).unwrap();
             model[span(addr, len)].fill(byte);
@@ -68,7 +81,10 @@ pub(crate) fn apply(cluster: &Cluster, model: &mut [u8], op: &Op, seed: u64) {
             model.copy_within(span(from, len), to as usize);
         }
         Op::Checksum(addr, len) => {
-            assert_eq!(cluster.checksum(addr, len).unwrap(), crc32fast::hash(&model[span(addr, len)]));
+            assert_eq!(
+                cluster.checksum(addr, len).unwrap(),
+                crc32fast::hash(&model[span(addr, len)])
+            );
         }
         Op::Compare(addr, len) => {
             let mut data = model[span(addr, len)].to_vec();
@@ -90,21 +106,34 @@ pub(crate) fn apply(cluster: &Cluster, model: &mut [u8], op: &Op, seed: u64) {
 }
 
 fn vectors(cluster: &Cluster, model: &mut [u8], list: &[(u64, u64)], seed: u64) {
-    let data: Vec<_> = list.iter().zip(seed..).map(|(&(_, len), seed)| pattern(len as usize, seed)).collect();
-    let writes: Vec<_> = list.iter().zip(&data).map(|((addr, _), data)| (*addr, data.as_slice())).collect();
+    let data: Vec<_> = list
+        .iter()
+        .zip(seed..)
+        .map(|(&(_, len), seed)| pattern(len as usize, seed))
+        .collect();
+    let writes: Vec<_> = list
+        .iter()
+        .zip(&data)
+        .map(|((addr, _), data)| (*addr, data.as_slice()))
+        .collect();
     cluster.write_vectored(&writes).unwrap();
     for (addr, data) in writes {
         model[span(addr, data.len() as u64)].copy_from_slice(data);
     }
     let mut buffers: Vec<_> = list.iter().map(|&(_, len)| vec![0; len as usize]).collect();
-    let mut reads: Vec<_> = list.iter().zip(&mut buffers).map(|((addr, _), b)| (*addr, b.as_mut_slice())).collect();
+    let mut reads: Vec<_> = list
+        .iter()
+        .zip(&mut buffers)
+        .map(|((addr, _), b)| (*addr, b.as_mut_slice()))
+        .collect();
     cluster.read_vectored(&mut reads).unwrap();
     for (addr, buffer) in reads {
         assert_eq!(*buffer, model[span(addr, buffer.len() as u64)]);
     }
 }
 
-/// Writes each range and reads it twice in one batch. The reads see the write, because each server keeps the order.
+/// Writes each range and reads it twice in one batch. The reads see the write, because each server
+/// keeps the order.
 fn batch(cluster: &Cluster, model: &mut [u8], list: &[(u64, u64)], seed: u64) {
     let mut buffers: Vec<_> = list.iter().map(|(_, len)| vec![0; *len as usize]).collect();
     let mut batch = cluster.batch();
@@ -112,8 +141,15 @@ fn batch(cluster: &Cluster, model: &mut [u8], list: &[(u64, u64)], seed: u64) {
     for ((&(addr, len), seed), buffer) in list.iter().zip(seed..).zip(&mut buffers) {
         let data = pattern(len as usize, seed);
         model[span(addr, len)].copy_from_slice(&data);
-        batch.write(addr, data.clone()).read(addr, len).read_into(addr, buffer);
-        expected.extend([BatchOutcome::Done, BatchOutcome::Bytes(data.clone()), BatchOutcome::Done]);
+        batch
+            .write(addr, data.clone())
+            .read(addr, len)
+            .read_into(addr, buffer);
+        expected.extend([
+            BatchOutcome::Done,
+            BatchOutcome::Bytes(data.clone()),
+            BatchOutcome::Done,
+        ]);
         written.push(data);
     }
     let outcomes: Vec<_> = batch.run().into_iter().map(Result::unwrap).collect();
@@ -126,7 +162,11 @@ fn histories(k: u64, n: u32, client: &str, cases: u32) {
     let servers = TestCluster::start(k, n, client);
     let cluster = servers.client();
     let size = cluster.size();
-    let mut runner = TestRunner::new(Config { cases, failure_persistence: None, ..Config::default() });
+    let mut runner = TestRunner::new(Config {
+        cases,
+        failure_persistence: None,
+        ..Config::default()
+    });
     let run = runner.run(&ops(size), |ops| {
         cluster.fill(0, size, 0).unwrap();
         let mut model = vec![0; size as usize];
@@ -156,7 +196,10 @@ fn long_transfers_are_split_and_pipelined() {
     let data = pattern(40 << 20, 5);
     cluster.write_at(12345, &data).unwrap();
     assert_eq!(cluster.read_vec(12345, data.len() as u64).unwrap(), data);
-    assert_eq!(cluster.checksum(12345, data.len() as u64).unwrap(), crc32fast::hash(&data));
+    assert_eq!(
+        cluster.checksum(12345, data.len() as u64).unwrap(),
+        crc32fast::hash(&data)
+    );
     for chunk_len in [1000, 1 << 20, 9 << 20] {
         let mut whole = Vec::new();
         for chunk in cluster.chunks(12345, 10 << 20, chunk_len).unwrap() {
@@ -176,13 +219,29 @@ fn readers_and_writers_are_copied() {
     let data = pattern(20 << 20, 9);
     let mut last = 0;
     let room = cluster.size() - 77;
-    let taken = cluster.copy_from(data.as_slice(), 77, room, |done| last = done).unwrap();
-    assert_eq!((taken, last), (data.len() as u64, data.len() as u64), "the reader was shorter than the range");
-    assert_eq!(cluster.copy_from(data.as_slice(), 77, 10, |_| {}).unwrap(), 10);
+    let taken = cluster
+        .copy_from(data.as_slice(), 77, room, |done| last = done)
+        .unwrap();
+    assert_eq!(
+        (taken, last),
+        (data.len() as u64, data.len() as u64),
+        "the reader was shorter than the range"
+    );
+    assert_eq!(
+        cluster.copy_from(data.as_slice(), 77, 10, |_| {}).unwrap(),
+        10
+    );
     let mut out = Vec::new();
-    assert_eq!(cluster.copy_to(77, taken, &mut out, |done| last = done).unwrap(), taken);
+    assert_eq!(
+        cluster
+            .copy_to(77, taken, &mut out, |done| last = done)
+            .unwrap(),
+        taken
+    );
     assert_eq!((out == data, last), (true, taken));
-    let error = cluster.copy_to(0, taken, &mut [0u8; 10][..], |_| {}).unwrap_err();
+    let error = cluster
+        .copy_to(0, taken, &mut [0u8; 10][..], |_| {})
+        .unwrap_err();
     assert_eq!((error.kind(), error.exit_code()), ("io", 74));
 }
 
@@ -201,7 +260,11 @@ fn a_range_works_like_a_file() {
     assert!(file.seek(SeekFrom::Current(-1000)).is_err());
     file.seek(SeekFrom::Start(900)).unwrap();
     assert_eq!(file.read(&mut [0; 4]).unwrap(), 0);
-    assert_eq!(cluster.read_vec(4200, 8).unwrap(), [0; 8], "nothing was written behind the range");
+    assert_eq!(
+        cluster.read_vec(4200, 8).unwrap(),
+        [0; 8],
+        "nothing was written behind the range"
+    );
 }
 
 #[test]
@@ -216,12 +279,36 @@ fn atomics_return_the_previous_value() {
     assert_eq!(cluster.fetch_xor(at, 1).unwrap(), 11);
     assert_eq!(cluster.fetch_min(at, 4).unwrap(), 10);
     assert_eq!(cluster.fetch_max(at, 40).unwrap(), 4);
-    assert_eq!(cluster.compare_exchange(at, 1, 2).unwrap(), Exchanged { swapped: false, previous: 40 });
-    assert_eq!(cluster.compare_exchange(at, 40, 2).unwrap(), Exchanged { swapped: true, previous: 40 });
-    let pair = Exchanged16 { swapped: true, previous: 2 };
+    assert_eq!(
+        cluster.compare_exchange(at, 1, 2).unwrap(),
+        Exchanged {
+            swapped: false,
+            previous: 40
+        }
+    );
+    assert_eq!(
+        cluster.compare_exchange(at, 40, 2).unwrap(),
+        Exchanged {
+            swapped: true,
+            previous: 40
+        }
+    );
+    let pair = Exchanged16 {
+        swapped: true,
+        previous: 2,
+    };
     assert_eq!(cluster.compare_exchange_16(at, 2, u128::MAX).unwrap(), pair);
-    assert_eq!(cluster.compare_exchange(at + 4, 0, 1).unwrap_err().kind(), "unaligned");
-    assert_eq!(cluster.compare_exchange_16(at + 8, 0, 1).unwrap_err().kind(), "unaligned");
+    assert_eq!(
+        cluster.compare_exchange(at + 4, 0, 1).unwrap_err().kind(),
+        "unaligned"
+    );
+    assert_eq!(
+        cluster
+            .compare_exchange_16(at + 8, 0, 1)
+            .unwrap_err()
+            .kind(),
+        "unaligned"
+    );
     assert_eq!(cluster.fetch_add(2 * BLOCK, 1).unwrap_err().exit_code(), 64);
 }
 
@@ -230,45 +317,91 @@ fn items_of_a_batch_are_independent() {
     let servers = TestCluster::start(BLOCK, 2, "");
     let cluster = servers.client();
     let mut batch = cluster.batch();
-    batch.write(BLOCK - 2, b"over".as_slice()).read(2 * BLOCK, 1).atomic(8, AtomicOp::Add, 5).atomic(
-        9,
-        AtomicOp::Add,
-        5,
-    );
-    batch.compare_exchange(8, 5, 6).compare_exchange_16(16, 0, 1).fill(100, BLOCK, 3).read(BLOCK - 2, 4);
+    batch
+        .write(BLOCK - 2, b"over".as_slice())
+        .read(2 * BLOCK, 1)
+        .atomic(8, AtomicOp::Add, 5)
+        .atomic(9, AtomicOp::Add, 5);
+    batch
+        .compare_exchange(8, 5, 6)
+        .compare_exchange_16(16, 0, 1)
+        .fill(100, BLOCK, 3)
+        .read(BLOCK - 2, 4);
     let outcomes = batch.run();
-    let kinds: Vec<_> = outcomes.iter().map(|outcome| outcome.as_ref().map_err(|error| error.kind())).collect();
+    let kinds: Vec<_> = outcomes
+        .iter()
+        .map(|outcome| outcome.as_ref().map_err(|error| error.kind()))
+        .collect();
     assert_eq!(kinds[0], Ok(&BatchOutcome::Done));
     assert_eq!(kinds[1], Err("out_of_range"));
     assert_eq!(kinds[2], Ok(&BatchOutcome::Previous(0)));
     assert_eq!(kinds[3], Err("unaligned"));
-    assert_eq!(kinds[4], Ok(&BatchOutcome::Exchanged(Exchanged { swapped: true, previous: 5 })));
-    assert_eq!(kinds[5], Ok(&BatchOutcome::Exchanged16(Exchanged16 { swapped: true, previous: 0 })));
+    assert_eq!(
+        kinds[4],
+        Ok(&BatchOutcome::Exchanged(Exchanged {
+            swapped: true,
+            previous: 5
+        }))
+    );
+    assert_eq!(
+        kinds[5],
+        Ok(&BatchOutcome::Exchanged16(Exchanged16 {
+            swapped: true,
+            previous: 0
+        }))
+    );
     assert_eq!(kinds[7], Ok(&BatchOutcome::Bytes(vec![3; 4])));
     let mut swaps = cluster.batch();
-    swaps.atomic(24, AtomicOp::CompareExchange, 5).atomic(24, AtomicOp::CompareExchange, 6);
+    swaps
+        .atomic(24, AtomicOp::CompareExchange, 5)
+        .atomic(24, AtomicOp::CompareExchange, 6);
     let swapped = |swapped, previous| Ok(BatchOutcome::Exchanged(Exchanged { swapped, previous }));
-    let outcomes: Vec<_> = swaps.run().into_iter().map(|outcome| outcome.map_err(|error| error.kind())).collect();
-    assert_eq!(outcomes, [swapped(true, 0), swapped(false, 5)], "an atomic compare-exchange expects zero");
+    let outcomes: Vec<_> = swaps
+        .run()
+        .into_iter()
+        .map(|outcome| outcome.map_err(|error| error.kind()))
+        .collect();
+    assert_eq!(
+        outcomes,
+        [swapped(true, 0), swapped(false, 5)],
+        "an atomic compare-exchange expects zero"
+    );
     let mut large = cluster.batch();
     for at in 0..10_000 {
-        large.write(at % 1000, vec![1; 1000]).atomic(BLOCK + at / 8 * 8 % BLOCK, AtomicOp::Add, 1);
+        large
+            .write(at % 1000, vec![1; 1000])
+            .atomic(BLOCK + at / 8 * 8 % BLOCK, AtomicOp::Add, 1);
     }
-    assert!(large.run().iter().all(Result::is_ok), "the items need several frames");
+    assert!(
+        large.run().iter().all(Result::is_ok),
+        "the items need several frames"
+    );
 }
 
 #[test]
 fn ranges_outside_the_space_are_rejected_locally() {
     let cluster = TestCluster::start(BLOCK, 1, "").client();
     // The servers have stopped, so these calls succeed or fail without them.
-    assert_eq!(cluster.write_at(BLOCK - 1, b"xy").unwrap_err().kind(), "out_of_range");
-    assert_eq!(cluster.read_vec(u64::MAX, 2).unwrap_err().kind(), "out_of_range");
-    assert_eq!(cluster.read_vec(0, u64::MAX).unwrap_err().kind(), "out_of_range");
+    assert_eq!(
+        cluster.write_at(BLOCK - 1, b"xy").unwrap_err().kind(),
+        "out_of_range"
+    );
+    assert_eq!(
+        cluster.read_vec(u64::MAX, 2).unwrap_err().kind(),
+        "out_of_range"
+    );
+    assert_eq!(
+        cluster.read_vec(0, u64::MAX).unwrap_err().kind(),
+        "out_of_range"
+    );
     cluster.write_at(BLOCK, b"").unwrap();
     cluster.copy(0, BLOCK, 0).unwrap();
     assert_eq!(cluster.checksum(5, 0).unwrap(), 0);
     let dead = cluster.write_at(0, b"x").unwrap_err();
-    assert_eq!((dead.kind(), dead.outcome()), ("unavailable", Outcome::Fail));
+    assert_eq!(
+        (dead.kind(), dead.outcome()),
+        ("unavailable", Outcome::Fail)
+    );
 }
 
 #[test]
@@ -281,8 +414,11 @@ fn many_threads_share_few_connections() {
             scope.spawn(move || {
                 for round in 0..100 {
                     cluster.fetch_add(0, 1).unwrap();
-                    // Uses all three servers at once. Checking out connections in order prevents a deadlock.
-                    cluster.write_at(BLOCK - 8, &vec![thread as u8; BLOCK as usize + 16]).unwrap();
+                    // Uses all three servers at once. Checking out connections in order prevents a
+                    // deadlock.
+                    cluster
+                        .write_at(BLOCK - 8, &vec![thread as u8; BLOCK as usize + 16])
+                        .unwrap();
                     cluster.fetch_add(2 * BLOCK + 64, round).unwrap();
                 }
             });
@@ -296,26 +432,50 @@ fn many_threads_share_few_connections() {
 fn runs_keep_their_order_across_frames_and_servers() {
     const K: u64 = 2 << 20;
     let servers = TestCluster::start(K, 2, "");
-    let remote = Options { segment: false, ..Options::from_config(&servers.config) };
+    let remote = Options {
+        segment: false,
+        ..Options::from_config(&servers.config)
+    };
     let clients = [servers.client(), Cluster::with_options(remote).unwrap()];
     let (mut model, mut random) = (vec![0; 2 * K as usize], fastrand::Rng::with_seed(1));
-    for (count, len) in [(0, 8), (3, 0), (20_000, 1), (20_000, 400), (4, (1 << 20) + 1)] {
-        let mut offsets: Vec<u64> = (0..count).map(|_| random.u64(..=2 * K - len as u64)).collect();
+    for (count, len) in [
+        (0, 8),
+        (3, 0),
+        (20_000, 1),
+        (20_000, 400),
+        (4, (1 << 20) + 1),
+    ] {
+        let mut offsets: Vec<u64> = (0..count)
+            .map(|_| random.u64(..=2 * K - len as u64))
+            .collect();
         offsets.extend([K - 1, K - 1, 0, len as u64]);
         let data = pattern(offsets.len() * len, count);
         clients[0].scatter(&offsets, len, &data).unwrap();
         for (run, offset) in offsets.iter().enumerate() {
             model[span(*offset, len as u64)].copy_from_slice(&data[run * len..][..len]);
         }
-        let expected = offsets.iter().map(|offset| &model[span(*offset, len as u64)]).collect::<Vec<_>>().concat();
+        let expected = offsets
+            .iter()
+            .map(|offset| &model[span(*offset, len as u64)])
+            .collect::<Vec<_>>()
+            .concat();
         for client in &clients {
             let mut found = vec![0; data.len()];
             client.gather(&offsets, len, &mut found).unwrap();
             assert!(found == expected, "{count} runs of {len} bytes");
         }
     }
-    assert_eq!(clients[0].scatter(&[0, 2 * K - 1], 2, b"abcd").unwrap_err().kind(), "out_of_range");
-    assert_eq!(clients[0].scatter(&[0, 2], 2, b"abc").unwrap_err().kind(), "usage");
+    assert_eq!(
+        clients[0]
+            .scatter(&[0, 2 * K - 1], 2, b"abcd")
+            .unwrap_err()
+            .kind(),
+        "out_of_range"
+    );
+    assert_eq!(
+        clients[0].scatter(&[0, 2], 2, b"abc").unwrap_err().kind(),
+        "usage"
+    );
     assert!(clients[0].read_vec(0, 2 * K).unwrap() == model);
 }
 
@@ -325,13 +485,26 @@ fn a_restarted_server_is_found_again() {
     let cluster = servers.client();
     cluster.write_at(BLOCK - 4, b"12345678").unwrap();
     servers.stop_one(1);
-    assert_eq!(cluster.read_vec(BLOCK - 4, 4).unwrap(), b"1234", "the memory of the other server is still available");
+    assert_eq!(
+        cluster.read_vec(BLOCK - 4, 4).unwrap(),
+        b"1234",
+        "the memory of the other server is still available"
+    );
     let statuses = cluster.statuses();
-    assert_eq!((statuses[0].is_ok(), statuses[1].as_ref().unwrap_err().kind()), (true, "unavailable"));
+    assert_eq!(
+        (
+            statuses[0].is_ok(),
+            statuses[1].as_ref().unwrap_err().kind()
+        ),
+        (true, "unavailable")
+    );
     servers.start_one(1);
     assert_eq!(cluster.read_vec(BLOCK - 4, 8).unwrap(), b"12345678");
     let status = cluster.status(1).unwrap();
-    assert_eq!((status.id, status.k, status.state.as_str()), (1, BLOCK, "serving"));
+    assert_eq!(
+        (status.id, status.k, status.state.as_str()),
+        (1, BLOCK, "serving")
+    );
     assert!(cluster.status(2).is_err());
 }
 
@@ -341,29 +514,45 @@ fn a_dedicated_connection_keeps_its_order() {
     let cluster = servers.client();
     let mut dedicated = cluster.dedicated(1).unwrap();
     let base = 1 << 20;
-    assert_eq!(dedicated.write(base - 1, b"xy").unwrap_err().exit_code(), 64);
+    assert_eq!(
+        dedicated.write(base - 1, b"xy").unwrap_err().exit_code(),
+        64
+    );
     let data = pattern(1 << 20, 3);
     for _ in 0..20 {
         dedicated.fill(base, 1 << 20, 9).unwrap();
         dedicated.write(base, &data).unwrap();
     }
-    let status: mcomp_client::ServerStatus = dedicated.call(mcomp_client::Kind::Status, &()).unwrap();
-    assert_eq!((status.id, status.incarnation), (1, dedicated.welcome().incarnation));
-    assert_eq!(cluster.read_vec(base, 1 << 20).unwrap(), data, "the control call waited for the writes");
+    let status: mcomp_client::ServerStatus =
+        dedicated.call(mcomp_client::Kind::Status, &()).unwrap();
+    assert_eq!(
+        (status.id, status.incarnation),
+        (1, dedicated.welcome().incarnation)
+    );
+    assert_eq!(
+        cluster.read_vec(base, 1 << 20).unwrap(),
+        data,
+        "the control call waited for the writes"
+    );
     dedicated.finish().unwrap();
 }
 
 #[test]
 fn polling_before_sleep_returns_the_same_bytes() {
     for client in ["unix = true", "unix = false"] {
-        let spin = format!("{client}\nsegment = false\n[spin]\nserver = \"50us\"\nclient = \"50us\"");
+        let spin =
+            format!("{client}\nsegment = false\n[spin]\nserver = \"50us\"\nclient = \"50us\"");
         let servers = TestCluster::start(16 * BLOCK, 2, &spin);
         let cluster = servers.client();
         let bytes = pattern(32 * BLOCK as usize, 3);
         cluster.write_at(0, &bytes).unwrap();
         assert!(cluster.read_vec(0, 32 * BLOCK).unwrap() == bytes);
         (0..100).for_each(|count| {
-            assert_eq!(cluster.fetch_add(8, 0).unwrap(), cluster.fetch_add(8, 0).unwrap(), "{count}")
+            assert_eq!(
+                cluster.fetch_add(8, 0).unwrap(),
+                cluster.fetch_add(8, 0).unwrap(),
+                "{count}"
+            )
         });
     }
 }

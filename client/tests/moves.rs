@@ -1,4 +1,5 @@
-//! A client follows servers that move, come and go. The servers are fakes, so the tests choose each instant.
+//! A client follows servers that move, come and go. The servers are fakes, so the tests choose each
+//! instant.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,12 +14,21 @@ const CLUSTER_ID: u64 = 7;
 
 fn list(index: u64, servers: &[&FakeServer]) -> MembersReport {
     let record = |server: &&FakeServer| ServerRecord {
-        location: ServerLocation { address: server.state.address.clone(), ..ServerLocation::default() },
+        location: ServerLocation {
+            address: server.state.address.clone(),
+            ..ServerLocation::default()
+        },
         ..ServerRecord::default()
     };
     MembersReport {
-        position: ListPosition { log_number: 1, index },
-        shape: ClusterSize { n: servers.len() as u32, ..ClusterSize::default() },
+        position: ListPosition {
+            log_number: 1,
+            index,
+        },
+        shape: ClusterSize {
+            n: servers.len() as u32,
+            ..ClusterSize::default()
+        },
         servers: servers.iter().map(record).collect(),
         ..MembersReport::default()
     }
@@ -38,7 +48,11 @@ fn publish(index: u64, servers: &[&FakeServer]) -> MembersReport {
 fn options(servers: &[&FakeServer]) -> Options {
     let space = Space::new(servers[0].state.k, servers.len() as u32).unwrap();
     let addresses = servers.iter().map(|server| server.state.address.clone());
-    Options { unix: false, timeout: Duration::from_secs(30), ..Options::new("fake", space, addresses) }
+    Options {
+        unix: false,
+        timeout: Duration::from_secs(30),
+        ..Options::new("fake", space, addresses)
+    }
 }
 
 fn client(servers: &[&FakeServer]) -> Cluster {
@@ -48,7 +62,13 @@ fn client(servers: &[&FakeServer]) -> Cluster {
 /// The counter at address 0 of this process, wherever its list leads.
 fn counter_of(server: &FakeServer) -> u64 {
     server.script(|_| Act::Serve);
-    Cluster::with_options(Options { has_fixed_servers: true, ..options(&[server]) }).unwrap().fetch_add(0, 0).unwrap()
+    Cluster::with_options(Options {
+        has_fixed_servers: true,
+        ..options(&[server])
+    })
+    .unwrap()
+    .fetch_add(0, 0)
+    .unwrap()
 }
 
 /// A server with this many blocks, the target of its move, and a client that has used the server.
@@ -61,7 +81,8 @@ fn before_a_move(blocks: u64) -> (FakeServer, FakeServer, Cluster) {
     (source, target, cluster)
 }
 
-/// Lets the source treat its next requests with `acts`. Then the move is decided, and all further requests get MOVED.
+/// Lets the source treat its next requests with `acts`. Then the move is decided, and all further
+/// requests get MOVED.
 fn switch_after(source: &FakeServer, target: &FakeServer, acts: Vec<Act>) {
     let (state, later) = (Arc::clone(&source.state), publish(2, &[target]));
     let mut acts = acts.into_iter().peekable();
@@ -100,10 +121,18 @@ fn a_request_returns_after_a_cancelled_move() {
 #[test]
 fn a_move_without_a_decision_ends_with_the_timeout() {
     let (source, _, _) = before_a_move(1);
-    let cluster = Cluster::with_options(Options { timeout: Duration::from_secs(1), ..options(&[&source]) }).unwrap();
+    let cluster = Cluster::with_options(Options {
+        timeout: Duration::from_secs(1),
+        ..options(&[&source])
+    })
+    .unwrap();
     source.script(|_| Act::Moved);
     let error = cluster.fetch_add(0, 1).unwrap_err();
-    assert_eq!((error.outcome(), error.server_cause()), (Outcome::Fail, Cause::Moving), "{error}");
+    assert_eq!(
+        (error.outcome(), error.server_cause()),
+        (Outcome::Fail, Cause::Moving),
+        "{error}"
+    );
 }
 
 #[test]
@@ -113,7 +142,11 @@ fn the_rest_of_a_long_write_follows() {
     switch_after(&source, &target, vec![Act::Serve; 3]);
     cluster.write_at(0, &vec![9; 16 * PART]).unwrap();
     let moved = cluster.read_vec(0, 16 * PART as u64).unwrap();
-    assert_eq!(moved.iter().position(|byte| *byte == 9), Some(3 * PART), "the fakes copy nothing");
+    assert_eq!(
+        moved.iter().position(|byte| *byte == 9),
+        Some(3 * PART),
+        "the fakes copy nothing"
+    );
     assert!(moved[3 * PART..].iter().all(|byte| *byte == 9));
 }
 
@@ -121,7 +154,13 @@ fn the_rest_of_a_long_write_follows() {
 fn a_change_is_not_resent_behind_a_later_one() {
     let (source, _, cluster) = before_a_move(2048);
     source.once(Act::Moved);
-    assert_eq!(cluster.write_at(0, &vec![9; 8 << 20]).unwrap_err().outcome(), Outcome::Unknown);
+    assert_eq!(
+        cluster
+            .write_at(0, &vec![9; 8 << 20])
+            .unwrap_err()
+            .outcome(),
+        Outcome::Unknown
+    );
     assert_eq!(counter_of(&source), 0);
 }
 
@@ -131,7 +170,11 @@ fn a_lost_reply_is_fetched_from_the_old_address() {
         let (source, target, cluster) = before_a_move(1);
         switch_after(&source, &target, vec![act]);
         assert_eq!(cluster.fetch_add(0, 5).unwrap(), 0);
-        assert_eq!([counter_of(&source), counter_of(&target)], counters, "{act:?}");
+        assert_eq!(
+            [counter_of(&source), counter_of(&target)],
+            counters,
+            "{act:?}"
+        );
     }
 }
 
@@ -139,7 +182,11 @@ fn a_lost_reply_is_fetched_from_the_old_address() {
 fn without_the_old_process_the_outcome_is_unknown() {
     let (source, target, _) = before_a_move(1);
     let seeds = vec![target.state.address.clone()];
-    let cluster = Cluster::with_options(Options { seeds, ..options(&[&source]) }).unwrap();
+    let cluster = Cluster::with_options(Options {
+        seeds,
+        ..options(&[&source])
+    })
+    .unwrap();
     cluster.fetch_add(0, 0).unwrap();
     publish(2, &[&target]);
     let (sender, has_arrived) = std::sync::mpsc::channel();
@@ -148,15 +195,26 @@ fn without_the_old_process_the_outcome_is_unknown() {
         let call = scope.spawn(|| cluster.fetch_add(0, 5));
         has_arrived.recv_timeout(Duration::from_secs(30)).unwrap();
         drop(source);
-        assert_eq!(call.join().unwrap().unwrap_err().outcome(), Outcome::Unknown);
+        assert_eq!(
+            call.join().unwrap().unwrap_err().outcome(),
+            Outcome::Unknown
+        );
     });
-    assert_eq!(cluster.fetch_add(0, 0).unwrap(), 0, "the refused connection leads to the target");
+    assert_eq!(
+        cluster.fetch_add(0, 0).unwrap(),
+        0,
+        "the refused connection leads to the target"
+    );
 }
 
 #[test]
 fn many_threads_add_exactly_once_through_a_move() {
     let (source, target, cluster) = before_a_move(1);
-    switch_after(&source, &target, [vec![Act::Serve; 200], vec![Act::Moved; 40]].concat());
+    switch_after(
+        &source,
+        &target,
+        [vec![Act::Serve; 200], vec![Act::Moved; 40]].concat(),
+    );
     std::thread::scope(|scope| {
         for _ in 0..16 {
             scope.spawn(|| (0..50).for_each(|_| assert!(cluster.fetch_add(0, 1).unwrap() < 800)));
@@ -173,11 +231,18 @@ fn the_space_grows_and_shrinks() {
     cluster.write_at(0, b"x").unwrap();
     publish(2, &[&first, &second]);
     cluster.scatter(&[4095, 4096], 1, b"ab").unwrap();
-    assert_eq!((cluster.size(), cluster.read_vec(4095, 2).unwrap()), (8192, b"ab".to_vec()));
+    assert_eq!(
+        (cluster.size(), cluster.read_vec(4095, 2).unwrap()),
+        (8192, b"ab".to_vec())
+    );
     tell(&second.state, &publish(3, &[&first]));
     second.script(|_| Act::Moved);
     let error = cluster.write_at(4096, b"c").unwrap_err();
-    assert_eq!((error.kind(), cluster.size()), ("out_of_range", 4096), "{error}");
+    assert_eq!(
+        (error.kind(), cluster.size()),
+        ("out_of_range", 4096),
+        "{error}"
+    );
 }
 
 #[test]
@@ -189,7 +254,10 @@ fn old_lists_and_other_clusters_are_ignored() {
     tell(&first.state, &list(4, &[&first]));
     *second.state.list.lock() = Some((CLUSTER_ID + 1, list(9, &[&third, &second])));
     assert_eq!(cluster.renew_servers().unwrap().position.index, 5);
-    assert_eq!((cluster.size(), cluster.address(0)), (8192, first.state.address.clone()));
+    assert_eq!(
+        (cluster.size(), cluster.address(0)),
+        (8192, first.state.address.clone())
+    );
 }
 
 /// A server corrects its record while its former address still leads to it.
@@ -201,7 +269,9 @@ fn only_an_address_of_the_options_outlasts_its_record() {
     for (is_listed, expected) in [(false, &second.state.address), (true, &former)] {
         let mut old = list(5, &[&first, &second]);
         old.servers[1].location.address.clone_from(&former);
-        [&first, &second].into_iter().for_each(|server| tell(&server.state, &old));
+        [&first, &second]
+            .into_iter()
+            .for_each(|server| tell(&server.state, &old));
         let mut options = options(&[&first, &second]);
         if is_listed {
             options.servers[1].clone_from(&former);

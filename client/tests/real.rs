@@ -15,16 +15,23 @@ pub(crate) struct TestCluster {
 }
 
 impl TestCluster {
-    /// Starts `n` servers with `k` bytes each. `client` holds further lines for the section `[client]` of mcomp.cfg.
+    /// Starts `n` servers with `k` bytes each. `client` holds further lines for the section
+    /// `[client]` of mcomp.cfg.
     pub(crate) fn start(k: u64, n: u32, client: &str) -> TestCluster {
         let scratch = ScratchCluster::create().unwrap();
         scratch.write_config(&Shape::new(n, k).with("[client]").with(client));
         let servers = (0..n).map(|_| None).collect();
-        let mut cluster = TestCluster { config: scratch.config(), servers, _scratch: scratch };
+        let mut cluster = TestCluster {
+            config: scratch.config(),
+            servers,
+            _scratch: scratch,
+        };
         (0..n).for_each(|id| cluster.start_one(id));
         let deadline = Instant::now() + Duration::from_secs(30);
         for server in cluster.servers.iter().flatten() {
-            assert!(mcomp_wire::is_ready(&server.ready_wait().until(Some(deadline))));
+            assert!(mcomp_wire::is_ready(
+                &server.ready_wait().until(Some(deadline))
+            ));
         }
         cluster
     }
@@ -39,7 +46,10 @@ impl TestCluster {
     }
 
     pub(crate) fn start_one(&mut self, id: u32) {
-        let options = ServerOptions { id, ..ServerOptions::default() };
+        let options = ServerOptions {
+            id,
+            ..ServerOptions::default()
+        };
         self.servers[id as usize] = Some(Server::start(&self.config, &options).unwrap());
     }
 }

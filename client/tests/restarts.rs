@@ -1,7 +1,7 @@
 //! Servers that are stopped and started again under load.
 //!
-//! A stopping server reports which requests it did not execute, and the client sends those to the next one. So no outcome is
-//! unknown, and memory contains exactly the acknowledged changes.
+//! A stopping server reports which requests it did not execute, and the client sends those to the
+//! next one. So no outcome is unknown, and memory contains exactly the acknowledged changes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -26,7 +26,9 @@ struct Counters {
 
 /// Checks that an error has a known outcome: while no server runs, calls may fail.
 fn known<T>(result: Result<T, Error>) -> Option<T> {
-    result.map_err(|error| assert_eq!(error.outcome(), Outcome::Fail, "{error}")).ok()
+    result
+        .map_err(|error| assert_eq!(error.outcome(), Outcome::Fail, "{error}"))
+        .ok()
 }
 
 fn add(cluster: &Cluster, counters: &Counters) {
@@ -68,7 +70,12 @@ fn write(cluster: &Cluster, addr: u64, counters: &Counters) {
 fn client(servers: &TestCluster, unix: bool) -> Cluster {
     // Enough for a restart on a loaded machine.
     let timeout = std::time::Duration::from_secs(30);
-    let options = Options { unix, timeout, segment: false, ..Options::from_config(&servers.config) };
+    let options = Options {
+        unix,
+        timeout,
+        segment: false,
+        ..Options::from_config(&servers.config)
+    };
     Cluster::with_options(options).unwrap()
 }
 
@@ -86,7 +93,9 @@ fn a_restart_leaves_no_outcome_unknown() {
             scope.spawn(move || write(cluster, K - (at + 1) * LONG as u64, counters));
         }
         for round in 1..=ROUNDS {
-            let is_enough = || counters.adds.load(Relaxed) >= 100 * round && counters.writes.load(Relaxed) >= round;
+            let is_enough = || {
+                counters.adds.load(Relaxed) >= 100 * round && counters.writes.load(Relaxed) >= round
+            };
             while !is_enough() && !counters.stop.load(Relaxed) {
                 std::thread::yield_now();
             }
@@ -98,7 +107,11 @@ fn a_restart_leaves_no_outcome_unknown() {
         }
     });
     let found = client(&servers, false).fetch_add(0, 0).unwrap();
-    assert_eq!(found, counters.adds.load(Relaxed), "memory has exactly the acknowledged changes");
+    assert_eq!(
+        found,
+        counters.adds.load(Relaxed),
+        "memory has exactly the acknowledged changes"
+    );
 }
 
 /// All keys are replaced at once, so the server rejects those that the client has read.
@@ -115,14 +128,27 @@ fn a_rejected_client_reads_its_secret_again() {
     servers.start_one(0);
     cluster.write_at(0, b"new").unwrap();
     std::fs::remove_file(&path).unwrap();
-    cluster.write_at(0, b"the file is only read after a rejection").unwrap();
+    cluster
+        .write_at(0, b"the file is only read after a rejection")
+        .unwrap();
 }
 
 #[test]
 fn a_client_with_another_number_of_replicas_is_told() {
     let servers = TestCluster::start(4096, 3, "");
-    let options = Options { replicas: 3, ..Options::from_config(&servers.config) };
-    let error = Cluster::with_options(options).unwrap().write_at(0, b"x").unwrap_err();
+    let options = Options {
+        replicas: 3,
+        ..Options::from_config(&servers.config)
+    };
+    let error = Cluster::with_options(options)
+        .unwrap()
+        .write_at(0, b"x")
+        .unwrap_err();
     assert_eq!(error.kind(), "wrong_cluster", "{error}");
-    assert!(error.to_string().contains("the number of replicas is 1 here and 3 in"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("the number of replicas is 1 here and 3 in"),
+        "{error}"
+    );
 }

@@ -1,6 +1,7 @@
 //! Many threads that share one cluster and its connections.
 //!
-//! In a debug build a pool counts its connections when it is dropped, so each test also checks that none was lost.
+//! In a debug build a pool counts its connections when it is dropped, so each test also checks that
+//! none was lost.
 
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,7 +27,10 @@ fn more_threads_than_connections_all_make_progress() {
     };
     thread::scope(|scope| (0..24).for_each(|_| drop(scope.spawn(call))));
     assert_eq!(cluster.fetch_add(0, 0).unwrap(), 24 * 100);
-    assert!(fake.state.handshakes.load(Ordering::Relaxed) <= 3, "max_connections is the limit");
+    assert!(
+        fake.state.handshakes.load(Ordering::Relaxed) <= 3,
+        "max_connections is the limit"
+    );
 }
 
 #[test]
@@ -35,8 +39,8 @@ fn a_waiting_thread_is_served_before_busy_ones() {
     let mut options = fake.options();
     options.max_connections = 1;
     let cluster = Cluster::with_options(options).unwrap();
-    // Two busy threads share the only connection with a third one, whose calls would time out if the others could always
-    // take the connection first.
+    // Two busy threads share the only connection with a third one, whose calls would time out if
+    // the others could always take the connection first.
     let done = AtomicBool::new(false);
     thread::scope(|scope| {
         let _stop = StopOnDrop(&done);
@@ -63,7 +67,11 @@ fn later_threads_reuse_the_connection() {
         let previous = thread::scope(|scope| scope.spawn(add).join().unwrap());
         assert_eq!(previous, before);
     }
-    assert_eq!(fake.state.handshakes.load(Ordering::Relaxed), 1, "wherever the previous thread left it");
+    assert_eq!(
+        fake.state.handshakes.load(Ordering::Relaxed),
+        1,
+        "wherever the previous thread left it"
+    );
 }
 
 #[test]
@@ -81,7 +89,8 @@ fn a_reconnect_replaces_all_idle_connections() {
                     errors.extend(cluster.fetch_add(0, 1).err());
                     pause.wait();
                 }
-                // The check comes last, because a panic would leave the other threads at the barrier.
+                // The check comes last, because a panic would leave the other threads at the
+                // barrier.
                 assert!(errors.is_empty(), "{errors:?}");
             });
         }
@@ -104,7 +113,11 @@ fn connections_are_counted_during_reconnects_and_faults() {
     let mut count = 0;
     fake.script(move |_| {
         count += 1;
-        if count % 13 == 7 { Act::CloseBefore } else { Act::Serve }
+        if count % 13 == 7 {
+            Act::CloseBefore
+        } else {
+            Act::Serve
+        }
     });
     let start = Barrier::new(7);
     thread::scope(|scope| {

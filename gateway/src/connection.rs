@@ -1,10 +1,13 @@
-//! One HTTP connection: requests and responses one after the other, with a deadline for every step of the client.
+//! One HTTP connection: requests and responses one after the other, with a deadline for every step
+//! of the client.
 //!
 //! Promises
-//! - Five steps have deadlines: the first request, a request head, a body, taking a response, and the idle time between
-//!   requests. A client that misses a deadline is disconnected.
-//! - A client without access gets no idle time. It stays in the handshake, where it may lose its place to another origin.
-//! - Memory is bounded by one head and one body of maximum size. A `Content-Length` alone allocates nothing.
+//! - Five steps have deadlines: the first request, a request head, a body, taking a response, and
+//!   the idle time between requests. A client that misses a deadline is disconnected.
+//! - A client without access gets no idle time. It stays in the handshake, where it may lose its
+//!   place to another origin.
+//! - Memory is bounded by one head and one body of maximum size. A `Content-Length` alone allocates
+//!   nothing.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -26,7 +29,8 @@ pub(crate) struct GatewayContext {
     pub(crate) handler: RequestHandler,
     pub(crate) watchdog: Watchdog,
     pub(crate) limiter: Arc<ConnectionLimiter>,
-    /// Set before the connections are shut down, so that a connection that registers with the watchdog later sees it.
+    /// Set before the connections are shut down, so that a connection that registers with the
+    /// watchdog later sees it.
     pub(crate) is_stopping: AtomicBool,
 }
 
@@ -55,9 +59,19 @@ struct PreparedResponse {
 
 /// Serves requests until the client leaves, a response ends the connection, or the gateway stops.
 pub(crate) fn run(stream: Stream, watch: Watch, context: &GatewayContext) -> io::Result<()> {
-    let mut connection = HttpConnection { stream, watch, context, received: Vec::new(), has_access: false };
+    let mut connection = HttpConnection {
+        stream,
+        watch,
+        context,
+        received: Vec::new(),
+        has_access: false,
+    };
     while !context.is_stopping() {
-        let PreparedResponse { response, head_only, keep_alive } = match connection.receive_head()? {
+        let PreparedResponse {
+            response,
+            head_only,
+            keep_alive,
+        } = match connection.receive_head()? {
             None => return Ok(()),
             Some(Ok(head)) => connection.respond(&head)?,
             Some(Err(error)) => PreparedResponse::last(&error.into(), false),
@@ -69,7 +83,11 @@ pub(crate) fn run(stream: Stream, watch: Watch, context: &GatewayContext) -> io:
             return Ok(());
         }
         let is_idle = connection.has_access && connection.received.is_empty();
-        connection.watch.enter(if is_idle { Phase::Request } else { Phase::Handshake });
+        connection.watch.enter(if is_idle {
+            Phase::Request
+        } else {
+            Phase::Handshake
+        });
     }
     Ok(())
 }
@@ -77,7 +95,11 @@ pub(crate) fn run(stream: Stream, watch: Watch, context: &GatewayContext) -> io:
 impl PreparedResponse {
     /// The response to a request without a known end. It closes the connection.
     fn last(problem: &Problem, head_only: bool) -> PreparedResponse {
-        PreparedResponse { response: problem.response(), head_only, keep_alive: false }
+        PreparedResponse {
+            response: problem.response(),
+            head_only,
+            keep_alive: false,
+        }
     }
 }
 
@@ -113,15 +135,26 @@ impl HttpConnection<'_> {
         let route = match handler.admit(head) {
             Ok(route) => route,
             Err(problem) if len == 0 => {
-                return Ok(PreparedResponse { response: problem.response(), head_only, keep_alive });
+                return Ok(PreparedResponse {
+                    response: problem.response(),
+                    head_only,
+                    keep_alive,
+                });
             }
             // The body follows and stays unread, so the connection cannot continue.
             Err(problem) => return Ok(PreparedResponse::last(&problem, head_only)),
         };
-        let body = self.receive_body(head, usize::try_from(len).expect("`admit` has checked the length"))?;
+        let body = self.receive_body(
+            head,
+            usize::try_from(len).expect("`admit` has checked the length"),
+        )?;
         // The cluster client has its own timeouts.
         self.watch.enter(Phase::Idle);
-        Ok(PreparedResponse { response: handler.respond(&route, head, &body), head_only, keep_alive })
+        Ok(PreparedResponse {
+            response: handler.respond(&route, head, &body),
+            head_only,
+            keep_alive,
+        })
     }
 
     fn receive_body(&mut self, head: &RequestHead, len: usize) -> io::Result<Vec<u8>> {
@@ -138,7 +171,8 @@ impl HttpConnection<'_> {
         Ok(std::mem::replace(&mut self.received, rest))
     }
 
-    /// Appends at most `max` bytes to `received`. Returns their number, or 0 at the end of the stream.
+    /// Appends at most `max` bytes to `received`. Returns their number, or 0 at the end of the
+    /// stream.
     fn receive(&mut self, max: usize) -> io::Result<usize> {
         let before = self.received.len();
         self.received.resize(before + max.min(RECEIVE_LEN), 0);
@@ -148,7 +182,8 @@ impl HttpConnection<'_> {
                 result => break result,
             }
         };
-        self.received.truncate(before + *count.as_ref().unwrap_or(&0));
+        self.received
+            .truncate(before + *count.as_ref().unwrap_or(&0));
         count
     }
 

@@ -12,8 +12,9 @@ pub(crate) const TOKEN_LEN_MIN: usize = 16;
 pub enum GatewayError {
     /// The address is not a loopback address, and the cluster has no secret.
     #[error(
-        "the gateway cannot listen on {address} without a secret, because it is not a loopback address: make a secret \
-         with `mcomp secret create`, and name it in mcomp.cfg as secret_file"
+        "the gateway cannot listen on {address} without a secret, because it is not a loopback \
+         address: make a secret with `mcomp secret create`, and name it in mcomp.cfg as \
+         secret_file"
     )]
     NoSecret {
         /// Address to listen on.
@@ -21,8 +22,8 @@ pub enum GatewayError {
     },
     /// The address is not a loopback address, and the gateway has no token.
     #[error(
-        "the gateway cannot listen on {address} without a token, because it is not a loopback address: write a token \
-         to a file, and add --token-file FILE"
+        "the gateway cannot listen on {address} without a token, because it is not a loopback \
+         address: write a token to a file, and add --token-file FILE"
     )]
     NoToken {
         /// Address to listen on.

@@ -1,14 +1,19 @@
 //! Access checks and responses of single requests, without any socket.
 //!
-//! Promises: no state is kept between requests. A request without access learns nothing about the memory.
+//! Promises: no state is kept between requests. A request without access learns nothing about the
+//! memory.
 //!
-//! The buttons of the page always need a token, because every user of the machine can reach a loopback address.
+//! The buttons of the page always need a token, because every user of the machine can reach a
+//! loopback address.
 //!
-//! Web pages in a browser can send requests to loopback addresses too. These rules protect a gateway without a token:
-//! - `Host` must be an IP address or `localhost`, so that a page cannot reach the gateway through a DNS name.
-//! - `Origin` and `Sec-Fetch-Site` must not be those of another site. Browsers set them, and pages cannot change them.
-//! - Writes use PUT, PATCH, or POST with the content type of JSON. Browsers send a preflight request before these, which
-//!   the gateway rejects.
+//! Web pages in a browser can send requests to loopback addresses too. These rules protect a
+//! gateway without a token:
+//! - `Host` must be an IP address or `localhost`, so that a page cannot reach the gateway through a
+//!   DNS name.
+//! - `Origin` and `Sec-Fetch-Site` must not be those of another site. Browsers set them, and pages
+//!   cannot change them.
+//! - Writes use PUT, PATCH, or POST with the content type of JSON. Browsers send a preflight
+//!   request before these, which the gateway rejects.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -76,10 +81,16 @@ impl RequestHandler {
             RouteError::NotFound => Problem::new(
                 404,
                 "not_found",
-                format!("no such endpoint: {} (see /openapi.json; a / in a name is %2F)", head.path),
+                format!(
+                    "no such endpoint: {} (see /openapi.json; a / in a name is %2F)",
+                    head.path
+                ),
             ),
             RouteError::Method { allowed } => {
-                let detail = format!("{} does not support {}: use {allowed}", head.path, head.method);
+                let detail = format!(
+                    "{} does not support {}: use {allowed}",
+                    head.path, head.method
+                );
                 Problem::new(405, "usage", detail).with("allow", allowed)
             }
         })?;
@@ -88,7 +99,9 @@ impl RequestHandler {
             check_token(head, self.token.unwrap_or(self.button_token), remedy)?;
         }
         match head.body_len {
-            None if !matches!(head.method.as_str(), "GET" | "HEAD") => Err(Problem::length_required()),
+            None if !matches!(head.method.as_str(), "GET" | "HEAD") => {
+                Err(Problem::length_required())
+            }
             Some(len) if len > self.max_body => Err(Problem::body_too_large(len, self.max_body)),
             _ => Ok(route),
         }
@@ -105,12 +118,19 @@ impl RequestHandler {
         })
     }
 
-    fn execute(&self, route: &Route, head: &RequestHead, body: &[u8]) -> Result<HttpResponse, Problem> {
+    fn execute(
+        &self,
+        route: &Route,
+        head: &RequestHead,
+        body: &[u8],
+    ) -> Result<HttpResponse, Problem> {
         let cluster = &self.cluster;
         match route {
             Route::Register(number) => {
                 let number = parse_address(number).map_err(|_| {
-                    Problem::usage(format!("{number:?} is not a register number: write a decimal or 0x number"))
+                    Problem::usage(format!(
+                        "{number:?} is not a register number: write a decimal or 0x number"
+                    ))
                 })?;
                 let register = register::read(cluster, number)?;
                 let text = register.text.unwrap_or_else(|| "nil".to_owned());
@@ -119,7 +139,10 @@ impl RequestHandler {
             Route::Write => self.write_register(head, body),
             Route::Status => {
                 let status = ClusterStatus::request(&self.config, cluster);
-                Ok(json_response(&StatusReply { outcome: "ok", status }))
+                Ok(json_response(&StatusReply {
+                    outcome: "ok",
+                    status,
+                }))
             }
             Route::Memory(place) => match head.method.as_str() {
                 "PUT" => memory::put(cluster, place, head, body, self.timeout),
@@ -133,7 +156,9 @@ impl RequestHandler {
     }
 
     fn dashboard(&self) -> Result<&dyn Dashboard, Problem> {
-        self.dashboard.as_deref().ok_or_else(|| Problem::new(404, "not_found", "this gateway runs without its page"))
+        self.dashboard
+            .as_deref()
+            .ok_or_else(|| Problem::new(404, "not_found", "this gateway runs without its page"))
     }
 
     fn write_register(&self, head: &RequestHead, body: &[u8]) -> Result<HttpResponse, Problem> {
@@ -153,8 +178,12 @@ impl RequestHandler {
 
 /// Checks the header `Authorization`. `remedy` begins the advice of the error.
 fn check_token(head: &RequestHead, expected: blake3::Hash, remedy: &str) -> Result<(), Problem> {
-    let sent = head.field("authorization").and_then(|field| field.split_once(' '));
-    let sent = sent.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
+    let sent = head
+        .field("authorization")
+        .and_then(|field| field.split_once(' '));
+    let sent = sent
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+        .map(|(_, token)| token.trim());
     // `blake3::Hash` compares in constant time.
     if sent.is_some_and(|token| blake3::hash(token.as_bytes()) == expected) {
         return Ok(());
@@ -169,13 +198,21 @@ fn ask_dashboard(
     head: &RequestHead,
     body: &[u8],
 ) -> Result<HttpResponse, Problem> {
-    let number = |text: &str| parse_address(text).map_err(|_| Problem::usage(format!("{text:?} is not a number")));
+    let number = |text: &str| {
+        parse_address(text).map_err(|_| Problem::usage(format!("{text:?} is not a number")))
+    };
     let json = match route {
         DashboardRoute::Live(seen) => dashboard.live(number(seen)?),
         DashboardRoute::History => dashboard.history(),
         DashboardRoute::Allocations => dashboard.allocations(),
         DashboardRoute::Allocation(addr) => {
-            let missing = || Problem::new(404, "not_found", format!("no known allocation begins at {addr}"));
+            let missing = || {
+                Problem::new(
+                    404,
+                    "not_found",
+                    format!("no known allocation begins at {addr}"),
+                )
+            };
             dashboard.allocation(number(addr)?).ok_or_else(missing)?
         }
         DashboardRoute::Action => {
@@ -186,18 +223,35 @@ fn ask_dashboard(
     Ok(HttpResponse::new(200, JSON, printable::json(&json).into()))
 }
 
-/// Parses the body of a POST, which has this form. A form of another site cannot send the content type of JSON.
-fn json_body<T: DeserializeOwned>(head: &RequestHead, body: &[u8], form: &str) -> Result<T, Problem> {
-    let content_type = head.field("content-type").unwrap_or_default().split(';').next().unwrap_or_default();
+/// Parses the body of a POST, which has this form. A form of another site cannot send the content
+/// type of JSON.
+fn json_body<T: DeserializeOwned>(
+    head: &RequestHead,
+    body: &[u8],
+    form: &str,
+) -> Result<T, Problem> {
+    let content_type = head
+        .field("content-type")
+        .unwrap_or_default()
+        .split(';')
+        .next()
+        .unwrap_or_default();
     if !content_type.trim().eq_ignore_ascii_case(JSON) {
-        return Err(Problem::new(415, "usage", format!("the body must be JSON: send `Content-Type: {JSON}`")));
+        return Err(Problem::new(
+            415,
+            "usage",
+            format!("the body must be JSON: send `Content-Type: {JSON}`"),
+        ));
     }
-    serde_json::from_slice(body).map_err(|error| Problem::usage(format!("the body is not {form}: {error}")))
+    serde_json::from_slice(body)
+        .map_err(|error| Problem::usage(format!("the body is not {form}: {error}")))
 }
 
 /// Rejects DNS names in `Host`.
 fn check_host(head: &RequestHead) -> Result<(), Problem> {
-    let Some(host) = head.field("host") else { return Ok(()) };
+    let Some(host) = head.field("host") else {
+        return Ok(());
+    };
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
@@ -206,20 +260,32 @@ fn check_host(head: &RequestHead) -> Result<(), Problem> {
     if name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok() {
         return Ok(());
     }
-    Err(Problem::new(421, "denied", format!("the host {host:?} is not accepted: use an IP address or localhost")))
+    Err(Problem::new(
+        421,
+        "denied",
+        format!("the host {host:?} is not accepted: use an IP address or localhost"),
+    ))
 }
 
-/// Rejects requests of web pages of other sites. Even a read could reveal memory, or take the only report of a restore.
+/// Rejects requests of web pages of other sites. Even a read could reveal memory, or take the only
+/// report of a restore.
 fn check_site(head: &RequestHead) -> Result<(), Problem> {
     let is_own_origin = head.field("origin").is_none_or(|origin| {
         let host = origin.split_once("://").map(|(_, host)| host);
         host.is_some() && host == head.field("host")
     });
-    let is_own_site = matches!(head.field("sec-fetch-site"), None | Some("same-origin" | "none"));
+    let is_own_site = matches!(
+        head.field("sec-fetch-site"),
+        None | Some("same-origin" | "none")
+    );
     if is_own_origin && is_own_site {
         return Ok(());
     }
-    Err(Problem::new(403, "denied", "web pages of other sites have no access to this gateway"))
+    Err(Problem::new(
+        403,
+        "denied",
+        "web pages of other sites have no access to this gateway",
+    ))
 }
 
 #[cfg(test)]
@@ -227,7 +293,8 @@ mod tests {
     use super::*;
 
     fn handler(token: Option<&str>) -> RequestHandler {
-        let text = "[cluster]\nname = \"demo\"\nk = \"4KiB\"\nn = 1\n[[server]]\naddress = \"127.0.0.1:7401\"\n";
+        let text = "[cluster]\nname = \"demo\"\nk = \"4KiB\"\nn = 1\n[[server]]\naddress = \
+                    \"127.0.0.1:7401\"\n";
         let overrides = mcomp_config::Overrides::default();
         let config = Config::parse(text, std::path::Path::new("mcomp.cfg"), &overrides).unwrap();
         RequestHandler {
@@ -241,9 +308,17 @@ mod tests {
         }
     }
 
-    fn admit(handler: &RequestHandler, line: &str, fields: &str) -> Result<Route, (u16, &'static str)> {
-        let head = RequestHead::parse(format!("{line} HTTP/1.1\r\n{fields}\r\n").as_bytes()).unwrap().unwrap();
-        handler.admit(&head).map_err(|problem| (problem.status, problem.kind))
+    fn admit(
+        handler: &RequestHandler,
+        line: &str,
+        fields: &str,
+    ) -> Result<Route, (u16, &'static str)> {
+        let head = RequestHead::parse(format!("{line} HTTP/1.1\r\n{fields}\r\n").as_bytes())
+            .unwrap()
+            .unwrap();
+        handler
+            .admit(&head)
+            .map_err(|problem| (problem.status, problem.kind))
     }
 
     #[test]
@@ -254,21 +329,53 @@ mod tests {
             ("GET /nowhere", "", (404, "not_found")),
             ("DELETE /status", "", (405, "usage")),
             ("PUT /v1/memory/0", "", (411, "usage")),
-            ("PUT /v1/memory/0", "Content-Length: 11\r\n", (413, "too_large")),
+            (
+                "PUT /v1/memory/0",
+                "Content-Length: 11\r\n",
+                (413, "too_large"),
+            ),
             ("GET /status", "Content-Length: 11\r\n", (413, "too_large")),
         ] {
-            assert_eq!(admit(&handler, line, &format!("{host}{fields}")), Err(problem), "{line} {fields}");
+            assert_eq!(
+                admit(&handler, line, &format!("{host}{fields}")),
+                Err(problem),
+                "{line} {fields}"
+            );
         }
-        assert_eq!(admit(&handler, "POST /write", &format!("{host}Content-Length: 10\r\n")), Ok(Route::Write));
+        assert_eq!(
+            admit(
+                &handler,
+                "POST /write",
+                &format!("{host}Content-Length: 10\r\n")
+            ),
+            Ok(Route::Write)
+        );
     }
 
     #[test]
     fn dns_names_in_host_are_rejected() {
         let handler = handler(None);
-        for host in ["127.0.0.1", "127.0.0.1:8080", "localhost:8080", "LOCALHOST", "[::1]", "[::1]:8080"] {
-            assert_eq!(admit(&handler, "GET /status", &format!("Host: {host}\r\n")), Ok(Route::Status), "{host}");
+        for host in [
+            "127.0.0.1",
+            "127.0.0.1:8080",
+            "localhost:8080",
+            "LOCALHOST",
+            "[::1]",
+            "[::1]:8080",
+        ] {
+            assert_eq!(
+                admit(&handler, "GET /status", &format!("Host: {host}\r\n")),
+                Ok(Route::Status),
+                "{host}"
+            );
         }
-        for host in ["", "evil.example", "evil.example:8080", "localhost.evil.example", "127.0.0.1.evil.example:80"] {
+        for host in [
+            "",
+            "evil.example",
+            "evil.example:8080",
+            "localhost.evil.example",
+            "127.0.0.1.evil.example:80",
+        ] {
             let found = admit(&handler, "GET /status", &format!("Host: {host}\r\n"));
             assert_eq!(found, Err((421, "denied")), "{host}");
         }
@@ -277,8 +384,18 @@ mod tests {
     #[test]
     fn web_pages_of_other_sites_have_no_access() {
         let handler = handler(None);
-        let with = |fields: &str| admit(&handler, "GET /status", &format!("Host: 127.0.0.1:80\r\n{fields}\r\n"));
-        for fields in ["Origin: http://127.0.0.1:80", "Sec-Fetch-Site: same-origin", "Sec-Fetch-Site: none"] {
+        let with = |fields: &str| {
+            admit(
+                &handler,
+                "GET /status",
+                &format!("Host: 127.0.0.1:80\r\n{fields}\r\n"),
+            )
+        };
+        for fields in [
+            "Origin: http://127.0.0.1:80",
+            "Sec-Fetch-Site: same-origin",
+            "Sec-Fetch-Site: none",
+        ] {
             assert_eq!(with(fields), Ok(Route::Status), "{fields}");
         }
         for fields in [
@@ -295,10 +412,23 @@ mod tests {
     #[test]
     fn requests_without_the_token_learn_nothing() {
         let handler = handler(Some("0123456789abcdef"));
-        let with = |field: &str| admit(&handler, "GET /nowhere", &format!("Host: a.example\r\n{field}\r\n"));
-        for field in ["X: y", "Authorization: 0123456789abcdef", "Authorization: Bearer 0123456789abcdeF"] {
+        let with = |field: &str| {
+            admit(
+                &handler,
+                "GET /nowhere",
+                &format!("Host: a.example\r\n{field}\r\n"),
+            )
+        };
+        for field in [
+            "X: y",
+            "Authorization: 0123456789abcdef",
+            "Authorization: Bearer 0123456789abcdeF",
+        ] {
             assert_eq!(with(field), Err((401, "denied")), "{field}");
         }
-        assert_eq!(with("Authorization: bearer 0123456789abcdef"), Err((404, "not_found")));
+        assert_eq!(
+            with("Authorization: bearer 0123456789abcdef"),
+            Err((404, "not_found"))
+        );
     }
 }

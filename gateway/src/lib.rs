@@ -3,16 +3,18 @@
 //! docs/gateway.md describes the interface, and docs/openapi.json lists all routes.
 //!
 //! Promises
-//! - A gateway is stateless. Any number of gateways serve one cluster, and a crash of one loses only the
-//!   charts of its web page.
-//! - Each connection has a thread of its own, and the number of connections is limited. Further ones get status 503.
-//! - A gateway listens on loopback addresses. Any other address requires a secret of the cluster and a token, because
-//!   every HTTP client acts with the gateway's key.
+//! - A gateway is stateless. Any number of gateways serve one cluster, and a crash of one loses
+//!   only the charts of its web page.
+//! - Each connection has a thread of its own, and the number of connections is limited. Further
+//!   ones get status 503.
+//! - A gateway listens on loopback addresses. Any other address requires a secret of the cluster
+//!   and a token, because every HTTP client acts with the gateway's key.
 //! - A gateway that stops answers the requests in progress and starts no others.
 //!
 //! Leaves out TLS: a proxy in front of the gateway provides it.
 //!
-//! `layout`, `range`, `request_head` and `route` parse untrusted bytes. They are public for the tests in `tests/fuzz`.
+//! `layout`, `range`, `request_head` and `route` parse untrusted bytes. They are public for the
+//! tests in `tests/fuzz`.
 
 mod connection;
 mod error;
@@ -39,7 +41,8 @@ use mcomp_client::Cluster;
 use mcomp_config::Config;
 use mcomp_net::private::{self, UnsafeFile};
 use mcomp_net::{
-    ConnectionLimiter, KeptListeners, ListenError, ListenScope, Listener, Phase, Stream, Watchdog, WatchdogLimits,
+    ConnectionLimiter, KeptListeners, ListenError, ListenScope, Listener, Phase, Stream, Watchdog,
+    WatchdogLimits,
 };
 
 use connection::GatewayContext;
@@ -52,7 +55,8 @@ use problem::Problem;
 /// Delay after a failed accept, for example without free file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Time that a stopping gateway gives the requests in progress, and after that the threads of its connections.
+/// Time that a stopping gateway gives the requests in progress, and after that the threads of its
+/// connections.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Number of rejected connections that stay open, so that the clients can read the response.
@@ -63,7 +67,8 @@ const REJECTED_MAX: usize = 64;
 pub struct GatewayOptions {
     /// Address to listen on, as `host:port`. Port 0 selects a free port.
     pub listen: String,
-    /// Sockets of the gateway before this one in the same process. Without them, the gateway opens its own.
+    /// Sockets of the gateway before this one in the same process. Without them, the gateway opens
+    /// its own.
     pub listeners: KeptListeners,
     /// Maximum length of a body in bytes, for requests and responses.
     pub max_body: u64,
@@ -90,13 +95,21 @@ pub struct Gateway {
 
 impl Gateway {
     /// Starts a gateway in threads of its own. The servers of the cluster may start later.
-    pub fn start(config: Config, cluster: Cluster, options: GatewayOptions) -> Result<Gateway, GatewayError> {
+    pub fn start(
+        config: Config,
+        cluster: Cluster,
+        options: GatewayOptions,
+    ) -> Result<Gateway, GatewayError> {
         let token = options.token_file.as_deref().map(read_token).transpose()?;
         if let Some(path) = &options.token_file {
             warn_if_exposed(path);
         }
-        let listener =
-            Arc::new(listen(options.listen, &options.listeners, config.secret_file().is_some(), token.is_some())?);
+        let listener = Arc::new(listen(
+            options.listen,
+            &options.listeners,
+            config.secret_file().is_some(),
+            token.is_some(),
+        )?);
         let limits = config.limits();
         let timeout = config.client().timeout;
         let watchdog = Watchdog::start(WatchdogLimits {
@@ -124,16 +137,28 @@ impl Gateway {
             let context = Arc::clone(&context);
             move || accept(&listener, &context)
         };
-        let acceptor = thread::Builder::new().name("accept-http".into()).spawn(accept).map_err(GatewayError::Thread)?;
-        Ok(Gateway { listener, context, acceptor: Some(acceptor), token_file: options.token_file })
+        let acceptor = thread::Builder::new()
+            .name("accept-http".into())
+            .spawn(accept)
+            .map_err(GatewayError::Thread)?;
+        Ok(Gateway {
+            listener,
+            context,
+            acceptor: Some(acceptor),
+            token_file: options.token_file,
+        })
     }
 
     /// Address of the gateway, with its actual port.
     pub fn address(&self) -> String {
-        self.listener.tcp_address().map(|address| address.to_string()).unwrap_or_default()
+        self.listener
+            .tcp_address()
+            .map(|address| address.to_string())
+            .unwrap_or_default()
     }
 
-    /// The sockets, for [`GatewayOptions::listeners`] of the next gateway. They stay open after [`Gateway::stop`].
+    /// The sockets, for [`GatewayOptions::listeners`] of the next gateway. They stay open after
+    /// [`Gateway::stop`].
     pub fn keep_listeners(&self) -> KeptListeners {
         KeptListeners::of([&*self.listener])
     }
@@ -160,7 +185,12 @@ impl Gateway {
 }
 
 /// Listens on the address if that is safe.
-fn listen(address: String, kept: &KeptListeners, has_secret: bool, has_token: bool) -> Result<Listener, GatewayError> {
+fn listen(
+    address: String,
+    kept: &KeptListeners,
+    has_secret: bool,
+    has_token: bool,
+) -> Result<Listener, GatewayError> {
     match kept.open_tcp(&address, None, ListenScope::new(has_secret && has_token)) {
         Ok(listener) => Ok(listener),
         Err(ListenError::Exposed) if has_secret => Err(GatewayError::NoToken { address }),
@@ -171,18 +201,25 @@ fn listen(address: String, kept: &KeptListeners, has_secret: bool, has_token: bo
 
 /// Returns the hash of the token in a file.
 fn read_token(path: &Path) -> Result<blake3::Hash, GatewayError> {
-    let text =
-        std::fs::read_to_string(path).map_err(|source| GatewayError::ReadToken { path: path.to_owned(), source })?;
+    let text = std::fs::read_to_string(path).map_err(|source| GatewayError::ReadToken {
+        path: path.to_owned(),
+        source,
+    })?;
     let token = text.trim();
     if token.len() < TOKEN_LEN_MIN || token.contains(char::is_whitespace) {
-        return Err(GatewayError::InvalidToken { path: path.to_owned() });
+        return Err(GatewayError::InvalidToken {
+            path: path.to_owned(),
+        });
     }
     Ok(blake3::hash(token.as_bytes()))
 }
 
-/// Warns if other users can read or replace the token. It is no error, because containers get their secrets with such modes.
+/// Warns if other users can read or replace the token. It is no error, because containers get their
+/// secrets with such modes.
 fn warn_if_exposed(path: &Path) {
-    if let Err(why @ (UnsafeFile::Exposed { .. } | UnsafeFile::Foreign { .. })) = private::read(path, 0) {
+    if let Err(why @ (UnsafeFile::Exposed { .. } | UnsafeFile::Foreign { .. })) =
+        private::read(path, 0)
+    {
         tracing::warn!("the token file {} is not private: {why}", path.display());
     }
 }
@@ -203,13 +240,17 @@ fn accept(listener: &Listener, context: &Arc<GatewayContext>) {
     }
 }
 
-/// Serves a connection in a thread of its own. Without a permit or a thread, the client gets status 503.
+/// Serves a connection in a thread of its own. Without a permit or a thread, the client gets
+/// status 503.
 fn serve_or_reject(stream: Stream, context: &Arc<GatewayContext>, rejected: &mut VecDeque<Stream>) {
     // The origin is missing if the client has left already.
     let Ok(origin) = stream.origin() else { return };
     let socket = stream.handle();
     let served = match context.limiter.take_or_evict(origin, &context.watchdog) {
-        Err(_) => Err(format!("all {} connections of this gateway are in use: try again", context.limiter.max())),
+        Err(_) => Err(format!(
+            "all {} connections of this gateway are in use: try again",
+            context.limiter.max()
+        )),
         Ok(permit) => {
             let watch = context.watchdog.watch(&stream, origin, Phase::Handshake);
             let context = Arc::clone(context);
@@ -219,7 +260,9 @@ fn serve_or_reject(stream: Stream, context: &Arc<GatewayContext>, rejected: &mut
                 drop(permit);
             };
             let spawned = thread::Builder::new().name("http".into()).spawn(serve);
-            spawned.map(drop).map_err(|error| format!("this gateway cannot start a thread: {error}: try again"))
+            spawned
+                .map(drop)
+                .map_err(|error| format!("this gateway cannot start a thread: {error}: try again"))
         }
     };
     if let Err(detail) = served {

@@ -1,14 +1,16 @@
 //! Requests to `/v1/memory`: bytes at a place, with ranges and conditions.
 //!
 //! Promises
-//! - A request for a name uses the allocation that has the name when the request has arrived completely, or fails. The
-//!   response begins after all bytes are read, so a successful one is complete.
+//! - A request for a name uses the allocation that has the name when the request has arrived
+//!   completely, or fails. The response begins after all bytes are read, so a successful one is
+//!   complete.
 //! - `Mcomp-Generation` keeps a transfer of several requests in one allocation.
 //! - The ETag of a response is the BLAKE3 hash of the bytes in it. Equal tags mean equal bytes.
-//! - A conditional write inside 16 aligned bytes is one compare-and-swap. The condition holds at the instant of the write,
-//!   and the response has `mcomp-if-match: atomic`.
-//! - For longer ranges, the condition is checked just before the write. Another client may write in between. The response
-//!   has `mcomp-if-match: checked`. A lock (`mcomp lock`) prevents lost updates.
+//! - A conditional write inside 16 aligned bytes is one compare-and-swap. The condition holds at
+//!   the instant of the write, and the response has `mcomp-if-match: atomic`.
+//! - For longer ranges, the condition is checked just before the write. Another client may write in
+//!   between. The response has `mcomp-if-match: checked`. A lock (`mcomp lock`) prevents lost
+//!   updates.
 //!
 //! Leaves out ranges longer than the maximum body: clients split them.
 
@@ -32,14 +34,19 @@ const GENERATION: &str = "mcomp-generation";
 fn open(cluster: &Cluster, place: &str, head: &RequestHead) -> Result<OpenPlace, Problem> {
     let place = Place::parse(place)?;
     let target = place.open(cluster, None)?;
-    let Some(field) = head.field(GENERATION) else { return Ok(target) };
+    let Some(field) = head.field(GENERATION) else {
+        return Ok(target);
+    };
     let (Ok(wanted), Some(found)) = (field.parse::<u64>(), generation_of(&target)) else {
-        let detail =
-            format!("Mcomp-Generation {field:?} is invalid for {place}: send a decimal number, and only for a name");
+        let detail = format!(
+            "Mcomp-Generation {field:?} is invalid for {place}: send a decimal number, and only \
+             for a name"
+        );
         return Err(Problem::usage(detail));
     };
     if wanted != found {
-        let detail = format!("{place} has generation {found}, not {wanted}: start the transfer again");
+        let detail =
+            format!("{place} has generation {found}, not {wanted}: start the transfer again");
         return Err(Problem::new(404, "not_found", detail));
     }
     Ok(target)
@@ -47,7 +54,10 @@ fn open(cluster: &Cluster, place: &str, head: &RequestHead) -> Result<OpenPlace,
 
 /// Generation of the allocation, if the path has a name.
 fn generation_of(target: &OpenPlace) -> Option<u64> {
-    target.memory.allocation().map(|allocation| allocation.generation)
+    target
+        .memory
+        .allocation()
+        .map(|allocation| allocation.generation)
 }
 
 /// Adds the generation of a named target to a response.
@@ -61,47 +71,83 @@ fn with_generation(response: HttpResponse, target: &OpenPlace) -> HttpResponse {
 /// The `len` bytes from byte `first` of the target.
 fn part(target: OpenPlace, first: u64, len: u64) -> Result<OpenPlace, Problem> {
     if first.checked_add(len).is_some_and(|end| end <= target.len) {
-        return Ok(OpenPlace { offset: target.offset + first, len, ..target });
+        return Ok(OpenPlace {
+            offset: target.offset + first,
+            len,
+            ..target
+        });
     }
-    let detail = format!("{len} bytes from byte {first} do not fit into the {} bytes at this place", target.len);
+    let detail = format!(
+        "{len} bytes from byte {first} do not fit into the {} bytes at this place",
+        target.len
+    );
     Err(Problem::new(400, "out_of_range", detail))
 }
 
 /// Handles GET and HEAD. A response has at most `max` bytes.
-pub(crate) fn get(cluster: &Cluster, place: &str, head: &RequestHead, max: u64) -> Result<HttpResponse, Problem> {
+pub(crate) fn get(
+    cluster: &Cluster,
+    place: &str,
+    head: &RequestHead,
+    max: u64,
+) -> Result<HttpResponse, Problem> {
     let target = open(cluster, place, head)?;
-    // HEAD ignores ranges. With `If-Range`, the whole target is returned, because its version is unknown.
+    // HEAD ignores ranges. With `If-Range`, the whole target is returned, because its version is
+    // unknown.
     let has_range = head.method == "GET" && head.field("if-range").is_none();
     let field = head.field("range").filter(|_| has_range);
     let (first, len, status) = match range::parse_range(field, target.len) {
         RequestedRange::Part(first, len) => (first, len, 206),
         RequestedRange::Whole if generation_of(&target).is_some() => (0, target.len, 200),
-        RequestedRange::Whole => return Err(Problem::usage("an address has no end: send `Range: bytes=0-N`")),
+        RequestedRange::Whole => {
+            return Err(Problem::usage(
+                "an address has no end: send `Range: bytes=0-N`",
+            ));
+        }
         RequestedRange::Unsatisfiable => {
             let field = field.unwrap_or_default();
-            let detail = format!("{field:?} is not a range of the {} bytes at this place", target.len);
+            let detail = format!(
+                "{field:?} is not a range of the {} bytes at this place",
+                target.len
+            );
             let problem = Problem::new(416, "out_of_range", detail);
             return Err(problem.with("content-range", format!("bytes */{}", target.len)));
         }
     };
     if len > max {
-        let detail = format!("a response has at most {max} bytes, not {len}: request smaller ranges");
-        return Err(Problem::new(if status == 206 { 416 } else { 400 }, "too_large", detail));
+        let detail =
+            format!("a response has at most {max} bytes, not {len}: request smaller ranges");
+        return Err(Problem::new(
+            if status == 206 { 416 } else { 400 },
+            "too_large",
+            detail,
+        ));
     }
     let bytes = target.memory.read_vec(target.offset + first, len)?;
     let tag = tag_of(&bytes);
-    if head.field("if-match").is_some_and(|list| !range::has_tag(list, &tag)) {
+    if head
+        .field("if-match")
+        .is_some_and(|list| !range::has_tag(list, &tag))
+    {
         return Err(precondition_failed(&tag));
     }
-    if head.field("if-none-match").is_some_and(|list| range::has_tag_weakly(list, &tag)) {
+    if head
+        .field("if-none-match")
+        .is_some_and(|list| range::has_tag_weakly(list, &tag))
+    {
         return Ok(with_generation(HttpResponse::empty(304), &target).with("etag", tag));
     }
-    let response = HttpResponse::new(status, OCTETS, bytes).with("accept-ranges", "bytes").with("etag", tag);
+    let response = HttpResponse::new(status, OCTETS, bytes)
+        .with("accept-ranges", "bytes")
+        .with("etag", tag);
     let response = with_generation(response, &target);
     if status == 200 {
         return Ok(response);
     }
-    Ok(response.with("content-range", format!("bytes {first}-{}/{}", first + len - 1, target.len)))
+    Ok(response.with(
+        "content-range",
+        format!("bytes {first}-{}/{}", first + len - 1, target.len),
+    ))
 }
 
 /// Writes the body to the beginning of a place.
@@ -113,7 +159,9 @@ pub(crate) fn put(
     timeout: Duration,
 ) -> Result<HttpResponse, Problem> {
     if head.field("content-range").is_some() {
-        return Err(Problem::usage("PUT does not support Content-Range: use PATCH"));
+        return Err(Problem::usage(
+            "PUT does not support Content-Range: use PATCH",
+        ));
     }
     let target = part(open(cluster, place, head)?, 0, body.len() as u64)?;
     write(&target, &Condition::of(head), body, timeout)
@@ -127,11 +175,17 @@ pub(crate) fn patch(
     body: &[u8],
     timeout: Duration,
 ) -> Result<HttpResponse, Problem> {
-    let range = head.field("content-range").and_then(range::parse_content_range);
-    let (first, len) = range
-        .ok_or_else(|| Problem::usage("PATCH needs a valid Content-Range, such as `Content-Range: bytes 0-4/*`"))?;
+    let range = head
+        .field("content-range")
+        .and_then(range::parse_content_range);
+    let (first, len) = range.ok_or_else(|| {
+        Problem::usage("PATCH needs a valid Content-Range, such as `Content-Range: bytes 0-4/*`")
+    })?;
     if len != body.len() as u64 {
-        let detail = format!("Content-Range has {len} bytes, but the body has {}", body.len());
+        let detail = format!(
+            "Content-Range has {len} bytes, but the body has {}",
+            body.len()
+        );
         return Err(Problem::usage(detail));
     }
     let target = part(open(cluster, place, head)?, first, len)?;
@@ -146,7 +200,10 @@ struct Condition<'a> {
 
 impl<'a> Condition<'a> {
     fn of(head: &'a RequestHead) -> Condition<'a> {
-        Condition { if_match: head.field("if-match"), if_none_match: head.field("if-none-match") }
+        Condition {
+            if_match: head.field("if-match"),
+            if_none_match: head.field("if-none-match"),
+        }
     }
 
     fn is_none(&self) -> bool {
@@ -156,8 +213,14 @@ impl<'a> Condition<'a> {
     fn check(&self, bytes: &[u8]) -> Result<(), Problem> {
         let tag = tag_of(bytes);
         let matches = self.if_match.is_none_or(|list| range::has_tag(list, &tag));
-        let is_excluded = self.if_none_match.is_some_and(|list| range::has_tag_weakly(list, &tag));
-        if matches && !is_excluded { Ok(()) } else { Err(precondition_failed(&tag)) }
+        let is_excluded = self
+            .if_none_match
+            .is_some_and(|list| range::has_tag_weakly(list, &tag));
+        if matches && !is_excluded {
+            Ok(())
+        } else {
+            Err(precondition_failed(&tag))
+        }
     }
 }
 
@@ -167,7 +230,11 @@ fn write(
     body: &[u8],
     timeout: Duration,
 ) -> Result<HttpResponse, Problem> {
-    let OpenPlace { ref memory, offset, len } = *target;
+    let OpenPlace {
+        ref memory,
+        offset,
+        len,
+    } = *target;
     let written = with_generation(HttpResponse::empty(204), target).with("etag", tag_of(body));
     if condition.is_none() {
         memory.write_at(offset, body)?;
@@ -175,7 +242,14 @@ fn write(
     }
     let at = (offset % WORD as u64) as usize;
     if !body.is_empty() && at + body.len() <= WORD {
-        exchange(&target.padded_memory()?, offset - at as u64, at, condition, body, timeout)?;
+        exchange(
+            &target.padded_memory()?,
+            offset - at as u64,
+            at,
+            condition,
+            body,
+            timeout,
+        )?;
         return Ok(written.with("mcomp-if-match", "atomic"));
     }
     condition.check(&memory.read_vec(offset, len)?)?;
@@ -183,8 +257,8 @@ fn write(
     Ok(written.with("mcomp-if-match", "checked"))
 }
 
-/// Writes the body at byte `at` of the word at `offset` if the condition holds. Repeats the compare-and-swap while other
-/// clients change the rest of the word.
+/// Writes the body at byte `at` of the word at `offset` if the condition holds. Repeats the
+/// compare-and-swap while other clients change the rest of the word.
 fn exchange(
     memory: &Cluster,
     offset: u64,
@@ -216,7 +290,12 @@ fn exchange(
 
 /// The condition is false for the current bytes, whose tag is `tag`.
 fn precondition_failed(tag: &str) -> Problem {
-    Problem::new(412, "precondition", format!("the bytes at this place have the ETag {tag}")).with("etag", tag)
+    Problem::new(
+        412,
+        "precondition",
+        format!("the bytes at this place have the ETag {tag}"),
+    )
+    .with("etag", tag)
 }
 
 /// The strong entity tag of bytes.
@@ -244,22 +323,35 @@ mod tests {
     fn conditions_compare_the_tag_of_the_bytes() {
         let tag = tag_of(b"hello");
         let holds = |fields: &str| Condition::of(&head(fields)).check(b"hello").is_ok();
-        assert!(holds("") && holds("If-Match: *\r\n") && holds(&format!("If-Match: \"x\", {tag}\r\n")));
+        assert!(
+            holds("") && holds("If-Match: *\r\n") && holds(&format!("If-Match: \"x\", {tag}\r\n"))
+        );
         assert!(holds("If-None-Match: \"x\"\r\n"));
         assert!(!holds("If-Match: \"x\"\r\n") && !holds(&format!("If-Match: W/{tag}\r\n")));
         assert!(!holds("If-None-Match: *\r\n") && !holds(&format!("If-None-Match: {tag}\r\n")));
         assert!(!holds(&format!("If-None-Match: W/{tag}\r\n")));
-        assert!(!holds(&format!("If-Match: {tag}\r\nIf-None-Match: {tag}\r\n")));
+        assert!(!holds(&format!(
+            "If-Match: {tag}\r\nIf-None-Match: {tag}\r\n"
+        )));
     }
 
     #[test]
     fn parts_must_lie_inside_the_target() {
-        let text = "[cluster]\nname = \"demo\"\nk = \"4KiB\"\nn = 1\n[[server]]\naddress = \"127.0.0.1:7401\"\n";
-        let config = mcomp_config::Config::parse(text, "mcomp.cfg".as_ref(), &Default::default()).unwrap();
-        let target = OpenPlace { memory: Cluster::connect(&config).unwrap(), offset: 100, len: 10 };
+        let text = "[cluster]\nname = \"demo\"\nk = \"4KiB\"\nn = 1\n[[server]]\naddress = \
+                    \"127.0.0.1:7401\"\n";
+        let config =
+            mcomp_config::Config::parse(text, "mcomp.cfg".as_ref(), &Default::default()).unwrap();
+        let target = OpenPlace {
+            memory: Cluster::connect(&config).unwrap(),
+            offset: 100,
+            len: 10,
+        };
         assert_eq!(part(target.clone(), 2, 8).unwrap().offset, 102);
         for (first, len) in [(2, 9), (11, 0), (u64::MAX, 2)] {
-            assert_eq!(part(target.clone(), first, len).unwrap_err().kind, "out_of_range");
+            assert_eq!(
+                part(target.clone(), first, len).unwrap_err().kind,
+                "out_of_range"
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The web page: its files, the source of its data, and its buttons.
 //!
-//! The files contain nothing about a cluster, so every client gets them. Data have the access checks of all other
-//! routes, and buttons always need a token.
+//! The files contain nothing about a cluster, so every client gets them. Data have the access
+//! checks of all other routes, and buttons always need a token.
 
 use std::fmt::Debug;
 
@@ -14,8 +14,16 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Name, content type and text of each file.
 const FILES: &[(&str, &str, &str)] = &[
-    ("", "text/html; charset=utf-8", include_str!("../page/index.html")),
-    ("page.css", "text/css; charset=utf-8", include_str!("../page/page.css")),
+    (
+        "",
+        "text/html; charset=utf-8",
+        include_str!("../page/index.html"),
+    ),
+    (
+        "page.css",
+        "text/css; charset=utf-8",
+        include_str!("../page/page.css"),
+    ),
     ("page.js", SCRIPT, include_str!("../page/page.js")),
     ("data.js", SCRIPT, include_str!("../page/data.js")),
     ("map.js", SCRIPT, include_str!("../page/map.js")),
@@ -23,12 +31,13 @@ const FILES: &[(&str, &str, &str)] = &[
     ("views.js", SCRIPT, include_str!("../page/views.js")),
 ];
 
-/// The page runs only its own scripts and reaches only its gateway. No other site may put it into a frame, where a
-/// user could be misled to press a button.
-const POLICY: &str = "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src data:; base-uri 'none'; \
-                      form-action 'none'; frame-ancestors 'none'";
+/// The page runs only its own scripts and reaches only its gateway. No other site may put it into a
+/// frame, where a user could be misled to press a button.
+const POLICY: &str = "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src data:; \
+                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Source of the page's data, and executor of its buttons. Data are JSON texts, which docs/openapi.json describes.
+/// Source of the page's data, and executor of its buttons. Data are JSON texts, which
+/// docs/openapi.json describes.
 pub trait Dashboard: Debug + Send + Sync {
     /// The present state. Waits for at most a second while its version is `seen`.
     fn live(&self, seen: u64) -> String;
@@ -44,7 +53,12 @@ pub trait Dashboard: Debug + Send + Sync {
 
 /// Effect of a button. The numbers are ids of servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(tag = "action", content = "server", rename_all = "lowercase", deny_unknown_fields)]
+#[serde(
+    tag = "action",
+    content = "server",
+    rename_all = "lowercase",
+    deny_unknown_fields
+)]
 pub enum Action {
     /// Create a snapshot.
     Snapshot,
@@ -81,6 +95,12 @@ impl From<ActionError> for Problem {
 /// The response with one file of the page.
 pub(crate) fn file(name: &str) -> Result<HttpResponse, Problem> {
     let missing = || Problem::new(404, "not_found", format!("the page has no file {name:?}"));
-    let (_, content_type, text) = FILES.iter().find(|file| file.0 == name).ok_or_else(missing)?;
-    Ok(HttpResponse::new(200, content_type, (*text).into()).with("content-security-policy", POLICY))
+    let (_, content_type, text) = FILES
+        .iter()
+        .find(|file| file.0 == name)
+        .ok_or_else(missing)?;
+    Ok(
+        HttpResponse::new(200, content_type, (*text).into())
+            .with("content-security-policy", POLICY),
+    )
 }

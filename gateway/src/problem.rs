@@ -1,7 +1,7 @@
 //! Errors as `application/problem+json` (RFC 9457), and their HTTP status.
 //!
-//! Promises: an error has the same kind, outcome and text as on the command line and in the shell. The outcome is
-//! `unknown` whenever the memory may have changed.
+//! Promises: an error has the same kind, outcome and text as on the command line and in the shell.
+//! The outcome is `unknown` whenever the memory may have changed.
 
 use mcomp_client::{Error, Outcome};
 use mcomp_net::http::{HttpResponse, MAX_HEAD_BYTES, reason_phrase};
@@ -40,14 +40,28 @@ struct ProblemBody<'a> {
 impl Problem {
     /// An error of a request that had no effect.
     pub(crate) fn new(status: u16, kind: &'static str, detail: impl Into<String>) -> Problem {
-        let fields = if status == 503 { vec![("retry-after", RETRY_AFTER_S.to_string())] } else { Vec::new() };
-        Problem { status, kind, detail: detail.into(), outcome: Outcome::Fail, was_restored: false, fields }
+        let fields = if status == 503 {
+            vec![("retry-after", RETRY_AFTER_S.to_string())]
+        } else {
+            Vec::new()
+        };
+        Problem {
+            status,
+            kind,
+            detail: detail.into(),
+            outcome: Outcome::Fail,
+            was_restored: false,
+            fields,
+        }
     }
 
     /// An error of the cluster. `is_unknown` tells whether the request may have had an effect.
     pub(crate) fn of_kind(kind: &'static str, is_unknown: bool, detail: String) -> Problem {
         match is_unknown {
-            true => Problem { outcome: Outcome::Unknown, ..Problem::new(504, kind, detail) },
+            true => Problem {
+                outcome: Outcome::Unknown,
+                ..Problem::new(504, kind, detail)
+            },
             false => Problem::new(status_of(kind), kind, detail),
         }
     }
@@ -59,12 +73,20 @@ impl Problem {
 
     /// A request without `Content-Length`.
     pub(crate) fn length_required() -> Problem {
-        Problem::new(411, "usage", "a request body needs a Content-Length; chunked bodies are not supported")
+        Problem::new(
+            411,
+            "usage",
+            "a request body needs a Content-Length; chunked bodies are not supported",
+        )
     }
 
     /// A request body that exceeds the gateway's maximum.
     pub(crate) fn body_too_large(len: u64, max: u64) -> Problem {
-        Problem::new(413, "too_large", format!("the body has {len} bytes, but this gateway accepts at most {max}"))
+        Problem::new(
+            413,
+            "too_large",
+            format!("the body has {len} bytes, but this gateway accepts at most {max}"),
+        )
     }
 
     /// Adds a header field to the response.
@@ -91,7 +113,11 @@ impl Problem {
             kind: self.kind,
         };
         let response = HttpResponse::new(self.status, CONTENT_TYPE, json_line(&body));
-        self.fields.iter().fold(response, |response, (name, value)| response.with(name, value.clone()))
+        self.fields
+            .iter()
+            .fold(response, |response, (name, value)| {
+                response.with(name, value.clone())
+            })
     }
 }
 
@@ -99,11 +125,15 @@ impl From<BadRequest> for Problem {
     fn from(error: BadRequest) -> Problem {
         match error {
             BadRequest::Malformed(detail) => Problem::usage(detail),
-            BadRequest::TooLong => {
-                Problem::new(431, "too_large", format!("the head of a request has at most {MAX_HEAD_BYTES} bytes"))
-            }
+            BadRequest::TooLong => Problem::new(
+                431,
+                "too_large",
+                format!("the head of a request has at most {MAX_HEAD_BYTES} bytes"),
+            ),
             BadRequest::NoLength => Problem::length_required(),
-            BadRequest::Expectation => Problem::new(417, "usage", "Expect supports only 100-continue"),
+            BadRequest::Expectation => {
+                Problem::new(417, "usage", "Expect supports only 100-continue")
+            }
         }
     }
 }
@@ -113,7 +143,11 @@ impl From<Error> for Problem {
         let was_restored = matches!(error, Error::StaleEpoch { .. });
         Problem {
             was_restored,
-            ..Problem::of_kind(error.kind(), error.outcome() == Outcome::Unknown, error.to_string())
+            ..Problem::of_kind(
+                error.kind(),
+                error.outcome() == Outcome::Unknown,
+                error.to_string(),
+            )
         }
     }
 }
@@ -125,9 +159,11 @@ fn status_of(kind: &str) -> u16 {
         "not_found" => 404,
         "fenced" | "stale_epoch" | "no_lease" | "locked" | "exists" => 409,
         "too_large" => 413,
-        "unavailable" | "busy" | "restoring" | "memory_lost" | "full" | "stopping" | "no_session" => 503,
+        "unavailable" | "busy" | "restoring" | "memory_lost" | "full" | "stopping"
+        | "no_session" => 503,
         "timeout" => 504,
-        // The HTTP client cannot correct other errors, such as damaged memory or a rejected key of the gateway.
+        // The HTTP client cannot correct other errors, such as damaged memory or a rejected key of
+        // the gateway.
         _ => 500,
     }
 }
@@ -141,12 +177,20 @@ mod tests {
     fn response(error: Error) -> (u16, Value, bool) {
         let response = Problem::from(error).response();
         let bytes = String::from_utf8(response.bytes(false, true)).unwrap();
-        (response.status, serde_json::from_slice(&response.body).unwrap(), bytes.contains("\r\nretry-after: 1\r\n"))
+        (
+            response.status,
+            serde_json::from_slice(&response.body).unwrap(),
+            bytes.contains("\r\nretry-after: 1\r\n"),
+        )
     }
 
     #[test]
     fn problems_have_the_kind_and_text_of_the_error() {
-        let error = Error::OutOfRange { addr: 9, len: 1, size: 9 };
+        let error = Error::OutOfRange {
+            addr: 9,
+            len: 1,
+            size: 9,
+        };
         let (status, body, _) = response(error.clone());
         assert_eq!(status, 400);
         assert_eq!(
@@ -163,7 +207,12 @@ mod tests {
         let at_server = || {
             let address = String::from("127.0.0.1:7402");
             let message = String::from("message");
-            Box::new(mcomp_client::ServerError { server: 1, address, message, cause: mcomp_client::Cause::Other })
+            Box::new(mcomp_client::ServerError {
+                server: 1,
+                address,
+                message,
+                cause: mcomp_client::Cause::Other,
+            })
         };
         for (error, status, outcome, retry) in [
             (Error::Unavailable(at_server()), 503, "fail", true),
@@ -179,7 +228,11 @@ mod tests {
             (Error::Denied(at_server()), 500, "fail", false),
         ] {
             let (found, body, has_retry) = response(error.clone());
-            assert_eq!((found, &body["outcome"], has_retry), (status, &json!(outcome), retry), "{error:?}");
+            assert_eq!(
+                (found, &body["outcome"], has_retry),
+                (status, &json!(outcome), retry),
+                "{error:?}"
+            );
         }
     }
 }

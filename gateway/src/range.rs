@@ -5,7 +5,8 @@
 /// The bytes that a `Range` field selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestedRange {
-    /// All bytes: there is no `Range`, or its unit is unknown, which RFC 9110 tells servers to ignore.
+    /// All bytes: there is no `Range`, or its unit is unknown, which RFC 9110 tells servers to
+    /// ignore.
     Whole,
     /// First byte and length.
     Part(u64, u64),
@@ -13,16 +14,22 @@ pub enum RequestedRange {
     Unsatisfiable,
 }
 
-/// Parses a `Range` field for a representation of `size` bytes. As in RFC 9110, the range is cut off at the end of the
-/// representation.
+/// Parses a `Range` field for a representation of `size` bytes. As in RFC 9110, the range is cut
+/// off at the end of the representation.
 pub fn parse_range(field: Option<&str>, size: u64) -> RequestedRange {
     let Some((unit, set)) = field.and_then(|field| field.split_once('=')) else {
-        return if field.is_some() { RequestedRange::Unsatisfiable } else { RequestedRange::Whole };
+        return if field.is_some() {
+            RequestedRange::Unsatisfiable
+        } else {
+            RequestedRange::Whole
+        };
     };
     if !unit.trim().eq_ignore_ascii_case("bytes") {
         return RequestedRange::Whole;
     }
-    part(set.trim(), size).map_or(RequestedRange::Unsatisfiable, |(first, len)| RequestedRange::Part(first, len))
+    part(set.trim(), size).map_or(RequestedRange::Unsatisfiable, |(first, len)| {
+        RequestedRange::Part(first, len)
+    })
 }
 
 /// First byte and length of `a-b`, `a-` or `-n`.
@@ -33,15 +40,19 @@ fn part(spec: &str, size: u64) -> Option<(u64, u64)> {
         return (len > 0).then_some((size - len, len));
     }
     let first = number(first)?;
-    let last = if last.is_empty() { u64::MAX } else { number(last)? };
+    let last = if last.is_empty() {
+        u64::MAX
+    } else {
+        number(last)?
+    };
     if last < first || first >= size {
         return None;
     }
     Some((first, last.min(size - 1) - first + 1))
 }
 
-/// First byte and length of a `Content-Range` field such as `bytes 0-4/*`. If the field has a size in place of the star,
-/// the range must lie inside it.
+/// First byte and length of a `Content-Range` field such as `bytes 0-4/*`. If the field has a size
+/// in place of the star, the range must lie inside it.
 pub fn parse_content_range(field: &str) -> Option<(u64, u64)> {
     let (unit, rest) = field.split_once(' ')?;
     let (bytes, size) = rest.trim().split_once('/')?;
@@ -53,15 +64,19 @@ pub fn parse_content_range(field: &str) -> Option<(u64, u64)> {
     (unit.eq_ignore_ascii_case("bytes") && fits).then_some((first, len))
 }
 
-/// Whether a list of entity tags contains `tag`, or is `*`. This is the strong comparison of RFC 9110 for `If-Match`: weak
-/// tags never match.
+/// Whether a list of entity tags contains `tag`, or is `*`. This is the strong comparison of RFC
+/// 9110 for `If-Match`: weak tags never match.
 pub fn has_tag(list: &str, tag: &str) -> bool {
     list.trim() == "*" || list.split(',').any(|one| one.trim() == tag)
 }
 
-/// Like [`has_tag`], with the weak comparison of RFC 9110 for `If-None-Match`: `W/"a"` matches `"a"`.
+/// Like [`has_tag`], with the weak comparison of RFC 9110 for `If-None-Match`: `W/"a"` matches
+/// `"a"`.
 pub fn has_tag_weakly(list: &str, tag: &str) -> bool {
-    has_tag(list, tag) || list.split(',').any(|one| one.trim().strip_prefix("W/") == Some(tag))
+    has_tag(list, tag)
+        || list
+            .split(',')
+            .any(|one| one.trim().strip_prefix("W/") == Some(tag))
 }
 
 /// Parses digits only, without a sign.
@@ -84,7 +99,11 @@ mod tests {
             ("bytes=2-100", 10, RequestedRange::Part(2, 8)),
             ("bytes=-3", 10, RequestedRange::Part(7, 3)),
             ("bytes=-30", 10, RequestedRange::Part(0, 10)),
-            ("bytes=0-18446744073709551615", u64::MAX, RequestedRange::Part(0, u64::MAX)),
+            (
+                "bytes=0-18446744073709551615",
+                u64::MAX,
+                RequestedRange::Part(0, u64::MAX),
+            ),
             ("rows=0-5", 10, RequestedRange::Whole),
             ("bytes=10-", 10, RequestedRange::Unsatisfiable),
             ("bytes=5-4", 10, RequestedRange::Unsatisfiable),
@@ -94,11 +113,19 @@ mod tests {
             ("bytes=0-1,3-4", 10, RequestedRange::Unsatisfiable),
             ("bytes=-", 10, RequestedRange::Unsatisfiable),
             ("bytes=+1-2", 10, RequestedRange::Unsatisfiable),
-            ("bytes=0-18446744073709551616", 10, RequestedRange::Unsatisfiable),
+            (
+                "bytes=0-18446744073709551616",
+                10,
+                RequestedRange::Unsatisfiable,
+            ),
             ("bytes", 10, RequestedRange::Unsatisfiable),
             ("", 10, RequestedRange::Unsatisfiable),
         ] {
-            assert_eq!(parse_range(Some(field), size), expected, "{field:?} of {size}");
+            assert_eq!(
+                parse_range(Some(field), size),
+                expected,
+                "{field:?} of {size}"
+            );
         }
         assert_eq!(parse_range(None, 10), RequestedRange::Whole);
     }
@@ -124,7 +151,11 @@ mod tests {
 
     #[test]
     fn only_strong_tags_match() {
-        assert!(has_tag("\"a\"", "\"a\"") && has_tag("\"b\" , \"a\"", "\"a\"") && has_tag(" * ", "\"a\""));
+        assert!(
+            has_tag("\"a\"", "\"a\"")
+                && has_tag("\"b\" , \"a\"", "\"a\"")
+                && has_tag(" * ", "\"a\"")
+        );
         for list in ["W/\"a\"", "a", "\"A\"", "\"b\"", "", "\"a", "**"] {
             assert!(!has_tag(list, "\"a\""), "{list:?}");
         }

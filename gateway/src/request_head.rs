@@ -1,15 +1,16 @@
 //! Parser of request heads: the header fields that the gateway supports, and the end of a request.
 //!
 //! Promises
-//! - The end of a request is unambiguous. Requests that two parsers could frame differently are rejected: two lengths, a
-//!   length with a transfer coding, or a sign in a length.
+//! - The end of a request is unambiguous. Requests that two parsers could frame differently are
+//!   rejected: two lengths, a length with a transfer coding, or a sign in a length.
 //! - A field with a single value occurs once. Lists that were sent in several lines are joined.
 //!
 //! Leaves out chunked bodies: a client must send the length of its body.
 
 use mcomp_net::http::{HttpHead, HttpHeadError};
 
-/// The header fields that the gateway reads, and whether each is a list that may be sent in several lines.
+/// The header fields that the gateway reads, and whether each is a list that may be sent in several
+/// lines.
 const FIELDS: [(&str, bool); 14] = [
     ("authorization", false),
     ("connection", true),
@@ -61,7 +62,9 @@ pub enum BadRequest {
 impl RequestHead {
     /// Parses the head at the beginning of `bytes`. Returns `None` while its end is missing.
     pub fn parse(bytes: &[u8]) -> Result<Option<RequestHead>, BadRequest> {
-        let Some(http) = HttpHead::parse(bytes)? else { return Ok(None) };
+        let Some(http) = HttpHead::parse(bytes)? else {
+            return Ok(None);
+        };
         let mut head = RequestHead {
             method: http.method.to_owned(),
             path: http.path.to_owned(),
@@ -77,13 +80,17 @@ impl RequestHead {
 
     /// The value of a header field. `name` is lowercase, and one of those that the gateway reads.
     pub fn field(&self, name: &str) -> Option<&str> {
-        self.fields.iter().find(|(known, _)| *known == name).map(|(_, value)| value.as_str())
+        self.fields
+            .iter()
+            .find(|(known, _)| *known == name)
+            .map(|(_, value)| value.as_str())
     }
 
     /// Sets the members that decide where the request ends, and whether another one may follow.
     fn read_framing(&mut self, is_http_1_1: bool) -> Result<(), BadRequest> {
         let mut options = self.field("connection").unwrap_or_default().split(',');
-        self.keep_alive = is_http_1_1 && !options.any(|option| option.trim().eq_ignore_ascii_case("close"));
+        self.keep_alive =
+            is_http_1_1 && !options.any(|option| option.trim().eq_ignore_ascii_case("close"));
         self.body_len = self.field("content-length").map(parse_length).transpose()?;
         self.waits_for_continue = match self.field("expect") {
             None => false,
@@ -97,7 +104,9 @@ impl RequestHead {
 impl From<HttpHeadError> for BadRequest {
     fn from(error: HttpHeadError) -> BadRequest {
         match error {
-            HttpHeadError::Malformed => BadRequest::Malformed("the request is not valid HTTP/1, or has no Host"),
+            HttpHeadError::Malformed => {
+                BadRequest::Malformed("the request is not valid HTTP/1, or has no Host")
+            }
             HttpHeadError::TooLong => BadRequest::TooLong,
         }
     }
@@ -110,17 +119,27 @@ fn known_fields(headers: &[(&str, &[u8])]) -> Result<Vec<(&'static str, String)>
         if sent.eq_ignore_ascii_case("transfer-encoding") {
             return Err(BadRequest::NoLength);
         }
-        let known = FIELDS.iter().find(|(name, _)| sent.eq_ignore_ascii_case(name));
-        let Some(&(name, is_list)) = known else { continue };
+        let known = FIELDS
+            .iter()
+            .find(|(name, _)| sent.eq_ignore_ascii_case(name));
+        let Some(&(name, is_list)) = known else {
+            continue;
+        };
         let value = std::str::from_utf8(value);
-        let value = value.map_err(|_| BadRequest::Malformed("a header field is not UTF-8"))?.trim();
+        let value = value
+            .map_err(|_| BadRequest::Malformed("a header field is not UTF-8"))?
+            .trim();
         match fields.iter_mut().find(|(before, _)| *before == name) {
             None => fields.push((name, value.to_owned())),
             Some((_, before)) if is_list => {
                 before.push_str(", ");
                 before.push_str(value);
             }
-            Some(_) => return Err(BadRequest::Malformed("a header field with a single value occurs twice")),
+            Some(_) => {
+                return Err(BadRequest::Malformed(
+                    "a header field with a single value occurs twice",
+                ));
+            }
         }
     }
     Ok(fields)
@@ -137,8 +156,8 @@ fn parse_length(text: &str) -> Result<u64, BadRequest> {
 mod tests {
     use super::*;
 
-    const PUT: &str = "PUT /v1/memory/64?x HTTP/1.1\r\nHost: a:1\r\nContent-Length: 5\r\nif-match: \"a\"\r\n\
-                       IF-MATCH: \"b\"\r\nExpect: 100-continue\r\n\r\n";
+    const PUT: &str = "PUT /v1/memory/64?x HTTP/1.1\r\nHost: a:1\r\nContent-Length: \
+                       5\r\nif-match: \"a\"\r\nIF-MATCH: \"b\"\r\nExpect: 100-continue\r\n\r\n";
 
     fn parse(text: &str) -> Result<Option<RequestHead>, BadRequest> {
         RequestHead::parse(text.as_bytes())
@@ -150,8 +169,14 @@ mod tests {
             assert_eq!(parse(&PUT[..end]), Ok(None), "{end} bytes");
         }
         let head = parse(&format!("{PUT}hello")).unwrap().unwrap();
-        assert_eq!((head.method.as_str(), head.path.as_str(), head.len), ("PUT", "/v1/memory/64", PUT.len()));
-        assert_eq!((head.keep_alive, head.body_len, head.waits_for_continue), (true, Some(5), true));
+        assert_eq!(
+            (head.method.as_str(), head.path.as_str(), head.len),
+            ("PUT", "/v1/memory/64", PUT.len())
+        );
+        assert_eq!(
+            (head.keep_alive, head.body_len, head.waits_for_continue),
+            (true, Some(5), true)
+        );
         assert_eq!(head.field("if-match"), Some("\"a\", \"b\""));
         assert_eq!(head.field("range"), None);
     }
@@ -160,7 +185,10 @@ mod tests {
     fn connections_stay_open_by_default_in_http_1_1() {
         for (text, keeps) in [
             ("GET / HTTP/1.1\r\nHost: a\r\n\r\n", true),
-            ("GET / HTTP/1.1\r\nHost: a\r\nConnection: TE, Close\r\n\r\n", false),
+            (
+                "GET / HTTP/1.1\r\nHost: a\r\nConnection: TE, Close\r\n\r\n",
+                false,
+            ),
             ("GET / HTTP/1.0\r\n\r\n", false),
             ("GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n", false),
         ] {
@@ -182,10 +210,20 @@ mod tests {
             "Host: b\r\n",
             "Range: \u{fe}\r\nRange: a\r\n",
         ] {
-            assert!(matches!(head(fields), Err(BadRequest::Malformed(_))), "{fields:?}: {:?}", head(fields));
+            assert!(
+                matches!(head(fields), Err(BadRequest::Malformed(_))),
+                "{fields:?}: {:?}",
+                head(fields)
+            );
         }
-        assert_eq!(head("Transfer-Encoding: chunked\r\n"), Err(BadRequest::NoLength));
-        assert_eq!(head("Content-Length: 5\r\nTransfer-Encoding: chunked\r\n"), Err(BadRequest::NoLength));
+        assert_eq!(
+            head("Transfer-Encoding: chunked\r\n"),
+            Err(BadRequest::NoLength)
+        );
+        assert_eq!(
+            head("Content-Length: 5\r\nTransfer-Encoding: chunked\r\n"),
+            Err(BadRequest::NoLength)
+        );
         assert_eq!(head("Expect: gold\r\n"), Err(BadRequest::Expectation));
     }
 }

@@ -1,21 +1,35 @@
 //! Routes of the gateway. A test compares them with docs/openapi.json.
 
-/// Path, methods and constructor of every route. Braces stand for one segment of the path, which becomes the argument of
-/// the constructor. HEAD is allowed wherever GET is.
+/// Path, methods and constructor of every route. Braces stand for one segment of the path, which
+/// becomes the argument of the constructor. HEAD is allowed wherever GET is.
 const ROUTES: &[(&str, &[&str], Make)] = &[
     ("/read/{addr}", &["GET"], Route::Register),
     ("/registers/{addr}", &["GET"], Route::Register),
     ("/write", &["POST"], |_| Route::Write),
     ("/status", &["GET"], |_| Route::Status),
-    ("/v1/memory/{place}", &["GET", "PUT", "PATCH"], Route::Memory),
+    (
+        "/v1/memory/{place}",
+        &["GET", "PUT", "PATCH"],
+        Route::Memory,
+    ),
     ("/openapi.json", &["GET"], |_| Route::OpenApi),
     ("/", &["GET"], Route::PageFile),
     ("/page/{file}", &["GET"], Route::PageFile),
-    ("/v1/live/{seen}", &["GET"], |seen| Route::Dashboard(DashboardRoute::Live(seen))),
-    ("/v1/history", &["GET"], |_| Route::Dashboard(DashboardRoute::History)),
-    ("/v1/allocations", &["GET"], |_| Route::Dashboard(DashboardRoute::Allocations)),
-    ("/v1/allocations/{addr}", &["GET"], |addr| Route::Dashboard(DashboardRoute::Allocation(addr))),
-    ("/v1/actions", &["POST"], |_| Route::Dashboard(DashboardRoute::Action)),
+    ("/v1/live/{seen}", &["GET"], |seen| {
+        Route::Dashboard(DashboardRoute::Live(seen))
+    }),
+    ("/v1/history", &["GET"], |_| {
+        Route::Dashboard(DashboardRoute::History)
+    }),
+    ("/v1/allocations", &["GET"], |_| {
+        Route::Dashboard(DashboardRoute::Allocations)
+    }),
+    ("/v1/allocations/{addr}", &["GET"], |addr| {
+        Route::Dashboard(DashboardRoute::Allocation(addr))
+    }),
+    ("/v1/actions", &["POST"], |_| {
+        Route::Dashboard(DashboardRoute::Action)
+    }),
 ];
 
 type Make = fn(String) -> Route;
@@ -68,25 +82,43 @@ pub enum RouteError {
 
 /// Finds the route of a request.
 pub fn find(method: &str, path: &str) -> Result<Route, RouteError> {
-    let found = ROUTES.iter().find_map(|(template, methods, make)| Some((methods, make(matched(template, path)?))));
+    let found = ROUTES
+        .iter()
+        .find_map(|(template, methods, make)| Some((methods, make(matched(template, path)?))));
     let (methods, route) = found.ok_or(RouteError::NotFound)?;
     let is_allowed = methods.contains(&method) || (method == "HEAD" && methods.contains(&"GET"));
-    if is_allowed { Ok(route) } else { Err(RouteError::Method { allowed: allowed(methods) }) }
+    if is_allowed {
+        Ok(route)
+    } else {
+        Err(RouteError::Method {
+            allowed: allowed(methods),
+        })
+    }
 }
 
 /// The value of the field `Allow`.
 fn allowed(methods: &[&str]) -> String {
     let head = methods.contains(&"GET").then_some("HEAD");
-    methods.iter().copied().chain(head).collect::<Vec<_>>().join(", ")
+    methods
+        .iter()
+        .copied()
+        .chain(head)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
-/// Matches a path with a template. Returns the decoded segment in place of the braces, or an empty text without braces.
+/// Matches a path with a template. Returns the decoded segment in place of the braces, or an empty
+/// text without braces.
 fn matched(template: &str, path: &str) -> Option<String> {
     let Some((before, _)) = template.split_once('{') else {
         return (template == path).then(String::new);
     };
     let part = path.strip_prefix(before)?;
-    if part.is_empty() || part.contains('/') { None } else { decoded(part) }
+    if part.is_empty() || part.contains('/') {
+        None
+    } else {
+        decoded(part)
+    }
 }
 
 /// Decodes `%XX`. Returns `None` if an escape is incomplete or the result is not UTF-8.
@@ -94,7 +126,9 @@ fn decoded(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();
     for part in parts {
-        let digits = part.get(..2).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
+        let digits = part
+            .get(..2)
+            .filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
         bytes.push(u8::from_str_radix(digits, 16).ok()?);
         bytes.extend_from_slice(&part.as_bytes()[2..]);
     }
@@ -112,16 +146,26 @@ mod tests {
     #[test]
     fn paths_have_routes() {
         let memory = |place: &str| Ok(Route::Memory(place.into()));
-        let wrong_method = |allowed: &str| RouteError::Method { allowed: allowed.into() };
+        let wrong_method = |allowed: &str| RouteError::Method {
+            allowed: allowed.into(),
+        };
         for (method, path, expected) in [
             ("GET", "/read/7", Ok(Route::Register("7".into()))),
             ("HEAD", "/registers/0x7", Ok(Route::Register("0x7".into()))),
             ("POST", "/write", Ok(Route::Write)),
             ("GET", "/status", Ok(Route::Status)),
             ("GET", "/v1/memory/results+64", memory("results+64")),
-            ("PUT", "/v1/memory/results%5B0%3a64%5D", memory("results[0:64]")),
+            (
+                "PUT",
+                "/v1/memory/results%5B0%3a64%5D",
+                memory("results[0:64]"),
+            ),
             ("PATCH", "/v1/memory/%C3%A9", memory("é")),
-            ("POST", "/v1/memory/7", Err(wrong_method("GET, PUT, PATCH, HEAD"))),
+            (
+                "POST",
+                "/v1/memory/7",
+                Err(wrong_method("GET, PUT, PATCH, HEAD")),
+            ),
             ("HEAD", "/write", Err(wrong_method("POST"))),
             ("get", "/status", Err(wrong_method("GET, HEAD"))),
             ("GET", "/", Ok(Route::PageFile(String::new()))),
@@ -145,14 +189,28 @@ mod tests {
     #[test]
     fn openapi_describes_every_route() {
         let of_path = |(path, item): (&String, &Value)| {
-            let methods = item.as_object().expect("an object").keys().filter(|key| *key != "parameters");
-            (path.clone(), methods.map(|method| method.to_uppercase()).collect())
+            let methods = item
+                .as_object()
+                .expect("an object")
+                .keys()
+                .filter(|key| *key != "parameters");
+            (
+                path.clone(),
+                methods.map(|method| method.to_uppercase()).collect(),
+            )
         };
         let of_route = |(path, methods, _): &(&str, &[&str], Make)| {
-            ((*path).to_owned(), allowed(methods).split(", ").map(str::to_owned).collect())
+            (
+                (*path).to_owned(),
+                allowed(methods).split(", ").map(str::to_owned).collect(),
+            )
         };
-        let described: BTreeMap<String, BTreeSet<String>> =
-            description()["paths"].as_object().expect("paths").iter().map(of_path).collect();
+        let described: BTreeMap<String, BTreeSet<String>> = description()["paths"]
+            .as_object()
+            .expect("paths")
+            .iter()
+            .map(of_path)
+            .collect();
         assert_eq!(described, ROUTES.iter().map(of_route).collect());
     }
 
@@ -163,11 +221,22 @@ mod tests {
         let mut references = 0;
         while let Some(value) = left.pop() {
             if let Some(reference) = value.get("$ref") {
-                let pointer = reference.as_str().and_then(|text| text.strip_prefix('#')).expect("a JSON pointer");
-                assert!(description.pointer(pointer).is_some(), "{pointer} does not exist");
+                let pointer = reference
+                    .as_str()
+                    .and_then(|text| text.strip_prefix('#'))
+                    .expect("a JSON pointer");
+                assert!(
+                    description.pointer(pointer).is_some(),
+                    "{pointer} does not exist"
+                );
                 references += 1;
             }
-            left.extend(value.as_object().into_iter().flat_map(|object| object.values()));
+            left.extend(
+                value
+                    .as_object()
+                    .into_iter()
+                    .flat_map(|object| object.values()),
+            );
             left.extend(value.as_array().into_iter().flatten());
         }
         assert!(references > 20, "{references}");

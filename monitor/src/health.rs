@@ -1,4 +1,5 @@
-//! Health of the cluster, and whether a server may be stopped. Both follow from the problems that the servers report.
+//! Health of the cluster, and whether a server may be stopped. Both follow from the problems that
+//! the servers report.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use mcomp_wire::control::{RestoreBlocker, SnapshotterStatus};
 use mcomp_wire::lineage::Rollback;
 use mcomp_wire::printable;
 use mcomp_wire::zones::ZoneWarning;
-use mcomp_wire::{ClusterProcess, ClusterSize, Remedy, Problem, ProblemKind, ReplicaPlacement};
+use mcomp_wire::{ClusterProcess, ClusterSize, Problem, ProblemKind, Remedy, ReplicaPlacement};
 use serde::Serialize;
 
 use crate::age::rounded;
@@ -78,7 +79,8 @@ pub struct ClusterHealth {
     /// The automatic restore of the last day. It is no problem, because the cluster works again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollback: Option<Rollback>,
-    /// Warning that one of two zones has a majority. It is no problem, because no order of the servers avoids it.
+    /// Warning that one of two zones has a majority. It is no problem, because no order of the
+    /// servers avoids it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub zone_warning: Option<String>,
 }
@@ -109,8 +111,8 @@ enum Silence {
 }
 
 impl ClusterHealth {
-    /// Health according to the status of all processes. `is_scheduled` tells whether mcomp.cfg has a schedule or a backup,
-    /// which need all snapshot processes.
+    /// Health according to the status of all processes. `is_scheduled` tells whether mcomp.cfg has
+    /// a schedule or a backup, which need all snapshot processes.
     pub fn of(
         topology: &Topology,
         servers: &[ProcessStatus<ServerStatus>],
@@ -120,12 +122,16 @@ impl ClusterHealth {
         let mut problems: Vec<ClusterProblem> = Vec::new();
         for server in servers {
             match &server.status {
-                Ok(status) => {
-                    problems.extend(status.problems.iter().map(|problem| ClusterProblem::of(server.id, problem)))
-                }
-                Err(no_status) => {
-                    problems.push(ClusterProblem::of_unresponsive(ClusterProcess::Server(server.id), no_status))
-                }
+                Ok(status) => problems.extend(
+                    status
+                        .problems
+                        .iter()
+                        .map(|problem| ClusterProblem::of(server.id, problem)),
+                ),
+                Err(no_status) => problems.push(ClusterProblem::of_unresponsive(
+                    ClusterProcess::Server(server.id),
+                    no_status,
+                )),
             }
         }
         problems.extend(snapshot_problems(snapshotters, is_scheduled));
@@ -142,7 +148,9 @@ impl ClusterHealth {
             true => Level::Degraded,
             false => Level::Down,
         };
-        let snapshot_age_ms = replies(snapshotters).filter_map(|status| status.age_ms).min();
+        let snapshot_age_ms = replies(snapshotters)
+            .filter_map(|status| status.age_ms)
+            .min();
         ClusterHealth {
             health,
             problems,
@@ -160,7 +168,9 @@ impl ClusterHealth {
         for problem in &mut self.problems {
             problem.remedy = match problem.silence {
                 Some(Silence::Credentials) => installation.remedy_for_credentials(),
-                Some(Silence::NoReply(process, cause)) => installation.remedy_for_unresponsive(process, cause),
+                Some(Silence::NoReply(process, cause)) => {
+                    installation.remedy_for_unresponsive(process, cause)
+                }
                 None => installation.adapt(&problem.remedy, problem.server),
             };
         }
@@ -169,24 +179,38 @@ impl ClusterHealth {
     /// A sentence with the age of the newest snapshot.
     pub fn snapshot_line(&self) -> String {
         match self.snapshot_age_ms {
-            Some(age_ms) => format!("the newest snapshot is {} old", rounded(Duration::from_millis(age_ms))),
+            Some(age_ms) => format!(
+                "the newest snapshot is {} old",
+                rounded(Duration::from_millis(age_ms))
+            ),
             None => "the age of the newest snapshot is unknown, or there is none".to_owned(),
         }
     }
 
     /// Whether the backup has a verified copy, and no problem.
     pub fn has_working_backup(&self) -> bool {
-        let has_copy = self.backup.as_ref().is_some_and(|backup| backup.verified_us.is_some());
+        let has_copy = self
+            .backup
+            .as_ref()
+            .is_some_and(|backup| backup.verified_us.is_some());
         has_copy && self.problems.iter().all(|problem| problem.kind != BACKUP)
     }
 
     /// Adds the reasons why lost memory is not restored yet.
-    pub(crate) fn add_blockers(&mut self, config: &Config, snapshotters: &[ProcessStatus<SnapshotterStatus>]) {
+    pub(crate) fn add_blockers(
+        &mut self,
+        config: &Config,
+        snapshotters: &[ProcessStatus<SnapshotterStatus>],
+    ) {
         if self.has(ProblemKind::MemoryLost) || self.has(ProblemKind::Restoring) {
             let blockers = blockers(config, snapshotters);
             if blockers.iter().any(|(_, blocker)| blocker.is_waiting) {
                 // A plain restore would fail too, and an accepted loss would end the automatic one.
-                for lost in self.problems.iter_mut().filter(|problem| problem.kind == ProblemKind::MemoryLost.word()) {
+                for lost in self
+                    .problems
+                    .iter_mut()
+                    .filter(|problem| problem.kind == ProblemKind::MemoryLost.word())
+                {
                     lost.remedy = format!("see {RESTORE_WAITS}");
                 }
             }
@@ -203,13 +227,21 @@ impl ClusterHealth {
 
     /// Whether any server has a problem of this kind.
     pub fn has(&self, kind: ProblemKind) -> bool {
-        self.problems.iter().any(|problem| problem.kind == kind.word())
+        self.problems
+            .iter()
+            .any(|problem| problem.kind == kind.word())
     }
 
     /// One line for each problem.
     pub fn lines(&self) -> Vec<String> {
         let line = |problem: &ClusterProblem| {
-            let ClusterProblem { server, kind, text, remedy, .. } = problem;
+            let ClusterProblem {
+                server,
+                kind,
+                text,
+                remedy,
+                ..
+            } = problem;
             printable::line(&format!("server {server}, {kind}: {text}: {remedy}"))
         };
         self.problems.iter().map(line).collect()
@@ -219,25 +251,48 @@ impl ClusterHealth {
 impl ClusterProblem {
     fn of(server: u32, problem: &Problem) -> ClusterProblem {
         let Problem { kind, text, remedy } = problem.clone();
-        ClusterProblem { server, kind: kind.word(), text, remedy, silence: None }
+        ClusterProblem {
+            server,
+            kind: kind.word(),
+            text,
+            remedy,
+            silence: None,
+        }
     }
 
     fn of_zones(warning: &ZoneWarning) -> Option<ClusterProblem> {
-        Some(ClusterProblem::of(warning.majorities.first()?.server, &warning.problem()?))
+        Some(ClusterProblem::of(
+            warning.majorities.first()?.server,
+            &warning.problem()?,
+        ))
     }
 
     fn new(server: u32, kind: &'static str, text: String, remedy: Remedy) -> ClusterProblem {
-        ClusterProblem { server, kind, text, remedy: remedy.to_string(), silence: None }
+        ClusterProblem {
+            server,
+            kind,
+            text,
+            remedy: remedy.to_string(),
+            silence: None,
+        }
     }
 
     fn of_unresponsive(process: ClusterProcess, no_status: &NoStatus) -> ClusterProblem {
-        let kind = if matches!(process, ClusterProcess::Server(_)) { UNREACHABLE } else { SNAPSHOTS };
-        let problem = ClusterProblem::new(process.id(), kind, no_status.error.clone(), Remedy::Doctor);
+        let kind = if matches!(process, ClusterProcess::Server(_)) {
+            UNREACHABLE
+        } else {
+            SNAPSHOTS
+        };
+        let problem =
+            ClusterProblem::new(process.id(), kind, no_status.error.clone(), Remedy::Doctor);
         let silence = match no_status.kind {
             NoStatus::NOT_SENT | NoStatus::DENIED => Silence::Credentials,
             _ => Silence::NoReply(process, no_status.cause),
         };
-        ClusterProblem { silence: Some(silence), ..problem }
+        ClusterProblem {
+            silence: Some(silence),
+            ..problem
+        }
     }
 
     /// Whether the problem is that a process has sent no status.
@@ -246,16 +301,25 @@ impl ClusterProblem {
     }
 }
 
-/// Snapshot processes that do not reply or whose last snapshot failed or has marks, and a second master.
-fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_scheduled: bool) -> Vec<ClusterProblem> {
+/// Snapshot processes that do not reply or whose last snapshot failed or has marks, and a second
+/// master.
+fn snapshot_problems(
+    snapshotters: &[ProcessStatus<SnapshotterStatus>],
+    is_scheduled: bool,
+) -> Vec<ClusterProblem> {
     let problem = |server, text, remedy| ClusterProblem::new(server, SNAPSHOTS, text, remedy);
     let mut problems = Vec::new();
     let mut masters = Vec::new();
-    let has_master = snapshotters.iter().any(|process| process.status.as_ref().is_ok_and(|status| status.master));
+    let has_master = snapshotters
+        .iter()
+        .any(|process| process.status.as_ref().is_ok_and(|status| status.master));
     for process in snapshotters {
         match &process.status {
             Err(no_status) if is_scheduled => {
-                problems.push(ClusterProblem::of_unresponsive(ClusterProcess::Snapshotter(process.id), no_status));
+                problems.push(ClusterProblem::of_unresponsive(
+                    ClusterProcess::Snapshotter(process.id),
+                    no_status,
+                ));
             }
             Err(_) => {}
             Ok(status) => {
@@ -273,8 +337,15 @@ fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_sched
         }
     }
     if masters.len() > 1 {
-        let text = format!("snapshot processes {} are all masters", masters.join(" and "));
-        problems.push(problem(snapshotters[0].id, text, Remedy::Plain("restart them with the same mcomp.cfg")));
+        let text = format!(
+            "snapshot processes {} are all masters",
+            masters.join(" and ")
+        );
+        problems.push(problem(
+            snapshotters[0].id,
+            text,
+            Remedy::Plain("restart them with the same mcomp.cfg"),
+        ));
     }
     problems
 }
@@ -285,34 +356,56 @@ fn backup_problem((server, text): (u32, String)) -> ClusterProblem {
 
 fn poisoned_snapshot(server: u32, blocks: u64) -> ClusterProblem {
     let plural = if blocks == 1 { "" } else { "s" };
-    let text = format!("the newest snapshot has {blocks} poisoned block{plural}, torn or lost at the cut");
-    ClusterProblem::new(server, POISONED_SNAPSHOT, text, Remedy::ReplacePoisonedSnapshot)
+    let text =
+        format!("the newest snapshot has {blocks} poisoned block{plural}, torn or lost at the cut");
+    ClusterProblem::new(
+        server,
+        POISONED_SNAPSHOT,
+        text,
+        Remedy::ReplacePoisonedSnapshot,
+    )
 }
 
 fn unreadable_snapshot(status: &SnapshotterStatus) -> Option<ClusterProblem> {
     let text = format!("old snapshots cannot be removed: {}", status.unreadable);
-    let remedy = Remedy::Plain("make that file readable for the snapshot process, or move it to another folder");
-    (!status.unreadable.is_empty()).then(|| ClusterProblem::new(status.id, UNREADABLE_SNAPSHOT, text, remedy))
+    let remedy = Remedy::Plain(
+        "make that file readable for the snapshot process, or move it to another folder",
+    );
+    (!status.unreadable.is_empty())
+        .then(|| ClusterProblem::new(status.id, UNREADABLE_SNAPSHOT, text, remedy))
 }
 
-/// A schedule for which no process has a recent snapshot. Without the master, the newest one is unknown.
+/// A schedule for which no process has a recent snapshot. Without the master, the newest one is
+/// unknown.
 fn overdue_snapshot(snapshotters: &[ProcessStatus<SnapshotterStatus>]) -> Option<ClusterProblem> {
     let master = replies(snapshotters).find(|status| status.master)?;
-    let unsaved_ms = replies(snapshotters).map(|status| status.unsaved_ms).min()?;
-    let text = format!("a snapshot is overdue: there was none for {}", rounded(Duration::from_millis(unsaved_ms)));
+    let unsaved_ms = replies(snapshotters)
+        .map(|status| status.unsaved_ms)
+        .min()?;
+    let text = format!(
+        "a snapshot is overdue: there was none for {}",
+        rounded(Duration::from_millis(unsaved_ms))
+    );
     let is_overdue = replies(snapshotters).all(|status| status.is_overdue);
-    is_overdue.then(|| ClusterProblem::new(master.id, OVERDUE_SNAPSHOT, text, Remedy::CreateSnapshot))
+    is_overdue
+        .then(|| ClusterProblem::new(master.id, OVERDUE_SNAPSHOT, text, Remedy::CreateSnapshot))
 }
 
-fn replies(snapshotters: &[ProcessStatus<SnapshotterStatus>]) -> impl Iterator<Item = &SnapshotterStatus> {
+fn replies(
+    snapshotters: &[ProcessStatus<SnapshotterStatus>],
+) -> impl Iterator<Item = &SnapshotterStatus> {
     snapshotters.iter().flat_map(|process| &process.status)
 }
 
-/// Keeps one problem of those with the same text. Leaves out that other servers wait for one that has a problem itself, and
-/// that closed memory has no new snapshot.
+/// Keeps one problem of those with the same text. Leaves out that other servers wait for one that
+/// has a problem itself, and that closed memory has no new snapshot.
 fn leave_out_effects(problems: &mut Vec<ClusterProblem>) {
     let has = |kind: &str| problems.iter().any(|problem| problem.kind == kind);
-    let own: Vec<&str> = ProblemKind::ALL.iter().filter(|kind| kind.is_own()).map(|kind| kind.word()).collect();
+    let own: Vec<&str> = ProblemKind::ALL
+        .iter()
+        .filter(|kind| kind.is_own())
+        .map(|kind| kind.word())
+        .collect();
     let is_gone_known = has(UNREACHABLE);
     let is_incomplete_known = own.iter().any(|kind| has(kind));
     let is_closed = has(ProblemKind::MemoryLost.word()) || has(ProblemKind::Restoring.word());
@@ -322,7 +415,9 @@ fn leave_out_effects(problems: &mut Vec<ClusterProblem>) {
         let is_effect = problem.kind == ProblemKind::PeerGone.word() && is_gone_known
             || problem.kind == ProblemKind::PeerIncomplete.word() && is_incomplete_known
             || problem.remedy == new_snapshot && is_closed;
-        let is_new = !seen.iter().any(|(kind, text)| *kind == problem.kind && *text == problem.text);
+        let is_new = !seen
+            .iter()
+            .any(|(kind, text)| *kind == problem.kind && *text == problem.text);
         seen.push((problem.kind, problem.text.clone()));
         !is_effect && is_new
     });
@@ -339,7 +434,13 @@ pub(crate) struct Copies {
 impl Copies {
     /// Copies of the memory of server `home`.
     pub(crate) fn of(replicas: u32, all: &[ProcessStatus<ServerStatus>], home: u32) -> Copies {
-        let placement = ReplicaPlacement::new(ClusterSize { n: all.len() as u32, step: 0 }, replicas);
+        let placement = ReplicaPlacement::new(
+            ClusterSize {
+                n: all.len() as u32,
+                step: 0,
+            },
+            replicas,
+        );
         let server = |replica| placement.map_or(home, |placement| placement.server(home, replica));
         let servers: Vec<u32> = (0..replicas).map(server).collect();
         let is_whole = |server: &u32| all[*server as usize].status.as_ref().is_ok_and(has_memory);
@@ -356,7 +457,10 @@ impl Copies {
 /// Whether a server counts as a copy of its blocks.
 pub(crate) fn has_memory(status: &ServerStatus) -> bool {
     use ProblemKind::{Joining, MemoryLost, Rebuilding, Restoring, Stopping};
-    has_none_of(status, &[Stopping, Restoring, MemoryLost, Joining, Rebuilding])
+    has_none_of(
+        status,
+        &[Stopping, Restoring, MemoryLost, Joining, Rebuilding],
+    )
 }
 
 /// Whether a server counts as a copy of the metadata.
@@ -366,12 +470,19 @@ pub(crate) fn votes(status: &ServerStatus) -> bool {
 }
 
 fn has_none_of(status: &ServerStatus, kinds: &[ProblemKind]) -> bool {
-    !status.problems.iter().any(|problem| kinds.contains(&problem.kind))
+    !status
+        .problems
+        .iter()
+        .any(|problem| kinds.contains(&problem.kind))
 }
 
-/// Parts of the cluster that cannot be used, or that could not without the servers `stopped`. All servers count as voters
-/// while the real ones are unknown.
-pub fn unavailable(topology: &Topology, servers: &[ProcessStatus<ServerStatus>], stopped: &[u32]) -> Vec<String> {
+/// Parts of the cluster that cannot be used, or that could not without the servers `stopped`. All
+/// servers count as voters while the real ones are unknown.
+pub fn unavailable(
+    topology: &Topology,
+    servers: &[ProcessStatus<ServerStatus>],
+    stopped: &[u32],
+) -> Vec<String> {
     let runs = |server: &u32| !stopped.contains(server);
     let n = servers.len() as u32;
     let replicas = topology.replicas;
@@ -383,15 +494,25 @@ pub fn unavailable(topology: &Topology, servers: &[ProcessStatus<ServerStatus>],
             let whole = copies.whole.len();
             reasons.push(match replicas {
                 1 => format!("the memory of server {home} has no other copy"),
-                _ => format!("the memory of server {home} has {whole} of {replicas} copies, which is no majority"),
+                _ => format!(
+                    "the memory of server {home} has {whole} of {replicas} copies, which is no \
+                     majority"
+                ),
             });
         }
     }
     let voters = topology.voters.clone().unwrap_or_else(|| (0..n).collect());
-    let is_fit = |server: &u32| servers.get(*server as usize).is_some_and(|one| one.status.as_ref().is_ok_and(votes));
+    let is_fit = |server: &u32| {
+        servers
+            .get(*server as usize)
+            .is_some_and(|one| one.status.as_ref().is_ok_and(votes))
+    };
     let fit = voters.iter().copied().filter(runs).filter(is_fit).count();
     if fit <= voters.len() / 2 {
-        reasons.push(format!("the metadata have {fit} of {} voters, which is no majority", voters.len()));
+        reasons.push(format!(
+            "the metadata have {fit} of {} voters, which is no majority",
+            voters.len()
+        ));
     }
     reasons
 }
@@ -403,9 +524,15 @@ mod tests {
     /// Servers with the given problems. `None` stands for a server that sends no status.
     fn servers(problems: &[Option<&[ProblemKind]>]) -> Vec<ProcessStatus<ServerStatus>> {
         let status = |kinds: &[ProblemKind]| {
-            let problem =
-                |kind: &ProblemKind| Problem { kind: *kind, text: kind.word().to_owned(), remedy: "wait".to_owned() };
-            ServerStatus { problems: kinds.iter().map(problem).collect(), ..ServerStatus::default() }
+            let problem = |kind: &ProblemKind| Problem {
+                kind: *kind,
+                text: kind.word().to_owned(),
+                remedy: "wait".to_owned(),
+            };
+            ServerStatus {
+                problems: kinds.iter().map(problem).collect(),
+                ..ServerStatus::default()
+            }
         };
         let no_status = || NoStatus::new("unavailable", "connection refused");
         let servers = (0..).zip(problems);
@@ -419,12 +546,18 @@ mod tests {
     }
 
     fn copies(replicas: u32) -> Topology {
-        Topology { replicas, ..Topology::default() }
+        Topology {
+            replicas,
+            ..Topology::default()
+        }
     }
 
     fn health(replicas: u32, problems: &[Option<&[ProblemKind]>]) -> (Level, Vec<&'static str>) {
         let health = ClusterHealth::of(&copies(replicas), &servers(problems), &[], true);
-        (health.health, health.problems.iter().map(|problem| problem.kind).collect())
+        (
+            health.health,
+            health.problems.iter().map(|problem| problem.kind).collect(),
+        )
     }
 
     #[test]
@@ -432,62 +565,132 @@ mod tests {
         use ProblemKind::{PeerGone, PeerIncomplete, Rebuilding, Snapshots};
         let fine = Some(&[][..]);
         assert_eq!(health(3, &[fine; 3]), (Level::Ok, vec![]));
-        assert_eq!(health(3, &[Some(&[Snapshots]), fine, fine]), (Level::Degraded, vec!["snapshots"]));
+        assert_eq!(
+            health(3, &[Some(&[Snapshots]), fine, fine]),
+            (Level::Degraded, vec!["snapshots"])
+        );
         let waits = Some(&[PeerGone][..]);
-        assert_eq!(health(3, &[None, waits, waits]), (Level::Degraded, vec!["unreachable"]));
-        assert_eq!(health(1, &[None, waits, waits]), (Level::Down, vec!["unreachable"]));
+        assert_eq!(
+            health(3, &[None, waits, waits]),
+            (Level::Degraded, vec!["unreachable"])
+        );
+        assert_eq!(
+            health(1, &[None, waits, waits]),
+            (Level::Down, vec!["unreachable"])
+        );
         let rebuilds = Some(&[Rebuilding][..]);
         let waits = Some(&[PeerIncomplete][..]);
-        assert_eq!(health(3, &[rebuilds, waits, waits]), (Level::Degraded, vec!["rebuilding"]));
+        assert_eq!(
+            health(3, &[rebuilds, waits, waits]),
+            (Level::Degraded, vec!["rebuilding"])
+        );
         assert_eq!(health(3, &[None, rebuilds, waits]).0, Level::Down);
     }
 
     #[test]
     fn a_server_may_stop_if_all_majorities_remain() {
         let fine = Some(&[][..]);
-        let reasons = |replicas, problems: &[_], id| unavailable(&copies(replicas), &servers(problems), &[id]).len();
+        let reasons = |replicas, problems: &[_], id| {
+            unavailable(&copies(replicas), &servers(problems), &[id]).len()
+        };
         assert_eq!(reasons(3, &[fine; 3], 1), 0);
         assert_eq!(reasons(3, &[fine; 5], 4), 0);
         assert_eq!(reasons(1, &[fine; 3], 1), 1, "its memory");
         assert_eq!(reasons(1, &[fine], 0), 2, "its memory, and the metadata");
         let rebuilds = Some(&[ProblemKind::Rebuilding][..]);
-        assert_eq!(reasons(3, &[fine, fine, rebuilds], 0), 3, "the memory of all servers");
-        assert_eq!(reasons(3, &[fine, fine, rebuilds], 2), 0, "the server that is not needed");
-        // Of five servers, the blocks of servers 2, 3 and 4 are on server 4, and those of server 0 are not.
+        assert_eq!(
+            reasons(3, &[fine, fine, rebuilds], 0),
+            3,
+            "the memory of all servers"
+        );
+        assert_eq!(
+            reasons(3, &[fine, fine, rebuilds], 2),
+            0,
+            "the server that is not needed"
+        );
+        // Of five servers, the blocks of servers 2, 3 and 4 are on server 4, and those of server 0
+        // are not.
         assert_eq!(reasons(3, &[fine, fine, fine, fine, None], 2), 1);
     }
 
     #[test]
     fn only_voters_count_for_the_metadata() {
-        let topology = Topology { voters: Some(vec![0, 3, 6, 9, 11]), ..copies(3) };
-        let reasons = |stopped: &[u32]| unavailable(&topology, &servers(&[Some(&[][..]); 12]), stopped);
-        assert_eq!(reasons(&[0, 3, 6]), ["the metadata have 2 of 5 voters, which is no majority"]);
+        let topology = Topology {
+            voters: Some(vec![0, 3, 6, 9, 11]),
+            ..copies(3)
+        };
+        let reasons =
+            |stopped: &[u32]| unavailable(&topology, &servers(&[Some(&[][..]); 12]), stopped);
+        assert_eq!(
+            reasons(&[0, 3, 6]),
+            ["the metadata have 2 of 5 voters, which is no majority"]
+        );
         assert_eq!(reasons(&[1, 4, 7, 10]), [""; 0]);
     }
 
     #[test]
     fn the_snapshot_of_a_substitute_counts() {
         let process = |id, age_ms, is_overdue| {
-            let status = SnapshotterStatus { id, master: id == 0, age_ms, is_overdue, ..SnapshotterStatus::default() };
-            ProcessStatus { id, address: String::new(), status: Ok(status) }
+            let status = SnapshotterStatus {
+                id,
+                master: id == 0,
+                age_ms,
+                is_overdue,
+                ..SnapshotterStatus::default()
+            };
+            ProcessStatus {
+                id,
+                address: String::new(),
+                status: Ok(status),
+            }
         };
         let found = |snapshotters: &[_]| {
             let health = ClusterHealth::of(&copies(1), &servers(&[Some(&[])]), snapshotters, true);
-            (health.snapshot_age_ms, health.problems.iter().map(|problem| problem.kind).collect::<Vec<_>>())
+            (
+                health.snapshot_age_ms,
+                health
+                    .problems
+                    .iter()
+                    .map(|problem| problem.kind)
+                    .collect::<Vec<_>>(),
+            )
         };
-        assert_eq!(found(&[process(0, Some(9), true), process(1, Some(2), false)]), (Some(2), vec![]));
-        assert_eq!(found(&[process(0, Some(9), true), process(1, None, true)]), (Some(9), vec![OVERDUE_SNAPSHOT]));
-        assert_eq!(found(&[process(1, None, true)]), (None, vec![]), "the master may have a newer one");
+        assert_eq!(
+            found(&[process(0, Some(9), true), process(1, Some(2), false)]),
+            (Some(2), vec![])
+        );
+        assert_eq!(
+            found(&[process(0, Some(9), true), process(1, None, true)]),
+            (Some(9), vec![OVERDUE_SNAPSHOT])
+        );
+        assert_eq!(
+            found(&[process(1, None, true)]),
+            (None, vec![]),
+            "the master may have a newer one"
+        );
     }
 
     #[test]
     fn lost_memory_needs_no_snapshot() {
-        let status =
-            SnapshotterStatus { master: true, is_overdue: true, last_error: "closed".into(), ..Default::default() };
-        let snapshotters = [ProcessStatus { id: 0, address: String::new(), status: Ok(status) }];
+        let status = SnapshotterStatus {
+            master: true,
+            is_overdue: true,
+            last_error: "closed".into(),
+            ..Default::default()
+        };
+        let snapshotters = [ProcessStatus {
+            id: 0,
+            address: String::new(),
+            status: Ok(status),
+        }];
         let kinds = |problems: &[ProblemKind]| {
-            let health = ClusterHealth::of(&copies(1), &servers(&[Some(problems)]), &snapshotters, true);
-            health.problems.iter().map(|problem| problem.kind).collect::<Vec<_>>()
+            let health =
+                ClusterHealth::of(&copies(1), &servers(&[Some(problems)]), &snapshotters, true);
+            health
+                .problems
+                .iter()
+                .map(|problem| problem.kind)
+                .collect::<Vec<_>>()
         };
         assert_eq!(kinds(&[]), [SNAPSHOTS, OVERDUE_SNAPSHOT]);
         assert_eq!(kinds(&[ProblemKind::MemoryLost]), ["memory_lost"]);

@@ -19,7 +19,8 @@ pub struct Rates {
     pub read: u64,
     /// Requests of all kinds.
     pub requests: u64,
-    /// Time within which 99 % of the requests ended, as a power of two; 0 without requests. A sum has the longest one.
+    /// Time within which 99 % of the requests ended, as a power of two; 0 without requests. A sum
+    /// has the longest one.
     pub p99_us: u64,
 }
 
@@ -60,13 +61,30 @@ impl History {
         self.samples.push(rates);
         if self.samples.len() as u64 == SAMPLES_PER_POINT {
             let sum: Rates = self.samples.drain(..).sum();
-            let [written, read, requests] = [sum.written, sum.read, sum.requests].map(|sum| sum / SAMPLES_PER_POINT);
-            push(&mut self.points, Rates { written, read, requests, ..sum }, MAX_POINTS);
+            let [written, read, requests] =
+                [sum.written, sum.read, sum.requests].map(|sum| sum / SAMPLES_PER_POINT);
+            push(
+                &mut self.points,
+                Rates {
+                    written,
+                    read,
+                    requests,
+                    ..sum
+                },
+                MAX_POINTS,
+            );
         }
     }
 
     pub(crate) fn add_event(&mut self, text: String) {
-        push(&mut self.events, StateChange { at_ms: Timestamp::now().as_millisecond(), text }, MAX_EVENTS);
+        push(
+            &mut self.events,
+            StateChange {
+                at_ms: Timestamp::now().as_millisecond(),
+                text,
+            },
+            MAX_EVENTS,
+        );
     }
 }
 
@@ -84,8 +102,21 @@ mod tests {
     #[test]
     fn an_hour_of_averages_and_longest_times_is_kept() {
         let mut history = History::default();
-        (0..7200).for_each(|second| history.add_sample(Rates { read: 2 * second, p99_us: second, ..Rates::default() }));
+        (0..7200).for_each(|second| {
+            history.add_sample(Rates {
+                read: 2 * second,
+                p99_us: second,
+                ..Rates::default()
+            })
+        });
         assert_eq!(history.points.len(), 360);
-        assert_eq!(history.points[0], Rates { read: 7209, p99_us: 3609, ..Rates::default() });
+        assert_eq!(
+            history.points[0],
+            Rates {
+                read: 7209,
+                p99_us: 3609,
+                ..Rates::default()
+            }
+        );
     }
 }

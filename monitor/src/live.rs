@@ -101,10 +101,18 @@ pub struct Held {
 impl Live {
     pub(crate) fn of(results: &PollResults) -> Live {
         let config = results.present.config();
-        let statuses: Vec<_> = results.servers.iter().map(|server| server.process.clone()).collect();
+        let statuses: Vec<_> = results
+            .servers
+            .iter()
+            .map(|server| server.process.clone())
+            .collect();
         let snapshotters = results.snapshotter_statuses();
-        let mut health =
-            ClusterHealth::of(&results.topology, &statuses, &snapshotters, config.snapshot().needs_processes());
+        let mut health = ClusterHealth::of(
+            &results.topology,
+            &statuses,
+            &snapshotters,
+            config.snapshot().needs_processes(),
+        );
         health.add_blockers(config, &snapshotters);
         let server = |id| LiveServer::of(results, id, Copies::of(config.replicas(), &statuses, id));
         let servers: Vec<_> = (0..config.n()).map(server).collect();
@@ -113,8 +121,16 @@ impl Live {
         // Processes on one machine list the same folder.
         snapshots.dedup();
         let catalog = &*results.catalog;
-        let locks = catalog.locks.iter().take(MAX_ROWS).map(|lock| Held::lock(catalog, lock));
-        let leases = catalog.leased.iter().take(MAX_ROWS).map(|index| Held::lease(catalog, *index));
+        let locks = catalog
+            .locks
+            .iter()
+            .take(MAX_ROWS)
+            .map(|lock| Held::lock(catalog, lock));
+        let leases = catalog
+            .leased
+            .iter()
+            .take(MAX_ROWS)
+            .map(|index| Held::lease(catalog, *index));
         Live {
             version: results.version,
             now_ms: Timestamp::now().as_millisecond(),
@@ -130,7 +146,12 @@ impl Live {
             allocated_bytes: catalog.allocated_bytes,
             held: locks.chain(leases).collect(),
             held_total: catalog.locks.len() + catalog.leased.len(),
-            snapshots: snapshots.into_iter().rev().take(MAX_ROWS).cloned().collect(),
+            snapshots: snapshots
+                .into_iter()
+                .rev()
+                .take(MAX_ROWS)
+                .cloned()
+                .collect(),
         }
     }
 }
@@ -140,15 +161,26 @@ impl LiveServer {
         let servers = &results.servers;
         let server = &servers[id as usize];
         let mut heat = vec![0; server.slices];
-        for of_copy in copies.whole.iter().filter_map(|copy| servers[*copy as usize].heat.get(&id)) {
-            heat.iter_mut().zip(of_copy).for_each(|(heat, other)| *heat = *other.max(heat));
+        for of_copy in copies
+            .whole
+            .iter()
+            .filter_map(|copy| servers[*copy as usize].heat.get(&id))
+        {
+            heat.iter_mut()
+                .zip(of_copy)
+                .for_each(|(heat, other)| *heat = *other.max(heat));
         }
         let status = server.process.status.as_ref().ok();
         LiveServer {
             address: server.process.address.clone(),
             state: server.state().to_owned(),
             is_leader: server.is_leader(),
-            zone: results.topology.zones.get(id as usize).cloned().unwrap_or_default(),
+            zone: results
+                .topology
+                .zones
+                .get(id as usize)
+                .cloned()
+                .unwrap_or_default(),
             has_memory: status.is_some_and(has_memory),
             is_rebuilding: server.is_rebuilding(),
             uptime_s: status.map(|status| status.uptime_ms / 1000),
@@ -159,7 +191,9 @@ impl LiveServer {
             copies: copies.servers,
             heat,
             mapped: results.mapped.get(&id).cloned().unwrap_or_default(),
-            pagers: status.map(|status| status.pagers.clone()).unwrap_or_default(),
+            pagers: status
+                .map(|status| status.pagers.clone())
+                .unwrap_or_default(),
         }
     }
 }
@@ -175,7 +209,11 @@ impl Held {
             0 => "locked".to_owned(),
             waiting => format!("{waiting} waiting"),
         };
-        Held { name: lock.name.clone(), holder, state }
+        Held {
+            name: lock.name.clone(),
+            holder,
+            state,
+        }
     }
 
     fn lease(catalog: &Catalog, index: usize) -> Held {
@@ -184,8 +222,15 @@ impl Held {
             seconds @ ..100 => format!("{seconds} s left"),
             seconds => format!("{} min left", seconds / 60),
         };
-        let name = allocation.name.clone().unwrap_or_else(|| format!("{:#x}", allocation.addr));
-        Held { name, holder: catalog.owner(allocation.owner).to_owned(), state }
+        let name = allocation
+            .name
+            .clone()
+            .unwrap_or_else(|| format!("{:#x}", allocation.addr));
+        Held {
+            name,
+            holder: catalog.owner(allocation.owner).to_owned(),
+            state,
+        }
     }
 }
 
@@ -193,14 +238,26 @@ fn summary(config: &Config, health: &ClusterHealth, servers: &[LiveServer]) -> S
     let replicas = config.replicas();
     let size = |parts: usize| format_size(parts as u64 * config.k());
     let unusable = servers.iter().filter(|server| !server.is_usable).count();
-    let short = servers.iter().filter(|server| server.whole_copies < replicas).count();
+    let short = servers
+        .iter()
+        .filter(|server| server.whole_copies < replicas)
+        .count();
     let is_torn = health.has(ProblemKind::TornBlocks);
     match health.health {
-        _ if unusable > 0 => format!("{} of {} cannot be used now.", size(unusable), size(servers.len())),
+        _ if unusable > 0 => format!(
+            "{} of {} cannot be used now.",
+            size(unusable),
+            size(servers.len())
+        ),
         Level::Down => "Allocations, leases and locks cannot be used now.".to_owned(),
         _ if is_torn => "Some blocks cannot be read.".to_owned(),
-        _ if health.has(ProblemKind::ExpiredPager) => "Some blocks wait for a silent machine.".to_owned(),
-        _ if short > 0 => format!("Every byte can be used. {} have fewer than {replicas} copies.", size(short)),
+        _ if health.has(ProblemKind::ExpiredPager) => {
+            "Some blocks wait for a silent machine.".to_owned()
+        }
+        _ if short > 0 => format!(
+            "Every byte can be used. {} have fewer than {replicas} copies.",
+            size(short)
+        ),
         Level::Ok if replicas > 1 => format!("Every byte can be used and has {replicas} copies."),
         _ => "Every byte can be used.".to_owned(),
     }

@@ -26,8 +26,20 @@ impl MappedRange {
     /// Joins equal mappings of each machine. Keeps the largest ranges.
     pub(crate) fn join(mappings: Vec<MappingReport>) -> Vec<MappedRange> {
         let mut ranges = BTreeMap::new();
-        for MappingReport { addr, len, machine, faults, .. } in mappings {
-            let first = MappedRange { addr, end: addr.saturating_add(len), machine: machine.clone(), faults: 0 };
+        for MappingReport {
+            addr,
+            len,
+            machine,
+            faults,
+            ..
+        } in mappings
+        {
+            let first = MappedRange {
+                addr,
+                end: addr.saturating_add(len),
+                machine: machine.clone(),
+                faults: 0,
+            };
             let range = ranges.entry((Reverse(len), addr, machine)).or_insert(first);
             range.faults = range.faults.saturating_add(faults);
         }

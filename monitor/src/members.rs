@@ -1,4 +1,5 @@
-//! Voters, zones, the cluster version and the changes in progress, as a part of health. None of them is a problem.
+//! Voters, zones, the cluster version and the changes in progress, as a part of health. None of
+//! them is a problem.
 
 use std::collections::BTreeMap;
 
@@ -29,29 +30,65 @@ pub struct MemberSummary {
 }
 
 impl MemberSummary {
-    pub(crate) fn of(topology: &Topology, servers: &[ProcessStatus<ServerStatus>]) -> MemberSummary {
-        let Topology { replicas, zones, voters, list, .. } = topology;
-        let others = |voters: &Vec<u32>| (0..servers.len() as u32).filter(|server| !voters.contains(server)).collect();
-        let statuses: Vec<&ServerStatus> = servers.iter().flat_map(|server| &server.status).collect();
+    pub(crate) fn of(
+        topology: &Topology,
+        servers: &[ProcessStatus<ServerStatus>],
+    ) -> MemberSummary {
+        let Topology {
+            replicas,
+            zones,
+            voters,
+            list,
+            ..
+        } = topology;
+        let others = |voters: &Vec<u32>| {
+            (0..servers.len() as u32)
+                .filter(|server| !voters.contains(server))
+                .collect()
+        };
+        let statuses: Vec<&ServerStatus> =
+            servers.iter().flat_map(|server| &server.status).collect();
         MemberSummary {
             voters: voters.clone(),
             learners: voters.as_ref().map(others),
-            zones: zones.iter().map(|zone| (zone.clone(), topology.servers_in(zone))).collect(),
+            zones: zones
+                .iter()
+                .map(|zone| (zone.clone(), topology.servers_in(zone)))
+                .collect(),
             cluster_version: list.as_ref().map(|list| list.version),
-            changes: list.iter().flat_map(|list| MemberChange::all(list, *replicas, &statuses)).collect(),
+            changes: list
+                .iter()
+                .flat_map(|list| MemberChange::all(list, *replicas, &statuses))
+                .collect(),
         }
     }
 
     /// A phrase such as "voters: 0, 1, 2; learners: 3; zones: a, b, c". A single zone is left out.
     pub fn phrase(&self) -> String {
-        let mut parts = vec![format!("voters: {}", self.voters.as_deref().map_or("unknown".to_owned(), ranges))];
-        if let Some(learners) = self.learners.as_deref().filter(|learners| !learners.is_empty()) {
+        let mut parts = vec![format!(
+            "voters: {}",
+            self.voters.as_deref().map_or("unknown".to_owned(), ranges)
+        )];
+        if let Some(learners) = self
+            .learners
+            .as_deref()
+            .filter(|learners| !learners.is_empty())
+        {
             parts.push(format!("learners: {}", ranges(learners)));
         }
         if self.zones.len() > 1 {
-            let names: Vec<&str> = self.zones.keys().take(MAX_ZONES).map(String::as_str).collect();
+            let names: Vec<&str> = self
+                .zones
+                .keys()
+                .take(MAX_ZONES)
+                .map(String::as_str)
+                .collect();
             let more = self.zones.len() - names.len();
-            let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+            let more = if more > 0 {
+                format!(" and {more} more")
+            } else {
+                String::new()
+            };
             parts.push(format!("zones: {}{more}", names.join(", ")));
         }
         printable::line(&parts.join("; "))
@@ -59,7 +96,9 @@ impl MemberSummary {
 
     /// One line for each change in progress.
     pub fn change_lines(&self) -> impl Iterator<Item = String> {
-        self.changes.iter().map(|change| printable::line(&change.to_string()))
+        self.changes
+            .iter()
+            .map(|change| printable::line(&change.to_string()))
     }
 }
 
@@ -67,9 +106,16 @@ impl MemberSummary {
 fn ranges(ids: &[u32]) -> String {
     let run = |run: &[u32]| match run {
         [first, _, _, _, _, .., last] => format!("{first} to {last}"),
-        _ => run.iter().map(u32::to_string).collect::<Vec<_>>().join(", "),
+        _ => run
+            .iter()
+            .map(u32::to_string)
+            .collect::<Vec<_>>()
+            .join(", "),
     };
-    ids.chunk_by(|id, next| id.checked_add(1) == Some(*next)).map(run).collect::<Vec<_>>().join(", ")
+    ids.chunk_by(|id, next| id.checked_add(1) == Some(*next))
+        .map(run)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[cfg(test)]
@@ -78,8 +124,16 @@ mod tests {
     use crate::process::NoStatus;
 
     fn phrase(zones: impl Iterator<Item = String>, voters: Option<Vec<u32>>) -> String {
-        let topology = Topology { zones: zones.collect(), voters, ..Topology::default() };
-        let silent = |id| ProcessStatus { id, address: String::new(), status: Err(NoStatus::new("timeout", "")) };
+        let topology = Topology {
+            zones: zones.collect(),
+            voters,
+            ..Topology::default()
+        };
+        let silent = |id| ProcessStatus {
+            id,
+            address: String::new(),
+            status: Err(NoStatus::new("timeout", "")),
+        };
         let servers: Vec<_> = (0..topology.zones.len() as u32).map(silent).collect();
         MemberSummary::of(&topology, &servers).phrase()
     }
@@ -87,13 +141,20 @@ mod tests {
     #[test]
     fn the_phrase_stays_short_for_many_servers() {
         assert_eq!(
-            phrase((0..100).map(|id| format!("z{}", id % 10)), Some(vec![0, 1, 2, 3, 5])),
-            "voters: 0, 1, 2, 3, 5; learners: 4, 6 to 99; zones: z0, z1, z2, z3, z4, z5, z6, z7 and 2 more"
+            phrase(
+                (0..100).map(|id| format!("z{}", id % 10)),
+                Some(vec![0, 1, 2, 3, 5])
+            ),
+            "voters: 0, 1, 2, 3, 5; learners: 4, 6 to 99; zones: z0, z1, z2, z3, z4, z5, z6, z7 \
+             and 2 more"
         );
     }
 
     #[test]
     fn unknown_voters_are_not_mistaken_for_none() {
-        assert_eq!(phrase((0..3).map(|_| "a".to_owned()), None), "voters: unknown");
+        assert_eq!(
+            phrase((0..3).map(|_| "a".to_owned()), None),
+            "voters: unknown"
+        );
     }
 }

@@ -1,12 +1,16 @@
 //! Live picture of a cluster, for the web page and for `mcomp top`.
 //!
 //! Promises
-//! - Each process is polled by a thread of its own, so a frozen one delays no news about the others.
-//! - The load on the servers is the same for any number of viewers. Without a viewer, servers are polled once for each
-//!   point of the history. Besides that, only the lists of servers and voters are requested.
-//! - The health is that of `mcomp health`. The polls follow servers that are added, moved and removed.
+//! - Each process is polled by a thread of its own, so a frozen one delays no news about the
+//!   others.
+//! - The load on the servers is the same for any number of viewers. Without a viewer, servers are
+//!   polled once for each point of the history. Besides that, only the lists of servers and voters
+//!   are requested.
+//! - The health is that of `mcomp health`. The polls follow servers that are added, moved and
+//!   removed.
 //!
-//! One lock guards all results. It is never held during a request. The threads end with the process.
+//! One lock guards all results. It is never held during a request. The threads end with the
+//! process.
 
 use std::io;
 use std::sync::Arc;
@@ -32,11 +36,13 @@ use crate::server::WatchedServer;
 
 /// Time between two requests to a process while there is a viewer.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Time limit for the reply of a server. It is short, so that a frozen server is shown within two seconds.
+/// Time limit for the reply of a server. It is short, so that a frozen server is shown within two
+/// seconds.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which a viewer waits for news.
 const FRAME: Duration = Duration::from_secs(1);
-/// Pause after the allocations were listed, for each of them. It keeps long lists to a few percent of a server's time.
+/// Pause after the allocations were listed, for each of them. It keeps long lists to a few percent
+/// of a server's time.
 const PAUSE_PER_ALLOCATION: Duration = Duration::from_micros(100);
 /// Age at which a list of snapshots is requested again, because other programs may remove files.
 const LIST_MAX_AGE: Duration = Duration::from_secs(10);
@@ -60,13 +66,21 @@ impl Monitor {
         let present = PresentServers::listed(&config, POLL_TIMEOUT)?;
         let results = Mutex::new(PollResults::new(present, Cluster::connect(&config)?));
         let (polled, viewer_arrived) = Default::default();
-        let context = Arc::new(MonitorContext { results, polled, viewer_arrived });
+        let context = Arc::new(MonitorContext {
+            results,
+            polled,
+            viewer_arrived,
+        });
         let started = context.start_threads();
-        started.map_err(|source| Error::Io { what: "starting a thread of the monitor", source: Arc::new(source) })?;
+        started.map_err(|source| Error::Io {
+            what: "starting a thread of the monitor",
+            source: Arc::new(source),
+        })?;
         Ok(Monitor(context))
     }
 
-    /// The present state. Waits for at most a second while its version is `seen`, which is 0 in the first call.
+    /// The present state. Waits for at most a second while its version is `seen`, which is 0 in the
+    /// first call.
     pub fn live(&self, seen: u64) -> Live {
         let mut results = self.0.results.lock();
         if !results.has_viewer() {
@@ -74,10 +88,16 @@ impl Monitor {
         }
         results.viewed = Some(Instant::now());
         let has_no_news = |results: &mut PollResults| results.version == seen || results.is_stale();
-        self.0.polled.wait_while_for(&mut results, has_no_news, FRAME);
+        self.0
+            .polled
+            .wait_while_for(&mut results, has_no_news, FRAME);
         let mut live = Live::of(&results);
         if !live.health.problems.is_empty() {
-            let servers: Vec<_> = results.servers.iter().map(|server| server.process.clone()).collect();
+            let servers: Vec<_> = results
+                .servers
+                .iter()
+                .map(|server| server.process.clone())
+                .collect();
             let installation = Installation::new(results.present.config(), &servers);
             drop(results);
             live.health.adapt_remedies(&installation);
@@ -85,7 +105,8 @@ impl Monitor {
         live
     }
 
-    /// Continues with the keys and settings of a reloaded mcomp.cfg, which lists the same servers. The history stays.
+    /// Continues with the keys and settings of a reloaded mcomp.cfg, which lists the same servers.
+    /// The history stays.
     pub fn reload(&self, config: &Config) -> Result<(), Error> {
         loop {
             let known = self.0.present();
@@ -111,12 +132,16 @@ impl Monitor {
         self.0.results.lock().history.clone()
     }
 
-    /// Reads at most `max` bytes from the start of an allocation. Fails if the allocation has ended since it was listed.
+    /// Reads at most `max` bytes from the start of an allocation. Fails if the allocation has ended
+    /// since it was listed.
     ///
-    /// Uses the monitor's own client. So it does not take the report of a restore from another client.
+    /// Uses the monitor's own client. So it does not take the report of a restore from another
+    /// client.
     pub fn first_bytes(&self, allocation: &Allocation, max: u64) -> Result<Vec<u8>, Error> {
         let cluster = self.0.cluster();
-        let bytes = cluster.open_allocation(allocation).and_then(|memory| memory.read_vec(0, max.min(allocation.size)));
+        let bytes = cluster
+            .open_allocation(allocation)
+            .and_then(|memory| memory.read_vec(0, max.min(allocation.size)));
         bytes.inspect_err(|error| {
             if matches!(error, Error::StaleEpoch(_)) {
                 cluster.reconnect();
@@ -151,7 +176,10 @@ impl MonitorContext {
 
     fn spawn(self: &Arc<Self>, main: impl FnOnce(Arc<Self>) + Send + 'static) -> io::Result<()> {
         let context = Arc::clone(self);
-        thread::Builder::new().name("monitor".into()).spawn(move || main(context)).map(drop)
+        thread::Builder::new()
+            .name("monitor".into())
+            .spawn(move || main(context))
+            .map(drop)
     }
 
     fn present(&self) -> Arc<PresentServers> {
@@ -161,7 +189,8 @@ impl MonitorContext {
     /// The list, as soon as it has server `id`.
     fn wait_for_server(&self, id: u32) -> Arc<PresentServers> {
         let mut results = self.results.lock();
-        self.polled.wait_while(&mut results, |results| id >= results.present.config().n());
+        self.polled
+            .wait_while(&mut results, |results| id >= results.present.config().n());
         Arc::clone(&results.present)
     }
 
@@ -179,7 +208,8 @@ impl MonitorContext {
     }
 
     fn wait_for_viewer(&self) {
-        self.viewer_arrived.wait_while(&mut self.results.lock(), |results| !results.has_viewer());
+        self.viewer_arrived
+            .wait_while(&mut self.results.lock(), |results| !results.has_viewer());
     }
 
     fn poll_server(self: &Arc<Self>, id: u32) {
@@ -195,26 +225,37 @@ impl MonitorContext {
                 }
             }
             self.store(|results| {
-                let Some(server) = results.servers.get_mut(id as usize) else { return false };
+                let Some(server) = results.servers.get_mut(id as usize) else {
+                    return false;
+                };
                 let state = server.state_word();
                 let problems = server.problem_kinds();
                 let is_first = server.is_new();
                 server.update(present.cluster().address(id), slices(&present), reply);
                 if !is_first && server.state_word() != state {
-                    results.history.add_event(format!("server {id}: {}", server.state_word()));
+                    results
+                        .history
+                        .add_event(format!("server {id}: {}", server.state_word()));
                 }
                 (state, problems) != (server.state_word(), server.problem_kinds())
             });
             thread::sleep(POLL_INTERVAL);
             let rest = History::STEP - POLL_INTERVAL;
-            self.viewer_arrived.wait_while_for(&mut self.results.lock(), |results| !results.has_viewer(), rest);
+            self.viewer_arrived.wait_while_for(
+                &mut self.results.lock(),
+                |results| !results.has_viewer(),
+                rest,
+            );
         }
     }
 
-    /// Whether the caller should request the list of servers. It is true for one thread in each interval.
+    /// Whether the caller should request the list of servers. It is true for one thread in each
+    /// interval.
     fn is_list_due(&self) -> bool {
         let mut results = self.results.lock();
-        let is_due = results.present_requested.is_none_or(|at| at.elapsed() >= POLL_INTERVAL);
+        let is_due = results
+            .present_requested
+            .is_none_or(|at| at.elapsed() >= POLL_INTERVAL);
         if is_due {
             results.present_requested = Some(Instant::now());
         }
@@ -227,14 +268,19 @@ impl MonitorContext {
         let consensus = present.cluster().consensus(server).ok();
         self.store(|results| {
             let before = results.topology.clone();
-            results.topology = before.clone().with_reports(present.cluster().known_members().as_ref(), consensus);
+            results.topology = before
+                .clone()
+                .with_reports(present.cluster().known_members().as_ref(), consensus);
             results.topology != before
         });
     }
 
-    /// Asks for the present servers, and starts to poll the added ones. A later call repeats a failed request.
+    /// Asks for the present servers, and starts to poll the added ones. A later call repeats a
+    /// failed request.
     fn renew_list(self: &Arc<Self>, known: &Arc<PresentServers>) {
-        let Some(present) = known.renewed() else { return };
+        let Some(present) = known.renewed() else {
+            return;
+        };
         let mut results = self.results.lock();
         if !Arc::ptr_eq(&results.present, known) {
             // Another thread has renewed the list meanwhile.
@@ -245,15 +291,23 @@ impl MonitorContext {
         // The other client may stay idle until all addresses that it knows are gone.
         let _ = self.cluster().renew_servers();
         if let Err(error) = self.start_polling() {
-            tracing::warn!("cannot start a thread that polls an added server: {error}: start this process again");
+            tracing::warn!(
+                "cannot start a thread that polls an added server: {error}: start this process \
+                 again"
+            );
         }
     }
 
     fn poll_mappings(&self, id: u32) {
         loop {
             self.wait_for_viewer();
-            let ranges =
-                MappedRange::join(self.wait_for_server(id).cluster().mappings(id).unwrap_or_default().mappings);
+            let ranges = MappedRange::join(
+                self.wait_for_server(id)
+                    .cluster()
+                    .mappings(id)
+                    .unwrap_or_default()
+                    .mappings,
+            );
             self.results.lock().mapped.insert(id, ranges);
             thread::sleep(FRAME);
         }
@@ -269,19 +323,31 @@ impl MonitorContext {
                 thread::sleep(POLL_INTERVAL);
                 continue;
             };
-            let status = mcomp_snapshot::snapshotter_status(present.config(), id).map_err(NoStatus::from);
+            let status =
+                mcomp_snapshot::snapshotter_status(present.config(), id).map_err(NoStatus::from);
             let progress = status.as_ref().ok().map(|status| (status.pid, status.ok));
-            let process = ProcessStatus { id, address: address.to_string(), status };
+            let process = ProcessStatus {
+                id,
+                address: address.to_string(),
+                status,
+            };
             self.store(|results| {
                 let before = results.snapshotters.insert(id, process.clone());
                 before.is_none_or(|before| without_ages(before) != without_ages(process))
             });
             if let Some(progress) = progress
-                && listed.is_none_or(|(at, before)| before != progress || at.elapsed() > LIST_MAX_AGE)
+                && listed
+                    .is_none_or(|(at, before)| before != progress || at.elapsed() > LIST_MAX_AGE)
             {
                 listed = Some((Instant::now(), progress));
                 if let Ok(list) = mcomp_snapshot::list(present.config(), id) {
-                    self.store(|results| results.snapshots.insert(id, list.clone()).unwrap_or_default() != list);
+                    self.store(|results| {
+                        results
+                            .snapshots
+                            .insert(id, list.clone())
+                            .unwrap_or_default()
+                            != list
+                    });
                 }
             }
             thread::sleep(POLL_INTERVAL);
@@ -292,11 +358,19 @@ impl MonitorContext {
         let mut fetched_at = None;
         loop {
             self.wait_for_viewer();
-            let applied = self.results.lock().servers.iter().filter_map(WatchedServer::applied).max();
+            let applied = self
+                .results
+                .lock()
+                .servers
+                .iter()
+                .filter_map(WatchedServer::applied)
+                .max();
             if applied.is_none() || applied != fetched_at {
                 let fetched = Catalog::fetch(&self.cluster()).ok();
                 fetched_at = applied.filter(|_| fetched.is_some());
-                let count = fetched.as_ref().map_or(0, |catalog| catalog.allocations.len());
+                let count = fetched
+                    .as_ref()
+                    .map_or(0, |catalog| catalog.allocations.len());
                 self.store(|results| {
                     let before = results.catalog.revision;
                     results.is_catalog_old = fetched.is_none();
@@ -323,7 +397,11 @@ impl MonitorContext {
 
 /// The part of a status that changes only with an event.
 fn without_ages(process: ProcessStatus<SnapshotterStatus>) -> Option<SnapshotterStatus> {
-    process.status.ok().map(|status| SnapshotterStatus { age_ms: None, unsaved_ms: 0, ..status })
+    process.status.ok().map(|status| SnapshotterStatus {
+        age_ms: None,
+        unsaved_ms: 0,
+        ..status
+    })
 }
 
 fn request_activity(present: &PresentServers, id: u32) -> Result<(Activity, Option<u64>), Error> {

@@ -1,4 +1,5 @@
-//! The pagers of all servers in two facts. They are shown beside the health, and are no problems by themselves.
+//! The pagers of all servers in two facts. They are shown beside the health, and are no problems by
+//! themselves.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,10 @@ pub struct PagerSummary {
 
 impl PagerSummary {
     pub(crate) fn of(servers: &[ProcessStatus<ServerStatus>]) -> PagerSummary {
-        let pagers = servers.iter().flat_map(|server| &server.status).flat_map(|status| &status.pagers);
+        let pagers = servers
+            .iter()
+            .flat_map(|server| &server.status)
+            .flat_map(|status| &status.pagers);
         let expired = pagers.clone().filter(|pager| pager.is_expired);
         PagerSummary {
             expired_machines: expired.map(|pager| pager.machine.clone()).collect(),
@@ -26,13 +30,21 @@ impl PagerSummary {
         }
     }
 
-    /// Both facts in one line, unless there is nothing to say. Names are escaped, because pagers choose them.
+    /// Both facts in one line, unless there is nothing to say. Names are escaped, because pagers
+    /// choose them.
     pub fn line(&self) -> Option<String> {
         let mut parts = Vec::new();
         if let Some(age_ms) = self.oldest_store_ms {
-            parts.push(format!("the oldest store that no server has is {} s old", age_ms / 1000));
+            parts.push(format!(
+                "the oldest store that no server has is {} s old",
+                age_ms / 1000
+            ));
         }
-        let names: Vec<_> = self.expired_machines.iter().map(|machine| format!("{machine:?}")).collect();
+        let names: Vec<_> = self
+            .expired_machines
+            .iter()
+            .map(|machine| format!("{machine:?}"))
+            .collect();
         if !names.is_empty() {
             parts.push(format!("expired on {}", names.join(", ")));
         }

@@ -40,7 +40,11 @@ impl NoStatus {
 
     /// A reason with [`Cause::Other`].
     pub fn new(kind: &'static str, error: impl Into<String>) -> NoStatus {
-        NoStatus { kind, error: error.into(), cause: Cause::Other }
+        NoStatus {
+            kind,
+            error: error.into(),
+            cause: Cause::Other,
+        }
     }
 
     /// The first request to a process has not ended. `process` is its name.
@@ -51,14 +55,26 @@ impl NoStatus {
 
 impl From<Error> for NoStatus {
     fn from(error: Error) -> NoStatus {
-        NoStatus { kind: error.kind(), error: error.to_string(), cause: error.server_cause() }
+        NoStatus {
+            kind: error.kind(),
+            error: error.to_string(),
+            cause: error.server_cause(),
+        }
     }
 }
 
 impl From<SnapshotError> for NoStatus {
     fn from(error: SnapshotError) -> NoStatus {
-        let cause = if matches!(error, SnapshotError::NotRunning { .. }) { Cause::NoListener } else { Cause::Other };
-        NoStatus { kind: error.kind(), error: error.to_string(), cause }
+        let cause = if matches!(error, SnapshotError::NotRunning { .. }) {
+            Cause::NoListener
+        } else {
+            Cause::Other
+        };
+        NoStatus {
+            kind: error.kind(),
+            error: error.to_string(),
+            cause,
+        }
     }
 }
 
@@ -91,22 +107,42 @@ mod tests {
 
     #[test]
     fn json_has_status_or_error_of_each_process() {
-        let server = ServerStatus { state: "serving".into(), ..ServerStatus::default() };
+        let server = ServerStatus {
+            state: "serving".into(),
+            ..ServerStatus::default()
+        };
         let address = || "127.0.0.1:1".to_owned();
-        let json = serde_json::to_value(ProcessStatus { id: 0, address: address(), status: Ok(server) }).unwrap();
+        let json = serde_json::to_value(ProcessStatus {
+            id: 0,
+            address: address(),
+            status: Ok(server),
+        })
+        .unwrap();
         assert_eq!(json["state"], "serving");
         assert_eq!(json["address"], "127.0.0.1:1");
         assert_eq!(json["counters"]["bytes"]["read"], 0);
 
         let no_status = NoStatus::new("unavailable", "connection refused");
-        let server: ProcessStatus<ServerStatus> = ProcessStatus { id: 1, address: address(), status: Err(no_status) };
+        let server: ProcessStatus<ServerStatus> = ProcessStatus {
+            id: 1,
+            address: address(),
+            status: Err(no_status),
+        };
         let json = serde_json::to_value(server).unwrap();
         assert_eq!(json["state"], "unreachable");
         assert_eq!(json["kind"], "unavailable");
         assert!(json.get("pid").is_none());
 
-        let master = SnapshotterStatus { master: true, ..Default::default() };
-        let json = serde_json::to_value(ProcessStatus { id: 0, address: address(), status: Ok(master) }).unwrap();
+        let master = SnapshotterStatus {
+            master: true,
+            ..Default::default()
+        };
+        let json = serde_json::to_value(ProcessStatus {
+            id: 0,
+            address: address(),
+            status: Ok(master),
+        })
+        .unwrap();
         assert_eq!(json["state"], "running");
         assert_eq!(json["master"], true);
     }

@@ -76,7 +76,11 @@ impl PollResults {
     /// Replaces the list of servers. The results of the remaining servers stay.
     pub(crate) fn set_present(&mut self, present: PresentServers) {
         let config = present.config();
-        let has_process = |id: &u32| config.server(*id).is_ok_and(|server| server.snapshot.is_some());
+        let has_process = |id: &u32| {
+            config
+                .server(*id)
+                .is_ok_and(|server| server.snapshot.is_some())
+        };
         self.servers.truncate(config.n() as usize);
         self.snapshotters.retain(|id, _| has_process(id));
         self.snapshots.retain(|id, _| has_process(id));
@@ -89,19 +93,27 @@ impl PollResults {
     fn watch_new_servers(&mut self) {
         for id in self.servers.len() as u32..self.present.config().n() {
             let address = self.present.cluster().address(id);
-            self.servers.push(WatchedServer::new(id, address, slices(&self.present)));
+            self.servers
+                .push(WatchedServer::new(id, address, slices(&self.present)));
         }
     }
 
-    /// Records the cluster that a server has named. Its reply becomes an error if most servers belong to another one.
+    /// Records the cluster that a server has named. Its reply becomes an error if most servers
+    /// belong to another one.
     pub(crate) fn check_cluster(
         &mut self,
         server: u32,
         reply: Result<(Activity, Option<u64>), Error>,
     ) -> Result<Activity, Error> {
-        let Some(watched) = self.servers.get_mut(server as usize) else { return Ok(reply?.0) };
+        let Some(watched) = self.servers.get_mut(server as usize) else {
+            return Ok(reply?.0);
+        };
         watched.cluster_id = reply.as_ref().ok().and_then(|(_, cluster_id)| *cluster_id);
-        let ids: Vec<Option<u64>> = self.servers.iter().map(|server| server.cluster_id).collect();
+        let ids: Vec<Option<u64>> = self
+            .servers
+            .iter()
+            .map(|server| server.cluster_id)
+            .collect();
         self.present.cluster().check_cluster_id(server, &ids)?;
         Ok(reply?.0)
     }
@@ -122,7 +134,11 @@ impl PollResults {
         let status = |(id, address): (u32, &HostPort)| {
             self.snapshotters.get(&id).cloned().unwrap_or_else(|| {
                 let status = Err(NoStatus::not_yet(&format!("snapshot process {id}")));
-                ProcessStatus { id, address: address.to_string(), status }
+                ProcessStatus {
+                    id,
+                    address: address.to_string(),
+                    status,
+                }
             })
         };
         snapshotters(self.present.config()).map(status).collect()

@@ -18,7 +18,8 @@ const COOLING: f64 = 0.7;
 pub(crate) struct WatchedServer {
     pub(crate) process: ProcessStatus<ServerStatus>,
     pub(crate) rates: Rates,
-    /// Recent writes of each slice, by the home server of the replica: 0 for none, 255 for thousands a second.
+    /// Recent writes of each slice, by the home server of the replica: 0 for none, 255 for
+    /// thousands a second.
     pub(crate) heat: BTreeMap<u32, Vec<u8>>,
     pub(crate) slices: usize,
     /// The cluster that the server has named in its last reply.
@@ -31,7 +32,11 @@ pub(crate) struct WatchedServer {
 impl WatchedServer {
     pub(crate) fn new(id: u32, address: String, slices: u32) -> WatchedServer {
         let status = Err(NoStatus::not_yet(&format!("server {id}")));
-        let process = ProcessStatus { id, address, status };
+        let process = ProcessStatus {
+            id,
+            address,
+            status,
+        };
         let slices = slices as usize;
         WatchedServer {
             process,
@@ -51,7 +56,10 @@ impl WatchedServer {
             self.slices = slices as usize;
             self.reply = None;
         }
-        let seconds = self.polled.replace(Instant::now()).map_or(0.0, |at| at.elapsed().as_secs_f64());
+        let seconds = self
+            .polled
+            .replace(Instant::now())
+            .map_or(0.0, |at| at.elapsed().as_secs_f64());
         self.process.address = address;
         self.process.status = match &reply {
             Ok(activity) => Ok(activity.status.clone()),
@@ -71,7 +79,10 @@ impl WatchedServer {
         let left = COOLING.powf(seconds);
         self.heat.retain(|home, _| now.changes.contains_key(home));
         for ((home, now), before) in now.changes.iter().zip(before.changes.values()) {
-            let slices = self.heat.entry(*home).or_insert_with(|| vec![0; self.slices]);
+            let slices = self
+                .heat
+                .entry(*home)
+                .or_insert_with(|| vec![0; self.slices]);
             for ((heat, now), before) in slices.iter_mut().zip(now).zip(before) {
                 // A single write is visible, and each doubling adds the same.
                 let fresh = match now.wrapping_sub(*before) {
@@ -90,7 +101,8 @@ impl WatchedServer {
 
     /// Whether a reply is due that would replace an old one.
     pub(crate) fn is_stale(&self) -> bool {
-        self.polled.is_none_or(|at| self.reply.is_some() && at.elapsed() > MAX_AGE)
+        self.polled
+            .is_none_or(|at| self.reply.is_some() && at.elapsed() > MAX_AGE)
     }
 
     pub(crate) fn is_leader(&self) -> bool {
@@ -102,7 +114,12 @@ impl WatchedServer {
     }
 
     pub(crate) fn problem_kinds(&self) -> Vec<ProblemKind> {
-        self.process.status.iter().flat_map(|status| &status.problems).map(|problem| problem.kind).collect()
+        self.process
+            .status
+            .iter()
+            .flat_map(|status| &status.problems)
+            .map(|problem| problem.kind)
+            .collect()
     }
 
     /// The state of `mcomp status`, with the reason in place of `unreachable`.
@@ -112,15 +129,24 @@ impl WatchedServer {
             Ok(_) if self.problem_kinds().contains(&ProblemKind::Certificate) => "bad certificate",
             Ok(_) if self.problem_kinds().contains(&ProblemKind::NoLeader) => "no leader",
             Ok(_) => ServerStatus::SERVING,
-            Err(NoStatus { kind: "unavailable", .. }) => "down",
-            Err(NoStatus { kind: "timeout", .. }) => "no reply",
+            Err(NoStatus {
+                kind: "unavailable",
+                ..
+            }) => "down",
+            Err(NoStatus {
+                kind: "timeout", ..
+            }) => "no reply",
             Err(NoStatus { kind, .. }) => kind,
         }
     }
 
     /// The state without the progress of a rebuild.
     pub(crate) fn state_word(&self) -> String {
-        let word = if self.is_rebuilding() { ServerStatus::REBUILDING } else { self.state() };
+        let word = if self.is_rebuilding() {
+            ServerStatus::REBUILDING
+        } else {
+            self.state()
+        };
         word.to_owned()
     }
 
@@ -133,11 +159,22 @@ fn rates(before: &Activity, now: &Activity, seconds: f64) -> Rates {
     let rate = |count: fn(&ServerStatus) -> u64| {
         (count(&now.status).saturating_sub(count(&before.status)) as f64 / seconds).round() as u64
     };
-    let durations = now.durations.iter().zip(&before.durations).map(|(now, before)| now.saturating_sub(*before));
+    let durations = now
+        .durations
+        .iter()
+        .zip(&before.durations)
+        .map(|(now, before)| now.saturating_sub(*before));
     Rates {
         written: rate(|status| status.counters.bytes.written),
         read: rate(|status| status.counters.bytes.read),
-        requests: rate(|status| status.counters.ops.values().copied().fold(0, u64::saturating_add)),
+        requests: rate(|status| {
+            status
+                .counters
+                .ops
+                .values()
+                .copied()
+                .fold(0, u64::saturating_add)
+        }),
         p99_us: p99_us(&durations.collect::<Vec<_>>()),
     }
 }
@@ -159,15 +196,25 @@ mod tests {
 
     #[test]
     fn the_percentile_leaves_out_the_slowest_hundredth() {
-        assert_eq!([[0, 0, 0], [0, 99, 1], [0, 98, 2], [1, 0, 0]].map(|buckets| p99_us(&buckets)), [0, 2, 4, 1]);
+        assert_eq!(
+            [[0, 0, 0], [0, 99, 1], [0, 98, 2], [1, 0, 0]].map(|buckets| p99_us(&buckets)),
+            [0, 2, 4, 1]
+        );
     }
 
     #[test]
     fn only_changes_within_one_incarnation_are_writes() {
         let mut server = WatchedServer::new(0, String::new(), 2);
         let mut is_hot = |incarnation, changes: [u32; 2]| {
-            let status = ServerStatus { incarnation, ..ServerStatus::default() };
-            let reply = Activity { status, changes: [(0, changes.into())].into(), ..Activity::default() };
+            let status = ServerStatus {
+                incarnation,
+                ..ServerStatus::default()
+            };
+            let reply = Activity {
+                status,
+                changes: [(0, changes.into())].into(),
+                ..Activity::default()
+            };
             server.update(String::new(), 2, Ok(reply));
             [0, 1].map(|slice| server.heat.get(&0).is_some_and(|heat| heat[slice] > 0))
         };

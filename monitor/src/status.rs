@@ -45,23 +45,45 @@ impl ClusterStatus {
         let (servers, mut replies) = thread::scope(|scope| {
             let snapshotters = scope.spawn(|| request_from_snapshotters(&known));
             let servers = present.request_statuses();
-            (servers, snapshotters.join().expect("a status request does not panic"))
+            (
+                servers,
+                snapshotters
+                    .join()
+                    .expect("a status request does not panic"),
+            )
         });
         if !snapshotters(&known).eq(snapshotters(present.config())) {
             replies = request_from_snapshotters(present.config());
         }
-        ClusterStatus::new(present.config(), present.request_topology(&servers), servers, replies)
+        ClusterStatus::new(
+            present.config(),
+            present.request_topology(&servers),
+            servers,
+            replies,
+        )
     }
 
     /// Status without replies, because the wrong configuration `error` prevents all requests.
     pub fn not_sent(config: &Config, error: &str) -> ClusterStatus {
         fn without_reply<S>(id: u32, address: &HostPort, error: &str) -> ProcessStatus<S> {
             let status = Err(NoStatus::new(NoStatus::NOT_SENT, error));
-            ProcessStatus { id, address: address.to_string(), status }
+            ProcessStatus {
+                id,
+                address: address.to_string(),
+                status,
+            }
         }
-        let servers = (0..).zip(config.servers()).map(|(id, server)| without_reply(id, &server.address, error));
-        let snapshotters = snapshotters(config).map(|(id, address)| without_reply(id, address, error));
-        ClusterStatus::new(config, Topology::listed(config), servers.collect(), snapshotters.collect())
+        let servers = (0..)
+            .zip(config.servers())
+            .map(|(id, server)| without_reply(id, &server.address, error));
+        let snapshotters =
+            snapshotters(config).map(|(id, address)| without_reply(id, address, error));
+        ClusterStatus::new(
+            config,
+            Topology::listed(config),
+            servers.collect(),
+            snapshotters.collect(),
+        )
     }
 
     fn new(
@@ -70,7 +92,12 @@ impl ClusterStatus {
         servers: Vec<ProcessStatus<ServerStatus>>,
         snapshotters: Vec<ProcessStatus<SnapshotterStatus>>,
     ) -> ClusterStatus {
-        let mut health = ClusterHealth::of(&topology, &servers, &snapshotters, config.snapshot().needs_processes());
+        let mut health = ClusterHealth::of(
+            &topology,
+            &servers,
+            &snapshotters,
+            config.snapshot().needs_processes(),
+        );
         health.add_blockers(config, &snapshotters);
         health.adapt_remedies(&Installation::new(config, &servers));
         ClusterStatus {
@@ -88,17 +115,29 @@ impl ClusterStatus {
 
 /// Snapshot processes of mcomp.cfg, with their addresses.
 pub(crate) fn snapshotters(config: &Config) -> impl Iterator<Item = (u32, &HostPort)> {
-    (0..).zip(config.servers()).filter_map(|(id, server)| Some((id, server.snapshot.as_ref()?)))
+    (0..)
+        .zip(config.servers())
+        .filter_map(|(id, server)| Some((id, server.snapshot.as_ref()?)))
 }
 
 fn request_from_snapshotters(config: &Config) -> Vec<ProcessStatus<SnapshotterStatus>> {
     thread::scope(|scope| {
         let requests: Vec<_> = snapshotters(config)
-            .map(|(id, address)| (id, address, scope.spawn(move || snapshotter_status(config, id))))
+            .map(|(id, address)| {
+                (
+                    id,
+                    address,
+                    scope.spawn(move || snapshotter_status(config, id)),
+                )
+            })
             .collect();
         let replies = requests.into_iter().map(|(id, address, request)| {
             let status = request.join().expect("a status request does not panic");
-            ProcessStatus { id, address: address.to_string(), status: status.map_err(NoStatus::from) }
+            ProcessStatus {
+                id,
+                address: address.to_string(),
+                status: status.map_err(NoStatus::from),
+            }
         });
         replies.collect()
     })

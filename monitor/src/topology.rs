@@ -22,8 +22,18 @@ pub struct Topology {
 impl Topology {
     /// The topology according to a configuration, which does not know the voters.
     pub fn listed(config: &Config) -> Topology {
-        let zones = config.servers().iter().map(|server| server.zone.clone()).collect();
-        Topology { replicas: config.replicas(), zones, voters: None, list: None, is_changing: false }
+        let zones = config
+            .servers()
+            .iter()
+            .map(|server| server.zone.clone())
+            .collect();
+        Topology {
+            replicas: config.replicas(),
+            zones,
+            voters: None,
+            list: None,
+            is_changing: false,
+        }
     }
 
     /// The topology according to the replies of a server. A missing reply changes nothing.
@@ -34,17 +44,32 @@ impl Topology {
         consensus: Option<ConsensusReport>,
     ) -> Topology {
         if let Some(members) = members.filter(|members| !members.servers.is_empty()) {
-            self.zones = members.servers.iter().map(|record| record.location.zone.clone()).collect();
+            self.zones = members
+                .servers
+                .iter()
+                .map(|record| record.location.zone.clone())
+                .collect();
             self.list = Some(members.clone());
         }
-        self.is_changing = consensus.as_ref().is_some_and(|report| report.leader.is_some() && !report.is_ready);
-        let voters = consensus.map(|report| report.voters).filter(|voters| !voters.is_empty());
-        Topology { voters: voters.or(self.voters), ..self }
+        self.is_changing = consensus
+            .as_ref()
+            .is_some_and(|report| report.leader.is_some() && !report.is_ready);
+        let voters = consensus
+            .map(|report| report.voters)
+            .filter(|voters| !voters.is_empty());
+        Topology {
+            voters: voters.or(self.voters),
+            ..self
+        }
     }
 
     /// The servers of a zone.
     pub fn servers_in(&self, zone: &str) -> Vec<u32> {
-        (0..).zip(&self.zones).filter(|(_, own)| *own == zone).map(|(server, _)| server).collect()
+        (0..)
+            .zip(&self.zones)
+            .filter(|(_, own)| *own == zone)
+            .map(|(server, _)| server)
+            .collect()
     }
 
     /// The warning of zones that hold a majority.

@@ -1,7 +1,9 @@
-//! The buffer protocol of Python: memory of objects such as `bytes` and NumPy arrays, and mapped memory as such an object.
+//! The buffer protocol of Python: memory of objects such as `bytes` and NumPy arrays, and mapped
+//! memory as such an object.
 //!
-//! Other threads of the program can change such memory during a call. Like NumPy, this package leaves it to the program to
-//! prevent that. A call only copies bytes, so a change leads to wrong bytes and to nothing else.
+//! Other threads of the program can change such memory during a call. Like NumPy, this package
+//! leaves it to the program to prevent that. A call only copies bytes, so a change leads to wrong
+//! bytes and to nothing else.
 
 use std::ffi::c_int;
 use std::ops::{Deref, Range};
@@ -39,10 +41,12 @@ impl Buffer {
 
     fn request(object: &Bound<'_, PyAny>, flags: c_int) -> PyResult<Buffer> {
         let mut view = Box::new(ffi::Py_buffer::new());
-        // SAFETY: `object` is alive, the interpreter lock is held, and `view` stays at its address until it is released.
+        // SAFETY: `object` is alive, the interpreter lock is held, and `view` stays at its address
+        // until it is released.
         match unsafe { ffi::PyObject_GetBuffer(object.as_ptr(), &raw mut *view, flags) } {
             0 => Ok(Buffer(view)),
-            _ => Err(PyErr::take(object.py()).unwrap_or_else(|| PyBufferError::new_err("the object has no buffer"))),
+            _ => Err(PyErr::take(object.py())
+                .unwrap_or_else(|| PyBufferError::new_err("the object has no buffer"))),
         }
     }
 
@@ -61,8 +65,15 @@ impl Buffer {
     }
 
     fn parts(&self) -> (*mut u8, usize) {
-        let pointer = if self.0.buf.is_null() { ptr::dangling_mut() } else { self.0.buf.cast() };
-        (pointer, usize::try_from(self.0.len).expect("a buffer has a length"))
+        let pointer = if self.0.buf.is_null() {
+            ptr::dangling_mut()
+        } else {
+            self.0.buf.cast()
+        };
+        (
+            pointer,
+            usize::try_from(self.0.len).expect("a buffer has a length"),
+        )
     }
 }
 
@@ -85,10 +96,14 @@ impl FromPyObject<'_, '_> for Offsets {
         let buffer = Buffer::readable(&object)?;
         let size = buffer.0.itemsize;
         if size != 8 {
-            return Err(PyTypeError::new_err(format!("each offset has {size} bytes: use an array of uint64")));
+            return Err(PyTypeError::new_err(format!(
+                "each offset has {size} bytes: use an array of uint64"
+            )));
         }
         let (words, _) = buffer.bytes().as_chunks();
-        Ok(Offsets(words.iter().copied().map(u64::from_le_bytes).collect()))
+        Ok(Offsets(
+            words.iter().copied().map(u64::from_le_bytes).collect(),
+        ))
     }
 }
 
@@ -124,7 +139,8 @@ impl<T: Send> Drop for Detached<T> {
     }
 }
 
-/// Shared memory of the cluster, mapped into this process. `memoryview` and NumPy use it without a copy, and keep this object.
+/// Shared memory of the cluster, mapped into this process. `memoryview` and NumPy use it without a
+/// copy, and keep this object.
 #[pyclass(frozen, weakref, module = "mcomp._core")]
 pub(crate) struct Mapping {
     mapping: Detached<mcomp_client::Mapping>,
@@ -136,7 +152,11 @@ pub(crate) struct Mapping {
 
 impl Mapping {
     pub(crate) fn new(mapping: mcomp_client::Mapping) -> Mapping {
-        Mapping { mapping: Detached::new(mapping), of_children: Mutex::default(), views: AtomicUsize::new(0) }
+        Mapping {
+            mapping: Detached::new(mapping),
+            of_children: Mutex::default(),
+            views: AtomicUsize::new(0),
+        }
     }
 
     /// Runs a call on the mapping of this process.
@@ -145,8 +165,15 @@ impl Mapping {
         py: Python<'_>,
         run: impl FnOnce(&mcomp_client::Mapping) -> Result<T, E> + Send,
     ) -> PyResult<T> {
-        let renewed = self.of_children.lock().unwrap_or_else(PoisonError::into_inner).last().cloned();
-        call(py, || run(renewed.as_deref().unwrap_or(&self.mapping)).map_err(Into::into))
+        let renewed = self
+            .of_children
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .last()
+            .cloned();
+        call(py, || {
+            run(renewed.as_deref().unwrap_or(&self.mapping)).map_err(Into::into)
+        })
     }
 }
 
@@ -155,7 +182,10 @@ impl Mapping {
     /// Makes the memory accessible in the child of a fork. Call this in the child.
     fn after_fork(&self, py: Python<'_>) -> PyResult<()> {
         let mapping = self.call(py, mcomp_client::Mapping::renew_after_fork)?;
-        self.of_children.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::new(Detached::new(mapping)));
+        self.of_children
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(Arc::new(Detached::new(mapping)));
         Ok(())
     }
 
@@ -200,7 +230,8 @@ impl Mapping {
         let addresses = Buffer::addresses(part)?;
         let first = self.mapping.as_ptr().addr();
         let bytes = addresses.start.wrapping_sub(first)..addresses.end.wrapping_sub(first);
-        self.call(py, |mapping| mapping.pin(bytes)).map(|pages| Pinned(Some(pages)))
+        self.call(py, |mapping| mapping.pin(bytes))
+            .map(|pages| Pinned(Some(pages)))
     }
 
     /// # Safety
@@ -213,13 +244,19 @@ impl Mapping {
     ///
     /// # Safety
     /// The interpreter gives a valid `view`.
-    unsafe fn __getbuffer__(slf: &Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
+    unsafe fn __getbuffer__(
+        slf: &Bound<'_, Self>,
+        view: *mut ffi::Py_buffer,
+        flags: c_int,
+    ) -> PyResult<()> {
         let Mapping { mapping, views, .. } = slf.get();
         let length = isize::try_from(mapping.len()).expect("mapped memory is in the address space");
         let pointer = mapping.as_ptr().cast();
         let is_read_only = mapping.is_read_only().into();
         // SAFETY: the view gets a reference to this object, which keeps the memory.
-        match unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), pointer, length, is_read_only, flags) } {
+        match unsafe {
+            ffi::PyBuffer_FillInfo(view, slf.as_ptr(), pointer, length, is_read_only, flags)
+        } {
             0 => {
                 views.fetch_add(1, Relaxed);
                 Ok(())
@@ -237,11 +274,14 @@ pub(crate) struct Pinned(Option<PinnedPages>);
 impl Pinned {
     /// Raises if the pin has ended before. Later calls have no effect.
     fn unpin(&mut self, py: Python<'_>) -> PyResult<()> {
-        self.0.take().map_or(Ok(()), |pages| call(py, || Ok(pages.unpin()?)))
+        self.0
+            .take()
+            .map_or(Ok(()), |pages| call(py, || Ok(pages.unpin()?)))
     }
 }
 
-/// A private copy of memory of the cluster, in release mode. `memoryview` and NumPy use it like a [`Mapping`].
+/// A private copy of memory of the cluster, in release mode. `memoryview` and NumPy use it like a
+/// [`Mapping`].
 #[pyclass(module = "mcomp._core")]
 pub(crate) struct ReleaseMapping(pub(crate) mcomp_client::ReleaseMapping);
 
@@ -254,7 +294,11 @@ impl ReleaseMapping {
 
     /// # Safety
     /// The interpreter gives a valid `view`.
-    unsafe fn __getbuffer__(mut slf: PyRefMut<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
+    unsafe fn __getbuffer__(
+        mut slf: PyRefMut<'_, Self>,
+        view: *mut ffi::Py_buffer,
+        flags: c_int,
+    ) -> PyResult<()> {
         let length = slf.0.len().cast_signed();
         let pointer = slf.0.as_mut_ptr().cast();
         // SAFETY: the view gets a reference to this object, whose bytes never move.
@@ -265,8 +309,8 @@ impl ReleaseMapping {
     }
 }
 
-/// Base class of arrays. It rejects the buffer protocol, because `bytes` and `bytearray` would otherwise iterate over an array
-/// and take each element as one byte.
+/// Base class of arrays. It rejects the buffer protocol, because `bytes` and `bytearray` would
+/// otherwise iterate over an array and take each element as one byte.
 #[pyclass(frozen, subclass, module = "mcomp._core")]
 pub(crate) struct Unbuffered;
 
@@ -281,9 +325,15 @@ impl Unbuffered {
 
     /// # Safety
     /// The interpreter gives a valid `view`.
-    unsafe fn __getbuffer__(_slf: &Bound<'_, Self>, view: *mut ffi::Py_buffer, _flags: c_int) -> PyResult<()> {
+    unsafe fn __getbuffer__(
+        _slf: &Bound<'_, Self>,
+        view: *mut ffi::Py_buffer,
+        _flags: c_int,
+    ) -> PyResult<()> {
         // SAFETY: `view` is valid. The protocol demands a null object after a failure.
         unsafe { (*view).obj = ptr::null_mut() };
-        Err(PyTypeError::new_err("a shared array has no buffer: use that of read() or map()"))
+        Err(PyTypeError::new_err(
+            "a shared array has no buffer: use that of read() or map()",
+        ))
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use mcomp_client::meta::{self, AllocationSpec, Fence, Replaces};
 use mcomp_client::{
-    AccumulateOp, AtomicOp, BatchOutcome, Cluster as Client, ElementType, Error, UserfaultLevel, Options, Outcome,
-    RenewedSession, Session, Signal, Status, ask_seeds,
+    AccumulateOp, AtomicOp, BatchOutcome, Cluster as Client, ElementType, Error, Options, Outcome,
+    RenewedSession, Session, Signal, Status, UserfaultLevel, ask_seeds,
 };
 use mcomp_config::{Config, HostPort, Search, parse_seeds};
 use pyo3::IntoPyObjectExt;
@@ -87,7 +87,10 @@ impl Allocation {
     }
 
     fn __repr__(&self) -> String {
-        format!("<mcomp.Allocation of {} bytes at {}>", self.0.size, self.0.addr)
+        format!(
+            "<mcomp.Allocation of {} bytes at {}>",
+            self.0.size, self.0.addr
+        )
     }
 }
 
@@ -100,20 +103,41 @@ impl From<meta::Allocation> for Allocation {
 impl Cluster {
     /// A handle for the owner of a lock or a lease.
     pub(crate) fn fenced(&self, fence: Fence) -> Cluster {
-        Cluster { client: self.client.fenced(fence), fence: Some(fence.number), ..self.clone() }
+        Cluster {
+            client: self.client.fenced(fence),
+            fence: Some(fence.number),
+            ..self.clone()
+        }
     }
 
     /// Runs a call for memory.
-    fn access<T: Send>(&self, py: Python<'_>, run: impl FnOnce(&Client) -> Result<T, Error> + Send) -> PyResult<T> {
-        call(py, || run(&self.client).map_err(|error| self.with_name(error)))
+    fn access<T: Send>(
+        &self,
+        py: Python<'_>,
+        run: impl FnOnce(&Client) -> Result<T, Error> + Send,
+    ) -> PyResult<T> {
+        call(py, || {
+            run(&self.client).map_err(|error| self.with_name(error))
+        })
     }
 
     /// Puts the name of a handle's allocation into the error that reports its end.
     fn with_name(&self, error: Error) -> Error {
-        let name = self.client.allocation().and_then(|allocation| allocation.name.as_ref());
+        let name = self
+            .client
+            .allocation()
+            .and_then(|allocation| allocation.name.as_ref());
         match (error, name) {
-            (Error::Metadata { status: status @ Status::NotFound, .. }, Some(name)) => {
-                let message = format!("{name:?} was removed or replaced after it was opened: attach it again");
+            (
+                Error::Metadata {
+                    status: status @ Status::NotFound,
+                    ..
+                },
+                Some(name),
+            ) => {
+                let message = format!(
+                    "{name:?} was removed or replaced after it was opened: attach it again"
+                );
                 Error::Metadata { status, message }
             }
             (error, _) => error,
@@ -129,19 +153,45 @@ impl Cluster {
     ) -> PyResult<()> {
         // The error of an allocation that has ended does not say which one it was.
         let with_name = |error| match counters.client.read_vec(addr, 8) {
-            Err(ended @ Error::Metadata { status: Status::NotFound, .. }) => counters.with_name(ended),
+            Err(
+                ended @ Error::Metadata {
+                    status: Status::NotFound,
+                    ..
+                },
+            ) => counters.with_name(ended),
             _ => self.with_name(error),
         };
-        call(py, || match write(&self.client, Signal { counters: &counters.client, addr }) {
-            Err(error @ Error::Metadata { status: Status::NotFound, .. }) => Err(with_name(error)),
-            result => result,
+        call(py, || {
+            match write(
+                &self.client,
+                Signal {
+                    counters: &counters.client,
+                    addr,
+                },
+            ) {
+                Err(
+                    error @ Error::Metadata {
+                        status: Status::NotFound,
+                        ..
+                    },
+                ) => Err(with_name(error)),
+                result => result,
+            }
         })
     }
 
-    /// Runs a command. If the session turns out to have ended, for example with a restore, a new one runs it.
-    fn command<T: Send>(&self, py: Python<'_>, run: impl Fn(&Session) -> Result<T, Error> + Sync) -> PyResult<T> {
+    /// Runs a command. If the session turns out to have ended, for example with a restore, a new
+    /// one runs it.
+    fn command<T: Send>(
+        &self,
+        py: Python<'_>,
+        run: impl Fn(&Session) -> Result<T, Error> + Sync,
+    ) -> PyResult<T> {
         call(py, || match run(&*self.session.current()?) {
-            Err(Error::Metadata { status: Status::NoSession, .. }) => run(&*self.session.current()?),
+            Err(Error::Metadata {
+                status: Status::NoSession,
+                ..
+            }) => run(&*self.session.current()?),
             result => result,
         })
     }
@@ -151,12 +201,15 @@ impl Cluster {
 fn named<T: Copy + ToString>(all: &[T], name: &str) -> PyResult<T> {
     let names = || all.iter().map(T::to_string).collect::<Vec<_>>().join(", ");
     let found = all.iter().find(|value| value.to_string() == name);
-    found.copied().ok_or_else(|| PyValueError::new_err(format!("{name:?} is unknown: use one of {}", names())))
+    found.copied().ok_or_else(|| {
+        PyValueError::new_err(format!("{name:?} is unknown: use one of {}", names()))
+    })
 }
 
 #[pymethods]
 impl Cluster {
-    /// Reads mcomp.cfg, or asks the seeds, which are separated by commas. The first call that needs a server connects to it.
+    /// Reads mcomp.cfg, or asks the seeds, which are separated by commas. The first call that needs
+    /// a server connects to it.
     #[new]
     fn new(
         py: Python<'_>,
@@ -165,12 +218,20 @@ impl Cluster {
         timeout: Option<f64>,
         pager_program: PathBuf,
     ) -> PyResult<Cluster> {
-        let seeds = seeds.map(parse_seeds).transpose().map_err(|error| PyValueError::new_err(error.to_string()))?;
+        let seeds = seeds
+            .map(parse_seeds)
+            .transpose()
+            .map_err(|error| PyValueError::new_err(error.to_string()))?;
         let config = py
             .detach(|| Config::of_client(seeds.unwrap_or_default(), &Search::of_process(config)))
             .map_err(|error| exception(py, "config", Outcome::Fail, &error.to_string()))?;
         for file in config.distrusted() {
-            PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &CString::new(file.to_string())?, 1)?;
+            PyErr::warn(
+                py,
+                &py.get_type::<PyRuntimeWarning>(),
+                &CString::new(file.to_string())?,
+                1,
+            )?;
         }
         let config = call(py, || ask_seeds(config, &cancellation()))?;
         let mut options = Options::from_config(&config);
@@ -186,13 +247,24 @@ impl Cluster {
         };
         let session = Arc::new(RenewedSession::new(client.clone()));
         let name = config.name().to_owned();
-        Ok(Cluster { client, settings: Arc::new(config), name, config: path, fence: None, session })
+        Ok(Cluster {
+            client,
+            settings: Arc::new(config),
+            name,
+            config: path,
+            fence: None,
+            session,
+        })
     }
 
-    /// A handle whose addresses are offsets in the allocation. Its calls fail after the allocation has ended.
+    /// A handle whose addresses are offsets in the allocation. Its calls fail after the allocation
+    /// has ended.
     fn open(&self, py: Python<'_>, allocation: &Allocation) -> PyResult<Cluster> {
         let client = call(py, || self.client.open_allocation(&allocation.0))?;
-        Ok(Cluster { client, ..self.clone() })
+        Ok(Cluster {
+            client,
+            ..self.clone()
+        })
     }
 
     /// Present size of the address space, or size of the allocation of a handle.
@@ -205,14 +277,25 @@ impl Cluster {
         }
     }
 
-    /// The server and the bytes of each part, for rows that are divided among `servers`; none stands for all.
-    fn split_rows(&self, py: Python<'_>, rows: u64, row_bytes: u64, servers: Vec<u32>) -> PyResult<Vec<(u32, u64)>> {
+    /// The server and the bytes of each part, for rows that are divided among `servers`; none
+    /// stands for all.
+    fn split_rows(
+        &self,
+        py: Python<'_>,
+        rows: u64,
+        row_bytes: u64,
+        servers: Vec<u32>,
+    ) -> PyResult<Vec<(u32, u64)>> {
         call(py, || self.client.split_rows(rows, row_bytes, &servers))
     }
 
     /// The home server of each shard, and the offset at which it ends.
     fn shard_ends(&self) -> Vec<(u32, u64)> {
-        self.client.shards().into_iter().map(|shard| (shard.server, shard.bytes.end)).collect()
+        self.client
+            .shards()
+            .into_iter()
+            .map(|shard| (shard.server, shard.bytes.end))
+            .collect()
     }
 
     /// IP address of a server.
@@ -228,10 +311,17 @@ impl Cluster {
         call(py, || self.client.local_server())
     }
 
-    fn read<'py>(&self, py: Python<'py>, addr: u64, length: usize) -> PyResult<Bound<'py, PyBytes>> {
+    fn read<'py>(
+        &self,
+        py: Python<'py>,
+        addr: u64,
+        length: usize,
+    ) -> PyResult<Bound<'py, PyBytes>> {
         // Before memory is allocated for a length that cannot be right.
         call(py, || self.client.range(addr, length as u64))?;
-        PyBytes::new_with(py, length, |bytes| self.access(py, |client| client.read_at(addr, bytes)))
+        PyBytes::new_with(py, length, |bytes| {
+            self.access(py, |client| client.read_at(addr, bytes))
+        })
     }
 
     /// Reads as many bytes as `into` has. It may be a mapping of the same bytes.
@@ -248,28 +338,43 @@ impl Cluster {
         self.access(py, |client| client.write_at(addr, bytes))
     }
 
-    /// Whether `buffer` lies in a mapping. It may then overlap the memory, and must be copied in one call.
+    /// Whether `buffer` lies in a mapping. It may then overlap the memory, and must be copied in
+    /// one call.
     #[staticmethod]
     fn is_mapped(buffer: &Bound<'_, PyAny>) -> PyResult<bool> {
         Ok(mcomp_client::mapped_address(Buffer::readable(buffer)?.bytes().as_ptr()).is_some())
     }
 
-    /// Reads `length` bytes from each offset into `into`, one run after the other. `offsets` is a buffer of uint64.
-    fn gather(&self, py: Python<'_>, offsets: Offsets, length: usize, into: &Bound<'_, PyAny>) -> PyResult<()> {
+    /// Reads `length` bytes from each offset into `into`, one run after the other. `offsets` is a
+    /// buffer of uint64.
+    fn gather(
+        &self,
+        py: Python<'_>,
+        offsets: Offsets,
+        length: usize,
+        into: &Bound<'_, PyAny>,
+    ) -> PyResult<()> {
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
         self.access(py, |client| client.gather(&offsets.0, length, bytes))
     }
 
-    /// Writes `length` bytes of `data` to each offset, one run after the other. `offsets` is a buffer of uint64.
-    fn scatter(&self, py: Python<'_>, offsets: Offsets, length: usize, data: &Bound<'_, PyAny>) -> PyResult<()> {
+    /// Writes `length` bytes of `data` to each offset, one run after the other. `offsets` is a
+    /// buffer of uint64.
+    fn scatter(
+        &self,
+        py: Python<'_>,
+        offsets: Offsets,
+        length: usize,
+        data: &Bound<'_, PyAny>,
+    ) -> PyResult<()> {
         let buffer = Buffer::readable(data)?;
         let bytes = buffer.bytes();
         self.access(py, |client| client.scatter(&offsets.0, length, bytes))
     }
 
-    /// Like `scatter`, but the servers combine each element with that of `data`. `op` is "add", "min" or "max", and `dtype` a
-    /// code of NumPy such as "f4".
+    /// Like `scatter`, but the servers combine each element with that of `data`. `op` is "add",
+    /// "min" or "max", and `dtype` a code of NumPy such as "f4".
     fn accumulate(
         &self,
         py: Python<'_>,
@@ -283,15 +388,32 @@ impl Cluster {
         let element = named(ElementType::ALL, dtype)?;
         let buffer = Buffer::readable(data)?;
         let bytes = buffer.bytes();
-        self.access(py, |client| client.accumulate_runs(op, element, &offsets.0, length, bytes))
+        self.access(py, |client| {
+            client.accumulate_runs(op, element, &offsets.0, length, bytes)
+        })
     }
 
     /// Maps the allocation of a handle into the process, or `length` bytes of it.
     #[pyo3(signature = (is_read_only, addr=0, length=None))]
-    fn map(&self, py: Python<'_>, is_read_only: bool, addr: u64, length: Option<u64>) -> PyResult<Mapping> {
-        let map_range = if is_read_only { Client::map_range_read_only } else { Client::map_range };
-        let mapping =
-            self.access(py, |client| map_range(client, addr, length.map_or_else(|| client.present_size(), Ok)?))?;
+    fn map(
+        &self,
+        py: Python<'_>,
+        is_read_only: bool,
+        addr: u64,
+        length: Option<u64>,
+    ) -> PyResult<Mapping> {
+        let map_range = if is_read_only {
+            Client::map_range_read_only
+        } else {
+            Client::map_range
+        };
+        let mapping = self.access(py, |client| {
+            map_range(
+                client,
+                addr,
+                length.map_or_else(|| client.present_size(), Ok)?,
+            )
+        })?;
         // The warning may raise, and the drop must release the interpreter lock then.
         let userfault = mapping.userfault_level();
         let mapping = Mapping::new(mapping);
@@ -304,7 +426,8 @@ impl Cluster {
 
     /// Fetches bytes in release mode.
     fn map_release(&self, py: Python<'_>, addr: u64, length: u64) -> PyResult<ReleaseMapping> {
-        self.access(py, |client| client.map_release_range(addr, length)).map(ReleaseMapping)
+        self.access(py, |client| client.map_release_range(addr, length))
+            .map(ReleaseMapping)
     }
 
     /// CRC-32 of the bytes. The servers compute it.
@@ -321,13 +444,27 @@ impl Cluster {
         self.access(py, |client| client.fetch_add(addr, delta))
     }
 
-    /// Stores `new` in 8 bytes if they contain `expected`. Returns whether they did, and the value before.
-    fn compare_exchange(&self, py: Python<'_>, addr: u64, expected: u64, new: u64) -> PyResult<(bool, u64)> {
-        self.access(py, |client| client.compare_exchange(addr, expected, new)).map(|done| (done.swapped, done.previous))
+    /// Stores `new` in 8 bytes if they contain `expected`. Returns whether they did, and the value
+    /// before.
+    fn compare_exchange(
+        &self,
+        py: Python<'_>,
+        addr: u64,
+        expected: u64,
+        new: u64,
+    ) -> PyResult<(bool, u64)> {
+        self.access(py, |client| client.compare_exchange(addr, expected, new))
+            .map(|done| (done.swapped, done.previous))
     }
 
     /// Waits until 8 bytes differ from `seen`, and returns them; `None` after `timeout` seconds.
-    fn wait(&self, py: Python<'_>, addr: u64, seen: u64, timeout: Option<f64>) -> PyResult<Option<u64>> {
+    fn wait(
+        &self,
+        py: Python<'_>,
+        addr: u64,
+        seen: u64,
+        timeout: Option<f64>,
+    ) -> PyResult<Option<u64>> {
         let timeout = time_limit(timeout)?;
         self.access(py, |client| client.wait(addr, seen, timeout))
     }
@@ -336,8 +473,15 @@ impl Cluster {
         self.access(py, |client| client.notify(addr))
     }
 
-    /// Waits until `parties` callers have arrived at 8 bytes, at most for `timeout` seconds. Returns the number of the round.
-    fn barrier_at(&self, py: Python<'_>, addr: u64, parties: u32, timeout: Option<f64>) -> PyResult<u64> {
+    /// Waits until `parties` callers have arrived at 8 bytes, at most for `timeout` seconds.
+    /// Returns the number of the round.
+    fn barrier_at(
+        &self,
+        py: Python<'_>,
+        addr: u64,
+        parties: u32,
+        timeout: Option<f64>,
+    ) -> PyResult<u64> {
         let timeout = time_limit(timeout)?;
         self.access(py, |client| client.barrier(addr, parties)?.wait(timeout))
     }
@@ -352,7 +496,9 @@ impl Cluster {
     ) -> PyResult<()> {
         let buffer = Buffer::readable(data)?;
         let bytes = buffer.bytes();
-        self.signal(py, (signal.0.get(), signal.1), |client, signal| client.write_and_signal(addr, bytes, signal))
+        self.signal(py, (signal.0.get(), signal.1), |client, signal| {
+            client.write_and_signal(addr, bytes, signal)
+        })
     }
 
     /// Like `scatter`, with the signal of `write_and_signal`.
@@ -367,7 +513,9 @@ impl Cluster {
         let buffer = Buffer::readable(data)?;
         let bytes = buffer.bytes();
         let counter = (signal.0.get(), signal.1);
-        self.signal(py, counter, |client, signal| client.scatter_and_signal(&offsets.0, length, bytes, signal))
+        self.signal(py, counter, |client, signal| {
+            client.scatter_and_signal(&offsets.0, length, bytes, signal)
+        })
     }
 
     /// Sends items together. Returns the value or the exception of each.
@@ -379,7 +527,11 @@ impl Cluster {
                 "read" => batch.read(*addr, operand.extract()?),
                 "write" => batch.write(*addr, operand.extract::<&[u8]>()?),
                 "add" => batch.atomic(*addr, AtomicOp::Add, operand.extract()?),
-                _ => return Err(PyValueError::new_err(format!("a batch has no operation {operation:?}"))),
+                _ => {
+                    return Err(PyValueError::new_err(format!(
+                        "a batch has no operation {operation:?}"
+                    )));
+                }
             };
         }
         let to_python = |(result, (_, handle, ..)): (_, &BatchItem<'_>)| match result {
@@ -388,10 +540,15 @@ impl Cluster {
             Ok(_) => Ok(py.None()),
             Err(error) => exception_of(py, &handle.get().with_name(error)).into_py_any(py),
         };
-        call(py, || Ok(batch.run()))?.into_iter().zip(&items).map(to_python).collect()
+        call(py, || Ok(batch.run()))?
+            .into_iter()
+            .zip(&items)
+            .map(to_python)
+            .collect()
     }
 
-    /// Allocates zeros. An ephemeral allocation ends with the session of this process, unless it is published.
+    /// Allocates zeros. An ephemeral allocation ends with the session of this process, unless it is
+    /// published.
     #[pyo3(signature = (size, name, labels, is_ephemeral, parts = Vec::new()))]
     fn allocate(
         &self,
@@ -402,8 +559,16 @@ impl Cluster {
         is_ephemeral: bool,
         parts: Vec<(u32, u64)>,
     ) -> PyResult<Allocation> {
-        labels.extend(is_ephemeral.then(|| (meta::EPHEMERAL.0.to_owned(), meta::EPHEMERAL.1.to_owned())));
-        let spec = AllocationSpec { size, name, labels, parts, ..AllocationSpec::default() };
+        labels.extend(
+            is_ephemeral.then(|| (meta::EPHEMERAL.0.to_owned(), meta::EPHEMERAL.1.to_owned())),
+        );
+        let spec = AllocationSpec {
+            size,
+            name,
+            labels,
+            parts,
+            ..AllocationSpec::default()
+        };
         let allocation = self.command(py, |session| session.allocate(spec.clone()))?;
         // The interpreter would run a pending handler before the caller has the result.
         if let Err(exception) = py.check_signals() {
@@ -413,7 +578,8 @@ impl Cluster {
         Ok(Allocation(allocation))
     }
 
-    /// Gives a name and labels to an allocation. An allocation that `replace` allows loses the name at the same instant.
+    /// Gives a name and labels to an allocation. An allocation that `replace` allows loses the name
+    /// at the same instant.
     fn publish(
         &self,
         py: Python<'_>,
@@ -427,27 +593,36 @@ impl Cluster {
             Err(_) if replace.is_truthy()? => Replaces::Anything,
             Err(_) => Replaces::Nothing,
         };
-        call(py, || self.session.current()?.publish(&allocation.0, name, labels, replaces)).map(Allocation::from)
+        call(py, || {
+            self.session
+                .current()?
+                .publish(&allocation.0, name, labels, replaces)
+        })
+        .map(Allocation::from)
     }
 
-    /// Frees the unpublished allocations of this process that have the label, now or as soon as the servers reply.
+    /// Frees the unpublished allocations of this process that have the label, now or as soon as the
+    /// servers reply.
     fn discard(&self, py: Python<'_>, label: (String, String)) {
         py.detach(|| self.session.discard(label));
     }
 
     /// Moves an allocation to the name `target`, and frees the one that had this name.
     fn rename(&self, py: Python<'_>, source: &str, target: &str) -> PyResult<()> {
-        self.command(py, |session| session.rename(source, target)).map(drop)
+        self.command(py, |session| session.rename(source, target))
+            .map(drop)
     }
 
     /// Frees the allocation that has the name.
     fn free_named(&self, py: Python<'_>, name: &str) -> PyResult<()> {
-        self.command(py, |session| session.free_named(name)).map(drop)
+        self.command(py, |session| session.free_named(name))
+            .map(drop)
     }
 
     /// Frees an allocation if it still has this generation.
     fn free(&self, py: Python<'_>, addr: u64, generation: u64) -> PyResult<()> {
-        self.command(py, |session| session.free(addr, Some(generation))).map(drop)
+        self.command(py, |session| session.free(addr, Some(generation)))
+            .map(drop)
     }
 
     /// The allocation that has the name, if any.
@@ -474,7 +649,8 @@ impl Cluster {
         Ok(Lock::new(lock, slf.clone().unbind()))
     }
 
-    /// Waits until `parties` callers have arrived, at most for `wait` seconds. Returns the id of the round.
+    /// Waits until `parties` callers have arrived, at most for `wait` seconds. Returns the id of
+    /// the round.
     fn barrier(&self, py: Python<'_>, name: &str, parties: u32, wait: f64) -> PyResult<u64> {
         let wait = duration(wait)?;
         self.command(py, |session| session.barrier(name, parties, wait))
@@ -488,7 +664,9 @@ impl Cluster {
     /// The status of each server as JSON, or its error.
     fn status(&self, py: Python<'_>) -> PyResult<Vec<(bool, String)>> {
         let statuses = call(py, || Ok(self.client.statuses()))?;
-        let text = |status| serde_json::to_string(status).map_err(|error| PyValueError::new_err(error.to_string()));
+        let text = |status| {
+            serde_json::to_string(status).map_err(|error| PyValueError::new_err(error.to_string()))
+        };
         let each = statuses.iter().map(|status| match status {
             Ok(status) => Ok((true, text(status)?)),
             Err(error) => Ok((false, error.to_string())),

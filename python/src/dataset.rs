@@ -32,9 +32,15 @@ pub(crate) struct Created {
 
 /// Makes a full snapshot. `progress` gets the bytes saved so far, and in total.
 #[pyfunction]
-pub(crate) fn create_snapshot(py: Python<'_>, cluster: &Cluster, progress: Py<PyAny>) -> PyResult<Created> {
+pub(crate) fn create_snapshot(
+    py: Python<'_>,
+    cluster: &Cluster,
+    progress: Py<PyAny>,
+) -> PyResult<Created> {
     let (master, created) = call(py, || {
-        create_cancellable(&cluster.settings, false, &cancellation(), &mut |at| report(&progress, at.done, at.total))
+        create_cancellable(&cluster.settings, false, &cancellation(), &mut |at| {
+            report(&progress, at.done, at.total)
+        })
     })?;
     Ok(Created {
         path: created.path.into(),
@@ -53,15 +59,26 @@ impl Dataset {
         call(py, || mcomp_snapshot::Dataset::of(Chain::open(path)?)).map(Dataset)
     }
 
-    /// Checks the signatures with the secret of `cluster`, or else with that of the default mcomp.cfg, if there is one.
-    fn authenticate(&self, py: Python<'_>, cluster: Option<&Cluster>, unsigned: bool) -> PyResult<()> {
+    /// Checks the signatures with the secret of `cluster`, or else with that of the default
+    /// mcomp.cfg, if there is one.
+    fn authenticate(
+        &self,
+        py: Python<'_>,
+        cluster: Option<&Cluster>,
+        unsigned: bool,
+    ) -> PyResult<()> {
         call(py, || {
-            let keys = match cluster.map_or_else(default_keys, |cluster| file_keys(&cluster.settings)) {
-                Ok(keys) => keys,
-                Err(_) if unsigned => None,
-                Err(error) => return Err(unchecked(self.0.path(), &error).into()),
+            let keys =
+                match cluster.map_or_else(default_keys, |cluster| file_keys(&cluster.settings)) {
+                    Ok(keys) => keys,
+                    Err(_) if unsigned => None,
+                    Err(error) => return Err(unchecked(self.0.path(), &error).into()),
+                };
+            let unsigned = if unsigned {
+                Unsigned::Accept
+            } else {
+                Unsigned::Reject
             };
-            let unsigned = if unsigned { Unsigned::Accept } else { Unsigned::Reject };
             self.0.chain().authenticate(keys.as_ref(), unsigned)?;
             Ok(())
         })
@@ -89,11 +106,20 @@ impl Dataset {
 
     /// The allocation that had the name. Its addresses are those of the snapshot.
     fn find(&self, py: Python<'_>, name: &str) -> PyResult<Allocation> {
-        self.0.find(name).map(|found| found.clone().into()).map_err(|error| exception_of(py, &error))
+        self.0
+            .find(name)
+            .map(|found| found.clone().into())
+            .map_err(|error| exception_of(py, &error))
     }
 
     /// Reads as many bytes of a name as `into` has.
-    fn read_into(&self, py: Python<'_>, name: &str, offset: u64, into: &Bound<'_, PyAny>) -> PyResult<()> {
+    fn read_into(
+        &self,
+        py: Python<'_>,
+        name: &str,
+        offset: u64,
+        into: &Bound<'_, PyAny>,
+    ) -> PyResult<()> {
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
         call(py, || self.0.read_at(name, offset, bytes))
@@ -110,10 +136,14 @@ impl Dataset {
     ) -> PyResult<()> {
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
-        call(py, || self.0.gather(name, &offsets.0, length, bytes, &cancellation()))
+        call(py, || {
+            self.0
+                .gather(name, &offsets.0, length, bytes, &cancellation())
+        })
     }
 
-    /// Restores the names with a prefix, and returns their new names. `progress` gets the bytes so far, and in total.
+    /// Restores the names with a prefix, and returns their new names. `progress` gets the bytes so
+    /// far, and in total.
     fn restore(
         &self,
         py: Python<'_>,
@@ -125,7 +155,12 @@ impl Dataset {
         call(py, || {
             let restore = PrefixRestore::prepare(&self.0, prefix, to)?;
             let mut progress = |done, total| report(&progress, done, total);
-            restore.run(&cluster.client, &cluster.session, &cancellation(), &mut progress)?;
+            restore.run(
+                &cluster.client,
+                &cluster.session,
+                &cancellation(),
+                &mut progress,
+            )?;
             Ok(restore.names().map(str::to_owned).collect())
         })
     }
@@ -141,31 +176,50 @@ fn default_keys() -> Result<Option<FileKeys>, SnapshotError> {
 }
 
 fn unchecked(path: &Path, error: &SnapshotError) -> FileError {
-    FileError::Unproved { path: path.to_owned(), why: format!("its signature cannot be checked: {error}") }
+    FileError::Unproved {
+        path: path.to_owned(),
+        why: format!("its signature cannot be checked: {error}"),
+    }
 }
 
-fn call<T: Send>(py: Python<'_>, run: impl FnOnce() -> Result<T, SnapshotError> + Send) -> PyResult<T> {
+fn call<T: Send>(
+    py: Python<'_>,
+    run: impl FnOnce() -> Result<T, SnapshotError> + Send,
+) -> PyResult<T> {
     call_with(py, run, exception_of)
 }
 
 /// The exception for an error. Advice about flags of the command becomes advice for Python.
 fn exception_of(py: Python<'_>, error: &SnapshotError) -> PyErr {
-    let outcome = if error.outcome_unknown() { Outcome::Unknown } else { Outcome::Fail };
+    let outcome = if error.outcome_unknown() {
+        Outcome::Unknown
+    } else {
+        Outcome::Fail
+    };
     let message = match error {
         SnapshotError::File(FileError::Unproved { path, why }) => format!(
-            "{} is not accepted: {why}; use open_snapshot(path, unsigned=True) if you trust its origin",
+            "{} is not accepted: {why}; use open_snapshot(path, unsigned=True) if you trust its \
+             origin",
             path.display()
         ),
         SnapshotError::File(FileError::Poisoned { path, first, .. }) => format!(
-            "the block at {first:#x} of {} was torn or lost at the cut: use another snapshot, or accept its older bytes \
-             with `mcomp restore --prefix PREFIX --accept-loss`",
+            "the block at {first:#x} of {} was torn or lost at the cut: use another snapshot, or \
+             accept its older bytes with `mcomp restore --prefix PREFIX --accept-loss`",
             path.display()
         ),
         error => error.to_string(),
     };
     let kind = match error {
-        SnapshotError::File(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => "not_found",
-        SnapshotError::File(FileError::Io { source, .. }) if source.kind() == ErrorKind::PermissionDenied => "denied",
+        SnapshotError::File(FileError::Io { source, .. })
+            if source.kind() == ErrorKind::NotFound =>
+        {
+            "not_found"
+        }
+        SnapshotError::File(FileError::Io { source, .. })
+            if source.kind() == ErrorKind::PermissionDenied =>
+        {
+            "denied"
+        }
         error => error.kind(),
     };
     exception(py, kind, outcome, &message)

@@ -10,7 +10,8 @@ use pyo3::prelude::*;
 /// State of a thread in the extension.
 #[derive(Default)]
 enum CallState {
-    /// No call of Python. Threads of the client library stay in this state, and never ask the interpreter.
+    /// No call of Python. Threads of the client library stay in this state, and never ask the
+    /// interpreter.
     #[default]
     None,
     Running,
@@ -28,7 +29,10 @@ pub(crate) fn cancellation() -> Cancellation {
 }
 
 /// Runs a call without the global interpreter lock.
-pub(crate) fn call<T: Send>(py: Python<'_>, run: impl FnOnce() -> Result<T, Error> + Send) -> PyResult<T> {
+pub(crate) fn call<T: Send>(
+    py: Python<'_>,
+    run: impl FnOnce() -> Result<T, Error> + Send,
+) -> PyResult<T> {
     call_with(py, run, exception_of)
 }
 
@@ -41,18 +45,21 @@ pub(crate) fn call_with<T: Send, E: Send>(
     let outer = CALL.replace(CallState::Running);
     let result = py.detach(run);
     match CALL.replace(outer) {
-        // The handler has run, so its exception is raised even if the call has ended in another way.
+        // The handler has run, so its exception is raised even if the call has ended in another
+        // way.
         CallState::Interrupted(exception) => Err(exception),
         _ => result.map_err(|error| exception_of(py, &error)),
     }
 }
 
-/// Passes the progress of a call to a function of Python. Its exception cancels the call, because it may be that of Ctrl-C.
+/// Passes the progress of a call to a function of Python. Its exception cancels the call, because
+/// it may be that of Ctrl-C.
 pub(crate) fn report(progress: &Py<PyAny>, done: u64, total: u64) {
     run_in_call(|py| progress.call1(py, (done, total)).map(drop));
 }
 
-/// Runs code of the interpreter during a call, unless the call is interrupted. Returns whether it is interrupted afterwards.
+/// Runs code of the interpreter during a call, unless the call is interrupted. Returns whether it
+/// is interrupted afterwards.
 fn run_in_call(run: impl FnOnce(Python<'_>) -> PyResult<()>) -> bool {
     // The code may make calls itself. So the state is not borrowed while it runs.
     let state = match CALL.take() {
@@ -75,8 +82,9 @@ pub(crate) fn exception_of(py: Python<'_>, error: &Error) -> PyErr {
 /// The exception for an error of this kind. `mcomp._errors` has the classes.
 pub(crate) fn exception(py: Python<'_>, kind: &str, outcome: Outcome, message: &str) -> PyErr {
     let is_unknown = outcome == Outcome::Unknown;
-    let made =
-        py.import("mcomp._errors").and_then(|errors| errors.call_method1("of_library", (kind, message, is_unknown)));
+    let made = py
+        .import("mcomp._errors")
+        .and_then(|errors| errors.call_method1("of_library", (kind, message, is_unknown)));
     made.map_or_else(|error| error, PyErr::from_value)
 }
 
@@ -84,8 +92,9 @@ pub(crate) fn exception(py: Python<'_>, kind: &str, outcome: Outcome, message: &
 pub(crate) fn duration(seconds: f64) -> PyResult<Duration> {
     // Infinity is a valid time to wait.
     let longest = Duration::from_secs(u64::from(u32::MAX));
-    Duration::try_from_secs_f64(seconds.clamp(f64::MIN, longest.as_secs_f64()))
-        .map_err(|_| PyValueError::new_err(format!("{seconds} is not a time: give seconds, at least 0")))
+    Duration::try_from_secs_f64(seconds.clamp(f64::MIN, longest.as_secs_f64())).map_err(|_| {
+        PyValueError::new_err(format!("{seconds} is not a time: give seconds, at least 0"))
+    })
 }
 
 /// Like [`duration`]. `None` is no limit.

@@ -1,8 +1,11 @@
-//! A subclass of `numpy.ndarray` whose indexing gives views of the same class, and copies of the plain class.
+//! A subclass of `numpy.ndarray` whose indexing gives views of the same class, and copies of the
+//! plain class.
 //!
-//! A method `__getitem__` in Python would triple the time of each access to an element. So this class has a slot in C.
+//! A method `__getitem__` in Python would triple the time of each access to an element. So this
+//! class has a slot in C.
 //
-// UNSAFETY: PyO3 cannot extend a class that is known only at run time. This extension must not import NumPy before its use.
+// UNSAFETY: PyO3 cannot extend a class that is known only at run time. This extension must not
+// import NumPy before its use.
 
 use std::ffi::c_void;
 use std::ptr;
@@ -20,17 +23,33 @@ static BASE: PyOnceLock<(Py<PyType>, ffi::binaryfunc)> = PyOnceLock::new();
 #[pyfunction]
 pub(crate) fn plain_copies<'py>(ndarray: &Bound<'py, PyType>) -> PyResult<Bound<'py, PyAny>> {
     let py = ndarray.py();
-    // SAFETY: `ndarray` is a class. This slot is NULL or a binary function, and `Option` has the same layout.
+    // SAFETY: `ndarray` is a class. This slot is NULL or a binary function, and `Option` has the
+    // same layout.
     let inherited = unsafe {
         let slot = ffi::PyType_GetSlot(ndarray.as_type_ptr(), ffi::Py_mp_subscript);
         std::mem::transmute::<*mut c_void, Option<ffi::binaryfunc>>(slot)
     };
     let inherited = inherited.ok_or_else(|| PyTypeError::new_err("the class has no indexing"))?;
-    if !BASE.get_or_init(py, || (ndarray.clone().unbind(), inherited)).0.is(ndarray) {
-        return Err(PyTypeError::new_err("NumPy was imported twice: restart the interpreter"));
+    if !BASE
+        .get_or_init(py, || (ndarray.clone().unbind(), inherited))
+        .0
+        .is(ndarray)
+    {
+        return Err(PyTypeError::new_err(
+            "NumPy was imported twice: restart the interpreter",
+        ));
     }
-    let own = ffi::PyType_Slot { slot: ffi::Py_mp_subscript, pfunc: subscript as *mut c_void };
-    let mut slots = [own, ffi::PyType_Slot { slot: 0, pfunc: ptr::null_mut() }];
+    let own = ffi::PyType_Slot {
+        slot: ffi::Py_mp_subscript,
+        pfunc: subscript as *mut c_void,
+    };
+    let mut slots = [
+        own,
+        ffi::PyType_Slot {
+            slot: 0,
+            pfunc: ptr::null_mut(),
+        },
+    ];
     let mut spec = ffi::PyType_Spec {
         name: c"mcomp._core.PlainCopies".as_ptr(),
         basicsize: 0,
@@ -39,15 +58,24 @@ pub(crate) fn plain_copies<'py>(ndarray: &Bound<'py, PyType>) -> PyResult<Bound<
         slots: slots.as_mut_ptr(),
     };
     let bases = PyTuple::new(py, [ndarray])?;
-    // SAFETY: the slots end with a zero, the name is static, and the interpreter copies the rest of `spec`.
-    unsafe { Bound::from_owned_ptr_or_err(py, ffi::PyType_FromSpecWithBases(&raw mut spec, bases.as_ptr())) }
+    // SAFETY: the slots end with a zero, the name is static, and the interpreter copies the rest of
+    // `spec`.
+    unsafe {
+        Bound::from_owned_ptr_or_err(
+            py,
+            ffi::PyType_FromSpecWithBases(&raw mut spec, bases.as_ptr()),
+        )
+    }
 }
 
 /// The slot for `array[index]`.
 ///
 /// # Safety
 /// The interpreter calls this with its lock, an instance of the subclass and a valid index.
-unsafe extern "C" fn subscript(array: *mut ffi::PyObject, index: *mut ffi::PyObject) -> *mut ffi::PyObject {
+unsafe extern "C" fn subscript(
+    array: *mut ffi::PyObject,
+    index: *mut ffi::PyObject,
+) -> *mut ffi::PyObject {
     // SAFETY: the caller has the lock.
     let py = unsafe { Python::assume_attached() };
     let (ndarray, inherited) = BASE.get(py).expect("set before the class exists");
@@ -59,14 +87,19 @@ unsafe extern "C" fn subscript(array: *mut ffi::PyObject, index: *mut ffi::PyObj
         }
         Bound::from_owned_ptr(py, found)
     };
-    plain_unless_view(found, ndarray).map(Bound::into_ptr).unwrap_or_else(|error| {
-        error.restore(py);
-        ptr::null_mut()
-    })
+    plain_unless_view(found, ndarray)
+        .map(Bound::into_ptr)
+        .unwrap_or_else(|error| {
+            error.restore(py);
+            ptr::null_mut()
+        })
 }
 
 /// The base of a view has the class of the view. A copy has a plain base, or none.
-fn plain_unless_view<'py>(found: Bound<'py, PyAny>, ndarray: &Py<PyType>) -> PyResult<Bound<'py, PyAny>> {
+fn plain_unless_view<'py>(
+    found: Bound<'py, PyAny>,
+    ndarray: &Py<PyType>,
+) -> PyResult<Bound<'py, PyAny>> {
     let py = found.py();
     if found.getattr(intern!(py, "base"))?.get_type_ptr() == found.get_type_ptr() {
         return Ok(found);

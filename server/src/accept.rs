@@ -5,7 +5,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mcomp_net::{AcceptError, Accepted, ConnectionHandler, Listener, PeerOrigin, Phase, RejectionCause, Stream};
+use mcomp_net::{
+    AcceptError, Accepted, ConnectionHandler, Listener, PeerOrigin, Phase, RejectionCause, Stream,
+};
 
 use crate::connection::ServedConnection;
 use crate::connections::ConnectionGuard;
@@ -25,22 +27,45 @@ struct ServerHandler {
 impl ConnectionHandler for ServerHandler {
     type Permit = ConnectionGuard;
 
-    fn admit(&self, stream: Stream, origin: PeerOrigin) -> Result<Accepted<ConnectionGuard>, AcceptError> {
-        let permit = self.context.connections.enter(origin, &self.context.watchdog)?;
-        let watch = self.context.watchdog.watch(&stream, origin, Phase::Handshake);
-        Ok(Accepted { stream, watch, permit })
+    fn admit(
+        &self,
+        stream: Stream,
+        origin: PeerOrigin,
+    ) -> Result<Accepted<ConnectionGuard>, AcceptError> {
+        let permit = self
+            .context
+            .connections
+            .enter(origin, &self.context.watchdog)?;
+        let watch = self
+            .context
+            .watchdog
+            .watch(&stream, origin, Phase::Handshake);
+        Ok(Accepted {
+            stream,
+            watch,
+            permit,
+        })
     }
 
-    fn serve(&self, Accepted { stream, watch, permit }: Accepted<ConnectionGuard>) -> Result<(), AcceptError> {
+    fn serve(
+        &self,
+        Accepted {
+            stream,
+            watch,
+            permit,
+        }: Accepted<ConnectionGuard>,
+    ) -> Result<(), AcceptError> {
         // A stop shuts down all watched connections. This one may have been too late for that.
         if self.context.is_stopping() {
             return Ok(());
         }
         let context = Arc::clone(&self.context);
-        // Made on its own thread: dropping a `ServedConnection` shuts the socket down, and without a thread the peer
-        // could not get the reason.
+        // Made on its own thread: dropping a `ServedConnection` shuts the socket down, and without
+        // a thread the peer could not get the reason.
         let serve = move || ServedConnection::new(stream, permit, watch, context).run();
-        self.pool.serve(Box::new(serve)).map_err(AcceptError::Thread)
+        self.pool
+            .serve(Box::new(serve))
+            .map_err(AcceptError::Thread)
     }
 
     fn rejected(&self, error: &AcceptError) -> String {
@@ -48,7 +73,9 @@ impl ConnectionHandler for ServerHandler {
     }
 
     fn timed_out(&self) {
-        self.context.counters.count_cause(RejectionCause::HandshakeTimeout);
+        self.context
+            .counters
+            .count_cause(RejectionCause::HandshakeTimeout);
     }
 
     fn pause(&self, duration: Duration) {
@@ -75,9 +102,14 @@ mod tests {
         let mut running = Running::start();
         assert!(running.server.stop());
         let context = Arc::clone(&running.server.context);
-        let handler = ServerHandler { context, pool: ThreadPool::new(|_, _| panic!("it needs no thread")) };
+        let handler = ServerHandler {
+            context,
+            pool: ThreadPool::new(|_, _| panic!("it needs no thread")),
+        };
         let (_peer, stream) = UnixStream::pair().unwrap();
-        handler.serve(handler.admit(stream.into(), PeerOrigin::User(0)).unwrap()).unwrap();
+        handler
+            .serve(handler.admit(stream.into(), PeerOrigin::User(0)).unwrap())
+            .unwrap();
         assert_eq!(handler.context.connections.count(), 0);
     }
 
@@ -90,11 +122,19 @@ mod tests {
         });
         for count in 1..=3 {
             let error = running.connect(Uuid::nil()).unwrap_err();
-            let ConnectError::Rejected { status, message, .. } = error else { panic!("no reason: {error}") };
+            let ConnectError::Rejected {
+                status, message, ..
+            } = error
+            else {
+                panic!("no reason: {error}")
+            };
             assert_eq!(status, Status::Busy);
             assert!(message.contains("cannot start another thread"), "{message}");
             let status = running.server.status();
-            assert_eq!((status.connections, status.counters.rejected["threads"]), (0, count));
+            assert_eq!(
+                (status.connections, status.counters.rejected["threads"]),
+                (0, count)
+            );
         }
     }
 }

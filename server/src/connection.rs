@@ -1,12 +1,16 @@
-//! One connection. Its thread receives a burst of requests, executes them, and sends the replies in one write.
+//! One connection. Its thread receives a burst of requests, executes them, and sends the replies in
+//! one write.
 //!
 //! - `handshake` authenticates the peer and agrees on features.
-//! - `data` executes data requests on the memory, `wait` sleeps until a word changes, `control` executes all other requests.
+//! - `data` executes data requests on the memory, `wait` sleeps until a word changes, `control`
+//!   executes all other requests.
 //! - `pager` serves the pagers of other machines.
-//! - `deferred_write` and `pipelined_write` are for replicated memory, `zero_copy` for large transfers on one machine.
+//! - `deferred_write` and `pipelined_write` are for replicated memory, `zero_copy` for large
+//!   transfers on one machine.
 //!
-//! Replies leave in the order of the requests. Some are sent by another thread ([`crate::session::deferred_reply`]). After an
-//! invalid frame, the server sends an error and closes the connection.
+//! Replies leave in the order of the requests. Some are sent by another thread
+//! ([`crate::session::deferred_reply`]). After an invalid frame, the server sends an error and
+//! closes the connection.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -15,8 +19,8 @@ use std::time::Instant;
 use mcomp_net::auth::MAC_LEN;
 use mcomp_net::tls::is_tls;
 use mcomp_net::{
-    BusyPollSocket, FrameEncoder, Phase, ReceiveBuffer, ReceivedFrame, Rejection, RejectionCause, SocketState, Stream,
-    UnprovenBytes, Watch,
+    BusyPollSocket, FrameEncoder, Phase, ReceiveBuffer, ReceivedFrame, Rejection, RejectionCause,
+    SocketState, Stream, UnprovenBytes, Watch,
 };
 use mcomp_pager::PagerLink;
 use mcomp_shm::Staging;
@@ -71,14 +75,16 @@ pub(crate) struct ServedConnection {
     out: SendBuffer,
     watch: Watch,
     counters: ConnectionCounters,
-    /// Share of the budget for the buffers into which requests are received. `out` has a share of its own.
+    /// Share of the budget for the buffers into which requests are received. `out` has a share of
+    /// its own.
     share: BudgetShare,
     session_id: Option<Uuid>,
     replies: ReplyCache,
     /// Number of the session's progress record.
     progress_record: Option<u32>,
     said_goodbye: bool,
-    /// Time at which the wait for a generation or a fencing token has failed, because this server could not catch up.
+    /// Time at which the wait for a generation or a fencing token has failed, because this server
+    /// could not catch up.
     late_at: Option<Instant>,
     /// The server that has opened the connection, as the server at its address has confirmed.
     identified: Option<self::control::Identified>,
@@ -100,14 +106,15 @@ pub(crate) struct ServedConnection {
     /// Number of servers in the peer's mcomp.cfg, or 0.
     listed: u32,
     encoder: FrameEncoder,
-    /// Set while another thread sends the reply to the last request, which had this header. That thread then has
-    /// `encoder`.
+    /// Set while another thread sends the reply to the last request, which had this header. That
+    /// thread then has `encoder`.
     lent: Option<(Arc<LentEncoder>, Header)>,
-    /// Large writes in progress. While there are some, no encoder is lent, and `out` has no reply to a later request.
+    /// Large writes in progress. While there are some, no encoder is lent, and `out` has no reply
+    /// to a later request.
     pipelined: PipelinedWrites,
     unproven_bytes: UnprovenBytes,
-    // Dropped in this order: a stopped server waits for the last permit, which is in `guard`, and then needs its
-    // segment.
+    // Dropped in this order: a stopped server waits for the last permit, which is in `guard`, and
+    // then needs its segment.
     context: Arc<ServerContext>,
     guard: ConnectionGuard,
 }
@@ -153,7 +160,10 @@ impl ServedConnection {
 
     /// Serves the peer until it leaves, sends an invalid frame, or is too slow.
     pub(crate) fn run(mut self) {
-        let Err(end) = self.secure().and_then(|()| self.shake_hands()).and_then(|()| self.serve());
+        let Err(end) = self
+            .secure()
+            .and_then(|()| self.shake_hands())
+            .and_then(|()| self.serve());
         // The connection counts as busy until all its operations have ended.
         self.collect_replies();
         self.context.counters.add(&mut self.counters);
@@ -168,8 +178,8 @@ impl ServedConnection {
     }
 
     fn serve(&mut self) -> Result<std::convert::Infallible, ConnectionEnd> {
-        // Whether the watchdog times an incomplete frame, or the next fragment of a message. The time starts with the
-        // first byte and is never extended.
+        // Whether the watchdog times an incomplete frame, or the next fragment of a message. The
+        // time starts with the first byte and is never extended.
         let mut is_timed = false;
         loop {
             while let Some(frame) = self.next_frame()? {
@@ -221,8 +231,8 @@ impl ServedConnection {
         self.end_with(Header::default(), &Rejection::of_frame(error))
     }
 
-    /// Receives once, after it has reserved budget for the buffer that the frame needs. A stopping server receives
-    /// nothing more.
+    /// Receives once, after it has reserved budget for the buffer that the frame needs. A stopping
+    /// server receives nothing more.
     fn receive(&mut self) -> Result<(), ConnectionEnd> {
         if self.context.is_stopping() {
             return Err(ConnectionEnd::Stopping);
@@ -238,7 +248,10 @@ impl ServedConnection {
                 return Err(ConnectionEnd::Rejected);
             }
         }
-        match self.input.fill(&mut BusyPollSocket::new(&mut self.stream, self.context.spin))? {
+        match self.input.fill(&mut BusyPollSocket::new(
+            &mut self.stream,
+            self.context.spin,
+        ))? {
             0 if self.context.is_stopping() => Err(ConnectionEnd::Stopping),
             0 => Err(ConnectionEnd::Peer),
             received => {
@@ -263,8 +276,13 @@ impl ServedConnection {
 
     /// Waits until the gathered replies may leave, and calls `send` to send them.
     #[inline]
-    fn send_with<T>(&mut self, send: impl FnOnce(&mut ServedConnection) -> io::Result<T>) -> io::Result<T> {
-        let timed = self.received_at.map(|received_at| (received_at, self.counters.burst()));
+    fn send_with<T>(
+        &mut self,
+        send: impl FnOnce(&mut ServedConnection) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let timed = self
+            .received_at
+            .map(|received_at| (received_at, self.counters.burst()));
         self.context.counters.add(&mut self.counters);
         if std::mem::take(&mut self.replies_to_data) {
             self.context.cuts.wait_for_release();
@@ -273,7 +291,9 @@ impl ServedConnection {
         let sent = send(self)?;
         self.watch.enter(Phase::Idle);
         if let Some((received_at, burst)) = timed {
-            self.context.counters.add_burst(&burst, received_at.elapsed(), self.guard.origin);
+            self.context
+                .counters
+                .add_burst(&burst, received_at.elapsed(), self.guard.origin);
         }
         Ok(sent)
     }
@@ -288,7 +308,10 @@ impl ServedConnection {
 
     /// Bytes of the buffers into which requests are received.
     fn buffer_bytes(&self) -> usize {
-        let staging = self.staging.as_ref().map_or(0, |staging| staging.len_bytes());
+        let staging = self
+            .staging
+            .as_ref()
+            .map_or(0, |staging| staging.len_bytes());
         self.input.grown() + self.pipelined.buffer_bytes() + staging + self.peer_inbox.bytes()
     }
 
@@ -305,10 +328,12 @@ impl ServedConnection {
             let message = format!("there is no request of kind {:#04x}", frame.header.kind);
             return Err(self.reject_and_end(frame.header, Status::UnknownKind, &message));
         };
-        if frame.header.flags & (flags::FENCED | flags::OWNED | flags::RETRY_ID | flags::REPEATED) != 0
+        if frame.header.flags & (flags::FENCED | flags::OWNED | flags::RETRY_ID | flags::REPEATED)
+            != 0
             && !kind.is_data()
         {
-            let message = "only a data request may have a fencing token, a generation or a retry id";
+            let message =
+                "only a data request may have a fencing token, a generation or a retry id";
             self.reject(frame.header, Status::Malformed, message);
             return Ok(());
         }
@@ -351,19 +376,21 @@ impl ServedConnection {
         Ok(())
     }
 
-    /// Whether another thread may send the next reply. It must be the next one to leave, and must leave in plain text
-    /// and at once. A peer may send many requests before it reads a reply, and only the connection's thread may wait
-    /// for it.
+    /// Whether another thread may send the next reply. It must be the next one to leave, and must
+    /// leave in plain text and at once. A peer may send many requests before it reads a reply, and
+    /// only the connection's thread may wait for it.
     fn can_defer(&self) -> bool {
         self.out.bytes.is_empty() && self.stream.open_socket().is_some() && self.stream.has_room()
     }
 
-    /// Lends the encoder to a deferred reply to `request`. `on_timeout` is sent if there is no result.
+    /// Lends the encoder to a deferred reply to `request`. `on_timeout` is sent if there is no
+    /// result.
     fn defer_reply(&mut self, request: Header, on_timeout: TimeoutReply) -> DeferredReply {
         let header = self.context.reply_header(&request, Status::Ok);
         let encoder = std::mem::take(&mut self.encoder);
         let counters = Arc::clone(&self.context.counters);
-        let (reply, lent) = DeferredReply::new(self.stream.handle(), header, encoder, on_timeout, counters);
+        let (reply, lent) =
+            DeferredReply::new(self.stream.handle(), header, encoder, on_timeout, counters);
         self.lent = Some((lent, request));
         reply
     }
@@ -382,8 +409,8 @@ impl ServedConnection {
         self.lent.is_some() || !self.pipelined.is_empty()
     }
 
-    /// Like [`ServedConnection::collect_replies`], unless the next request may begin before the earlier ones have
-    /// ended.
+    /// Like [`ServedConnection::collect_replies`], unless the next request may begin before the
+    /// earlier ones have ended.
     #[inline(never)]
     fn collect_replies_before(&mut self, next: &Header) {
         if self.pipelined.is_empty() || !self.may_pipeline(next) {
@@ -398,13 +425,17 @@ impl ServedConnection {
     }
 
     fn collect_deferred_reply(&mut self) {
-        let Some((lent, request)) = self.lent.take() else { return };
+        let Some((lent, request)) = self.lent.take() else {
+            return;
+        };
         // The peer is not late while the server waits for others.
         self.watch.enter(Phase::Idle);
         let (encoder, was_sent) = lent.wait();
         self.encoder = encoder;
         if !was_sent {
-            let TimeoutReply { status, message, .. } = lent.on_timeout;
+            let TimeoutReply {
+                status, message, ..
+            } = lent.on_timeout;
             self.reject(request, status, message);
         }
     }
@@ -417,7 +448,9 @@ impl ServedConnection {
 
     /// Rejects a request because the budget for buffers is used up.
     fn reject_buffers(&mut self, request: Header) {
-        self.context.counters.count_cause(RejectionCause::BufferBudget);
+        self.context
+            .counters
+            .count_cause(RejectionCause::BufferBudget);
         let message = "the buffers of this server are used up (limits.buffer_budget): try again";
         self.reply_error(request, Status::Busy, message);
     }
@@ -426,7 +459,8 @@ impl ServedConnection {
     fn reply_error(&mut self, request: Header, status: Status, message: &str) {
         self.out.make_room(limits::MAX_MESSAGE + MAC_LEN);
         let max = self.unproven_bytes.max_message_len(self.out.bytes.len());
-        self.encoder.rejection(&mut self.out.bytes, &request, status, message, max);
+        self.encoder
+            .rejection(&mut self.out.bytes, &request, status, message, max);
     }
 
     fn reject_and_end(&mut self, request: Header, status: Status, message: &str) -> ConnectionEnd {
@@ -448,12 +482,12 @@ impl ServedConnection {
         }
     }
 
-    /// Sends a last frame after all replies, which says that the server is stopping. So the client knows that no
-    /// request without a reply was executed. A peer without authentication gets none: it has sent no request, and may
-    /// have sent fewer bytes than the frame has.
+    /// Sends a last frame after all replies, which says that the server is stopping. So the client
+    /// knows that no request without a reply was executed. A peer without authentication gets none:
+    /// it has sent no request, and may have sent fewer bytes than the frame has.
     ///
-    /// Never inlined: its stack frame contains a buffer, and an idle connection keeps the deepest stack that it ever
-    /// used.
+    /// Never inlined: its stack frame contains a buffer, and an idle connection keeps the deepest
+    /// stack that it ever used.
     #[inline(never)]
     fn announce_stop(&mut self) {
         if self.unproven_bytes.awaits_proof() {
@@ -461,16 +495,25 @@ impl ServedConnection {
         }
         self.collect_replies();
         let message = "this server is stopping: no request without a reply was executed";
-        self.reply_error(Header { kind: Kind::Error as u8, ..Header::default() }, Status::Stopping, message);
+        self.reply_error(
+            Header {
+                kind: Kind::Error as u8,
+                ..Header::default()
+            },
+            Status::Stopping,
+            message,
+        );
         if self.flush().is_err() {
             return;
         }
         self.stream.finish_writing();
-        // A socket that is closed with unread bytes may discard the last frame. So read them, but do not wait for the
-        // peer: a restart would take as long.
+        // A socket that is closed with unread bytes may discard the last frame. So read them, but
+        // do not wait for the peer: a restart would take as long.
         let mut unread = [0; 4096];
         for _ in 0..DISCARD_READS {
-            if self.stream.socket_state() != SocketState::Bytes || self.stream.discard(&mut unread).is_err() {
+            if self.stream.socket_state() != SocketState::Bytes
+                || self.stream.discard(&mut unread).is_err()
+            {
                 return;
             }
         }
@@ -486,18 +529,22 @@ impl ServedConnection {
 }
 
 impl Drop for ServedConnection {
-    /// Returns what other connections wait for, also after a panic. The cut comes last, and only for nodes, because
-    /// only they begin cuts: its lock is held while shadow pages are freed, and returning clients must not wait for
-    /// that.
+    /// Returns what other connections wait for, also after a panic. The cut comes last, and only
+    /// for nodes, because only they begin cuts: its lock is held while shadow pages are freed, and
+    /// returning clients must not wait for that.
     fn drop(&mut self) {
         self.context.restores.connection_closed(self.guard.id);
         if let Some(id) = self.session_id {
             // First, because the next connection of the session waits only for the replies.
             if self.progress_record.is_some() {
-                self.context.progress_records.give_back(id, self.said_goodbye);
+                self.context
+                    .progress_records
+                    .give_back(id, self.said_goodbye);
             }
             let replies = std::mem::take(&mut self.replies);
-            self.context.reply_caches.give_back(id, replies, self.guard.origin, self.said_goodbye);
+            self.context
+                .reply_caches
+                .give_back(id, replies, self.guard.origin, self.said_goodbye);
         }
         self.stream.shutdown();
         if self.role == Role::Node {

@@ -15,8 +15,9 @@ use crate::preflight;
 /// Open connections.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    /// Permits of all connections. There are a few more than clients may have, so that other servers and snapshot
-    /// processes can always connect. A connection needs one before it says what it is.
+    /// Permits of all connections. There are a few more than clients may have, so that other
+    /// servers and snapshot processes can always connect. A connection needs one before it says
+    /// what it is.
     all: Arc<ConnectionLimiter>,
     /// Permits of clients and admins.
     clients: Arc<ConnectionLimiter>,
@@ -30,24 +31,27 @@ pub(crate) struct Connections {
 
 /// Counter that is odd while a connection executes a data request.
 ///
-/// `begin` is SeqCst, and so is the close of the restore gate. So either the connection sees the closed gate, or the
-/// closing thread sees the odd counter and waits for the request.
+/// `begin` is SeqCst, and so is the close of the restore gate. So either the connection sees the
+/// closed gate, or the closing thread sees the odd counter and waits for the request.
 ///
-/// The connection's thread begins a request, and the thread that replies may end it (`deferred_reply`). Both load the
-/// counter before they change it. This is safe because a connection executes one request at a time, or several large
-/// writes that count as one. The next request begins after the connection has its frame encoder back.
+/// The connection's thread begins a request, and the thread that replies may end it
+/// (`deferred_reply`). Both load the counter before they change it. This is safe because a
+/// connection executes one request at a time, or several large writes that count as one. The next
+/// request begins after the connection has its frame encoder back.
 #[derive(Debug, Default)]
 pub(crate) struct Activity(AtomicU64);
 
 impl Activity {
     #[inline]
     pub(crate) fn begin(&self) {
-        self.0.swap(self.0.load(Ordering::Relaxed) + 1, Ordering::SeqCst);
+        self.0
+            .swap(self.0.load(Ordering::Relaxed) + 1, Ordering::SeqCst);
     }
 
     #[inline]
     pub(crate) fn end(&self) {
-        self.0.store(self.0.load(Ordering::Relaxed) + 1, Ordering::Release);
+        self.0
+            .store(self.0.load(Ordering::Relaxed) + 1, Ordering::Release);
     }
 
     /// Number of the request that is being executed now, if any.
@@ -57,9 +61,15 @@ impl Activity {
 
     /// Waits for the end of the request with this number, while `may_wait` holds.
     fn wait(&self, request: u64, may_wait: impl Fn() -> bool) {
-        for tries in (0u64..).take_while(|_| self.0.load(Ordering::Acquire) == request && may_wait()) {
+        for tries in
+            (0u64..).take_while(|_| self.0.load(Ordering::Acquire) == request && may_wait())
+        {
             // Most requests take microseconds. One that waits for another machine may take seconds.
-            if tries < 1000 { std::thread::yield_now() } else { std::thread::sleep(Duration::from_micros(200)) }
+            if tries < 1000 {
+                std::thread::yield_now()
+            } else {
+                std::thread::sleep(Duration::from_micros(200))
+            }
         }
     }
 }
@@ -81,8 +91,9 @@ pub(crate) struct ConnectionGuard {
 }
 
 impl Connections {
-    /// Limits the connections of clients to `configured` in total and to `per_address` for each address, or to fewer if
-    /// the process may not open so many files. `nodes` further ones are for other servers and snapshot processes.
+    /// Limits the connections of clients to `configured` in total and to `per_address` for each
+    /// address, or to fewer if the process may not open so many files. `nodes` further ones are for
+    /// other servers and snapshot processes.
     pub(crate) fn new(configured: u32, per_address: Option<u32>, nodes: u32) -> Arc<Connections> {
         let per_address = per_address.unwrap_or(configured) as usize;
         let nodes = nodes as usize;
@@ -97,7 +108,8 @@ impl Connections {
         })
     }
 
-    /// Adds a connection from `origin`, unless a limit is reached. Another one in its handshake may have to end for it.
+    /// Adds a connection from `origin`, unless a limit is reached. Another one in its handshake may
+    /// have to end for it.
     pub(crate) fn enter(
         self: &Arc<Connections>,
         origin: PeerOrigin,
@@ -122,7 +134,9 @@ impl Connections {
 
     /// Number of open connections, except those of other servers and snapshot processes.
     pub(crate) fn count(&self) -> usize {
-        self.all.count().saturating_sub(self.nodes.load(Ordering::Relaxed))
+        self.all
+            .count()
+            .saturating_sub(self.nodes.load(Ordering::Relaxed))
     }
 
     /// Maximum number of connections of clients.
@@ -146,15 +160,22 @@ impl Connections {
     }
 
     fn wait_for_running(&self, except: Option<u64>, may_wait: impl Fn() -> bool) {
-        // All are noted before the first wait. Otherwise later requests would count too, and the waits would add up.
+        // All are noted before the first wait. Otherwise later requests would count too, and the
+        // waits would add up.
         let running: Vec<_> = {
             let open = self.open.lock();
             let others = open.iter().filter(|&(&id, _)| Some(id) != except);
             others
-                .filter_map(|(_, activity)| activity.current().map(|request| (Arc::clone(activity), request)))
+                .filter_map(|(_, activity)| {
+                    activity
+                        .current()
+                        .map(|request| (Arc::clone(activity), request))
+                })
                 .collect()
         };
-        running.iter().for_each(|(activity, request)| activity.wait(*request, &may_wait));
+        running
+            .iter()
+            .for_each(|(activity, request)| activity.wait(*request, &may_wait));
     }
 
     /// Waits until no connection is open. Returns false if there still are some after `timeout`.
@@ -182,7 +203,8 @@ impl Drop for ConnectionGuard {
         if self.is_node {
             self.connections.nodes.fetch_sub(1, Ordering::Relaxed);
         }
-        // A panic in the middle of a request ends the request as well. Otherwise a restore would wait for it for ever.
+        // A panic in the middle of a request ends the request as well. Otherwise a restore would
+        // wait for it for ever.
         if self.activity.0.load(Ordering::Relaxed) % 2 == 1 {
             self.activity.end();
         }

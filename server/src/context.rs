@@ -11,10 +11,12 @@ use mcomp_net::{AcceptError, Watchdog, WatchdogLimits};
 use mcomp_pager::{LeaseRules, Pager};
 use mcomp_shm::{MemoryState, ReplicaState, SavedMemory, Segment};
 use mcomp_wire::control::{Hello, Introduction, Launch, features};
-use mcomp_wire::meta::Fence;
 use mcomp_wire::error_texts::{Mismatch, Sides};
+use mcomp_wire::meta::Fence;
 use mcomp_wire::versions::VersionRange;
-use mcomp_wire::{ClusterSize, Generation, Header, NewMemory, ReplicaPlacement, Request, Space, Status, flags};
+use mcomp_wire::{
+    ClusterSize, Generation, Header, NewMemory, ReplicaPlacement, Request, Space, Status, flags,
+};
 use parking_lot::{Condvar, Mutex};
 
 use crate::connections::{ConnectionGuard, Connections};
@@ -83,10 +85,11 @@ pub(crate) struct ServerContext {
     pub(crate) launch: Launch,
     /// Cluster versions that this server can run.
     pub(crate) versions: VersionRange,
-    /// Whether this server had all committed entries of the metadata after its start, and after each time without a
-    /// leader. Relaxed: it guards nothing.
+    /// Whether this server had all committed entries of the metadata after its start, and after
+    /// each time without a leader. Relaxed: it guards nothing.
     pub(crate) has_caught_up: AtomicBool,
-    /// Whether the files of the settings are those of a rejected reload. Relaxed: it guards nothing.
+    /// Whether the files of the settings are those of a rejected reload. Relaxed: it guards
+    /// nothing.
     pub(crate) has_rejected_reload: AtomicBool,
     pub(crate) started: Instant,
     /// Time since 1970.
@@ -109,9 +112,13 @@ pub(crate) struct OpenedFiles {
 /// Rights of a request to the memory of its allocation, and to fenced memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Rights {
-    /// The generation and the fencing token in the request, if any. `known` is the last entry that this server had applied
-    /// before it checked them.
-    Client { generation: Option<Generation>, fence: Option<Fence>, known: u64 },
+    /// The generation and the fencing token in the request, if any. `known` is the last entry that
+    /// this server had applied before it checked them.
+    Client {
+        generation: Option<Generation>,
+        fence: Option<Fence>,
+        known: u64,
+    },
     /// The request belongs to a restore, which ends every lease.
     Restorer,
 }
@@ -124,7 +131,12 @@ impl ServerContext {
         files: OpenedFiles,
         spawn: SpawnThread,
     ) -> Result<ServerContext, StartError> {
-        let OpenedFiles { oplog, keyring, tls, log } = files;
+        let OpenedFiles {
+            oplog,
+            keyring,
+            tls,
+            log,
+        } = files;
         let id = options.id;
         let limits = config.limits();
         let members = log.members().clone();
@@ -135,8 +147,11 @@ impl ServerContext {
             segment.set_servers(members.shape.servers());
         }
         let space = Space::new(config.k(), members.shape.n).expect("the log has a space");
-        let connections =
-            Connections::new(limits.max_connections, limits.max_connections_per_address, node_connections(config));
+        let connections = Connections::new(
+            limits.max_connections,
+            limits.max_connections_per_address,
+            node_connections(config),
+        );
         let exports_metrics = config.servers()[id as usize].http.is_some();
         let counters = Arc::new(LiveCounters::new(exports_metrics, config.slow_request()));
         let snapshot = config.snapshot();
@@ -148,20 +163,31 @@ impl ServerContext {
             request: Duration::MAX,
         };
         let watchdog = Watchdog::start(watchdog_limits).map_err(StartError::Thread)?;
-        let certificate = tls.clone().map(|tls| (tls, config.servers()[id as usize].address.to_string()));
+        let certificate = tls
+            .clone()
+            .map(|tls| (tls, config.servers()[id as usize].address.to_string()));
         let connector = PeerConnector::new(config, id, keyring.clone(), tls, Arc::clone(&segment));
         let replicas = match config.replicas() {
             1 => None,
             count => {
                 let segment = Arc::clone(&segment);
                 let placement = log.placement(count)?;
-                Some(Replicas::start(config, options, segment, &members, placement, &connector, spawn)?)
+                Some(Replicas::start(
+                    config, options, segment, &members, placement, &connector, spawn,
+                )?)
             }
         };
-        // Before the memory is used: programs and pagers may hold blocks of the server before this one.
+        // Before the memory is used: programs and pagers may hold blocks of the server before this
+        // one.
         let mapping = config.mapping();
-        let rules = LeaseRules { lease: mapping.lease, give_up: mapping.give_up, accepts_loss: mapping.accepts_loss };
-        let start_pager = || Pager::start(&segment, rules, mapping.users.clone(), &options.listeners).map(Arc::new);
+        let rules = LeaseRules {
+            lease: mapping.lease,
+            give_up: mapping.give_up,
+            accepts_loss: mapping.accepts_loss,
+        };
+        let start_pager = || {
+            Pager::start(&segment, rules, mapping.users.clone(), &options.listeners).map(Arc::new)
+        };
         let pager = replicas.is_none().then(start_pager);
         let pager = pager.transpose().map_err(StartError::Pager)?;
         let moves = MoveState::new(Arc::clone(&segment));
@@ -179,8 +205,11 @@ impl ServerContext {
         };
         let metadata = Metadata::start(config, log, context, connector.clone(), spawn);
         // The threads of the replicas would keep the segment open.
-        let metadata = metadata.inspect_err(|_| replicas.iter().for_each(|replicas| replicas.stop()))?;
-        let waiters = replicas.as_ref().map_or_else(Arc::default, |replicas| Arc::clone(&replicas.waiters));
+        let metadata =
+            metadata.inspect_err(|_| replicas.iter().for_each(|replicas| replicas.stop()))?;
+        let waiters = replicas
+            .as_ref()
+            .map_or_else(Arc::default, |replicas| Arc::clone(&replicas.waiters));
         let log_index = Arc::clone(&metadata.status.index);
         Ok(ServerContext {
             id,
@@ -198,7 +227,11 @@ impl ServerContext {
                 snapshot.time_limit,
             ),
             replicas,
-            restores: Restores::new(Arc::clone(&segment), Arc::clone(&connections), pager.clone()),
+            restores: Restores::new(
+                Arc::clone(&segment),
+                Arc::clone(&connections),
+                pager.clone(),
+            ),
             pager,
             moves,
             outgoing: Mutex::default(),
@@ -225,7 +258,9 @@ impl ServerContext {
             has_caught_up: AtomicBool::new(false),
             has_rejected_reload: AtomicBool::new(false),
             started: Instant::now(),
-            started_unix: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(),
+            started_unix: SystemTime::now()
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default(),
             stopping: AtomicBool::new(false),
             pause: Mutex::default(),
             resume: Condvar::new(),
@@ -246,15 +281,21 @@ impl ServerContext {
 
     /// Whether some blocks of this server have lost most of their replicas.
     pub(crate) fn has_lost_replicas(&self) -> bool {
-        let Some(replicas) = &self.replicas else { return false };
+        let Some(replicas) = &self.replicas else {
+            return false;
+        };
         let states = self.metadata.peers.all();
         replicas.has_lost_majority(|server| match states.get(server as usize) {
             _ if server == self.id => !replicas.has_memory(),
-            state => state.copied().flatten().is_some_and(|state| !state.has_memory),
+            state => state
+                .copied()
+                .flatten()
+                .is_some_and(|state| !state.has_memory),
         })
     }
 
-    /// Rejects a request to a replica that lacks its memory, unless the other replicas can execute the request.
+    /// Rejects a request to a replica that lacks its memory, unless the other replicas can execute
+    /// the request.
     #[cold]
     fn admit_without_memory(&self, rights: Rights) -> Result<(), RequestError> {
         let reason = match rights {
@@ -265,10 +306,13 @@ impl ServerContext {
         Err(RequestError::new(Status::Unavailable, reason.message()))
     }
 
-    /// Ends the mappings of a removed server. Programs would go on with bytes that belong to no address.
+    /// Ends the mappings of a removed server. Programs would go on with bytes that belong to no
+    /// address.
     pub(crate) fn end_mappings_of_removed(&self) {
         // A mapping that remains is rejected when it registers.
-        self.pager.iter().for_each(|pager| _ = pager.revoke_all("its server was removed"));
+        self.pager
+            .iter()
+            .for_each(|pager| _ = pager.revoke_all("its server was removed"));
     }
 
     /// Sleeps until the duration is over or the server stops.
@@ -285,11 +329,15 @@ impl ServerContext {
             return Err(RequestError::new(Status::Busy, "this server is stopping"));
         }
         if self.keyring.is_none() && !hello.auth.is_empty() {
-            let message = "this server has no secret, and the client has one: set security.secret_file here too";
+            let message = "this server has no secret, and the client has one: set \
+                           security.secret_file here too";
             return Err(RequestError::new(Status::Denied, message));
         }
         match self.mismatch(hello) {
-            Some(mismatch) => Err(RequestError::new(Status::WrongCluster, mismatch.to_string())),
+            Some(mismatch) => Err(RequestError::new(
+                Status::WrongCluster,
+                mismatch.to_string(),
+            )),
             None => Ok(()),
         }
     }
@@ -301,26 +349,48 @@ impl ServerContext {
             return None;
         }
         if hello.cluster != self.cluster {
-            return Some(Mismatch::Cluster(Sides { process: self.cluster.clone(), client: hello.cluster.clone() }));
+            return Some(Mismatch::Cluster(Sides {
+                process: self.cluster.clone(),
+                client: hello.cluster.clone(),
+            }));
         }
         if hello.server != self.id && !is_seed {
-            return Some(Mismatch::Server(Sides { process: self.id, client: hello.server }));
+            return Some(Mismatch::Server(Sides {
+                process: self.id,
+                client: hello.server,
+            }));
         }
-        if let Some(client) = features::replicas(hello.features).filter(|replicas| *replicas != self.replica_count) {
-            return Some(Mismatch::Replicas(Sides { process: self.replica_count, client }));
+        if let Some(client) =
+            features::replicas(hello.features).filter(|replicas| *replicas != self.replica_count)
+        {
+            return Some(Mismatch::Replicas(Sides {
+                process: self.replica_count,
+                client,
+            }));
         }
-        Some(Sides { process: self.space.k(), client: hello.k }).filter(Sides::differ).map(Mismatch::Size)
+        Some(Sides {
+            process: self.space.k(),
+            client: hello.k,
+        })
+        .filter(Sides::differ)
+        .map(Mismatch::Size)
     }
 
     /// The values that this server tells as a seed.
     pub(crate) fn introduction(&self) -> Introduction {
         let cluster = self.cluster.clone();
         let address = self.connector.book.own_address().to_owned();
-        Introduction { cluster, k: self.space.k(), replicas: self.replica_count, address }
+        Introduction {
+            cluster,
+            k: self.space.k(),
+            replicas: self.replica_count,
+            address,
+        }
     }
 
-    /// Checks whether a data request may be executed now. The connection must have begun its activity before, so that a
-    /// restore, a new fencing token or the end of an allocation either is seen here or waits for the request.
+    /// Checks whether a data request may be executed now. The connection must have begun its
+    /// activity before, so that a restore, a new fencing token or the end of an allocation either
+    /// is seen here or waits for the request.
     ///
     /// Items of a batch with a generation of their own are checked when they are executed.
     #[inline(always)]
@@ -333,19 +403,37 @@ impl ServerContext {
     ) -> Result<(), DataError> {
         if self.segment.is_closed() {
             self.moves.check().map_err(DataError::NotExecuted)?;
-            self.restores.admit(guard.id, request.modifies()).map_err(DataError::NotExecuted)?;
+            self.restores
+                .admit(guard.id, request.modifies())
+                .map_err(DataError::NotExecuted)?;
         }
         if self.replicas.is_some() && self.segment.life() != ReplicaState::Complete {
-            self.admit_without_memory(rights).map_err(DataError::NotExecuted)?;
+            self.admit_without_memory(rights)
+                .map_err(DataError::NotExecuted)?;
         }
-        self.restores.check_epoch(header.restore_epoch).map_err(DataError::NotExecuted)?;
-        let Rights::Client { generation, fence, .. } = rights else { return Ok(()) };
+        self.restores
+            .check_epoch(header.restore_epoch)
+            .map_err(DataError::NotExecuted)?;
+        let Rights::Client {
+            generation, fence, ..
+        } = rights
+        else {
+            return Ok(());
+        };
         let fences = &self.metadata.fences;
         if let Some(generation) = generation {
-            fences.check_generation(generation, guard).map_err(DataError::NotExecuted)?;
+            fences
+                .check_generation(generation, guard)
+                .map_err(DataError::NotExecuted)?;
         }
-        if let Request::Copy { source: Some(source), .. } = *request {
-            fences.check_generation(source, guard).map_err(DataError::NotExecuted)?;
+        if let Request::Copy {
+            source: Some(source),
+            ..
+        } = *request
+        {
+            fences
+                .check_generation(source, guard)
+                .map_err(DataError::NotExecuted)?;
         }
         fences.check(request, fence).map_err(DataError::NotExecuted)
     }
@@ -363,8 +451,8 @@ impl ServerContext {
         }
     }
 
-    /// Whether this server knows the epoch that data requests must carry. A replica with new memory learns it when it
-    /// joins.
+    /// Whether this server knows the epoch that data requests must carry. A replica with new memory
+    /// learns it when it joins.
     #[inline]
     pub(crate) fn knows_restore_epoch(&self) -> bool {
         self.replicas.is_none() || self.segment.life() != ReplicaState::Unknown
@@ -372,13 +460,26 @@ impl ServerContext {
 
     /// Number of replicas of each block.
     pub(crate) fn copies(&self) -> u32 {
-        self.replicas.as_ref().map_or(1, |replicas| replicas.copies())
+        self.replicas
+            .as_ref()
+            .map_or(1, |replicas| replicas.copies())
     }
 
     /// Placement of the blocks on the servers, also without replicas.
     pub(crate) fn placement(&self) -> ReplicaPlacement {
-        let single = || ReplicaPlacement::new(ClusterSize { n: self.space.n(), step: 0 }, 1).expect("a valid size");
-        self.replicas.as_ref().map_or_else(single, |replicas| replicas.placement())
+        let single = || {
+            ReplicaPlacement::new(
+                ClusterSize {
+                    n: self.space.n(),
+                    step: 0,
+                },
+                1,
+            )
+            .expect("a valid size")
+        };
+        self.replicas
+            .as_ref()
+            .map_or_else(single, |replicas| replicas.placement())
     }
 
     /// Number of servers.
@@ -394,30 +495,39 @@ impl ServerContext {
             AcceptError::Full { .. } => {
                 let max = self.connections.max();
                 if max < self.connections.configured() {
-                    format!("all {max} connections that this server's limit of open files allows are taken: try again")
+                    format!(
+                        "all {max} connections that this server's limit of open files allows are \
+                         taken: try again"
+                    )
                 } else {
-                    format!("all {max} connections of this server are taken (limits.max_connections): try again")
+                    format!(
+                        "all {max} connections of this server are taken (limits.max_connections): \
+                         try again"
+                    )
                 }
             }
             AcceptError::FullForOne { origin, max } => {
                 let limit = "limits.max_connections_per_address";
-                format!("{origin} has all the {max} connections that {limit} allows: close some, or try again")
+                format!(
+                    "{origin} has all the {max} connections that {limit} allows: close some, or \
+                     try again"
+                )
             }
             error => error.to_string(),
         }
     }
 }
 
-/// Connections of snapshot processes: for the cut, for the copy, for the allocation table, and one that is still
-/// closing.
+/// Connections of snapshot processes: for the cut, for the copy, for the allocation table, and one
+/// that is still closing.
 const SNAPSHOT_CONNECTIONS: u32 = 4;
 
-/// Number of connections for other servers and snapshot processes, in addition to those of clients. So the memory is
-/// saved however many clients there are.
+/// Number of connections for other servers and snapshot processes, in addition to those of clients.
+/// So the memory is saved however many clients there are.
 ///
-/// Another server has one connection for the metadata, and one to ask for the list of servers. With replicas it has one more
-/// for blocks. For each one with messages it briefly has another one, to confirm a connection of this server. A server that
-/// is being replaced has as many again.
+/// Another server has one connection for the metadata, and one to ask for the list of servers. With
+/// replicas it has one more for blocks. For each one with messages it briefly has another one, to
+/// confirm a connection of this server. A server that is being replaced has as many again.
 fn node_connections(config: &Config) -> u32 {
     let of_servers = match config.replicas() {
         1 => (config.n() - 1) * 3,

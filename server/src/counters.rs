@@ -1,8 +1,9 @@
 //! Counters of a server, and histograms of durations.
 //!
-//! Each connection has counters of its own and adds them to the totals once per burst. So a small request touches each
-//! shared cache line at most once. Durations are measured only for metrics, the slow log or a monitor; otherwise no
-//! clock is read for them. Names and text of the metrics are in `metrics`.
+//! Each connection has counters of its own and adds them to the totals once per burst. So a small
+//! request touches each shared cache line at most once. Durations are measured only for metrics,
+//! the slow log or a monitor; otherwise no clock is read for them. Names and text of the metrics
+//! are in `metrics`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -91,14 +92,22 @@ impl Default for LiveCounters {
 
 impl Default for ConnectionCounters {
     fn default() -> ConnectionCounters {
-        ConnectionCounters { ops: [0; KINDS], read_bytes: 0, written_bytes: 0, kinds: 0 }
+        ConnectionCounters {
+            ops: [0; KINDS],
+            read_bytes: 0,
+            written_bytes: 0,
+            kinds: 0,
+        }
     }
 }
 
 impl ConnectionCounters {
     /// Returns the requests counted since the counts were last added to the totals.
     pub(crate) fn burst(&self) -> Burst {
-        Burst { ops: self.ops, kinds: self.kinds }
+        Burst {
+            ops: self.ops,
+            kinds: self.kinds,
+        }
     }
 
     #[inline]
@@ -128,8 +137,12 @@ impl LiveCounters {
             let ops = std::mem::take(&mut counters.ops[kind]);
             self.ops[kind].fetch_add(u64::from(ops), Ordering::Relaxed);
         }
-        self.read_bytes.fetch_add(std::mem::take(&mut counters.read_bytes), Ordering::Relaxed);
-        self.written_bytes.fetch_add(std::mem::take(&mut counters.written_bytes), Ordering::Relaxed);
+        self.read_bytes
+            .fetch_add(std::mem::take(&mut counters.read_bytes), Ordering::Relaxed);
+        self.written_bytes.fetch_add(
+            std::mem::take(&mut counters.written_bytes),
+            Ordering::Relaxed,
+        );
     }
 
     /// Whether durations of requests are measured.
@@ -141,12 +154,20 @@ impl LiveCounters {
     /// Measures durations from now on, and returns the number of requests in each bucket.
     pub(crate) fn watch_durations(&self) -> Vec<u64> {
         self.wants_durations.store(true, Ordering::Relaxed);
-        (0..=BOUNDED).map(|bucket| self.durations.iter().map(|kind| load(&kind.buckets[bucket])).sum()).collect()
+        (0..=BOUNDED)
+            .map(|bucket| {
+                self.durations
+                    .iter()
+                    .map(|kind| load(&kind.buckets[bucket]))
+                    .sum()
+            })
+            .collect()
     }
 
     /// Counts each request of a burst with the duration of the whole burst.
     pub(crate) fn add_burst(&self, burst: &Burst, duration: Duration, origin: PeerOrigin) {
-        bits(burst.kinds).for_each(|kind| self.durations[kind].observe(duration, burst.ops[kind].into()));
+        bits(burst.kinds)
+            .for_each(|kind| self.durations[kind].observe(duration, burst.ops[kind].into()));
         if duration >= self.slow_from && burst.kinds != 0 {
             self.add_slow(burst, duration, origin);
         }
@@ -163,10 +184,18 @@ impl LiveCounters {
         *logged = Some(Instant::now());
         drop(logged);
         let kinds = data_kinds().filter(|kind| burst.ops[*kind as usize] > 0);
-        let requests: Vec<String> = kinds.map(|kind| format!("{} {kind}", burst.ops[kind as usize])).collect();
+        let requests: Vec<String> = kinds
+            .map(|kind| format!("{} {kind}", burst.ops[kind as usize]))
+            .collect();
         let requests = requests.join(", ");
         let took_us = duration.as_micros() as u64;
-        tracing::warn!(requests, took_us, client = origin.to_string(), total, "slow requests");
+        tracing::warn!(
+            requests,
+            took_us,
+            client = origin.to_string(),
+            total,
+            "slow requests"
+        );
     }
 
     /// Number of slow requests.
@@ -201,8 +230,9 @@ impl LiveCounters {
         limits::cut_message(reason).clone_into(&mut last.error);
     }
 
-    /// Counts the end of a cut. `failure` is the reason why there is no snapshot. It may come from another process and
-    /// be as long as a control body, so it is shortened to fit into a status reply.
+    /// Counts the end of a cut. `failure` is the reason why there is no snapshot. It may come from
+    /// another process and be as long as a control body, so it is shortened to fit into a status
+    /// reply.
     pub(crate) fn cut_ended(&self, failure: Option<&str>) {
         let mut last = self.last_snapshot.lock();
         last.has_failed = failure.is_some();
@@ -224,10 +254,17 @@ impl LiveCounters {
         let [(_, read), (_, written)] = self.bytes();
         let [(_, ok), (_, aborted)] = self.cuts();
         Report {
-            ops: self.ops().map(|(kind, count)| (kind.to_owned(), count)).collect(),
+            ops: self
+                .ops()
+                .map(|(kind, count)| (kind.to_owned(), count))
+                .collect(),
             bytes: ByteCounters { read, written },
             rejected: self.rejections.report(),
-            snapshot: SnapshotCounters { ok, aborted, last_error: self.last_snapshot().error },
+            snapshot: SnapshotCounters {
+                ok,
+                aborted,
+                last_error: self.last_snapshot().error,
+            },
             repaired_blocks: 0,
             torn_blocks: 0,
         }
@@ -240,7 +277,10 @@ impl LiveCounters {
 
     /// Bytes by direction.
     pub(crate) fn bytes(&self) -> [(&'static str, u64); 2] {
-        [("read", load(&self.read_bytes)), ("written", load(&self.written_bytes))]
+        [
+            ("read", load(&self.read_bytes)),
+            ("written", load(&self.written_bytes)),
+        ]
     }
 
     /// Rejections by status and by cause.
@@ -250,7 +290,10 @@ impl LiveCounters {
 
     /// Cuts by outcome.
     pub(crate) fn cuts(&self) -> [(&'static str, u64); 2] {
-        [("ok", load(&self.snapshots_ok)), ("aborted", load(&self.snapshots_aborted))]
+        [
+            ("ok", load(&self.snapshots_ok)),
+            ("aborted", load(&self.snapshots_aborted)),
+        ]
     }
 
     pub(crate) fn holds(&self) -> &Histogram {
@@ -272,9 +315,13 @@ fn bits(mut set: u32) -> impl Iterator<Item = usize> {
     })
 }
 
-/// Kinds of data requests that have a counter. A staged write counts as a write: see [`crate::memory::count`].
+/// Kinds of data requests that have a counter. A staged write counts as a write: see
+/// [`crate::memory::count`].
 fn data_kinds() -> impl Iterator<Item = Kind> {
-    Kind::ALL.iter().copied().filter(|kind| kind.is_data() && *kind != Kind::WriteStaged)
+    Kind::ALL
+        .iter()
+        .copied()
+        .filter(|kind| kind.is_data() && *kind != Kind::WriteStaged)
 }
 
 fn load(count: &AtomicU64) -> u64 {
@@ -284,7 +331,8 @@ fn load(count: &AtomicU64) -> u64 {
 /// Number of buckets with an upper bound: 1 µs, 2 µs, 4 µs and so on to 2^23 µs, which is 8.4 s.
 const BOUNDED: usize = 24;
 
-/// Histogram of durations. Threads count without waiting for each other. Relaxed everywhere: counts order nothing.
+/// Histogram of durations. Threads count without waiting for each other. Relaxed everywhere: counts
+/// order nothing.
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
     /// The last bucket counts durations above all bounds.
@@ -305,13 +353,20 @@ impl Histogram {
     pub(crate) fn observe(&self, duration: Duration, count: u64) {
         let ns = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         self.buckets[bucket(ns.div_ceil(1000))].fetch_add(count, Ordering::Relaxed);
-        self.sum_ns.fetch_add(ns.saturating_mul(count), Ordering::Relaxed);
+        self.sum_ns
+            .fetch_add(ns.saturating_mul(count), Ordering::Relaxed);
     }
 
     pub(crate) fn read(&self) -> HistogramValues {
-        let counts = self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed));
+        let counts = self
+            .buckets
+            .iter()
+            .map(|bucket| bucket.load(Ordering::Relaxed));
         let buckets: Vec<(f64, u64)> = (0..).map(bound_s).zip(counts).collect();
-        HistogramValues { sum_s: Duration::from_nanos(self.sum_ns.load(Ordering::Relaxed)).as_secs_f64(), buckets }
+        HistogramValues {
+            sum_s: Duration::from_nanos(self.sum_ns.load(Ordering::Relaxed)).as_secs_f64(),
+            buckets,
+        }
     }
 }
 
@@ -333,14 +388,22 @@ mod tests {
     use super::*;
 
     fn count(histogram: &Histogram) -> u64 {
-        histogram.read().buckets.iter().map(|(_, count)| count).sum()
+        histogram
+            .read()
+            .buckets
+            .iter()
+            .map(|(_, count)| count)
+            .sum()
     }
 
     #[test]
     fn a_long_reason_is_shortened() {
         let counters = LiveCounters::default();
         counters.cut_ended(Some(&"é".repeat(limits::MAX_CONTROL / 2)));
-        assert_eq!(counters.report().snapshot.last_error, "é".repeat(limits::MAX_MESSAGE / 2));
+        assert_eq!(
+            counters.report().snapshot.last_error,
+            "é".repeat(limits::MAX_MESSAGE / 2)
+        );
         counters.cut_ended(Some("short"));
         assert_eq!(counters.report().snapshot.last_error, "short");
     }
@@ -360,18 +423,40 @@ mod tests {
         let counted: Vec<_> = counters.ops().filter(|(_, count)| *count > 0).collect();
         assert_eq!(counted, [("read", 2), ("batch", 1)]);
         assert_eq!(counters.bytes(), [("read", 8), ("written", 0)]);
-        let durations = counters.durations().map(|(kind, histogram)| (kind, count(histogram)));
-        assert_eq!(durations.filter(|(_, count)| *count > 0).collect::<Vec<_>>(), counted);
-        assert!(!LiveCounters::default().wants_durations(), "no durations without metrics");
+        let durations = counters
+            .durations()
+            .map(|(kind, histogram)| (kind, count(histogram)));
+        assert_eq!(
+            durations
+                .filter(|(_, count)| *count > 0)
+                .collect::<Vec<_>>(),
+            counted
+        );
+        assert!(
+            !LiveCounters::default().wants_durations(),
+            "no durations without metrics"
+        );
     }
 
     #[test]
     fn a_bound_belongs_to_its_own_bucket() {
-        for (us, expected) in [(0, 0), (1, 0), (2, 1), (3, 2), (4, 2), (5, 3), (1 << 23, 23), ((1 << 23) + 1, 24)] {
+        for (us, expected) in [
+            (0, 0),
+            (1, 0),
+            (2, 1),
+            (3, 2),
+            (4, 2),
+            (5, 3),
+            (1 << 23, 23),
+            ((1 << 23) + 1, 24),
+        ] {
             assert_eq!(bucket(us), expected, "{us} µs");
         }
         assert_eq!(bucket(u64::MAX), BOUNDED);
-        assert_eq!((bound_s(0), bound_s(10), bound_s(24)), (1e-6, 0.001024, f64::INFINITY));
+        assert_eq!(
+            (bound_s(0), bound_s(10), bound_s(24)),
+            (1e-6, 0.001024, f64::INFINITY)
+        );
     }
 
     #[test]
@@ -382,7 +467,10 @@ mod tests {
         histogram.observe(Duration::from_secs(10), 2);
         let HistogramValues { sum_s, buckets } = histogram.read();
         assert_eq!((count(&histogram), buckets.len()), (6, BOUNDED + 1));
-        assert_eq!((buckets[0], buckets[1], buckets[BOUNDED]), ((1e-6, 3), (2e-6, 1), (f64::INFINITY, 2)));
+        assert_eq!(
+            (buckets[0], buckets[1], buckets[BOUNDED]),
+            ((1e-6, 3), (2e-6, 1), (f64::INFINITY, 2))
+        );
         assert!((sum_s - 20.000001004).abs() < 1e-9, "{sum_s}");
         histogram.observe(Duration::MAX, 2);
         assert_eq!(count(&histogram), 8, "no duration is too long");

@@ -1,18 +1,19 @@
 //! This server's part of a cut across the cluster.
 //!
-//! The master *prepares* every server. Then it *switches* every server: from then on,
-//! writes belong to the new epoch, and the server withholds replies. Once all servers have switched, the master
-//! *releases* them. So no client can see a write that is missing in the snapshot, and then make one that is in it. The
-//! snapshot is the memory at one instant of real time.
+//! The master *prepares* every server. Then it *switches* every server: from then on, writes belong
+//! to the new epoch, and the server withholds replies. Once all servers have switched, the master
+//! *releases* them. So no client can see a write that is missing in the snapshot, and then make one
+//! that is in it. The snapshot is the memory at one instant of real time.
 //!
-//! Before that, the master may let every server *drain* its pagers. Pagers with many stores wait from then on, and all
-//! others only from the preparation.
+//! Before that, the master may let every server *drain* its pagers. Pagers with many stores wait
+//! from then on, and all others only from the preparation.
 //!
-//! Writers never wait for a dead master. A hold ends by itself after `hold_max`. A cut ends when its connection closes
-//! or its time is up. In both cases the snapshot has failed. The master learns this from the reply to its next message.
+//! Writers never wait for a dead master. A hold ends by itself after `hold_max`. A cut ends when
+//! its connection closes or its time is up. In both cases the snapshot has failed. The master
+//! learns this from the reply to its next message.
 //!
-//! The metadata continues during a cut. The server only notes its positions in the log ([`CutLog`]), from which the
-//! master finds the allocations of the cut.
+//! The metadata continues during a cut. The server only notes its positions in the log
+//! ([`CutLog`]), from which the master finds the allocations of the cut.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,7 +22,9 @@ use std::time::{Duration, Instant};
 use mcomp_pager::{NotReturned, Pager};
 use mcomp_shm::{Mutant, Segment, ShmError, mutant};
 use mcomp_wire::Status;
-use mcomp_wire::control::{CutEnd, CutLog, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync};
+use mcomp_wire::control::{
+    CutEnd, CutLog, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync,
+};
 use parking_lot::{Condvar, Mutex};
 use uuid::Uuid;
 
@@ -30,7 +33,8 @@ use crate::memory::RequestError;
 use crate::replica::Replicas;
 use crate::restore::reason_if_closed;
 
-/// Time from the drain or the preparation to the master's next message, if programs that map the memory wait meanwhile.
+/// Time from the drain or the preparation to the master's next message, if programs that map the
+/// memory wait meanwhile.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Cuts of a server, one at a time.
@@ -39,19 +43,22 @@ pub(crate) struct CutParticipant {
     segment: Arc<Segment>,
     /// Set if blocks are replicated. A cut then quiesces them instead of withholding replies.
     replicas: Option<Arc<Replicas>>,
-    /// Set otherwise. Programs of other machines cannot store from the drain or the preparation until the release.
+    /// Set otherwise. Programs of other machines cannot store from the drain or the preparation
+    /// until the release.
     pager: Option<Arc<Pager>>,
     counters: Arc<LiveCounters>,
     /// The last applied entry of the metadata.
     log_index: Arc<AtomicU64>,
     hold_max: Duration,
     time_limit: Duration,
-    /// Guards the cut in progress. Taken before `hold` and the locks of `Replicas`. Held while shadow pages are freed, while
-    /// replicated blocks become quiet, and while pagers return blocks. So data requests never take it.
+    /// Guards the cut in progress. Taken before `hold` and the locks of `Replicas`. Held while
+    /// shadow pages are freed, while replicated blocks become quiet, and while pagers return
+    /// blocks. So data requests never take it.
     control: Mutex<Control>,
     /// Guards the hold. Taken before the locks of `Replicas`; never held across anything slow.
     hold: Mutex<Hold>,
-    /// Connection that has begun the last cut. Relaxed: only the thread of that connection must find its own number.
+    /// Connection that has begun the last cut. Relaxed: only the thread of that connection must
+    /// find its own number.
     master: AtomicU64,
     /// Whether the server is stopping. No cut begins then. Relaxed: a flag that is read again soon.
     stopping: AtomicBool,
@@ -94,7 +101,8 @@ struct Hold {
     timed_out: bool,
     /// The cut in progress and its deadline.
     cut_ends: Option<(Uuid, Instant)>,
-    /// Time at which a cut before its switch ends if there are pagers. Set as long as pagers may be paused.
+    /// Time at which a cut before its switch ends if there are pagers. Set as long as pagers may be
+    /// paused.
     switch_due: Option<Instant>,
     stop: bool,
 }
@@ -146,26 +154,37 @@ impl CutParticipant {
         }
         let mut hold = self.hold.lock();
         while let Some(since) = hold.since {
-            // The timer ends an overdue hold. So does each waiting thread, because a starved timer must not block
-            // writers.
-            if self.released.wait_until(&mut hold, since + self.hold_max).timed_out() {
+            // The timer ends an overdue hold. So does each waiting thread, because a starved timer
+            // must not block writers.
+            if self
+                .released
+                .wait_until(&mut hold, since + self.hold_max)
+                .timed_out()
+            {
                 self.time_out_hold(&mut hold);
             }
         }
     }
 
-    /// Joins the cut, and fetches most stores of pagers. A repetition only renews the time for the next message.
+    /// Joins the cut, and fetches most stores of pagers. A repetition only renews the time for the
+    /// next message.
     pub(crate) fn drain(&self, connection: u64, request: &CutPrepare) -> Result<(), RequestError> {
         let mut control = self.control.lock();
         if !control.is_drained(connection, request.cut) {
-            self.join(&mut control, connection, request.cut, || self.recall(Pager::drain))?;
+            self.join(&mut control, connection, request.cut, || {
+                self.recall(Pager::drain)
+            })?;
         }
         self.await_master();
         Ok(())
     }
 
     /// Joins the cut, and fetches all stores of programs.
-    pub(crate) fn prepare(&self, connection: u64, request: &CutPrepare) -> Result<CutPrepared, RequestError> {
+    pub(crate) fn prepare(
+        &self,
+        connection: u64,
+        request: &CutPrepare,
+    ) -> Result<CutPrepared, RequestError> {
         // This sends requests to other servers and may take long, so it happens without the lock.
         if let Some(replicas) = &self.replicas {
             replicas.sync_before_cut(|| self.stopping.load(Ordering::Relaxed));
@@ -173,20 +192,29 @@ impl CutParticipant {
         let mut control = self.control.lock();
         self.join(&mut control, connection, request.cut, || {
             // Programs store to few of these blocks again before the switch, so that is short.
-            self.segment.take_back_all().map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
+            self.segment
+                .take_back_all()
+                .map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
             self.recall(Pager::begin_cut)
         })?;
-        control.current.iter_mut().for_each(|cut| cut.is_prepared = true);
+        control
+            .current
+            .iter_mut()
+            .for_each(|cut| cut.is_prepared = true);
         self.await_master();
         Ok(CutPrepared {
             epoch: self.segment.epoch(),
             segment: Uuid::from_bytes(self.segment.segment_id()),
             restore_epoch: self.segment.restore_epoch(),
-            is_whole: self.replicas.as_ref().is_none_or(|replicas| replicas.is_whole()),
+            is_whole: self
+                .replicas
+                .as_ref()
+                .is_none_or(|replicas| replicas.is_whole()),
         })
     }
 
-    /// Makes the cut `id` the current one, if `step` succeeds. Otherwise no cut is in progress, and no pager is paused.
+    /// Makes the cut `id` the current one, if `step` succeeds. Otherwise no cut is in progress, and
+    /// no pager is paused.
     ///
     /// Any other cut ends first: its master has restarted, or another one has taken over.
     fn join(
@@ -206,7 +234,11 @@ impl CutParticipant {
             self.end_current(control, &error.message);
             return Err(error);
         }
-        control.current = Some(Cut { id, connection, ..Cut::default() });
+        control.current = Some(Cut {
+            id,
+            connection,
+            ..Cut::default()
+        });
         self.master.store(connection, Ordering::Relaxed);
         self.hold.lock().cut_ends = Some((id, Instant::now() + self.time_limit));
         Ok(())
@@ -215,19 +247,29 @@ impl CutParticipant {
     /// Fails if the memory cannot be saved now.
     fn check_open(&self) -> Result<(), RequestError> {
         if self.segment.is_restoring() {
-            return Err(RequestError::new(Status::Restoring, "a restore is running: the memory is incomplete"));
+            return Err(RequestError::new(
+                Status::Restoring,
+                "a restore is running: the memory is incomplete",
+            ));
         }
         reason_if_closed(&self.segment).map_or(Ok(()), Err)?;
         if self.stopping.load(Ordering::Relaxed) {
-            return Err(RequestError::new(Status::Stopping, "this server is stopping: the snapshot was not started"));
+            return Err(RequestError::new(
+                Status::Stopping,
+                "this server is stopping: the snapshot was not started",
+            ));
         }
         Ok(())
     }
 
     /// Runs a step that may pause pagers. They continue after an error.
     fn recall(&self, step: fn(&Pager) -> Result<(), NotReturned>) -> Result<(), RequestError> {
-        let Some(pager) = &self.pager else { return Ok(()) };
-        step(pager).inspect_err(|_| pager.end_cut()).map_err(|error| RequestError::new(Status::Busy, error.to_string()))
+        let Some(pager) = &self.pager else {
+            return Ok(());
+        };
+        step(pager)
+            .inspect_err(|_| pager.end_cut())
+            .map_err(|error| RequestError::new(Status::Busy, error.to_string()))
     }
 
     /// Limits the time for which pagers wait for the next message of the master.
@@ -238,16 +280,22 @@ impl CutParticipant {
 
     /// Begins the new epoch. From now on replies are withheld.
     ///
-    /// The gate of a restore is read after the epoch has begun, and both accesses are SeqCst. So a restore that is not
-    /// seen here has not written yet, and none of it is in the snapshot.
+    /// The gate of a restore is read after the epoch has begun, and both accesses are SeqCst. So a
+    /// restore that is not seen here has not written yet, and none of it is in the snapshot.
     pub(crate) fn switch(&self, connection: u64, request: &CutSwitch) -> Result<(), RequestError> {
         let mut control = self.control.lock();
         let cut = control.current_mut(connection, request.cut)?;
         if cut.switched {
-            return Err(RequestError::new(Status::CutAborted, "this cut has switched already"));
+            return Err(RequestError::new(
+                Status::CutAborted,
+                "this cut has switched already",
+            ));
         }
         if !cut.is_prepared {
-            return Err(RequestError::new(Status::CutAborted, "this cut is not prepared"));
+            return Err(RequestError::new(
+                Status::CutAborted,
+                "this cut is not prepared",
+            ));
         }
         cut.epoch = request.epoch;
         cut.log.ready = self.segment.applied_index(self.segment.log_id());
@@ -255,9 +303,11 @@ impl CutParticipant {
             return self.quiesce(&mut control, replicas, request.epoch);
         }
         let mut hold = self.hold.lock();
-        self.segment.switch(request.epoch).map_err(|error| RequestError::new(Status::CutAborted, error.to_string()))?;
-        // The segment is switched first, under this lock. A thread that sees the hold there waits for the lock, and
-        // then for the release.
+        self.segment
+            .switch(request.epoch)
+            .map_err(|error| RequestError::new(Status::CutAborted, error.to_string()))?;
+        // The segment is switched first, under this lock. A thread that sees the hold there waits
+        // for the lock, and then for the release.
         self.note_switch(cut);
         hold.since = Some(Instant::now());
         hold.timed_out = false;
@@ -271,8 +321,14 @@ impl CutParticipant {
         Ok(())
     }
 
-    /// Switches replicated memory: no operation begins from now on. The epoch begins with the release.
-    fn quiesce(&self, control: &mut Control, replicas: &Replicas, epoch: u64) -> Result<(), RequestError> {
+    /// Switches replicated memory: no operation begins from now on. The epoch begins with the
+    /// release.
+    fn quiesce(
+        &self,
+        control: &mut Control,
+        replicas: &Replicas,
+        epoch: u64,
+    ) -> Result<(), RequestError> {
         {
             let mut hold = self.hold.lock();
             hold.since = Some(Instant::now());
@@ -283,13 +339,17 @@ impl CutParticipant {
         let is_held = self.hold.lock().since.is_some();
         let reason = match (is_quiet, is_held, self.segment.is_restoring()) {
             (true, true, false) => {
-                control.current.iter_mut().for_each(|cut| self.note_switch(cut));
+                control
+                    .current
+                    .iter_mut()
+                    .for_each(|cut| self.note_switch(cut));
                 return Ok(());
             }
             (_, _, true) => "a restore has begun: the memory is incomplete",
             _ => "operations in progress have not ended in time",
         };
-        // The timer may have ended the hold before the replicas were quiesced, so they must resume here.
+        // The timer may have ended the hold before the replicas were quiesced, so they must resume
+        // here.
         replicas.resume();
         self.end_current(control, reason);
         Err(RequestError::new(Status::CutAborted, reason))
@@ -300,7 +360,8 @@ impl CutParticipant {
         cut.log.first = self.log_index.load(Ordering::SeqCst);
     }
 
-    /// Updates this server's replicas of the blocks that will be copied from it. Every server has switched.
+    /// Updates this server's replicas of the blocks that will be copied from it. Every server has
+    /// switched.
     pub(crate) fn sync(&self, connection: u64, request: &CutSync) -> Result<(), RequestError> {
         let mut control = self.control.lock();
         let cut = control.current_mut(connection, request.cut)?;
@@ -311,13 +372,23 @@ impl CutParticipant {
         cut.is_synced = true;
         match (&self.replicas, cut.switched) {
             (Some(replicas), true) => replicas.sync_for_cut(&request.homes, self.hold_max / 2),
-            (None, _) => Err(RequestError::new(Status::UnknownKind, "the blocks of this server are not replicated")),
-            (_, false) => Err(RequestError::new(Status::CutAborted, "this cut has not switched")),
+            (None, _) => Err(RequestError::new(
+                Status::UnknownKind,
+                "the blocks of this server are not replicated",
+            )),
+            (_, false) => Err(RequestError::new(
+                Status::CutAborted,
+                "this cut has not switched",
+            )),
         }
     }
 
     /// Ends the hold, because every server has switched.
-    pub(crate) fn release(&self, connection: u64, request: &CutRelease) -> Result<CutReleased, RequestError> {
+    pub(crate) fn release(
+        &self,
+        connection: u64,
+        request: &CutRelease,
+    ) -> Result<CutReleased, RequestError> {
         let mut control = self.control.lock();
         let cut = control.current_mut(connection, request.cut)?;
         if !cut.is_synced {
@@ -329,17 +400,23 @@ impl CutParticipant {
             Some(held) if held <= self.hold_max => {
                 if self.replicas.is_some() && cut.held.is_none() {
                     let begun = self.segment.switch(cut.epoch);
-                    begun.map_err(|error| RequestError::new(Status::CutAborted, error.to_string()))?;
+                    begun.map_err(|error| {
+                        RequestError::new(Status::CutAborted, error.to_string())
+                    })?;
                 }
                 self.end_hold(&mut hold);
                 cut.held = Some(held);
-                Ok(CutReleased { held_us: held.as_micros() as u64, log: cut.log })
+                Ok(CutReleased {
+                    held_us: held.as_micros() as u64,
+                    log: cut.log,
+                })
             }
             Some(_) => {
                 self.time_out_hold(&mut hold);
                 Err(RequestError::new(Status::CutAborted, self.hold_message()))
             }
-            // The hold has timed out and the timer is about to end the cut, or there never was a switch.
+            // The hold has timed out and the timer is about to end the cut, or there never was a
+            // switch.
             None => Err(RequestError::new(
                 Status::CutAborted,
                 "this cut holds no replies: the hold has timed out, or there was no switch",
@@ -347,8 +424,8 @@ impl CutParticipant {
         }
     }
 
-    /// Ends the cut and counts it. Fails if this server has given the cut up, because that explains the failure of the
-    /// copy.
+    /// Ends the cut and counts it. Fails if this server has given the cut up, because that explains
+    /// the failure of the copy.
     pub(crate) fn end(&self, connection: u64, request: &CutEnd) -> Result<(), RequestError> {
         if let (true, Some(reason)) = (request.cut.is_nil(), &request.failure) {
             self.counters.failed_outside_cut(reason);
@@ -367,15 +444,26 @@ impl CutParticipant {
             return;
         }
         let mut control = self.control.lock();
-        if control.current.as_ref().is_some_and(|cut| cut.connection == connection) {
+        if control
+            .current
+            .as_ref()
+            .is_some_and(|cut| cut.connection == connection)
+        {
             self.end_current(&mut control, "the snapshot master's connection closed");
         }
     }
 
-    /// Ends the cut in progress, and calls `close` before another one can begin. Fails during a step of a cut, which may
-    /// take long.
-    pub(crate) fn interrupt(&self, reason: &str, close: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
-        let mut control = self.control.try_lock().ok_or("a snapshot is being prepared")?;
+    /// Ends the cut in progress, and calls `close` before another one can begin. Fails during a
+    /// step of a cut, which may take long.
+    pub(crate) fn interrupt(
+        &self,
+        reason: &str,
+        close: impl FnOnce() -> Result<(), String>,
+    ) -> Result<(), String> {
+        let mut control = self
+            .control
+            .try_lock()
+            .ok_or("a snapshot is being prepared")?;
         self.end_current(&mut control, reason);
         close()
     }
@@ -401,20 +489,38 @@ impl CutParticipant {
                 && let Some((cut, _)) = hold.cut_ends
             {
                 hold.switch_due = Some(now + SWITCH_TIMEOUT);
-                if self.pager.as_ref().is_some_and(|pager| pager.is_cut_awaited()) {
-                    let reason = format!("programs that map the memory have waited {SWITCH_TIMEOUT:?} for the switch");
+                if self
+                    .pager
+                    .as_ref()
+                    .is_some_and(|pager| pager.is_cut_awaited())
+                {
+                    let reason = format!(
+                        "programs that map the memory have waited {SWITCH_TIMEOUT:?} for the \
+                         switch"
+                    );
                     parking_lot::MutexGuard::unlocked(&mut hold, || self.end_overdue(cut, &reason));
                 }
                 continue;
             }
             let timed_out = std::mem::take(&mut hold.timed_out);
             if let Some((cut, _)) = hold.cut_ends.filter(|&(_, ends)| timed_out || now >= ends) {
-                let reason = if timed_out { self.hold_message() } else { self.time_limit_message() };
+                let reason = if timed_out {
+                    self.hold_message()
+                } else {
+                    self.time_limit_message()
+                };
                 parking_lot::MutexGuard::unlocked(&mut hold, || self.end_overdue(cut, &reason));
                 continue;
             }
-            let hold_ends = hold.since.map(|since| since + self.hold_max).or(hold.switch_due);
-            match hold_ends.into_iter().chain(hold.cut_ends.map(|(_, ends)| ends)).min() {
+            let hold_ends = hold
+                .since
+                .map(|since| since + self.hold_max)
+                .or(hold.switch_due);
+            match hold_ends
+                .into_iter()
+                .chain(hold.cut_ends.map(|(_, ends)| ends))
+                .min()
+            {
                 Some(next) => drop(self.timer.wait_until(&mut hold, next)),
                 None => self.timer.wait(&mut hold),
             }
@@ -424,7 +530,11 @@ impl CutParticipant {
     /// Ends the overdue cut, unless it is over by now. A newer cut is not affected.
     fn end_overdue(&self, cut: Uuid, reason: &str) {
         let mut control = self.control.lock();
-        if control.current.as_ref().is_some_and(|current| current.id == cut) {
+        if control
+            .current
+            .as_ref()
+            .is_some_and(|current| current.id == cut)
+        {
             self.end_current(&mut control, reason);
         }
     }
@@ -437,7 +547,8 @@ impl CutParticipant {
         }
     }
 
-    /// Ends the cut in progress: replies are released, writers stop saving shadow pages, and their memory is freed.
+    /// Ends the cut in progress: replies are released, writers stop saving shadow pages, and their
+    /// memory is freed.
     fn finish(&self, control: &mut Control, failure: Option<&str>) -> Result<(), ShmError> {
         control.current = None;
         let mut hold = self.hold.lock();
@@ -485,7 +596,10 @@ impl CutParticipant {
     }
 
     fn hold_message(&self) -> String {
-        format!("replies were withheld for {:?}, the maximum: a server or the master was too slow", self.hold_max)
+        format!(
+            "replies were withheld for {:?}, the maximum: a server or the master was too slow",
+            self.hold_max
+        )
     }
 
     fn time_limit_message(&self) -> String {
@@ -496,15 +610,22 @@ impl CutParticipant {
 impl Control {
     /// Whether this cut is in progress on this connection, and is not prepared yet.
     fn is_drained(&self, connection: u64, id: Uuid) -> bool {
-        self.current.as_ref().is_some_and(|cut| (cut.id, cut.connection, cut.is_prepared) == (id, connection, false))
+        self.current
+            .as_ref()
+            .is_some_and(|cut| (cut.id, cut.connection, cut.is_prepared) == (id, connection, false))
     }
 
     /// Returns the cut in progress, if it has this id and was begun on this connection.
     fn current_mut(&mut self, connection: u64, id: Uuid) -> Result<&mut Cut, RequestError> {
         match (&mut self.current, &self.lost) {
             (Some(cut), _) if cut.id == id && cut.connection == connection => Ok(cut),
-            (_, Some((lost, reason))) if *lost == id => Err(RequestError::new(Status::CutAborted, reason.clone())),
-            _ => Err(RequestError::new(Status::CutAborted, format!("cut {id} is not in progress here"))),
+            (_, Some((lost, reason))) if *lost == id => {
+                Err(RequestError::new(Status::CutAborted, reason.clone()))
+            }
+            _ => Err(RequestError::new(
+                Status::CutAborted,
+                format!("cut {id} is not in progress here"),
+            )),
         }
     }
 }
@@ -531,7 +652,10 @@ mod tests {
     fn prepare(cuts: &CutParticipant, id: u128) -> CutSwitch {
         let cut = Uuid::from_u128(id);
         let prepared = cuts.prepare(MASTER, &CutPrepare { cut }).unwrap();
-        CutSwitch { cut, epoch: prepared.epoch + 1 }
+        CutSwitch {
+            cut,
+            epoch: prepared.epoch + 1,
+        }
     }
 
     #[test]
@@ -543,7 +667,10 @@ mod tests {
         let error = cuts.switch(MASTER, &switch).unwrap_err();
         assert_eq!(error.status, Status::Restoring, "{}", error.message);
         assert!(!scratch.segment.is_cutting() && scratch.segment.held() == 0);
-        assert!(cuts.release(MASTER, &CutRelease { cut: switch.cut }).is_err());
+        assert!(
+            cuts.release(MASTER, &CutRelease { cut: switch.cut })
+                .is_err()
+        );
     }
 
     /// After a second hold, which may have timed out, a released cut would no longer be exact.
@@ -553,9 +680,16 @@ mod tests {
         let cuts = cuts(&scratch);
         let switch = prepare(&cuts, 1);
         cuts.switch(MASTER, &switch).unwrap();
-        cuts.release(MASTER, &CutRelease { cut: switch.cut }).unwrap();
-        let again = CutSwitch { epoch: switch.epoch + 1, ..switch };
-        assert_eq!(cuts.switch(MASTER, &again).unwrap_err().status, Status::CutAborted);
+        cuts.release(MASTER, &CutRelease { cut: switch.cut })
+            .unwrap();
+        let again = CutSwitch {
+            epoch: switch.epoch + 1,
+            ..switch
+        };
+        assert_eq!(
+            cuts.switch(MASTER, &again).unwrap_err().status,
+            Status::CutAborted
+        );
         assert_eq!(scratch.segment.held(), 0);
     }
 
@@ -568,7 +702,12 @@ mod tests {
         cuts.end_overdue(first.cut, "timed out just before the second one began");
         cuts.switch(MASTER, &second).unwrap();
         cuts.end_overdue(second.cut, "timed out");
-        assert_eq!(cuts.release(MASTER, &CutRelease { cut: second.cut }).unwrap_err().status, Status::CutAborted);
+        assert_eq!(
+            cuts.release(MASTER, &CutRelease { cut: second.cut })
+                .unwrap_err()
+                .status,
+            Status::CutAborted
+        );
     }
 
     #[test]
@@ -577,9 +716,18 @@ mod tests {
         let cuts = cuts(&scratch);
         let cut = Uuid::from_u128(1);
         (0..2).for_each(|_| cuts.drain(MASTER, &CutPrepare { cut }).unwrap());
-        assert_eq!(cuts.switch(MASTER, &CutSwitch { cut, epoch: 9 }).unwrap_err().status, Status::CutAborted);
+        assert_eq!(
+            cuts.switch(MASTER, &CutSwitch { cut, epoch: 9 })
+                .unwrap_err()
+                .status,
+            Status::CutAborted
+        );
         cuts.switch(MASTER, &prepare(&cuts, 1)).unwrap();
-        assert_eq!(cuts.counters.cuts(), [("ok", 0), ("aborted", 0)], "all steps belong to one cut");
+        assert_eq!(
+            cuts.counters.cuts(),
+            [("ok", 0), ("aborted", 0)],
+            "all steps belong to one cut"
+        );
     }
 
     #[test]
@@ -587,7 +735,14 @@ mod tests {
         let scratch = Scratch::new();
         let cuts = cuts(&scratch);
         cuts.stop();
-        let error = cuts.prepare(MASTER, &CutPrepare { cut: Uuid::from_u128(1) }).unwrap_err();
+        let error = cuts
+            .prepare(
+                MASTER,
+                &CutPrepare {
+                    cut: Uuid::from_u128(1),
+                },
+            )
+            .unwrap_err();
         assert_eq!(error.status, Status::Stopping, "{}", error.message);
     }
 }

@@ -41,7 +41,10 @@ pub enum StartError {
         pid: u32,
     },
     /// The server cannot listen on its address.
-    #[error("server {id} cannot listen on {endpoint}: {source}{}", mcomp_net::listen_advice(source))]
+    #[error(
+        "server {id} cannot listen on {endpoint}: {source}{}",
+        mcomp_net::listen_advice(source)
+    )]
     Listen {
         /// The server.
         id: u32,
@@ -82,9 +85,10 @@ pub enum StartError {
     Tls(#[from] TlsError),
     /// Other machines could reach the server, and it has no secret to authenticate clients.
     #[error(
-        "server {id} listens on {address}, which is not a loopback address, and there is no secret: every client that \
-         reaches it could read and change the memory. Make one with `mcomp secret create`, and name it in mcomp.cfg \
-         on every machine: [security] secret_file = \"mcomp.secret\""
+        "server {id} listens on {address}, which is not a loopback address, and there is no \
+         secret: every client that reaches it could read and change the memory. Make one with \
+         `mcomp secret create`, and name it in mcomp.cfg on every machine: [security] secret_file \
+         = \"mcomp.secret\""
     )]
     Exposed {
         /// The server.
@@ -94,9 +98,9 @@ pub enum StartError {
     },
     /// Other machines could read the metrics of the server, and it has no secret.
     #[error(
-        "server {id} answers HTTP on {address}, which is not a loopback address, and there is no secret: every client \
-         that reaches it could read the metrics. Write http = \"127.0.0.1:PORT\", or make a secret with `mcomp secret \
-         create`"
+        "server {id} answers HTTP on {address}, which is not a loopback address, and there is no \
+         secret: every client that reaches it could read the metrics. Write http = \
+         \"127.0.0.1:PORT\", or make a secret with `mcomp secret create`"
     )]
     ExposedHttp {
         /// The server.
@@ -116,8 +120,15 @@ impl StartError {
     /// Error of server `id`, which does not listen on `endpoint`.
     pub(crate) fn listen(id: u32, endpoint: &Endpoint, error: ListenError) -> StartError {
         match error {
-            ListenError::Exposed => StartError::Exposed { id, address: endpoint.to_string() },
-            ListenError::Io(source) => StartError::Listen { id, endpoint: endpoint.clone(), source },
+            ListenError::Exposed => StartError::Exposed {
+                id,
+                address: endpoint.to_string(),
+            },
+            ListenError::Io(source) => StartError::Listen {
+                id,
+                endpoint: endpoint.clone(),
+                source,
+            },
         }
     }
 }
@@ -177,8 +188,9 @@ pub enum MetadataError {
     },
     /// The server had another id before, which its memory has still.
     #[error(
-        "{address} is server {id} in mcomp.cfg, and was server {former} before: put the servers back into their order, or \
-         give up the memory of server {former} on this machine with `mcomp purge {former}`"
+        "{address} is server {id} in mcomp.cfg, and was server {former} before: put the servers \
+         back into their order, or give up the memory of server {former} on this machine with \
+         `mcomp purge {former}`"
     )]
     OtherServer {
         /// Id of the server.
@@ -226,7 +238,12 @@ pub enum MetadataError {
 
 fn version_remedy(active: u16, versions: VersionRange) -> &'static str {
     match active > versions.max {
-        true => "install the release of the other servers, because `mcomp member upgrade` cannot be undone",
-        false => "run the releases in between on all servers, each followed by `mcomp member upgrade`",
+        true => {
+            "install the release of the other servers, because `mcomp member upgrade` cannot be \
+             undone"
+        }
+        false => {
+            "run the releases in between on all servers, each followed by `mcomp member upgrade`"
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! The way in which this server was started. Remedies need it, because their commands must fit the installation.
+//! The way in which this server was started. Remedies need it, because their commands must fit the
+//! installation.
 
 use std::path::Path;
 
@@ -10,10 +11,16 @@ use mcomp_wire::control::Launch;
 pub(crate) fn describe(config: &Config) -> Launch {
     let (file, base_dir) = config.location();
     let text = |path: &Path| path.to_string_lossy().into_owned();
-    Launch { unit: own_unit(), user: own_user(), config: text(&file), base_dir: base_dir.as_deref().map(text) }
+    Launch {
+        unit: own_unit(),
+        user: own_user(),
+        config: text(&file),
+        base_dir: base_dir.as_deref().map(text),
+    }
 }
 
-/// The system unit whose main process this is. Children of a unit inherit its variables and its control group.
+/// The system unit whose main process this is. Children of a unit inherit its variables and its
+/// control group.
 fn own_unit() -> Option<String> {
     let main_pid: u32 = std::env::var("SYSTEMD_EXEC_PID").ok()?.parse().ok()?;
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
@@ -24,7 +31,9 @@ fn own_unit() -> Option<String> {
 fn unit_in(groups: &str) -> Option<String> {
     let of_system = groups.lines().filter(|line| !line.contains("/user@"));
     let mut leaves = of_system.filter_map(|line| line.rsplit('/').next());
-    leaves.find_map(|leaf| leaf.strip_suffix(".service")).map(str::to_owned)
+    leaves
+        .find_map(|leaf| leaf.strip_suffix(".service"))
+        .map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -35,7 +44,13 @@ mod tests {
     fn only_services_of_the_system_are_units() {
         let unit = unit_in("1:cpu:/\n0::/system.slice/system-mcomp.slice/mcomp-server@1.service\n");
         assert_eq!(unit.as_deref(), Some("mcomp-server@1"));
-        assert_eq!(unit_in("0::/user.slice/user-7.slice/user@7.service/app.slice/mcomp.service\n"), None);
-        assert_eq!(unit_in("0::/user.slice/user-7.slice/session-2.scope\n"), None);
+        assert_eq!(
+            unit_in("0::/user.slice/user-7.slice/user@7.service/app.slice/mcomp.service\n"),
+            None
+        );
+        assert_eq!(
+            unit_in("0::/user.slice/user-7.slice/session-2.scope\n"),
+            None
+        );
     }
 }

@@ -1,20 +1,24 @@
 //! The memory server: it contributes one segment of memory to the cluster.
 //!
-//! Each listener has an accept thread, and each connection a thread of its own from its first byte. That thread reads all
-//! requests that have arrived, executes them, and sends the replies in one write. Requests that need other servers are answered by
-//! the thread that receives the last vote (`deferred_reply`). A few threads serve monitors over HTTP, if the
-//! configuration has an address for it.
+//! Each listener has an accept thread, and each connection a thread of its own from its first byte.
+//! That thread reads all requests that have arrived, executes them, and sends the replies in one
+//! write. Requests that need other servers are answered by the thread that receives the last vote
+//! (`deferred_reply`). A few threads serve monitors over HTTP, if the configuration has an address
+//! for it.
 //!
 //! Promises:
 //! - An operation inside one block is atomic.
 //! - A request outside the memory of this server is rejected as a whole.
 //! - A modifying request that is repeated in the same session is executed once.
-//! - No client can make the server allocate more than its budget, wait longer than a deadline, or hold a lock.
-//! - A stopping server replies to all requests that it has received, and tells clients that no other was executed.
+//! - No client can make the server allocate more than its budget, wait longer than a deadline, or
+//!   hold a lock.
+//! - A stopping server replies to all requests that it has received, and tells clients that no
+//!   other was executed.
 //! - During a cut, no reply leaves before every server has switched. A hold has a maximum duration.
 //!
 //! Leaves out:
-//! - the memory of other servers, except replicated blocks (`replica`): clients split requests by address
+//! - the memory of other servers, except replicated blocks (`replica`): clients split requests by
+//!   address
 //! - snapshots, except this server's part of a cut: the snapshot process reads the segment itself
 //! - the meaning of the metadata (crate `meta`)
 //!
@@ -82,7 +86,9 @@ mod threads;
 
 pub use error::{MetadataError, StartError};
 pub use mcomp_meta::CorruptState;
-pub use metadata::{check_log_of, check_noted_version, is_reading_damage, look_at_log, noted_version};
+pub use metadata::{
+    check_log_of, check_noted_version, is_reading_damage, look_at_log, noted_version,
+};
 pub use monitoring::health::ReadyWait;
 pub use options::{OnGrown, OnInvited, OnMoved, OnRemoved, ServerOptions};
 pub use preflight::{CONNECTION_FILES, OTHER_FILES};

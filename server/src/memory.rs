@@ -1,15 +1,15 @@
 //! Data requests, executed on a segment without replicas.
 //!
-//! Only this module converts addresses of the cluster into offsets of the segment. It checks all ranges of a request
-//! before it touches any byte, so a request that does not fit is rejected as a whole. Each block of a request is
-//! changed atomically, and independently of the others.
+//! Only this module converts addresses of the cluster into offsets of the segment. It checks all
+//! ranges of a request before it touches any byte, so a request that does not fit is rejected as a
+//! whole. Each block of a request is changed atomically, and independently of the others.
 
 use std::sync::Arc;
 
 use mcomp_shm::{BlockError, Progress, Segment, SegmentWriter, Span, Staging, Torn};
 use mcomp_wire::{
-    Access, Accumulation, AtomicReply, BatchItems, Cas16Reply, Corrections, Generation, Kind, OutOfRange, Ranges,
-    Request, Space, Status, emit_reply_item, limits,
+    Access, Accumulation, AtomicReply, BatchItems, Cas16Reply, Corrections, Generation, Kind,
+    OutOfRange, Ranges, Request, Space, Status, emit_reply_item, limits,
 };
 
 use crate::counters::{ConnectionCounters, LiveCounters};
@@ -31,8 +31,10 @@ pub(crate) struct ConnectionMemory<'a> {
 }
 
 // A range has at most two parts that are less than a block.
-const _: () =
-    assert!(2 * limits::MAX_ACCUMULATE_RANGES + limits::MAX_PAYLOAD / mcomp_shm::BLOCK_BYTES <= Progress::MAX_PARTS);
+const _: () = assert!(
+    2 * limits::MAX_ACCUMULATE_RANGES + limits::MAX_PAYLOAD / mcomp_shm::BLOCK_BYTES
+        <= Progress::MAX_PARTS
+);
 
 /// Error reply to a request. The request had no effect, unless the status is [`Status::Unknown`].
 #[derive(Debug)]
@@ -59,7 +61,11 @@ pub(crate) enum DataError {
 
 impl RequestError {
     pub(crate) fn new(status: Status, message: impl Into<String>) -> RequestError {
-        RequestError { status, message: message.into(), clock: None }
+        RequestError {
+            status,
+            message: message.into(),
+            clock: None,
+        }
     }
 
     /// Appends the body of the reply.
@@ -85,8 +91,8 @@ impl From<OutOfRange> for RequestError {
 }
 
 impl DataError {
-    /// Appends the body of the reply and counts the rejection. Returns the status, and whether the request was
-    /// executed.
+    /// Appends the body of the reply and counts the rejection. Returns the status, and whether the
+    /// request was executed.
     pub(crate) fn reply(self, out: &mut Vec<u8>, counters: &LiveCounters) -> (Status, bool) {
         let (error, was_executed) = match self {
             DataError::NotExecuted(error) => (error, false),
@@ -99,11 +105,15 @@ impl DataError {
 impl Memory {
     /// The memory of server `id`.
     pub(crate) fn new(segment: Arc<Segment>, space: Space, id: u32) -> Memory {
-        Memory { segment, space, first: u64::from(id) * space.k() }
+        Memory {
+            segment,
+            space,
+            first: u64::from(id) * space.k(),
+        }
     }
 
-    /// Executes a request, counts it and appends the body of its reply to `out`. After an error `out` may contain a
-    /// part of a reply, which the caller removes.
+    /// Executes a request, counts it and appends the body of its reply to `out`. After an error
+    /// `out` may contain a part of a reply, which the caller removes.
     #[inline]
     pub(crate) fn execute(
         &self,
@@ -119,13 +129,16 @@ impl Memory {
                 return Ok(());
             }
             Request::WriteStaged { addr, len, at } => {
-                self.write_staged(addr, len, at, own.staging).map_err(|error| maybe_partial(error, request))?;
+                self.write_staged(addr, len, at, own.staging)
+                    .map_err(|error| maybe_partial(error, request))?;
             }
             Request::Accumulate(accumulation, ranges, operands) => {
                 let accumulated = self.accumulate(accumulation, ranges, operands, own.progress);
                 accumulated.map_err(|error| maybe_partial(error, request))?;
             }
-            _ => self.execute_item(request, out).map_err(|error| maybe_partial(error, request))?,
+            _ => self
+                .execute_item(request, out)
+                .map_err(|error| maybe_partial(error, request))?,
         }
         count_item(request, counters);
         Ok(())
@@ -145,24 +158,38 @@ impl Memory {
         match *request {
             Request::Fill { addr, len, byte } => {
                 let span = self.span(addr, len)?;
-                self.segment.fill(span, byte).map_err(|error| self.unusable(error))
+                self.segment
+                    .fill(span, byte)
+                    .map_err(|error| self.unusable(error))
             }
             Request::Copy { from, to, len, .. } => {
                 let from = self.span(from, len)?;
                 let to = self.span(to, len)?;
-                self.segment.copy(from, to).map_err(|error| self.unusable(error))
+                self.segment
+                    .copy(from, to)
+                    .map_err(|error| self.unusable(error))
             }
             Request::Compare { addr, data } => {
                 let span = self.span(addr, data.len() as u64)?;
-                let first = self.segment.compare(span, data).map_err(|error| self.unusable(error))?;
+                let first = self
+                    .segment
+                    .compare(span, data)
+                    .map_err(|error| self.unusable(error))?;
                 out.extend_from_slice(&first.unwrap_or(u64::MAX).to_le_bytes());
                 Ok(())
             }
             Request::Checksum { addr, len } => self.checksum(addr, len, out),
-            Request::Atomic { addr, op, operand, expected } => {
-                self.atomic(addr, |current| op.apply(current, operand, expected), out)
-            }
-            Request::Cas16 { addr, expected, new } => self.cas16(addr, expected, new, out),
+            Request::Atomic {
+                addr,
+                op,
+                operand,
+                expected,
+            } => self.atomic(addr, |current| op.apply(current, operand, expected), out),
+            Request::Cas16 {
+                addr,
+                expected,
+                new,
+            } => self.cas16(addr, expected, new, out),
             Request::ReadV(ranges) => self.read_vectored(ranges, out),
             Request::WriteV(ranges, data) => self.write_vectored(ranges, data),
             Request::Read { .. }
@@ -179,15 +206,24 @@ impl Memory {
         }
     }
 
-    fn write_staged(&self, addr: u64, len: u64, at: u64, staging: Option<&Staging>) -> Result<(), RequestError> {
+    fn write_staged(
+        &self,
+        addr: u64,
+        len: u64,
+        at: u64,
+        staging: Option<&Staging>,
+    ) -> Result<(), RequestError> {
         let malformed = |message: String| RequestError::new(Status::Malformed, message);
         let span = self.span(addr, len)?;
-        let staging = staging.ok_or_else(|| malformed("this connection has no staging buffer".to_owned()))?;
+        let staging =
+            staging.ok_or_else(|| malformed("this connection has no staging buffer".to_owned()))?;
         match self.segment.write_staged(span, staging, at as usize) {
             Ok(true) => Ok(()),
             Ok(false) => {
                 let size = staging.len_bytes();
-                Err(malformed(format!("the staging buffer has {size} bytes, too few for {len} bytes from {at} on")))
+                Err(malformed(format!(
+                    "the staging buffer has {size} bytes, too few for {len} bytes from {at} on"
+                )))
             }
             Err(error) => Err(self.unusable(error)),
         }
@@ -196,19 +232,28 @@ impl Memory {
     #[inline]
     fn read(&self, addr: u64, len: u64, out: &mut Vec<u8>) -> Result<(), RequestError> {
         let span = self.span(addr, len)?;
-        self.segment.read_append(span, out).map_err(|error| self.unusable(error))
+        self.segment
+            .read_append(span, out)
+            .map_err(|error| self.unusable(error))
     }
 
     /// Writes with the given writer, or with a new one that is kept for the next write.
     #[inline]
-    fn write<'a>(&'a self, writer: &mut Option<SegmentWriter<'a>>, addr: u64, data: &[u8]) -> Result<(), RequestError> {
+    fn write<'a>(
+        &'a self,
+        writer: &mut Option<SegmentWriter<'a>>,
+        addr: u64,
+        data: &[u8],
+    ) -> Result<(), RequestError> {
         let span = self.span(addr, data.len() as u64)?;
         let writer = writer.get_or_insert_with(|| self.segment.writer());
-        writer.write(span, data).map_err(|error| self.unusable(error))
+        writer
+            .write(span, data)
+            .map_err(|error| self.unusable(error))
     }
 
-    /// Never inlined: its stack frame contains a block, and an idle connection keeps the deepest stack that it ever
-    /// used.
+    /// Never inlined: its stack frame contains a block, and an idle connection keeps the deepest
+    /// stack that it ever used.
     #[inline(never)]
     fn checksum(&self, addr: u64, len: u64, out: &mut Vec<u8>) -> Result<(), RequestError> {
         let mut hasher = crc32fast::Hasher::new();
@@ -219,9 +264,17 @@ impl Memory {
         Ok(())
     }
 
-    fn atomic(&self, addr: u64, apply: impl Fn(u64) -> Option<u64>, out: &mut Vec<u8>) -> Result<(), RequestError> {
+    fn atomic(
+        &self,
+        addr: u64,
+        apply: impl Fn(u64) -> Option<u64>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), RequestError> {
         let offset = self.span(addr, 8)?.offset();
-        let word = self.segment.word8(offset).ok_or_else(|| unaligned(addr, 8))?;
+        let word = self
+            .segment
+            .word8(offset)
+            .ok_or_else(|| unaligned(addr, 8))?;
         let mut applied = false;
         let previous = self
             .segment
@@ -235,24 +288,43 @@ impl Memory {
         Ok(())
     }
 
-    fn cas16(&self, addr: u64, expected: u128, new: u128, out: &mut Vec<u8>) -> Result<(), RequestError> {
+    fn cas16(
+        &self,
+        addr: u64,
+        expected: u128,
+        new: u128,
+        out: &mut Vec<u8>,
+    ) -> Result<(), RequestError> {
         let offset = self.span(addr, 16)?.offset();
-        let word = self.segment.word16(offset).ok_or_else(|| unaligned(addr, 16))?;
+        let word = self
+            .segment
+            .word16(offset)
+            .ok_or_else(|| unaligned(addr, 16))?;
         let previous = self
             .segment
             .update16(word, |current| (current == expected).then_some(new))
             .map_err(|error| self.unusable(error))?;
-        out.extend_from_slice(&Cas16Reply { previous, applied: previous == expected }.emit());
+        out.extend_from_slice(
+            &Cas16Reply {
+                previous,
+                applied: previous == expected,
+            }
+            .emit(),
+        );
         Ok(())
     }
 
     fn read_vectored(&self, ranges: Ranges<'_>, out: &mut Vec<u8>) -> Result<(), RequestError> {
-        ranges.iter().try_for_each(|(addr, len)| self.read(addr, len, out))
+        ranges
+            .iter()
+            .try_for_each(|(addr, len)| self.read(addr, len, out))
     }
 
     fn write_vectored(&self, ranges: Ranges<'_>, data: &[u8]) -> Result<(), RequestError> {
         for (addr, len) in ranges.iter() {
-            self.segment.reject_torn_edges(self.span(addr, len)?).map_err(|error| self.unusable(error))?;
+            self.segment
+                .reject_torn_edges(self.span(addr, len)?)
+                .map_err(|error| self.unusable(error))?;
         }
         let mut writer = None;
         let mut rest = data;
@@ -274,25 +346,45 @@ impl Memory {
         progress: Option<Progress>,
     ) -> Result<(), RequestError> {
         progress.map_or(Ok(()), |progress| self.check_progress(progress))?;
-        let spans = ranges.iter().map(|(addr, len)| self.span(addr, len)).collect::<Result<Vec<_>, _>>()?;
+        let spans = ranges
+            .iter()
+            .map(|(addr, len)| self.span(addr, len))
+            .collect::<Result<Vec<_>, _>>()?;
         check_elements(accumulation, ranges)?;
-        spans.iter().try_for_each(|span| self.segment.reject_torn(*span)).map_err(|error| self.unusable(error))?;
+        spans
+            .iter()
+            .try_for_each(|span| self.segment.reject_torn(*span))
+            .map_err(|error| self.unusable(error))?;
         let combine = |elements: &mut [u8], operands: &[u8]| accumulation.apply(elements, operands);
-        self.segment.accumulate(&spans, operands, progress, combine).map_err(|error| self.unusable(error))
+        self.segment
+            .accumulate(&spans, operands, progress, combine)
+            .map_err(|error| self.unusable(error))
     }
 
     /// Rejects a request whose parts the progress record cannot count.
     fn check_progress(&self, progress: Progress) -> Result<(), RequestError> {
         if progress.request > Progress::MAX_REQUEST {
-            let message =
-                format!("request id {} is above {}: open a new session", progress.request, Progress::MAX_REQUEST);
+            let message = format!(
+                "request id {} is above {}: open a new session",
+                progress.request,
+                Progress::MAX_REQUEST
+            );
             return Err(RequestError::new(Status::Malformed, message));
         }
-        let lost = || RequestError::new(Status::ResultLost, "a later accumulation of this session was executed");
-        self.segment.finished_parts(progress).map(drop).ok_or_else(lost)
+        let lost = || {
+            RequestError::new(
+                Status::ResultLost,
+                "a later accumulation of this session was executed",
+            )
+        };
+        self.segment
+            .finished_parts(progress)
+            .map(drop)
+            .ok_or_else(lost)
     }
 
-    /// Executes the items of a batch in order. Each is counted here, because a second pass would take longer.
+    /// Executes the items of a batch in order. Each is counted here, because a second pass would
+    /// take longer.
     #[inline(never)]
     fn batch(
         &self,
@@ -319,7 +411,12 @@ impl Memory {
                     self.execute_item(&request, out)
                 };
                 has_failed = result.is_err();
-                emit_item_result(result.map_err(|error| maybe_partial(error, &request)), body, &mut message_bytes, out)
+                emit_item_result(
+                    result.map_err(|error| maybe_partial(error, &request)),
+                    body,
+                    &mut message_bytes,
+                    out,
+                )
             });
             if has_failed && batch.stops() {
                 return;
@@ -333,10 +430,21 @@ impl Memory {
     }
 
     /// Appends those parts of `sent` that changed while it was sent.
-    pub(crate) fn correct(&self, sent: Span, changed: &[Span], out: &mut Vec<u8>) -> Result<(), RequestError> {
+    pub(crate) fn correct(
+        &self,
+        sent: Span,
+        changed: &[Span],
+        out: &mut Vec<u8>,
+    ) -> Result<(), RequestError> {
         changed.iter().try_for_each(|part| {
-            Corrections::emit_head((part.offset() - sent.offset()) as u32, part.len_bytes() as u32, out);
-            self.segment.read_append(*part, out).map_err(|error| self.unusable(error))
+            Corrections::emit_head(
+                (part.offset() - sent.offset()) as u32,
+                part.len_bytes() as u32,
+                out,
+            );
+            self.segment
+                .read_append(*part, out)
+                .map_err(|error| self.unusable(error))
         })
     }
 
@@ -356,7 +464,10 @@ impl Memory {
             return outside.into();
         }
         let end = self.first + self.space.k();
-        let message = format!("address {addr} + {len} bytes is not in this server's range {}..{end}", self.first);
+        let message = format!(
+            "address {addr} + {len} bytes is not in this server's range {}..{end}",
+            self.first
+        );
         RequestError::new(Status::OutOfRange, message)
     }
 
@@ -366,13 +477,17 @@ impl Memory {
         let addr = match error.into() {
             // A read of one block has no pin, so the block may have left since the check.
             BlockError::Torn(Torn { block }) if self.segment.is_exclusive(block) => {
-                let message = format!("an expired pager holds the block at {}: see `mcomp health`", addr(block));
+                let message = format!(
+                    "an expired pager holds the block at {}: see `mcomp health`",
+                    addr(block)
+                );
                 return RequestError::new(Status::Busy, message);
             }
             BlockError::Torn(Torn { block }) if self.segment.is_lost(block) => {
                 let message = format!(
-                    "the block at {} is lost, because its pager was given up or a restored snapshot had it marked: write \
-                     all of it, restore a snapshot without marks, or accept its older bytes with `mcomp map accept-loss`",
+                    "the block at {} is lost, because its pager was given up or a restored \
+                     snapshot had it marked: write all of it, restore a snapshot without marks, \
+                     or accept its older bytes with `mcomp map accept-loss`",
                     addr(block)
                 );
                 return RequestError::new(Status::Torn, message);
@@ -382,15 +497,15 @@ impl Memory {
                 let addr = addr(block);
                 let path = self.segment.path().display();
                 let message = format!(
-                    "a program that maps the block at {addr} has not answered since this server started: continue or end \
-                     it (`fuser {path}` shows its process id)"
+                    "a program that maps the block at {addr} has not answered since this server \
+                     started: continue or end it (`fuser {path}` shows its process id)"
                 );
                 return RequestError::new(Status::Busy, message);
             }
         };
         let message = format!(
-            "the block at {addr} was left half-written when its server was killed: write all of it \
-             ({} bytes) or restore a snapshot",
+            "the block at {addr} was left half-written when its server was killed: write all of \
+             it ({} bytes) or restore a snapshot",
             mcomp_wire::BLOCK_SIZE
         );
         RequestError::new(Status::Torn, message)
@@ -400,12 +515,15 @@ impl Memory {
 /// The word at an offset of a segment, if it can be read.
 pub(crate) fn word_of(segment: &Segment, offset: u64) -> Option<u64> {
     let mut bytes = Vec::new();
-    segment.read_append(segment.span(offset, 8)?, &mut bytes).ok()?;
+    segment
+        .read_append(segment.span(offset, 8)?, &mut bytes)
+        .ok()?;
     bytes.try_into().ok().map(u64::from_le_bytes)
 }
 
-/// Ends the reply to an item of a batch, whose body begins at `body`. `message_bytes` counts the error messages of the
-/// whole batch: beyond a limit they are left out, so that the reply fits into a frame.
+/// Ends the reply to an item of a batch, whose body begins at `body`. `message_bytes` counts the
+/// error messages of the whole batch: beyond a limit they are left out, so that the reply fits into
+/// a frame.
 pub(crate) fn emit_item_result(
     result: Result<(), RequestError>,
     body: usize,
@@ -425,30 +543,47 @@ pub(crate) fn emit_item_result(
     }
 }
 
-/// Error of a request that met a block of a program that does not reply. Blocks before that one may have changed.
+/// Error of a request that met a block of a program that does not reply. Blocks before that one may
+/// have changed.
 #[cold]
 fn maybe_partial(error: RequestError, request: &Request<'_>) -> RequestError {
     let mut writes = request.access().writes.iter();
-    let is_in_one_block = |(addr, len): (u64, u64)| addr % mcomp_wire::BLOCK_SIZE + len <= mcomp_wire::BLOCK_SIZE;
+    let is_in_one_block =
+        |(addr, len): (u64, u64)| addr % mcomp_wire::BLOCK_SIZE + len <= mcomp_wire::BLOCK_SIZE;
     let has_one_part = writes.next().is_none_or(is_in_one_block) && writes.next().is_none();
     match error.status {
-        Status::Busy if !has_one_part => RequestError { status: Status::Unknown, ..error },
+        Status::Busy if !has_one_part => RequestError {
+            status: Status::Unknown,
+            ..error
+        },
         _ => error,
     }
 }
 
 pub(crate) fn unaligned(addr: u64, size: u64) -> RequestError {
-    RequestError::new(Status::Unaligned, format!("address {addr} is not a multiple of {size}, as this atomic needs"))
+    RequestError::new(
+        Status::Unaligned,
+        format!("address {addr} is not a multiple of {size}, as this atomic needs"),
+    )
 }
 
 /// Rejects an accumulation unless all its ranges consist of whole, aligned elements.
-pub(crate) fn check_elements(accumulation: Accumulation, ranges: Ranges<'_>) -> Result<(), RequestError> {
-    let Some((addr, len)) = ranges.iter().find(|(addr, len)| !accumulation.is_aligned(*addr, *len)) else {
+pub(crate) fn check_elements(
+    accumulation: Accumulation,
+    ranges: Ranges<'_>,
+) -> Result<(), RequestError> {
+    let Some((addr, len)) = ranges
+        .iter()
+        .find(|(addr, len)| !accumulation.is_aligned(*addr, *len))
+    else {
         return Ok(());
     };
     let element = accumulation.element;
     let size = accumulation.element.size();
-    let message = format!("address {addr} and length {len} must be multiples of {size} for elements of type {element}");
+    let message = format!(
+        "address {addr} and length {len} must be multiples of {size} for elements of type \
+         {element}"
+    );
     Err(RequestError::new(Status::Unaligned, message))
 }
 
@@ -456,7 +591,10 @@ pub(crate) fn check_elements(accumulation: Accumulation, ranges: Ranges<'_>) -> 
 #[inline]
 pub(crate) fn payload(request: &Request<'_>) -> (usize, usize) {
     if let Request::Batch(batch) = request {
-        return batch.requests().map(|item| payload(&item)).fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1));
+        return batch
+            .requests()
+            .map(|item| payload(&item))
+            .fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1));
     }
     let Access { reads, writes } = request.access();
     let read = match request {
@@ -476,7 +614,9 @@ pub(crate) fn payload(request: &Request<'_>) -> (usize, usize) {
 pub(crate) fn count(request: &Request<'_>, counters: &mut ConnectionCounters) {
     if let Request::Batch(batch) = request {
         counters.count(Kind::Batch, 0, 0);
-        batch.requests().for_each(|item| count_item(&item, counters));
+        batch
+            .requests()
+            .for_each(|item| count_item(&item, counters));
     } else {
         count_item(request, counters);
     }

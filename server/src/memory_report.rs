@@ -1,12 +1,14 @@
 //! Report of this server's memory to the metadata, which notices when memory was lost.
 //!
-//! Without replicas, the metadata records the segment id of each server. A server with a new segment reports it, and
-//! serves no memory before a majority of the servers has replied. If the server had another segment before, its memory
-//! was lost. Requests then get [`Status::MemoryLost`] until a restore is complete or an operator accepts the loss.
-//! Either makes the new segment the recorded one. If the old segment is found again, it is simply served.
+//! Without replicas, the metadata records the segment id of each server. A server with a new
+//! segment reports it, and serves no memory before a majority of the servers has replied. If the
+//! server had another segment before, its memory was lost. Requests then get [`Status::MemoryLost`]
+//! until a restore is complete or an operator accepts the loss. Either makes the new segment the
+//! recorded one. If the old segment is found again, it is simply served.
 //!
-//! A new cluster has no metadata until its last server is started. A server that has also lost its log cannot tell that
-//! from a cluster whose other servers are down. So new memory waits, except in a new cluster on one machine.
+//! A new cluster has no metadata until its last server is started. A server that has also lost its
+//! log cannot tell that from a cluster whose other servers are down. So new memory waits, except in
+//! a new cluster on one machine.
 //!
 //! Replicated blocks are rebuilt instead: see `replica::rebuild`.
 
@@ -29,7 +31,10 @@ use crate::session::deferred_reply::TIMEOUT;
 impl ServerContext {
     /// Closes new memory. Call this before the first client connects.
     pub(crate) fn close_new_memory(&self) {
-        if self.replicas.is_none() && self.segment.life() == ReplicaState::Unknown && !self.segment.is_closed() {
+        if self.replicas.is_none()
+            && self.segment.life() == ReplicaState::Unknown
+            && !self.segment.is_closed()
+        {
             self.segment.set_memory_state(MemoryState::New);
         }
     }
@@ -44,14 +49,20 @@ impl ServerContext {
         let is_new = self.segment.life() == ReplicaState::Unknown;
         match (self.metadata.status.log(), self.segment.memory_state()) {
             // Another process is the server, so the metadata has recorded its memory.
-            (LogStatus::Joined, _) if self.metadata.status.summary().member_state != Some(MemberState::Present) => {}
+            (LogStatus::Joined, _)
+                if self.metadata.status.summary().member_state != Some(MemberState::Present) => {}
             (LogStatus::Joined, _) => {
-                let reported = self.report_memory(false).map(|is_lost| self.end_report(is_lost));
-                let log =
-                    |error: &RequestError| tracing::debug!(reason = error.message, "the memory is not reported yet");
+                let reported = self
+                    .report_memory(false)
+                    .map(|is_lost| self.end_report(is_lost));
+                let log = |error: &RequestError| {
+                    tracing::debug!(reason = error.message, "the memory is not reported yet")
+                };
                 return reported.inspect_err(log).is_ok();
             }
-            (LogStatus::New, MemoryState::New) if serves_early => self.set_memory_state(MemoryState::Accepted),
+            (LogStatus::New, MemoryState::New) if serves_early => {
+                self.set_memory_state(MemoryState::Accepted)
+            }
             // A server with a log can be reached now.
             (LogStatus::Waiting | LogStatus::Lost, MemoryState::Accepted) if is_new => {
                 self.set_memory_state(MemoryState::New);
@@ -96,14 +107,22 @@ impl ServerContext {
         {}
     }
 
-    /// Returns whether the memory of this server was lost. `replaces` makes the present memory the recorded one.
+    /// Returns whether the memory of this server was lost. `replaces` makes the present memory the
+    /// recorded one.
     fn report_memory(&self, replaces: bool) -> Result<bool, RequestError> {
         let memory = Uuid::from_bytes(self.segment.segment_id());
-        let command = Command::ReportMemory { server: self.id, memory, replaces };
+        let command = Command::ReportMemory {
+            server: self.id,
+            memory,
+            replaces,
+        };
         let request = CommandRequest::without_session(command);
         match self.metadata.command(request)?.result {
             CommandResult::MemoryReported { is_lost } => Ok(is_lost),
-            other => Err(RequestError::new(Status::Internal, format!("unexpected reply to a report: {other:?}"))),
+            other => Err(RequestError::new(
+                Status::Internal,
+                format!("unexpected reply to a report: {other:?}"),
+            )),
         }
     }
 
@@ -112,7 +131,8 @@ impl ServerContext {
             let id = self.id;
             let remedy = Remedy::RestoreOrAcceptLoss(self.id);
             tracing::error!(
-                "the memory of server {id} was lost, for example because its machine was restarted: {remedy}"
+                "the memory of server {id} was lost, for example because its machine was \
+                 restarted: {remedy}"
             );
             return self.set_memory_state(MemoryState::Lost);
         }
@@ -133,7 +153,8 @@ impl ServerContext {
     }
 }
 
-/// Whether all servers are on this machine, and the files of the others show no earlier start of the cluster.
+/// Whether all servers are on this machine, and the files of the others show no earlier start of
+/// the cluster.
 fn is_new_on_one_machine(config: &Config, id: u32) -> bool {
     let has_run = |other: u32| {
         let log = config.metadata_file(other);
@@ -146,6 +167,9 @@ fn is_new_on_one_machine(config: &Config, id: u32) -> bool {
             Err(_) => true,
         }
     };
-    config.servers().iter().all(|server| is_loopback(&server.address.to_string()))
+    config
+        .servers()
+        .iter()
+        .all(|server| is_loopback(&server.address.to_string()))
         && !(0..config.n()).filter(|other| *other != id).any(has_run)
 }

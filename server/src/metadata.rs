@@ -1,8 +1,9 @@
 //! Allocations, sessions, leases and locks, replicated with Raft (crate `consensus`).
 //!
-//! One thread runs the Raft node (`driver`), one applies committed entries to the memory (`apply`), and one for each
-//! link sends messages (`raft_transport`). Another one asks the seeds (`seeds`). A connection's thread submits a command or a query and waits for the
-//! reply until a timeout. After a timeout the client resends the command to any server. It is executed at most once.
+//! One thread runs the Raft node (`driver`), one applies committed entries to the memory (`apply`),
+//! and one for each link sends messages (`raft_transport`). Another one asks the seeds (`seeds`). A
+//! connection's thread submits a command or a query and waits for the reply until a timeout. After
+//! a timeout the client resends the command to any server. It is executed at most once.
 //!
 //! The crate `meta` executes the commands, and ends leases and sessions.
 
@@ -33,7 +34,9 @@ use mcomp_meta::{CommandError, CorruptState};
 use mcomp_pager::Pager;
 use mcomp_shm::{MemoryState, ReplicaState, Segment};
 use mcomp_wire::members::ServerLocation;
-use mcomp_wire::meta::{CommandReply, CommandRequest, MembersReport, PeerFragment, Query, QueryResult};
+use mcomp_wire::meta::{
+    CommandReply, CommandRequest, MembersReport, PeerFragment, Query, QueryResult,
+};
 use mcomp_wire::recover::{LogReport, RecoverStep};
 use mcomp_wire::versions::VersionRange;
 use mcomp_wire::{ReplicaPlacement, Space, Status, limits};
@@ -62,7 +65,8 @@ pub use version::{check_noted_version, noted_version};
 
 /// Maximum number of events that wait for the driver.
 const QUEUE: usize = 1024;
-/// Time after a failure in which a server does not try again to catch up. Otherwise each frame of a long write would wait.
+/// Time after a failure in which a server does not try again to catch up. Otherwise each frame of a
+/// long write would wait.
 const CATCH_UP_DELAY: Duration = Duration::from_secs(1);
 /// Number of times that a wait for an entry looks at the gate of a move.
 const AWAIT_STEPS: u32 = 50;
@@ -77,7 +81,10 @@ const MAX_DISKS: usize = 8;
 /// [`MetadataError::Elsewhere`].
 pub fn check_log_of(path: &Path, known: Option<PathBuf>) -> Result<(), MetadataError> {
     match known.filter(|known| !path.exists() && known.is_file()) {
-        Some(found) => Err(MetadataError::Elsewhere { path: path.to_owned(), found }),
+        Some(found) => Err(MetadataError::Elsewhere {
+            path: path.to_owned(),
+            found,
+        }),
         None => Ok(()),
     }
 }
@@ -87,15 +94,20 @@ pub(crate) fn was_log_used(path: &Path) -> bool {
     wal::has_records(&path.with_extension("journal"))
 }
 
-/// Rejects a new server at the address of another one, whose files are still on this machine: servers have changed places
-/// in mcomp.cfg, and their memory would be lost.
+/// Rejects a new server at the address of another one, whose files are still on this machine:
+/// servers have changed places in mcomp.cfg, and their memory would be lost.
 fn check_former_id(config: &Config, id: u32, address: &str) -> Result<(), MetadataError> {
     let is_former = |other: &u32| {
         let path = config.metadata_file(*other);
-        path.exists() && wal::address_in(&path.with_extension("journal")).as_deref() == Some(address)
+        path.exists()
+            && wal::address_in(&path.with_extension("journal")).as_deref() == Some(address)
     };
     match (0..config.n()).filter(|other| *other != id).find(is_former) {
-        Some(former) => Err(MetadataError::OtherServer { id, former, address: address.to_owned() }),
+        Some(former) => Err(MetadataError::OtherServer {
+            id,
+            former,
+            address: address.to_owned(),
+        }),
         None => Ok(()),
     }
 }
@@ -152,7 +164,8 @@ pub(crate) struct Metadata {
     pub(crate) fences: Arc<FenceTable>,
     id: u32,
     applied: Arc<AppliedTracker>,
-    /// Id of the newest connection of each other process. Messages over an older one are rejected. Taken alone.
+    /// Id of the newest connection of each other process. Messages over an older one are rejected.
+    /// Taken alone.
     newest: Mutex<BTreeMap<RaftPeer, u64>>,
     /// Time of the last failure to catch up. Taken alone.
     failed_to_catch_up: Mutex<Option<Instant>>,
@@ -190,7 +203,8 @@ pub(crate) struct MetadataContext {
 }
 
 impl OpenLog {
-    /// Opens the log of server `id`. A server that `is_invited` by another cluster deletes its log, and founds no new one.
+    /// Opens the log of server `id`. A server that `is_invited` by another cluster deletes its log,
+    /// and founds no new one.
     pub(crate) fn open(
         config: &Config,
         id: u32,
@@ -203,7 +217,10 @@ impl OpenLog {
         }
         check_log_of(&path, segment.log_path())?;
         let (store, mut recovered) = LogStore::open(&path)?;
-        let corrupt = |source| MetadataError::Corrupt { path: path.clone(), source };
+        let corrupt = |source| MetadataError::Corrupt {
+            path: path.clone(),
+            source,
+        };
         let space = Space::new(config.k(), config.n()).expect("mcomp.cfg has a valid space");
         let log_id = recovered.log_id(space).map_err(corrupt)?;
         if log_id != 0 && segment.log_id() != 0 && log_id != segment.log_id() {
@@ -213,20 +230,28 @@ impl OpenLog {
         // Lost memory is new, but the cluster is not.
         let has_run = is_invited || !is_new_memory || segment.memory_state() == MemoryState::Lost;
         // Records that the database does not know are those of an earlier one.
-        recovered.is_lost = log_id == 0 && (has_run || recovered.hard_state.term == 0 && was_log_used(&path));
+        recovered.is_lost =
+            log_id == 0 && (has_run || recovered.hard_state.term == 0 && was_log_used(&path));
         let address = config.servers()[id as usize].address.to_string();
         if log_id == 0 && !recovered.is_lost {
             check_former_id(config, id, &address)?;
         }
         store.set_address(&address)?;
-        let applied = if log_id == 0 { 0 } else { segment.applied_index(log_id) };
+        let applied = if log_id == 0 {
+            0
+        } else {
+            segment.applied_index(log_id)
+        };
         let last = recovered.last_index();
         let is_old_copy = applied > last && !recovered.disk.has_left;
-        // The server accepts no generation before it has the entry `ended`. That must not need a leader.
+        // The server accepts no generation before it has the entry `ended`. That must not need a
+        // leader.
         let applied = applied.max(segment.ended_index(log_id)).min(last);
         recovered.was_applied_up_to(applied);
         if config.metadata().has_quarantine {
-            tracing::warn!("metadata.quarantine has no effect, because servers check each request: remove it");
+            tracing::warn!(
+                "metadata.quarantine has no effect, because servers check each request: remove it"
+            );
         }
         let node_config = NodeConfig {
             id,
@@ -245,16 +270,29 @@ impl OpenLog {
         }
         let applied = if node.has_log() { applied } else { 0 };
         segment.set_log_path(&std::path::absolute(&path).unwrap_or(path));
-        Ok(OpenLog { id, store, node, applied })
+        Ok(OpenLog {
+            id,
+            store,
+            node,
+            applied,
+        })
     }
 
-    /// Rejects the disk of a cloned machine. It would look like its server at a new address, and take over with old memory.
+    /// Rejects the disk of a cloned machine. It would look like its server at a new address, and
+    /// take over with old memory.
     fn check_no_original(&self, connector: &PeerConnector) -> Result<(), MetadataError> {
         let disk = self.node.peer().disk;
-        let record = self.members().process(self.id, disk).map(|(_, record)| &record.location.address);
-        match record.filter(|address| *address != connector.book.own_address() && connector.has_twin_at(address, disk))
-        {
-            Some(address) => Err(MetadataError::Copy { path: self.store.path().to_owned(), address: address.clone() }),
+        let record = self
+            .members()
+            .process(self.id, disk)
+            .map(|(_, record)| &record.location.address);
+        match record.filter(|address| {
+            *address != connector.book.own_address() && connector.has_twin_at(address, disk)
+        }) {
+            Some(address) => Err(MetadataError::Copy {
+                path: self.store.path().to_owned(),
+                address: address.clone(),
+            }),
             None => Ok(()),
         }
     }
@@ -264,9 +302,13 @@ impl OpenLog {
         self.node.state().members()
     }
 
-    /// Whether the log has removed this server. The process then only takes part in Raft, until it may end.
+    /// Whether the log has removed this server. The process then only takes part in Raft, until it
+    /// may end.
     pub(crate) fn is_removed(&self, segment: &Segment) -> bool {
-        self.members().has_removed(self.node.peer().disk, Uuid::from_bytes(segment.segment_id()))
+        self.members().has_removed(
+            self.node.peer().disk,
+            Uuid::from_bytes(segment.segment_id()),
+        )
     }
 
     /// Whether an entry was applied. Before that, only mcomp.cfg says how many servers there are.
@@ -277,7 +319,9 @@ impl OpenLog {
     /// Placement of the blocks on the servers, with this number of replicas.
     pub(crate) fn placement(&self, replicas: u32) -> Result<ReplicaPlacement, MetadataError> {
         let shape = self.members().shape;
-        let what = || CorruptState::Contradiction(format!("{replicas} replicas of each block, and {shape:?}"));
+        let what = || {
+            CorruptState::Contradiction(format!("{replicas} replicas of each block, and {shape:?}"))
+        };
         ReplicaPlacement::new(shape, replicas).ok_or_else(|| self.corrupt(what()))
     }
 
@@ -310,7 +354,13 @@ impl Metadata {
         spawn: SpawnThread,
     ) -> Result<Metadata, StartError> {
         log.check_no_original(&connector)?;
-        let OpenLog { id, store, node, applied: applied_index, .. } = log;
+        let OpenLog {
+            id,
+            store,
+            node,
+            applied: applied_index,
+            ..
+        } = log;
         let (space, has_log) = (node.state().space(), node.has_log());
         let (events, received) = sync_channel(QUEUE);
         let fences = Arc::<FenceTable>::default();
@@ -318,7 +368,13 @@ impl Metadata {
         let own = first..first + space.k();
         let applied = Arc::<AppliedTracker>::default();
         let peers = Arc::new(PeerStates::new(id, config.n()));
-        let transport = RaftTransport::new(id, events.clone(), connector.clone(), Arc::clone(&peers), spawn);
+        let transport = RaftTransport::new(
+            id,
+            events.clone(),
+            connector.clone(),
+            Arc::clone(&peers),
+            spawn,
+        );
         let (applier, batches) = Applier::new(
             id,
             own,
@@ -328,7 +384,14 @@ impl Metadata {
             transport.clone(),
             events.clone(),
         );
-        let mut driver = driver::Driver::new(node, store, batches, transport.clone(), Arc::clone(&applied), context);
+        let mut driver = driver::Driver::new(
+            node,
+            store,
+            batches,
+            transport.clone(),
+            Arc::clone(&applied),
+            context,
+        );
         let status = driver.status();
         let (newest, failed_to_catch_up, threads) = Default::default();
         let (seeds_run, seeds_wakes) = sync_channel(1);
@@ -351,7 +414,8 @@ impl Metadata {
             status,
             peers,
         };
-        let applier = spawn("raft-apply", Box::new(move || applier.run())).map_err(StartError::Thread)?;
+        let applier =
+            spawn("raft-apply", Box::new(move || applier.run())).map_err(StartError::Thread)?;
         metadata.threads.lock().push(applier);
         if let Err(error) = driver.begin() {
             // The applier ends with the last sender of batches.
@@ -359,7 +423,8 @@ impl Metadata {
             return Err(error.into());
         }
         metadata.fences.wait_for_fences_of(applied_index, TIMEOUT);
-        let driver = spawn("raft", Box::new(move || driver.run(&received))).map_err(StartError::Thread)?;
+        let driver =
+            spawn("raft", Box::new(move || driver.run(&received))).map_err(StartError::Thread)?;
         metadata.threads.lock().push(driver);
         let seeds = spawn("seeds", Box::new(ask_seeds)).map_err(StartError::Thread)?;
         metadata.threads.lock().push(seeds);
@@ -369,18 +434,27 @@ impl Metadata {
     /// Submits a command and waits for its result.
     pub(crate) fn command(&self, request: CommandRequest) -> Result<CommandReply, RequestError> {
         let (sender, result) = sync_channel(1);
-        self.wait(DriverEvent::Command(request, ReplyTarget::Thread(sender)), &result)
+        self.wait(
+            DriverEvent::Command(request, ReplyTarget::Thread(sender)),
+            &result,
+        )
     }
 
     /// Submits a command whose result `reply` sends. Does not wait.
     pub(crate) fn submit(&self, request: CommandRequest, reply: DeferredReply) {
-        let (event, error) = match self.events.try_send(DriverEvent::Command(request, ReplyTarget::Client(reply))) {
+        let (event, error) = match self
+            .events
+            .try_send(DriverEvent::Command(request, ReplyTarget::Client(reply)))
+        {
             Ok(()) => return,
             Err(TrySendError::Full(event)) => (event, queue_full()),
             Err(TrySendError::Disconnected(event)) => (event, driver_ended()),
         };
         if let DriverEvent::Command(_, target) = event {
-            target.reply(Err(CommandError { status: error.status, message: error.message }));
+            target.reply(Err(CommandError {
+                status: error.status,
+                message: error.message,
+            }));
         }
     }
 
@@ -391,12 +465,15 @@ impl Metadata {
             let session = Uuid::from_u128(id);
             let (sender, _) = sync_channel(1);
             // If the command fails, the session expires.
-            let _ =
-                events.try_send(DriverEvent::Command(CommandRequest::closing(session), ReplyTarget::Thread(sender)));
+            let _ = events.try_send(DriverEvent::Command(
+                CommandRequest::closing(session),
+                ReplyTarget::Thread(sender),
+            ));
         }
     }
 
-    /// Returns a function by which a lazy learner asks the leader for all entries. It does not wait.
+    /// Returns a function by which a lazy learner asks the leader for all entries. It does not
+    /// wait.
     pub(crate) fn hurrier(&self) -> impl Fn() + Send + Sync + use<> {
         let events = self.events.clone();
         // With a full queue, the entries come with the leader's next tick.
@@ -414,9 +491,14 @@ impl Metadata {
         self.wait(DriverEvent::Query(query, sender), &result)
     }
 
-    /// Waits until this server has the fences of all committed entries. Returns false after the timeout.
+    /// Waits until this server has the fences of all committed entries. Returns false after the
+    /// timeout.
     pub(crate) fn catch_up(&self, timeout: Duration) -> bool {
-        if self.failed_to_catch_up.lock().is_some_and(|at| at.elapsed() < CATCH_UP_DELAY) {
+        if self
+            .failed_to_catch_up
+            .lock()
+            .is_some_and(|at| at.elapsed() < CATCH_UP_DELAY)
+        {
             return false;
         }
         let began = Instant::now();
@@ -427,7 +509,11 @@ impl Metadata {
         };
         // After the first query, the node has applied what was committed before.
         match query(Query::Members).and_then(|_| query(Query::Consensus)) {
-            Ok(QueryResult::Consensus(report)) if self.fences.wait_for_fences_of(report.applied, left()) => true,
+            Ok(QueryResult::Consensus(report))
+                if self.fences.wait_for_fences_of(report.applied, left()) =>
+            {
+                true
+            }
             _ => {
                 *self.failed_to_catch_up.lock() = Some(Instant::now());
                 false
@@ -435,7 +521,11 @@ impl Metadata {
         }
     }
 
-    fn wait<T>(&self, event: DriverEvent, result: &Receiver<Result<T, CommandError>>) -> Result<T, RequestError> {
+    fn wait<T>(
+        &self,
+        event: DriverEvent,
+        result: &Receiver<Result<T, CommandError>>,
+    ) -> Result<T, RequestError> {
         self.wait_at_most(TIMEOUT, event, result)
     }
 
@@ -453,7 +543,10 @@ impl Metadata {
         match result.recv_timeout(timeout) {
             Ok(result) => result.map_err(|error| RequestError::new(error.status, error.message)),
             Err(RecvTimeoutError::Disconnected) => Err(driver_ended()),
-            Err(RecvTimeoutError::Timeout) => Err(RequestError::new(METADATA_TIMEOUT.status, METADATA_TIMEOUT.message)),
+            Err(RecvTimeoutError::Timeout) => Err(RequestError::new(
+                METADATA_TIMEOUT.status,
+                METADATA_TIMEOUT.message,
+            )),
         }
     }
 
@@ -466,10 +559,14 @@ impl Metadata {
     /// Takes the addresses in the list of an invitation, and asks the server there.
     pub(crate) fn ask_server_of(&self, list: &MembersReport) {
         self.transport.follow(list);
-        self.seeds_run.lock().iter().for_each(|seeds| _ = seeds.try_send(()));
+        self.seeds_run
+            .lock()
+            .iter()
+            .for_each(|seeds| _ = seeds.try_send(()));
     }
 
-    /// Waits until the entry at `index` was applied to this server's memory, unless that memory moves away.
+    /// Waits until the entry at `index` was applied to this server's memory, unless that memory
+    /// moves away.
     pub(crate) fn await_index(&self, index: u64, moves: &MoveState) -> Result<(), RequestError> {
         self.hurry_to(index);
         for _ in 0..AWAIT_STEPS {
@@ -478,13 +575,19 @@ impl Metadata {
                 return Ok(());
             }
         }
-        let message = format!("this server has not applied entry {index} to its memory yet: try again");
+        let message =
+            format!("this server has not applied entry {index} to its memory yet: try again");
         Err(RequestError::new(Status::Unavailable, message))
     }
 
-    /// Applies the entries up to `index` to the memory of server `home`, in its place. That server later finds the work
-    /// done.
-    pub(crate) fn make_ready(&self, replicas: &Replicas, index: u64, home: u32) -> Result<(), RequestError> {
+    /// Applies the entries up to `index` to the memory of server `home`, in its place. That server
+    /// later finds the work done.
+    pub(crate) fn make_ready(
+        &self,
+        replicas: &Replicas,
+        index: u64,
+        home: u32,
+    ) -> Result<(), RequestError> {
         let not_yet = || {
             let message = "no majority of the replicas has this memory ready yet: try again";
             RequestError::new(Status::Unavailable, message)
@@ -497,7 +600,11 @@ impl Metadata {
         let (sender, result) = sync_channel(1);
         let ranges = self.wait(DriverEvent::NewOwners(home, sender), &result)?;
         let count = ranges.partition_point(|range| range.index <= index);
-        if replicas.prepare_in_order(&ranges[..count]) { Ok(()) } else { Err(not_yet()) }
+        if replicas.prepare_in_order(&ranges[..count]) {
+            Ok(())
+        } else {
+            Err(not_yet())
+        }
     }
 
     /// Asks the leader for the entry at `index`, unless this server has it.
@@ -517,30 +624,49 @@ impl Metadata {
     ) -> Result<(), RequestError> {
         let malformed = |message: String| RequestError::new(Status::Malformed, message);
         if inbox.bytes.len() + fragment.bytes.len() > limits::MAX_PEER_MESSAGE {
-            return Err(RequestError::new(Status::TooLarge, "a message about the metadata is too long"));
+            return Err(RequestError::new(
+                Status::TooLarge,
+                "a message about the metadata is too long",
+            ));
         }
         // Only the last fragment is shorter, so that a message does not take for ever.
         if fragment.more && fragment.bytes.len() != limits::MAX_PEER_PART {
-            return Err(malformed(format!("a fragment of {} bytes that is not the last", fragment.bytes.len())));
+            return Err(malformed(format!(
+                "a fragment of {} bytes that is not the last",
+                fragment.bytes.len()
+            )));
         }
         inbox.bytes.extend_from_slice(fragment.bytes);
         if fragment.more {
             return Ok(());
         }
         let bytes = std::mem::take(&mut inbox.bytes);
-        let message = PeerMessage::decode(&bytes, from, self.id).map_err(|error| malformed(error.to_string()))?;
+        let message = PeerMessage::decode(&bytes, from, self.id)
+            .map_err(|error| malformed(error.to_string()))?;
         self.check_newest(from, connection).map_err(malformed)?;
-        // Another process with the same server id has neither the health nor the memory of the server.
+        // Another process with the same server id has neither the health nor the memory of the
+        // server.
         let is_present = self.transport.is_present(from);
         if is_present {
-            let state = if let PeerMessage::Alive(state) = &message { Some(*state) } else { None };
+            let state = if let PeerMessage::Alive(state) = &message {
+                Some(*state)
+            } else {
+                None
+            };
             self.peers.heard_from(from.server, state);
         }
         match message {
-            PeerMessage::Applied(index) if is_present => self.applied.set_applied(from.server, index),
-            PeerMessage::Unwell { servers, unwell } => self.peers.take_list(from.server, servers, &unwell),
+            PeerMessage::Applied(index) if is_present => {
+                self.applied.set_applied(from.server, index)
+            }
+            PeerMessage::Unwell { servers, unwell } => {
+                self.peers.take_list(from.server, servers, &unwell)
+            }
             PeerMessage::Alive(_) | PeerMessage::Applied(_) => {}
-            message => self.events.send(DriverEvent::Peer(from, message)).map_err(|_| driver_ended())?,
+            message => self
+                .events
+                .send(DriverEvent::Peer(from, message))
+                .map_err(|_| driver_ended())?,
         }
         Ok(())
     }
@@ -548,8 +674,17 @@ impl Metadata {
     /// Rejects a message if its sender has opened a newer connection.
     fn check_newest(&self, from: RaftPeer, connection: u64) -> Result<(), String> {
         let mut newest = self.newest.lock();
-        let disks = || newest.range(RaftPeer { disk: 0, ..from }..=RaftPeer { disk: u64::MAX, ..from });
-        let oldest = disks().min_by_key(|(_, connection)| **connection).map(|(peer, _)| *peer);
+        let disks = || {
+            newest.range(
+                RaftPeer { disk: 0, ..from }..=RaftPeer {
+                    disk: u64::MAX,
+                    ..from
+                },
+            )
+        };
+        let oldest = disks()
+            .min_by_key(|(_, connection)| **connection)
+            .map(|(peer, _)| *peer);
         if let Some(oldest) = oldest.filter(|_| disks().count() > MAX_DISKS) {
             newest.remove(&oldest);
         }
@@ -591,24 +726,37 @@ impl Drop for Metadata {
 /// The location of a server according to mcomp.cfg.
 fn location_of(entry: &ServerEntry) -> ServerLocation {
     let snapshot_address = entry.snapshot.as_ref().map(ToString::to_string);
-    ServerLocation { address: entry.address.to_string(), snapshot_address, zone: entry.zone.clone() }
+    ServerLocation {
+        address: entry.address.to_string(),
+        snapshot_address,
+        zone: entry.zone.clone(),
+    }
 }
 
 /// The time of day in milliseconds since 1970.
 fn unix_ms() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_millis() as u64
 }
 
 fn queue_full() -> RequestError {
-    RequestError::new(Status::Busy, "too many requests wait for the metadata: try again")
+    RequestError::new(
+        Status::Busy,
+        "too many requests wait for the metadata: try again",
+    )
 }
 
 fn driver_ended() -> RequestError {
-    RequestError::new(Status::Unavailable, "this server takes no part in the metadata any more: see its log")
+    RequestError::new(
+        Status::Unavailable,
+        "this server takes no part in the metadata any more: see its log",
+    )
 }
 
-/// Returns a source of unpredictable bits. Each entry of the log needs some, so they are taken from the operating
-/// system in larger amounts.
+/// Returns a source of unpredictable bits. Each entry of the log needs some, so they are taken from
+/// the operating system in larger amounts.
 fn random() -> Random {
     let mut pool = [0; 2048];
     let mut used = pool.len();

@@ -1,4 +1,5 @@
-//! The state of a move that the threads of a server share: the gate, the log as far as it concerns the move, and the progress.
+//! The state of a move that the threads of a server share: the gate, the log as far as it concerns
+//! the move, and the progress.
 //!
 //! Crate `moves` has the rules. With replicas, the gate stays open and this state stays empty.
 
@@ -16,7 +17,8 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::memory::RequestError;
 
-/// Time for which requests wait for the decision. Most then need only one more attempt, and no client reaches its timeout.
+/// Time for which requests wait for the decision. Most then need only one more attempt, and no
+/// client reaches its timeout.
 const HOLD: Duration = Duration::from_millis(500);
 
 /// The log as far as it concerns the moves of one process.
@@ -46,7 +48,8 @@ pub(crate) type Turn<'a> = MutexGuard<'a, ()>;
 #[derive(Debug)]
 pub(crate) struct MoveState {
     segment: Arc<Segment>,
-    /// Taken before all other locks. Held while entries are applied, and while the memory is emptied.
+    /// Taken before all other locks. Held while entries are applied, and while the memory is
+    /// emptied.
     turn: Mutex<()>,
     /// Taken last.
     known: Mutex<Known>,
@@ -69,28 +72,55 @@ impl MoveView {
     /// The view of the process with this server id and this disk.
     pub(crate) fn of(state: &MetadataState, server: u32, disk: u64) -> MoveView {
         let members = state.members();
-        let moving = members.moving.as_ref().filter(|moving| moving.server == server);
-        let member_state = members.process(server, disk).map(|(member_state, _)| member_state);
+        let moving = members
+            .moving
+            .as_ref()
+            .filter(|moving| moving.server == server);
+        let member_state = members
+            .process(server, disk)
+            .map(|(member_state, _)| member_state);
         let log = LogView {
             index: state.index(),
             undecided: moving.map(|moving| moving.attempt),
             switched: state.last_switch(server),
             is_server: member_state == Some(MemberState::Present),
             is_target: member_state == Some(MemberState::Target),
-            is_leaving: member_state == Some(MemberState::Leaving) && members.address(server).is_some(),
+            is_leaving: member_state == Some(MemberState::Leaving)
+                && members.address(server).is_some(),
         };
-        let source = moving.and_then(|_| members.address(server)).unwrap_or_default();
+        let source = moving
+            .and_then(|_| members.address(server))
+            .unwrap_or_default();
         let target = members.target_address(server).unwrap_or_default();
-        MoveView { log, source: source.to_owned(), target: target.to_owned() }
+        MoveView {
+            log,
+            source: source.to_owned(),
+            target: target.to_owned(),
+        }
     }
 }
 
 impl MoveState {
     pub(crate) fn new(segment: Arc<Segment>) -> Arc<MoveState> {
-        let move_status = MoveStatus { view: MoveView::default(), since: Instant::now(), replaced_by: None, version: 0 };
-        let known =
-            Known { move_status, progress: MoveProgress::default(), paused_at: None, link: None, is_stopping: false };
-        Arc::new(MoveState { segment, turn: Mutex::default(), known: Mutex::new(known), changed: Condvar::new() })
+        let move_status = MoveStatus {
+            view: MoveView::default(),
+            since: Instant::now(),
+            replaced_by: None,
+            version: 0,
+        };
+        let known = Known {
+            move_status,
+            progress: MoveProgress::default(),
+            paused_at: None,
+            link: None,
+            is_stopping: false,
+        };
+        Arc::new(MoveState {
+            segment,
+            turn: Mutex::default(),
+            known: Mutex::new(known),
+            changed: Condvar::new(),
+        })
     }
 
     pub(crate) fn move_status(&self) -> MoveStatus {
@@ -129,7 +159,12 @@ impl MoveState {
         if before.undecided != after.undecided {
             known.link.take().iter().for_each(Stream::shutdown);
         }
-        if (LogView { index: after.index, ..before }) != after || gate.next_step(&before) != gate.next_step(&after) {
+        if (LogView {
+            index: after.index,
+            ..before
+        }) != after
+            || gate.next_step(&before) != gate.next_step(&after)
+        {
             self.announce(&mut known);
         }
     }
@@ -148,7 +183,10 @@ impl MoveState {
     pub(crate) fn set_gate(&self, _turn: &Turn<'_>, gate: Gate) {
         let mut known = self.known.lock();
         if (self.segment.move_gate().stage, gate.stage) == (Stage::Complete, Stage::Open) {
-            let pause_us = known.paused_at.take().map(|at| at.elapsed().as_micros() as u64);
+            let pause_us = known
+                .paused_at
+                .take()
+                .map(|at| at.elapsed().as_micros() as u64);
             let progress = known.progress_of(gate.attempt);
             progress.phase = MovePhase::Done;
             progress.pause_us = pause_us;
@@ -170,8 +208,10 @@ impl MoveState {
 
     /// Waits until the situation is newer than `seen`, at most for `timeout`.
     pub(crate) fn wait_after(&self, seen: &MoveStatus, timeout: Duration) {
-        let is_same = |known: &mut Known| known.move_status.version == seen.version && !known.is_stopping;
-        self.changed.wait_while_for(&mut self.known.lock(), is_same, timeout);
+        let is_same =
+            |known: &mut Known| known.move_status.version == seen.version && !known.is_stopping;
+        self.changed
+            .wait_while_for(&mut self.known.lock(), is_same, timeout);
     }
 
     /// Ends all waits, and the copy of a target.
@@ -199,15 +239,23 @@ impl MoveState {
 
 /// Requests.
 impl MoveState {
-    /// Waits for a while if the log is about to decide, and then rejects a request like [`MoveState::check`].
+    /// Waits for a while if the log is about to decide, and then rejects a request like
+    /// [`MoveState::check`].
     pub(crate) fn hold(&self) -> Result<(), RequestError> {
         if self.segment.is_closed_by_move() {
             let mut known = self.known.lock();
             // Clients come to a target only after the switch, however long that took.
             let is_target = self.segment.move_gate().stage == Stage::Complete;
-            let deadline = if is_target { Instant::now() } else { known.move_status.since } + HOLD;
-            let is_undecided = |known: &mut Known| self.segment.move_gate().awaits_decision() && !known.is_stopping;
-            self.changed.wait_while_until(&mut known, is_undecided, deadline);
+            let deadline = if is_target {
+                Instant::now()
+            } else {
+                known.move_status.since
+            } + HOLD;
+            let is_undecided = |known: &mut Known| {
+                self.segment.move_gate().awaits_decision() && !known.is_stopping
+            };
+            self.changed
+                .wait_while_until(&mut known, is_undecided, deadline);
         }
         self.check()
     }
@@ -216,15 +264,25 @@ impl MoveState {
     pub(crate) fn check(&self) -> Result<(), RequestError> {
         let is_other = |log: LogView| log.index > 0 && !log.is_server;
         let is_stranger = || self.segment.move_gate().stage == Stage::Empty && is_other(self.log());
-        if self.segment.is_closed_by_move() || is_stranger() { Err(moved()) } else { Ok(()) }
+        if self.segment.is_closed_by_move() || is_stranger() {
+            Err(moved())
+        } else {
+            Ok(())
+        }
     }
 
-    /// Rejects a request for the metadata after the memory has moved away. This process is about to leave the log.
+    /// Rejects a request for the metadata after the memory has moved away. This process is about to
+    /// leave the log.
     pub(crate) fn check_present(&self) -> Result<(), RequestError> {
-        if self.segment.move_gate().stage == Stage::Gone { Err(moved()) } else { Ok(()) }
+        if self.segment.move_gate().stage == Stage::Gone {
+            Err(moved())
+        } else {
+            Ok(())
+        }
     }
 
-    /// Like [`MoveState::hold`], for a new session. A source accepts that, because it has the stored replies.
+    /// Like [`MoveState::hold`], for a new session. A source accepts that, because it has the
+    /// stored replies.
     pub(crate) fn hold_session(&self) -> Result<(), RequestError> {
         match self.segment.move_gate().stage {
             Stage::Open | Stage::Closed | Stage::Gone => Ok(()),
@@ -241,7 +299,12 @@ impl MoveState {
 
     /// Notes that a copy of this many bytes begins.
     pub(crate) fn note_beginning(&self, attempt: u64, total_bytes: u64) {
-        let begun = MoveProgress { attempt, phase: MovePhase::Copying, total_bytes, ..MoveProgress::default() };
+        let begun = MoveProgress {
+            attempt,
+            phase: MovePhase::Copying,
+            total_bytes,
+            ..MoveProgress::default()
+        };
         self.known.lock().progress = begun;
     }
 
@@ -250,24 +313,34 @@ impl MoveState {
         self.known.lock().paused_at = Some(Instant::now());
     }
 
-    /// Progress of the undecided attempt, or of the one that has moved the memory from here or to here.
+    /// Progress of the undecided attempt, or of the one that has moved the memory from here or to
+    /// here.
     pub(crate) fn progress(&self) -> Option<MoveProgress> {
         let (gate, mut known) = (self.segment.move_gate(), self.known.lock());
         let (attempt, phase) = match (gate.stage, known.move_status.view.log.undecided) {
             (Stage::Closed | Stage::Complete, _) => (gate.attempt, Some(MovePhase::Closed)),
             (_, Some(attempt)) => (attempt, None),
             (Stage::Gone, None) => (gate.attempt, Some(MovePhase::Done)),
-            (_, None) => return Some(known.progress.clone()).filter(|progress| progress.phase == MovePhase::Done),
+            (_, None) => {
+                return Some(known.progress.clone())
+                    .filter(|progress| progress.phase == MovePhase::Done);
+            }
         };
         let progress = known.progress_of(attempt).clone();
-        Some(MoveProgress { phase: phase.unwrap_or(progress.phase), ..progress })
+        Some(MoveProgress {
+            phase: phase.unwrap_or(progress.phase),
+            ..progress
+        })
     }
 }
 
 impl Known {
     fn progress_of(&mut self, attempt: u64) -> &mut MoveProgress {
         if self.progress.attempt != attempt {
-            self.progress = MoveProgress { attempt, ..MoveProgress::default() };
+            self.progress = MoveProgress {
+                attempt,
+                ..MoveProgress::default()
+            };
         }
         &mut self.progress
     }
@@ -275,5 +348,8 @@ impl Known {
 
 /// The error of a request for memory that is moving, or has moved.
 pub(crate) fn moved() -> RequestError {
-    RequestError::new(Status::Moved, "this server is being moved, or has moved: see `mcomp member ls`")
+    RequestError::new(
+        Status::Moved,
+        "this server is being moved, or has moved: see `mcomp member ls`",
+    )
 }

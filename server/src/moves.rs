@@ -1,4 +1,5 @@
-//! The thread that moves the memory of a server without replicas. It executes the steps that crate `moves` demands.
+//! The thread that moves the memory of a server without replicas. It executes the steps that crate
+//! `moves` demands.
 //!
 //! - `target` copies the memory, and `source` replies to its requests.
 //! - `invitation` finds the target of a cluster's only server.
@@ -43,9 +44,13 @@ impl ServerContext {
             self.end_copy_unless(move_status.view.log.undecided);
             let report_in = (!is_reported && !is_closed).then_some(RETRY_DELAY);
             let step_in = self.take_step(&move_status);
-            let end_in = move_status.replaced_by.as_ref().and_then(|_| self.end_if_replaced(config, on_moved));
+            let end_in = move_status
+                .replaced_by
+                .as_ref()
+                .and_then(|_| self.end_if_replaced(config, on_moved));
             let next = [report_in, step_in, end_in].into_iter().flatten().min();
-            self.moves.wait_after(&move_status, next.unwrap_or(IDLE_TIME));
+            self.moves
+                .wait_after(&move_status, next.unwrap_or(IDLE_TIME));
         }
     }
 
@@ -54,21 +59,34 @@ impl ServerContext {
         let progress = self.moves.progress()?;
         let log = self.moves.log();
         let is_source = log.is_server && log.undecided.is_some();
-        let in_place = if is_source { self.own_pager().in_place() } else { Vec::new() };
-        Some(MoveProgress { in_place, ..progress })
+        let in_place = if is_source {
+            self.own_pager().in_place()
+        } else {
+            Vec::new()
+        };
+        Some(MoveProgress {
+            in_place,
+            ..progress
+        })
     }
 
     /// Returns the time after which the next step is due, unless the situation changes.
     fn take_step(&self, move_status: &MoveStatus) -> Option<Duration> {
         let (attempt, result) = match self.segment.move_gate().next_step(&move_status.view.log) {
-            Some(Step::Receive(attempt)) => (attempt, self.receive_memory(attempt, &move_status.view.source)),
+            Some(Step::Receive(attempt)) => (
+                attempt,
+                self.receive_memory(attempt, &move_status.view.source),
+            ),
             Some(Step::ProposeSwitch(attempt)) => (attempt, self.propose_decision(attempt, true)),
             Some(Step::ProposeCancel(attempt)) => {
                 let closed_max = CLOSED_MAX + SCAN_TIME * (self.space.k() >> 30) as u32;
                 if let Some(left) = closed_max.checked_sub(move_status.since.elapsed()) {
                     return Some(left);
                 }
-                tracing::warn!(attempt, "the target has not taken over within {closed_max:?}: the move is cancelled");
+                tracing::warn!(
+                    attempt,
+                    "the target has not taken over within {closed_max:?}: the move is cancelled"
+                );
                 (attempt, self.propose_decision(attempt, false))
             }
             Some(Step::Discard) => (self.segment.move_gate().attempt, self.discard_memory()),
@@ -79,43 +97,70 @@ impl ServerContext {
                 self.own_pager().revoke_in_place("its server was replaced");
                 return None;
             }
-            None => (self.attempt_to_invite(move_status)?, self.invite(&move_status.view.target)),
+            None => (
+                self.attempt_to_invite(move_status)?,
+                self.invite(&move_status.view.target),
+            ),
         };
         if let Err(blocker) = &result {
             tracing::debug!(attempt, blocker, "the move does not continue yet");
         }
-        self.moves.update(attempt, |progress| progress.blocker = result.err().unwrap_or_default());
+        self.moves.update(attempt, |progress| {
+            progress.blocker = result.err().unwrap_or_default()
+        });
         Some(RETRY_DELAY)
     }
 
     fn propose_decision(&self, attempt: u64, switches: bool) -> Result<(), String> {
-        let command = Command::DecideMove { server: self.id, attempt, switches };
-        self.metadata.command(CommandRequest::without_session(command)).map(drop).map_err(|error| error.message)
+        let command = Command::DecideMove {
+            server: self.id,
+            attempt,
+            switches,
+        };
+        self.metadata
+            .command(CommandRequest::without_session(command))
+            .map(drop)
+            .map_err(|error| error.message)
     }
 
-    /// Ends a source that has returned stored replies for `limits.retry_window`. Returns the time until then.
+    /// Ends a source that has returned stored replies for `limits.retry_window`. Returns the time
+    /// until then.
     ///
     /// A process without memory of its own stays, because it may become the target of a move.
     fn end_if_replaced(&self, config: &Config, on_moved: Option<&OnMoved>) -> Option<Duration> {
         let turn = self.moves.turn();
         let move_status = self.moves.move_status();
-        let address = move_status.replaced_by.as_deref().filter(|_| !move_status.view.log.is_target)?;
+        let address = move_status
+            .replaced_by
+            .as_deref()
+            .filter(|_| !move_status.view.log.is_target)?;
         match self.segment.move_gate().stage {
             // This process has missed the switch, which is a later entry.
             Stage::Open | Stage::Closed => {
-                self.moves.set_gate(&turn, Gate { stage: Stage::Gone, attempt: move_status.view.log.index + 1 });
+                self.moves.set_gate(
+                    &turn,
+                    Gate {
+                        stage: Stage::Gone,
+                        attempt: move_status.view.log.index + 1,
+                    },
+                );
                 self.moves.note_replaced(address);
                 None
             }
-            Stage::Gone => config.limits().retry_window.checked_sub(move_status.since.elapsed()).or_else(|| {
-                on_moved.iter().for_each(|on_moved| on_moved.call(address));
-                None
-            }),
+            Stage::Gone => config
+                .limits()
+                .retry_window
+                .checked_sub(move_status.since.elapsed())
+                .or_else(|| {
+                    on_moved.iter().for_each(|on_moved| on_moved.call(address));
+                    None
+                }),
             Stage::Empty | Stage::Incoming | Stage::Complete => None,
         }
     }
 
-    /// Waits until no request and no pager changes the memory, whose gate is closed. `own` is the connection of this thread.
+    /// Waits until no request and no pager changes the memory, whose gate is closed. `own` is the
+    /// connection of this thread.
     fn quiesce(&self, own: u64) {
         self.waiters.notify_all();
         // First, because requests in progress may need blocks of pagers.
@@ -126,17 +171,29 @@ impl ServerContext {
     /// Fails if a program maps the segment in place.
     fn check_in_place(&self) -> Result<(), String> {
         let in_place = self.own_pager().in_place();
-        let pids: Vec<String> = in_place.iter().filter(|pid| **pid != 0).map(u32::to_string).collect();
+        let pids: Vec<String> = in_place
+            .iter()
+            .filter(|pid| **pid != 0)
+            .map(u32::to_string)
+            .collect();
         let subject = match pids.as_slice() {
             [] if in_place.is_empty() => return Ok(()),
-            [] => format!("a process that `fuser {}` lists maps", self.segment.path().display()),
+            [] => format!(
+                "a process that `fuser {}` lists maps",
+                self.segment.path().display()
+            ),
             [pid] => format!("process {pid} maps"),
             pids => format!("processes {} map", pids.join(", ")),
         };
-        Err(format!("{subject} the memory in place on machine {}", mcomp_pager::host_name()))
+        Err(format!(
+            "{subject} the memory in place on machine {}",
+            mcomp_pager::host_name()
+        ))
     }
 
     fn own_pager(&self) -> &Pager {
-        self.pager.as_deref().expect("only memory without replicas moves")
+        self.pager
+            .as_deref()
+            .expect("only memory without replicas moves")
     }
 }

@@ -1,8 +1,8 @@
 //! The optional operation log: one line for each data request.
 //!
-//! Connection threads pass lines to one writer thread. They wait for the disk only if it stays slower than the requests
-//! until the queue is full. If the log cannot be written, the writer reports this once, and drops the lines until
-//! the log is opened again.
+//! Connection threads pass lines to one writer thread. They wait for the disk only if it stays
+//! slower than the requests until the queue is full. If the log cannot be written, the writer
+//! reports this once, and drops the lines until the log is opened again.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -45,7 +45,11 @@ impl OpLog {
             .name("op-log".into())
             .stack_size(128 << 10)
             .spawn(move || write_lines(&name, file, &received))?;
-        Ok(OpLog { path: path.to_owned(), lines: Some(lines), thread: Some(thread) })
+        Ok(OpLog {
+            path: path.to_owned(),
+            lines: Some(lines),
+            thread: Some(thread),
+        })
     }
 
     /// Opens the path again, because the file may have been renamed. No line is lost.
@@ -55,7 +59,13 @@ impl OpLog {
     }
 
     /// Logs one request.
-    pub(crate) fn log(&self, connection: u64, request: &Request<'_>, status: Status, took: Duration) {
+    pub(crate) fn log(
+        &self,
+        connection: u64,
+        request: &Request<'_>,
+        status: Status,
+        took: Duration,
+    ) {
         let (read, written) = memory::payload(request);
         let addr = first_address(request).map_or_else(|| "-".to_owned(), |addr| addr.to_string());
         let line = format!(
@@ -87,9 +97,17 @@ impl Drop for OpLog {
 
 /// First address that a request writes, or else reads. For a batch, that of its first item.
 fn first_address(request: &Request<'_>) -> Option<u64> {
-    let first = if let Request::Batch(batch) = request { batch.requests().next()? } else { *request };
+    let first = if let Request::Batch(batch) = request {
+        batch.requests().next()?
+    } else {
+        *request
+    };
     let Access { reads, writes } = first.access();
-    writes.iter().chain(reads.iter()).next().map(|(addr, _)| addr)
+    writes
+        .iter()
+        .chain(reads.iter())
+        .next()
+        .map(|(addr, _)| addr)
 }
 
 fn write_lines(path: &Path, file: File, entries: &Receiver<Entry>) {
@@ -120,6 +138,8 @@ fn write_file(file: File, entries: &Receiver<Entry>) -> io::Result<Option<File>>
 
 /// Seconds since 1970 with six decimals.
 fn unix_micros() -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     format!("{}.{:06}", now.as_secs(), now.subsec_micros())
 }

@@ -1,6 +1,7 @@
 //! Options of a server, and callbacks through which it asks for its own stop or restart.
 //!
-//! A server never ends its own process, because it may be a part of another program. A callback must return at once.
+//! A server never ends its own process, because it may be a part of another program. A callback
+//! must return at once.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,43 +20,53 @@ use mcomp_wire::versions::VersionRange;
 pub struct ServerOptions {
     /// Position in mcomp.cfg.
     pub id: u32,
-    /// Address to listen on, if it differs from the address in mcomp.cfg, at which others reach the server.
+    /// Address to listen on, if it differs from the address in mcomp.cfg, at which others reach the
+    /// server.
     pub listen: Option<SocketAddr>,
     /// File of the operation log, in place of the one in mcomp.cfg.
     pub op_log: Option<PathBuf>,
-    /// Whether this process served the segment before. It then starts even if it cannot listen for monitors.
+    /// Whether this process served the segment before. It then starts even if it cannot listen for
+    /// monitors.
     pub serves_again: bool,
     /// Cluster versions that the server accepts and reports. The default are those of this build.
     pub versions: VersionRange,
-    /// Sockets of the server before this one in the same process. Without them, the server opens its own.
+    /// Sockets of the server before this one in the same process. Without them, the server opens
+    /// its own.
     pub listeners: KeptListeners,
-    /// Called when another server has replaced this one. Without it, the server runs on and serves no clients.
+    /// Called when another server has replaced this one. Without it, the server runs on and serves
+    /// no clients.
     pub on_moved: Option<OnMoved>,
-    /// Called when this server was removed, and Raft does not need it. Without it, the server runs on and serves no memory.
+    /// Called when this server was removed, and Raft does not need it. Without it, the server runs
+    /// on and serves no memory.
     pub on_removed: Option<OnRemoved>,
-    /// Called when a server was added or removed, because this one must restart then. Without it, the server takes no part any
-    /// more.
+    /// Called when a server was added or removed, because this one must restart then. Without it,
+    /// the server takes no part any more.
     pub on_grown: Option<OnGrown>,
-    /// Called when the only server of another cluster moves here. Without it, the server rejects that.
+    /// Called when the only server of another cluster moves here. Without it, the server rejects
+    /// that.
     pub on_invited: Option<OnInvited>,
-    /// Whether this start follows [`OnInvited`]. The server then deletes its segment and its log, and founds no cluster.
+    /// Whether this start follows [`OnInvited`]. The server then deletes its segment and its log,
+    /// and founds no cluster.
     pub is_invited: bool,
 }
 
-/// Stops the server, because another one has replaced it. The argument is the address of that one. May be called again.
+/// Stops the server, because another one has replaced it. The argument is the address of that one.
+/// May be called again.
 #[derive(Clone)]
 pub struct OnMoved(Arc<dyn Fn(&str) + Send + Sync>);
 
-/// Stops the server, and deletes its segment and its log. The argument tells whether its own log has the removal. Otherwise
-/// it was away at that time. May be called again.
+/// Stops the server, and deletes its segment and its log. The argument tells whether its own log
+/// has the removal. Otherwise it was away at that time. May be called again.
 #[derive(Clone)]
 pub struct OnRemoved(Arc<dyn Fn(bool) + Send + Sync>);
 
-/// Restarts the server with the same mcomp.cfg, because the cluster has another size. May be called again.
+/// Restarts the server with the same mcomp.cfg, because the cluster has another size. May be called
+/// again.
 ///
-/// The number of servers and the placement of replicas are fixed while a server runs. The next start takes them from
-/// the log (`config_of_members`). Clients retry, as after any restart. The callback is also called for a cluster version that the
-/// server cannot run. The next start then fails.
+/// The number of servers and the placement of replicas are fixed while a server runs. The next
+/// start takes them from the log (`config_of_members`). Clients retry, as after any restart. The
+/// callback is also called for a cluster version that the server cannot run. The next start then
+/// fails.
 #[derive(Clone)]
 pub struct OnGrown(Arc<dyn Fn() + Send + Sync>);
 
@@ -131,24 +142,36 @@ impl fmt::Debug for OnGrown {
     }
 }
 
-/// Returns the configuration with exactly the servers that the log names. Servers that only the log knows are added,
-/// and servers that only mcomp.cfg knows are left out, except for those up to `id`.
-pub(crate) fn config_of_members(config: &Config, id: u32, members: &MembersReport) -> Result<Config, CorruptState> {
+/// Returns the configuration with exactly the servers that the log names. Servers that only the log
+/// knows are added, and servers that only mcomp.cfg knows are left out, except for those up to
+/// `id`.
+pub(crate) fn config_of_members(
+    config: &Config,
+    id: u32,
+    members: &MembersReport,
+) -> Result<Config, CorruptState> {
     let servers = members.shape.servers();
     if config.n() > servers && members.removed.is_empty() {
         tracing::warn!(
             listed = config.n(),
             servers,
-            "mcomp.cfg lists more servers than the cluster has: `mcomp member add ADDRESS` adds one"
+            "mcomp.cfg lists more servers than the cluster has: `mcomp member add ADDRESS` adds \
+             one"
         );
     }
     let address = |server: u32| {
-        let address = members.address(server).and_then(|address| address.parse::<HostPort>().ok());
+        let address = members
+            .address(server)
+            .and_then(|address| address.parse::<HostPort>().ok());
         Ok((
             server,
-            address.ok_or_else(|| CorruptState::Contradiction(format!("server {server} has no valid address")))?,
+            address.ok_or_else(|| {
+                CorruptState::Contradiction(format!("server {server} has no valid address"))
+            })?,
         ))
     };
-    let added: BTreeMap<u32, HostPort> = (config.n()..servers).map(address).collect::<Result<_, CorruptState>>()?;
+    let added: BTreeMap<u32, HostPort> = (config.n()..servers)
+        .map(address)
+        .collect::<Result<_, CorruptState>>()?;
     Ok(config.with_servers(servers.max(id + 1), &added))
 }

@@ -1,4 +1,5 @@
-//! The source's side of one copy of its memory: the blocks that it has sent, and the position of the pass.
+//! The source's side of one copy of its memory: the blocks that it has sent, and the position of
+//! the pass.
 
 use std::ops::Range;
 
@@ -33,7 +34,13 @@ pub(crate) enum Pass {
 
 impl OutgoingCopy {
     pub(crate) fn new(connection: u64, attempt: u64, blocks: u64) -> OutgoingCopy {
-        OutgoingCopy { connection, attempt, pass: Pass::Early, sent: vec![0; blocks as usize], next: 0 }
+        OutgoingCopy {
+            connection,
+            attempt,
+            pass: Pass::Early,
+            sent: vec![0; blocks as usize],
+            next: 0,
+        }
     }
 
     /// Whether the next part begins a pass.
@@ -50,10 +57,18 @@ impl OutgoingCopy {
     ///
     /// # Errors
     /// A block of the last pass to which a program may store.
-    pub(crate) fn next_part(&mut self, segment: &Segment, bytes: &mut Vec<u8>) -> Result<CopyPart, u64> {
-        let mut part = CopyPart { scanned: self.next..self.next, ..CopyPart::default() };
+    pub(crate) fn next_part(
+        &mut self,
+        segment: &Segment,
+        bytes: &mut Vec<u8>,
+    ) -> Result<CopyPart, u64> {
+        let mut part = CopyPart {
+            scanned: self.next..self.next,
+            ..CopyPart::default()
+        };
         for block in self.next..segment.blocks().min(self.next + MAX_SCANNED_BLOCKS) {
-            let has_changed = |seq| version(seq, segment.block_use(block)) != self.sent[block as usize];
+            let has_changed =
+                |seq| version(seq, segment.block_use(block)) != self.sent[block as usize];
             if segment.written_seq(block).is_some_and(has_changed) {
                 part.blocks.extend(self.read(segment, block, bytes)?);
             }
@@ -73,16 +88,32 @@ impl OutgoingCopy {
     }
 
     /// Reads a block. An exported one waits for a later pass.
-    fn read(&mut self, segment: &Segment, block: u64, bytes: &mut Vec<u8>) -> Result<Option<CopiedBlock>, u64> {
+    fn read(
+        &mut self,
+        segment: &Segment,
+        block: u64,
+        bytes: &mut Vec<u8>,
+    ) -> Result<Option<CopiedBlock>, u64> {
         if self.pass == Pass::Last {
             // Its program has ended.
-            segment.take_back_range(block..block + 1).map_err(|_| block)?;
+            segment
+                .take_back_range(block..block + 1)
+                .map_err(|_| block)?;
         }
         let mut contents = [0; BLOCK_BYTES];
         let Some((seq, state)) = segment.read_for_move(block, &mut contents) else {
-            return if self.pass == Pass::Last { Err(block) } else { Ok(None) };
+            return if self.pass == Pass::Last {
+                Err(block)
+            } else {
+                Ok(None)
+            };
         };
-        let BlockState { change_epoch, is_torn, is_lost, block_use } = state;
+        let BlockState {
+            change_epoch,
+            is_torn,
+            is_lost,
+            block_use,
+        } = state;
         self.sent[block as usize] = version(seq, block_use);
         let has_bytes = contents != [0; BLOCK_BYTES];
         if has_bytes {
@@ -91,7 +122,15 @@ impl OutgoingCopy {
         let is_allocated = block_use == BlockUse::Allocated;
         let is_freed = block_use == BlockUse::Freed;
         let change_epoch = change_epoch.max(1);
-        Ok(Some(CopiedBlock { block, change_epoch, is_torn, is_lost, is_allocated, is_freed, has_bytes }))
+        Ok(Some(CopiedBlock {
+            block,
+            change_epoch,
+            is_torn,
+            is_lost,
+            is_allocated,
+            is_freed,
+            has_bytes,
+        }))
     }
 }
 
@@ -107,8 +146,16 @@ fn add_holders(segment: &Segment, block: u64, held: &mut Vec<HeldRange>) {
     }
     let is_exclusive = segment.is_exclusive(block);
     match held.last_mut() {
-        Some(run) if (run.blocks.end, run.pagers, run.is_exclusive) == (block, pagers, is_exclusive) => run.blocks.end += 1,
-        _ => held.push(HeldRange { blocks: block..block + 1, pagers, is_exclusive }),
+        Some(run)
+            if (run.blocks.end, run.pagers, run.is_exclusive) == (block, pagers, is_exclusive) =>
+        {
+            run.blocks.end += 1
+        }
+        _ => held.push(HeldRange {
+            blocks: block..block + 1,
+            pagers,
+            is_exclusive,
+        }),
     }
 }
 
@@ -121,13 +168,24 @@ mod tests {
     fn a_pass_has_only_written_blocks_that_have_changed() {
         let scratch = Scratch::new();
         let segment = &scratch.segment;
-        let fill = |block: u64, byte| segment.fill(segment.span(block * 4096, 8).unwrap(), byte).unwrap();
+        let fill = |block: u64, byte| {
+            segment
+                .fill(segment.span(block * 4096, 8).unwrap(), byte)
+                .unwrap()
+        };
         let mut copy = OutgoingCopy::new(1, 2, segment.blocks());
         let pass = |copy: &mut OutgoingCopy| {
             let mut bytes = Vec::new();
             let part = copy.next_part(segment, &mut bytes).unwrap();
             assert!(copy.is_between_passes());
-            (part.blocks.iter().map(|block| block.block).collect::<Vec<_>>(), bytes.len(), part.held)
+            (
+                part.blocks
+                    .iter()
+                    .map(|block| block.block)
+                    .collect::<Vec<_>>(),
+                bytes.len(),
+                part.held,
+            )
         };
         fill(1, 7);
         fill(2, 0);
@@ -137,7 +195,18 @@ mod tests {
         segment.lose(2);
         copy.forget(0..2);
         copy.pass = Pass::Last;
-        assert_eq!(pass(&mut copy), (vec![1, 2], 4096, vec![HeldRange { blocks: 0..2, pagers: 4, is_exclusive: false }]));
+        assert_eq!(
+            pass(&mut copy),
+            (
+                vec![1, 2],
+                4096,
+                vec![HeldRange {
+                    blocks: 0..2,
+                    pagers: 4,
+                    is_exclusive: false
+                }]
+            )
+        );
         assert_eq!(copy.pass, Pass::Ended);
     }
 }

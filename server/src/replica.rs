@@ -1,16 +1,18 @@
 //! Replicated blocks.
 //!
-//! Path of a write: `execute` splits the request into blocks, `operations` runs each one on its coordinator (crate
-//! `quorum`), `replica_transport` sends the messages, and `receive` handles those of other servers. The thread that
-//! learns the last result wakes the connection, or sends the reply itself.
+//! Path of a write: `execute` splits the request into blocks, `operations` runs each one on its
+//! coordinator (crate `quorum`), `replica_transport` sends the messages, and `receive` handles
+//! those of other servers. The thread that learns the last result wakes the connection, or sends
+//! the reply itself.
 //!
-//! A block's home server is the one in whose part of the address space it lies. Its replicas are on the home server and
-//! on the servers after it ([`ReplicaPlacement`]). A segment first has the blocks of the server's own part, and then
-//! those of the parts before it ([`ReplicaLayout`]). Any replica can coordinate a request. All blocks of a request go through the same
-//! rounds together.
+//! A block's home server is the one in whose part of the address space it lies. Its replicas are on
+//! the home server and on the servers after it ([`ReplicaPlacement`]). A segment first has the
+//! blocks of the server's own part, and then those of the parts before it ([`ReplicaLayout`]). Any
+//! replica can coordinate a request. All blocks of a request go through the same rounds together.
 //!
-//! All state of a block is guarded by the lock of its shard: both this server's vote and its coordinator. Sending under
-//! this lock never blocks, because the sender's own thread sends what a socket does not take at once.
+//! All state of a block is guarded by the lock of its shard: both this server's vote and its
+//! coordinator. Sending under this lock never blocks, because the sender's own thread sends what a
+//! socket does not take at once.
 //!
 //! | lock | guards | taken before |
 //! |---|---|---|
@@ -94,12 +96,13 @@ const RESEND_AFTER: Duration = Duration::from_millis(40);
 const BACK_OFF_US: std::ops::Range<u64> = 1000..5000;
 /// The same for the home server. It continues first, because it has most of the operations.
 const HOME_BACK_OFF_US: std::ops::Range<u64> = 300..1000;
-/// Maximum size of a frame. Its receiver begins while the next one is made, but each frame wakes a thread there, and
-/// its reply wakes one here. With the header and MAC it fits into a buffer of 256 KiB.
+/// Maximum size of a frame. Its receiver begins while the next one is made, but each frame wakes a
+/// thread there, and its reply wakes one here. With the header and MAC it fits into a buffer of 256
+/// KiB.
 const FRAME_BYTES: usize = (256 << 10) - BLOCK_LEN - MAC_LEN;
 const _: () = assert!(FRAME_BYTES <= limits::MAX_PAYLOAD);
-/// From this number of blocks on, their contents are sent from where they are. Fewer are copied, which costs less than
-/// separate slices.
+/// From this number of blocks on, their contents are sent from where they are. Fewer are copied,
+/// which costs less than separate slices.
 const SHARED_BLOCKS: usize = 16;
 /// Bytes of a frame beside its messages.
 const FRAME_OVERHEAD: usize = HEADER_LEN + Envelope::LEN + MAC_LEN;
@@ -125,8 +128,8 @@ pub(crate) struct Replicas {
     segment: Arc<Segment>,
     /// Taken last.
     allocated: RwLock<AllocatedBlocks>,
-    /// Whether the blocks of the last server are closed for its removal. Relaxed: it changes under the lock `membership`,
-    /// which each vote holds.
+    /// Whether the blocks of the last server are closed for its removal. Relaxed: it changes under
+    /// the lock `membership`, which each vote holds.
     is_last_closed: AtomicBool,
     /// Each stored value wakes them, whichever server coordinates the change.
     pub(crate) waiters: Arc<Waiters>,
@@ -144,7 +147,8 @@ pub(crate) struct Replicas {
     next_op: AtomicU64,
     /// First attempt number of the next coordinator. Relaxed: it only has to be unique.
     next_attempt: AtomicU64,
-    /// Session of the retry ids that this server makes, and their last number. Relaxed: the number only grows.
+    /// Session of the retry ids that this server makes, and their last number. Relaxed: the number
+    /// only grows.
     session: u64,
     clock: AtomicU64,
     /// Id of the Raft log. Relaxed: it is set before a client can have a fencing token of this log.
@@ -158,7 +162,8 @@ pub(crate) struct Replicas {
     /// See [`Replicas::give_up_lost_blocks`]. Relaxed: requests for blocks are repeated.
     has_given_up: AtomicBool,
     gate: quiesce::QuiesceGate,
-    /// See [`Replicas::begin_drain`]. SeqCst, like the start of a request in [`crate::connections::Activity`].
+    /// See [`Replicas::begin_drain`]. SeqCst, like the start of a request in
+    /// [`crate::connections::Activity`].
     is_draining: AtomicBool,
     /// Relaxed: a flag that is read again soon.
     stopping: AtomicBool,
@@ -176,7 +181,8 @@ struct RebuildProgress {
 #[derive(Debug, Default)]
 struct Membership {
     epoch: u64,
-    /// Incarnation of this server's memory, which is part of its ballots. `None` before it has joined.
+    /// Incarnation of this server's memory, which is part of its ballots. `None` before it has
+    /// joined.
     own: Option<Incarnation>,
     /// Epoch of the cut that quiesces this server.
     held: Option<u64>,
@@ -190,8 +196,8 @@ enum BlockOp {
     Write(OpId, FencedOp),
 }
 
-/// Messages and results that gather while the locks of shards are held. They leave without these locks, at the latest
-/// when the batch is dropped.
+/// Messages and results that gather while the locks of shards are held. They leave without these
+/// locks, at the latest when the batch is dropped.
 struct OutgoingBatch<'a> {
     replicas: &'a Replicas,
     began: Instant,
@@ -203,7 +209,8 @@ struct OutgoingBatch<'a> {
     frames: FramesByServer,
     /// Messages that may wait a little.
     lazy_frames: FramesByServer,
-    /// Complete frames that refer to contents in the segment. They are short, and leave as soon as no lock is held.
+    /// Complete frames that refer to contents in the segment. They are short, and leave as soon as
+    /// no lock is held.
     full_frames: Vec<(u32, OutgoingFrame)>,
     /// Segment of the server whose messages were handled last.
     local_segment: Option<(u32, Option<Arc<SegmentReader>>)>,
@@ -211,7 +218,8 @@ struct OutgoingBatch<'a> {
 }
 
 impl Replicas {
-    /// Starts the threads. The server takes no part until [`Replicas::set_members`] and [`Replicas::run_membership`].
+    /// Starts the threads. The server takes no part until [`Replicas::set_members`] and
+    /// [`Replicas::run_membership`].
     pub(crate) fn start(
         config: &Config,
         options: &ServerOptions,
@@ -231,7 +239,12 @@ impl Replicas {
         let mut random = [0; 8];
         getrandom::fill(&mut random).expect("the operating system has random numbers");
         let full_pages = Arc::default();
-        let shard = |_| Mutex::new(Shard { history: History::new(&full_pages), ..Shard::default() });
+        let shard = |_| {
+            Mutex::new(Shard {
+                history: History::new(&full_pages),
+                ..Shard::default()
+            })
+        };
         let shards = (0..SHARDS).map(shard).collect();
         let replicas = Arc::new(Replicas {
             id,
@@ -249,7 +262,12 @@ impl Replicas {
             shards,
             full_pages,
             history_path: config.history_file(id),
-            transport: ReplicaTransport::new(config, id, neighbours::neighbours(placement, id), connector),
+            transport: ReplicaTransport::new(
+                config,
+                id,
+                neighbours::neighbours(placement, id),
+                connector,
+            ),
             local_peers: LocalPeers::new(config.n()),
             timer: Timer::default(),
             throttle: Throttle::default(),
@@ -270,20 +288,25 @@ impl Replicas {
         replicas.load_history();
         // A weak reference, because the transport belongs to `replicas`.
         let weak = Arc::downgrade(&replicas);
-        let heartbeat = move |to| weak.upgrade().map(|replicas| replicas.heartbeat(to)).unwrap_or_default();
+        let heartbeat = move |to| {
+            weak.upgrade()
+                .map(|replicas| replicas.heartbeat(to))
+                .unwrap_or_default()
+        };
         let mut threads = Vec::new();
         for (name, run) in replicas.transport.sender_threads(heartbeat) {
             threads.push(spawn(&name, run).map_err(StartError::Thread)?);
         }
         let timed = Arc::clone(&replicas);
-        let timer = spawn("block-timer", Box::new(move || timed.run_timer())).map_err(StartError::Thread)?;
+        let timer = spawn("block-timer", Box::new(move || timed.run_timer()))
+            .map_err(StartError::Thread)?;
         threads.push(timer);
         *replicas.threads.lock() = threads;
         Ok(replicas)
     }
 
-    /// Rejects further requests of clients. Those in progress continue, and the server still votes. Returns false if this
-    /// was done before.
+    /// Rejects further requests of clients. Those in progress continue, and the server still votes.
+    /// Returns false if this was done before.
     pub(crate) fn begin_drain(&self) -> bool {
         !self.is_draining.swap(true, Ordering::SeqCst)
     }
@@ -292,7 +315,8 @@ impl Replicas {
         self.is_draining.load(Ordering::SeqCst)
     }
 
-    /// Whether so few neighbours are disconnected that each block has a majority, wherever its replicas are.
+    /// Whether so few neighbours are disconnected that each block has a majority, wherever its
+    /// replicas are.
     pub(crate) fn reaches_majority(&self) -> bool {
         self.transport.disconnected() <= self.replicas as usize / 2
     }
@@ -312,7 +336,9 @@ impl Replicas {
                 let ops: Vec<u64> = shard.ops.keys().copied().collect();
                 ops.into_iter().filter_map(|op| shard.cancel(op)).collect()
             };
-            cancelled.into_iter().for_each(|(op, result)| op.end(result));
+            cancelled
+                .into_iter()
+                .for_each(|(op, result)| op.end(result));
         }
         for thread in self.threads.lock().drain(..) {
             // A thread that panicked has printed the reason.
@@ -330,19 +356,28 @@ impl Replicas {
             return;
         }
         self.transport.follow(members);
-        self.local_peers.follow(&self.cluster, &self.segment, members, |server| self.transport.is_neighbour(server));
+        self.local_peers
+            .follow(&self.cluster, &self.segment, members, |server| {
+                self.transport.is_neighbour(server)
+            });
         let mut membership = self.membership.write();
         let own = members.members.get(&self.id);
         let own_before = membership.own;
         let is_own = |memory: uuid::Uuid| memory.as_bytes() == &self.segment.segment_id();
-        membership.own = own.filter(|member| is_own(member.memory)).map(|member| Incarnation(member.incarnation));
-        self.is_last_closed.store(members.open_removal().is_some(), Ordering::Relaxed);
+        membership.own = own
+            .filter(|member| is_own(member.memory))
+            .map(|member| Incarnation(member.incarnation));
+        self.is_last_closed
+            .store(members.open_removal().is_some(), Ordering::Relaxed);
         let layout = relocate::layout_of(members, self.segment_parts);
         if membership.own.is_some() && self.segment.arrangement(self.replicas).is_none() {
             // The server was started before the first entry of the log.
             self.segment.set_arrangement(layout);
         }
-        let has_layout = self.segment.arrangement(self.replicas).is_none_or(|known| known == layout);
+        let has_layout = self
+            .segment
+            .arrangement(self.replicas)
+            .is_none_or(|known| known == layout);
         // While a lost log is received again, its entries are older than what this memory has seen.
         if members.epoch < self.segment.replica_epoch() || !has_layout {
             membership.own = None;
@@ -350,7 +385,9 @@ impl Replicas {
             self.segment.set_replica_epoch(members.epoch);
         }
         membership.members = members.clone();
-        if std::mem::replace(&mut membership.epoch, members.epoch) == members.epoch && membership.own == own_before {
+        if std::mem::replace(&mut membership.epoch, members.epoch) == members.epoch
+            && membership.own == own_before
+        {
             // Only a record has changed.
             return;
         }
@@ -361,9 +398,15 @@ impl Replicas {
             shard.rebuilds.clear();
             let blocks: Vec<u64> = shard.coordinators.keys().copied().collect();
             for block in blocks {
-                self.coordinate(&membership, &mut shard, block, &mut out, |coordinator, _| {
-                    coordinator.on_epoch_change();
-                });
+                self.coordinate(
+                    &membership,
+                    &mut shard,
+                    block,
+                    &mut out,
+                    |coordinator, _| {
+                        coordinator.on_epoch_change();
+                    },
+                );
             }
         }
     }
@@ -400,11 +443,15 @@ impl Replicas {
 
     /// Number of the replica of `block` that `server` has, if any.
     fn replica_of(&self, server: u32, block: u64) -> Option<u8> {
-        self.placement.replica_of(server, self.home(block)?).map(|replica| replica as u8)
+        self.placement
+            .replica_of(server, self.home(block)?)
+            .map(|replica| replica as u8)
     }
 
     fn home(&self, block: u64) -> Option<u32> {
-        u32::try_from(block / self.part).ok().filter(|home| *home < self.placement.shape().n)
+        u32::try_from(block / self.part)
+            .ok()
+            .filter(|home| *home < self.placement.shape().n)
     }
 
     /// This server's replica of a block, which has number `replica`.
@@ -431,7 +478,10 @@ impl Replicas {
 
     /// Generation of a block as this server's replica has it.
     fn generation(&self, replica: u8, block: u64) -> u64 {
-        self.segment.register_word(self.segment_block(replica, block), block_contents::GENERATION)
+        self.segment.register_word(
+            self.segment_block(replica, block),
+            block_contents::GENERATION,
+        )
     }
 
     fn shard(&self, block: u64) -> &Mutex<Shard> {
@@ -465,11 +515,17 @@ impl Replicas {
     }
 
     fn heartbeat(&self, to: u32) -> OutgoingFrame {
-        OutgoingFrame::new(&self.envelope_to(to, self.envelope(&self.membership.read())), 0)
+        OutgoingFrame::new(
+            &self.envelope_to(to, self.envelope(&self.membership.read())),
+            0,
+        )
     }
 
     fn envelope_to(&self, to: u32, envelope: Envelope) -> Envelope {
-        Envelope { reads_yours: self.local_peers.segment(to).is_some(), ..envelope }
+        Envelope {
+            reads_yours: self.local_peers.segment(to).is_some(),
+            ..envelope
+        }
     }
 }
 
@@ -478,12 +534,18 @@ impl OutgoingBatch<'_> {
     fn suspected(&mut self, home: u32, me: u8) -> ReplicaSet {
         let replicas = self.replicas;
         let began = self.began;
-        let is_suspected = |replica| replicas.transport.suspects(replicas.server(home, replica), began);
+        let is_suspected = |replica| {
+            replicas
+                .transport
+                .suspects(replicas.server(home, replica), began)
+        };
         let known = self.suspected.filter(|(of, _)| *of == home);
         let (_, suspected) = known.unwrap_or_else(|| {
             let mut suspected = ReplicaSet::default();
             let others = (0..replicas.replicas as u8).filter(|replica| *replica != me);
-            others.filter(|replica| is_suspected(*replica)).for_each(|replica| suspected.add(replica));
+            others
+                .filter(|replica| is_suspected(*replica))
+                .for_each(|replica| suspected.add(replica));
             (home, suspected)
         });
         self.suspected = Some((home, suspected));
@@ -494,14 +556,23 @@ impl OutgoingBatch<'_> {
         self.push_with_contents(to, message, None);
     }
 
-    /// Adds a message for a server. `contents` are those in the message. If there are many blocks, they are not copied.
-    fn push_with_contents(&mut self, to: u32, message: &BlockMessage<'_>, contents: Option<&BlockBuffer>) {
+    /// Adds a message for a server. `contents` are those in the message. If there are many blocks,
+    /// they are not copied.
+    fn push_with_contents(
+        &mut self,
+        to: u32,
+        message: &BlockMessage<'_>,
+        contents: Option<&BlockBuffer>,
+    ) {
         let frame = self.frames.to(to);
         // The caller holds the lock of a shard, so it must not send a long frame itself.
         if frame.weight() + BlockMessage::MAX > FRAME_BYTES {
             match frame.refers_to_segment() {
                 true => self.full_frames.push((to, std::mem::take(frame))),
-                false => self.replicas.transport.send_by_thread(to, std::mem::take(frame)),
+                false => self
+                    .replicas
+                    .transport
+                    .send_by_thread(to, std::mem::take(frame)),
             }
         }
         let shared = contents.filter(|_| self.blocks >= SHARED_BLOCKS);
@@ -509,12 +580,18 @@ impl OutgoingBatch<'_> {
             let envelope = self.replicas.envelope_to(to, self.envelope);
             *frame = match shared {
                 Some(_) => {
-                    let reads_segment = self.replicas.local_peers.is_reader(to) && self.replicas.transport.is_near(to);
-                    OutgoingFrame::for_blocks(&envelope, self.blocks.min(FRAME_BYTES / BLOCK_LEN), reads_segment)
+                    let reads_segment = self.replicas.local_peers.is_reader(to)
+                        && self.replicas.transport.is_near(to);
+                    OutgoingFrame::for_blocks(
+                        &envelope,
+                        self.blocks.min(FRAME_BYTES / BLOCK_LEN),
+                        reads_segment,
+                    )
                 }
-                None if self.blocks > 1 => {
-                    OutgoingFrame::new(&envelope, self.blocks.min(SHARED_BLOCKS) * BlockMessage::MAX)
-                }
+                None if self.blocks > 1 => OutgoingFrame::new(
+                    &envelope,
+                    self.blocks.min(SHARED_BLOCKS) * BlockMessage::MAX,
+                ),
                 None => OutgoingFrame::new(&envelope, message.size()),
             };
         }
@@ -526,7 +603,9 @@ impl OutgoingBatch<'_> {
 
     /// Sends complete frames. The caller must hold no lock of a shard.
     fn send_full_frames(&mut self) {
-        self.full_frames.drain(..).for_each(|(to, frame)| self.replicas.transport.send(to, frame));
+        self.full_frames
+            .drain(..)
+            .for_each(|(to, frame)| self.replicas.transport.send(to, frame));
     }
 }
 
@@ -534,8 +613,14 @@ impl Drop for OutgoingBatch<'_> {
     /// Sends everything and delivers the results.
     fn drop(&mut self) {
         self.send_full_frames();
-        self.results.drain(..).for_each(|(op, result)| op.end(result));
-        self.frames.drain().for_each(|(to, frame)| self.replicas.transport.send(to, frame));
-        self.lazy_frames.drain().for_each(|(to, frame)| self.replicas.transport.send_soon(to, frame));
+        self.results
+            .drain(..)
+            .for_each(|(op, result)| op.end(result));
+        self.frames
+            .drain()
+            .for_each(|(to, frame)| self.replicas.transport.send(to, frame));
+        self.lazy_frames
+            .drain()
+            .for_each(|(to, frame)| self.replicas.transport.send_soon(to, frame));
     }
 }

@@ -1,12 +1,13 @@
 //! This server's part of a restore, which other clients only see as a whole.
 //!
-//! From begin to end only the restoring connection may use the memory. The gate that closes it is stored in the
-//! segment. So after an interrupted restore the memory stays closed, even if the server restarts, until a restore is
-//! complete. The end of a restore raises the restore epoch, and requests with an earlier epoch are rejected.
+//! From begin to end only the restoring connection may use the memory. The gate that closes it is
+//! stored in the segment. So after an interrupted restore the memory stays closed, even if the
+//! server restarts, until a restore is complete. The end of a restore raises the restore epoch, and
+//! requests with an earlier epoch are rejected.
 //!
-//! A restore that has not tried to change anything can be aborted, because the memory is unchanged. The memory then
-//! opens again in its old epoch. This happens on request, when the restoring connection closes, and when the server
-//! starts again.
+//! A restore that has not tried to change anything can be aborted, because the memory is unchanged.
+//! The memory then opens again in its old epoch. This happens on request, when the restoring
+//! connection closes, and when the server starts again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,7 +23,8 @@ use crate::connections::Connections;
 use crate::memory::RequestError;
 use crate::move_state::moved;
 
-/// Leases after which a pager no longer delays a revocation. It may owe its reply for one, and be silent for another.
+/// Leases after which a pager no longer delays a revocation. It may owe its reply for one, and be
+/// silent for another.
 const REVOCATION_LEASES: u32 = 2;
 
 /// Blocks that are recalled at a time, 4 MiB.
@@ -34,8 +36,8 @@ pub(crate) struct Restores {
     segment: Arc<Segment>,
     connections: Arc<Connections>,
     pager: Option<Arc<Pager>>,
-    /// Guards the restore in progress. Taken alone. A request that meets the closed gate takes it during its execution,
-    /// so no thread may hold it while it waits for requests.
+    /// Guards the restore in progress. Taken alone. A request that meets the closed gate takes it
+    /// during its execution, so no thread may hold it while it waits for requests.
     current: Mutex<Option<Current>>,
 }
 
@@ -47,31 +49,54 @@ struct Current {
 }
 
 impl Restores {
-    pub(crate) fn new(segment: Arc<Segment>, connections: Arc<Connections>, pager: Option<Arc<Pager>>) -> Restores {
+    pub(crate) fn new(
+        segment: Arc<Segment>,
+        connections: Arc<Connections>,
+        pager: Option<Arc<Pager>>,
+    ) -> Restores {
         if segment.is_closed_unchanged() {
             segment.set_restoring(false);
-            tracing::warn!("a restore had written nothing when the last server ended: the memory is open again");
+            tracing::warn!(
+                "a restore had written nothing when the last server ended: the memory is open \
+                 again"
+            );
         }
-        Restores { segment, connections, pager, current: Mutex::default() }
+        Restores {
+            segment,
+            connections,
+            pager,
+            current: Mutex::default(),
+        }
     }
 
-    /// Closes the memory to all connections except `connection`, whose requests carry `restore_epoch`.
+    /// Closes the memory to all connections except `connection`, whose requests carry
+    /// `restore_epoch`.
     pub(crate) fn begin(
         &self,
         connection: u64,
         restore_epoch: u64,
         request: &RestoreBegin,
     ) -> Result<(), RequestError> {
-        // At the first write it would be too late, because other servers have changed their memory by then.
-        let revocable = self.pager.iter().try_for_each(|pager| pager.check_revocable());
+        // At the first write it would be too late, because other servers have changed their memory
+        // by then.
+        let revocable = self
+            .pager
+            .iter()
+            .try_for_each(|pager| pager.check_revocable());
         revocable.map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
         {
             let mut current = self.current.lock();
             if current.is_some_and(|other| other.owner != connection) {
-                return Err(RequestError::new(Status::Busy, "another restore is running"));
+                return Err(RequestError::new(
+                    Status::Busy,
+                    "another restore is running",
+                ));
             }
             self.check_epoch(restore_epoch)?;
-            *current = Some(Current { restore: request.restore, owner: connection });
+            *current = Some(Current {
+                restore: request.restore,
+                owner: connection,
+            });
             if !self.segment.is_restoring() {
                 self.segment.close_unchanged();
             }
@@ -94,13 +119,24 @@ impl Restores {
     /// Longest time for which a revocation waits for pagers.
     pub(crate) fn revocation_time(&self) -> Duration {
         let has_pagers = self.pager.as_ref().is_some_and(|pager| pager.has_pagers());
-        if has_pagers { REVOCATION_LEASES * self.segment.pager_lease() } else { Duration::ZERO }
+        if has_pagers {
+            REVOCATION_LEASES * self.segment.pager_lease()
+        } else {
+            Duration::ZERO
+        }
     }
 
-    /// Ends all mappings, so that no write of the restore waits for a pager. The restore can still be aborted.
-    pub(crate) fn revoke(&self, connection: u64, request: &RestoreBegin) -> Result<(), RequestError> {
+    /// Ends all mappings, so that no write of the restore waits for a pager. The restore can still
+    /// be aborted.
+    pub(crate) fn revoke(
+        &self,
+        connection: u64,
+        request: &RestoreBegin,
+    ) -> Result<(), RequestError> {
         self.check(connection, request.restore)?;
-        let Some(pager) = &self.pager else { return Ok(()) };
+        let Some(pager) = &self.pager else {
+            return Ok(());
+        };
         let deadline = Instant::now() + self.revocation_time();
         end_mappings(pager)?;
         // A pager may have died with blocks after its last mapping has ended.
@@ -127,8 +163,14 @@ impl Restores {
         }
         let start = span.offset();
         let end = span.end();
-        if !start.is_multiple_of(BLOCK_SIZE) || !end.is_multiple_of(BLOCK_SIZE) || end - start > limits::MAX_SPAN {
-            return invalid(&format!("a mark must cover whole blocks, and at most {} bytes", limits::MAX_SPAN));
+        if !start.is_multiple_of(BLOCK_SIZE)
+            || !end.is_multiple_of(BLOCK_SIZE)
+            || end - start > limits::MAX_SPAN
+        {
+            return invalid(&format!(
+                "a mark must cover whole blocks, and at most {} bytes",
+                limits::MAX_SPAN
+            ));
         }
         (start / BLOCK_SIZE..end / BLOCK_SIZE).for_each(|block| self.segment.lose(block));
         Ok(())
@@ -139,8 +181,11 @@ impl Restores {
         let mut current = self.current.lock();
         find(&current, connection, request.restore)?;
         if !self.segment.raise_restore_epoch(request.restore_epoch) {
-            let message =
-                format!("restore epoch {} cannot follow {}", request.restore_epoch, self.segment.restore_epoch());
+            let message = format!(
+                "restore epoch {} cannot follow {}",
+                request.restore_epoch,
+                self.segment.restore_epoch()
+            );
             return Err(RequestError::new(Status::Malformed, message));
         }
         self.segment.set_restoring(false);
@@ -149,12 +194,18 @@ impl Restores {
         Ok(())
     }
 
-    /// Opens the unchanged memory in its old epoch. Fails if the memory was changed; it then stays closed.
-    pub(crate) fn abort(&self, connection: u64, request: &RestoreAbort) -> Result<(), RequestError> {
+    /// Opens the unchanged memory in its old epoch. Fails if the memory was changed; it then stays
+    /// closed.
+    pub(crate) fn abort(
+        &self,
+        connection: u64,
+        request: &RestoreAbort,
+    ) -> Result<(), RequestError> {
         let mut current = self.current.lock();
         find(&current, connection, request.restore)?;
         if !self.segment.is_closed_unchanged() {
-            let message = "the memory is incomplete: this restore has written, or an earlier one was interrupted";
+            let message = "the memory is incomplete: this restore has written, or an earlier one \
+                           was interrupted";
             return Err(RequestError::new(Status::Restoring, message));
         }
         self.reopen(&mut current);
@@ -164,10 +215,14 @@ impl Restores {
 
     /// Whether `connection` runs a restore that can no longer be aborted.
     pub(crate) fn has_written(&self, connection: u64) -> bool {
-        self.current.lock().is_some_and(|current| current.owner == connection) && !self.segment.is_closed_unchanged()
+        self.current
+            .lock()
+            .is_some_and(|current| current.owner == connection)
+            && !self.segment.is_closed_unchanged()
     }
 
-    /// Whether a restore is running. After an interrupted one this is false, though the gate stays closed.
+    /// Whether a restore is running. After an interrupted one this is false, though the gate stays
+    /// closed.
     pub(crate) fn is_running(&self) -> bool {
         self.current.lock().is_some()
     }
@@ -176,42 +231,66 @@ impl Restores {
     #[inline]
     pub(crate) fn check_epoch(&self, restore_epoch: u64) -> Result<(), RequestError> {
         let epoch = self.segment.restore_epoch();
-        if restore_epoch == epoch { Ok(()) } else { Err(stale_epoch(restore_epoch, epoch)) }
+        if restore_epoch == epoch {
+            Ok(())
+        } else {
+            Err(stale_epoch(restore_epoch, epoch))
+        }
     }
 
-    /// Checks whether `connection` may use the memory although it has met the closed gate. `modifies` tells whether its
-    /// request may change the memory.
+    /// Checks whether `connection` may use the memory although it has met the closed gate.
+    /// `modifies` tells whether its request may change the memory.
     #[cold]
     pub(crate) fn admit(&self, connection: u64, modifies: bool) -> Result<(), RequestError> {
         let is_first_write = match &*self.current.lock() {
-            Some(current) if current.owner == connection => modifies && self.segment.is_closed_unchanged(),
-            // The gate has opened since. If it closes again, the closing thread waits for this request.
+            Some(current) if current.owner == connection => {
+                modifies && self.segment.is_closed_unchanged()
+            }
+            // The gate has opened since. If it closes again, the closing thread waits for this
+            // request.
             None if !self.segment.is_closed() => false,
             Some(_) => {
-                return Err(RequestError::new(Status::Restoring, "a restore is running: try again when it is done"));
+                return Err(RequestError::new(
+                    Status::Restoring,
+                    "a restore is running: try again when it is done",
+                ));
             }
             None => return reason_if_closed(&self.segment).map_or(Ok(()), Err),
         };
         if is_first_write {
-            self.pager.iter().try_for_each(|pager| end_mappings(pager))?;
-            self.current.lock().iter().for_each(|_| self.segment.set_restoring(true));
+            self.pager
+                .iter()
+                .try_for_each(|pager| end_mappings(pager))?;
+            self.current
+                .lock()
+                .iter()
+                .for_each(|_| self.segment.set_restoring(true));
             // The restored bytes must not count as those of the allocations that end now.
-            (0..self.segment.blocks()).for_each(|block| self.segment.set_block_use(block, BlockUse::Plain));
+            (0..self.segment.blocks())
+                .for_each(|block| self.segment.set_block_use(block, BlockUse::Plain));
         }
         Ok(())
     }
 
-    /// Ends the restore of a closed connection. The gate stays closed, unless the memory is unchanged.
+    /// Ends the restore of a closed connection. The gate stays closed, unless the memory is
+    /// unchanged.
     pub(crate) fn connection_closed(&self, connection: u64) {
         let mut current = self.current.lock();
         match *current {
-            Some(Current { owner, .. }) if owner == connection && self.segment.is_closed_unchanged() => {
+            Some(Current { owner, .. })
+                if owner == connection && self.segment.is_closed_unchanged() =>
+            {
                 self.reopen(&mut current);
-                tracing::warn!("a restore was interrupted before it wrote anything: the memory is open again");
+                tracing::warn!(
+                    "a restore was interrupted before it wrote anything: the memory is open again"
+                );
             }
             Some(Current { owner, .. }) if owner == connection => {
                 *current = None;
-                tracing::warn!("a restore was interrupted: the memory stays closed until a restore is complete");
+                tracing::warn!(
+                    "a restore was interrupted: the memory stays closed until a restore is \
+                     complete"
+                );
             }
             _ => {}
         }
@@ -224,23 +303,33 @@ impl Restores {
     }
 }
 
-/// The error of requests while the memory is closed and no restore is running. `None` if it is open.
+/// The error of requests while the memory is closed and no restore is running. `None` if it is
+/// open.
 pub(crate) fn reason_if_closed(segment: &Segment) -> Option<RequestError> {
     let (status, message) = match segment.memory_state() {
         _ if segment.is_closed_by_move() => return Some(moved()),
         _ if segment.is_restoring() => {
-            let message = format!("a restore was interrupted and the memory is incomplete: {}", Remedy::RepeatRestore);
+            let message = format!(
+                "a restore was interrupted and the memory is incomplete: {}",
+                Remedy::RepeatRestore
+            );
             (Status::Restoring, message)
         }
-        _ if segment.is_closed_for_removal() => (Status::Moved, "this server is being removed".to_owned()),
+        _ if segment.is_closed_for_removal() => {
+            (Status::Moved, "this server is being removed".to_owned())
+        }
         MemoryState::Accepted => return None,
         MemoryState::New => {
-            let message = "its memory is empty, and the other servers must confirm that nothing was lost: start them";
+            let message = "its memory is empty, and the other servers must confirm that nothing \
+                           was lost: start them";
             (Status::Unavailable, message.to_owned())
         }
         MemoryState::Lost => {
             let remedy = Remedy::RestoreOrAcceptLoss(segment.server());
-            (Status::MemoryLost, format!("its segment is not the one that clients have written to: {remedy}"))
+            (
+                Status::MemoryLost,
+                format!("its segment is not the one that clients have written to: {remedy}"),
+            )
         }
     };
     Some(RequestError::new(status, message))
@@ -252,7 +341,11 @@ fn end_mappings(pager: &Pager) -> Result<(), RequestError> {
 }
 
 /// Returns the restore in progress, if it has this id and was begun on `connection`.
-fn find(current: &Option<Current>, connection: u64, restore: Uuid) -> Result<Current, RequestError> {
+fn find(
+    current: &Option<Current>,
+    connection: u64,
+    restore: Uuid,
+) -> Result<Current, RequestError> {
     let own = current.filter(|current| (current.restore, current.owner) == (restore, connection));
     let message = || format!("restore {restore} is not in progress on this connection");
     own.ok_or_else(|| RequestError::new(Status::Malformed, message()))
@@ -261,7 +354,8 @@ fn find(current: &Option<Current>, connection: u64, restore: Uuid) -> Result<Cur
 #[cold]
 fn stale_epoch(restore_epoch: u64, epoch: u64) -> RequestError {
     let message = format!(
-        "the request has restore epoch {restore_epoch} and the memory has {epoch}: it was restored since, connect again"
+        "the request has restore epoch {restore_epoch} and the memory has {epoch}: it was \
+         restored since, connect again"
     );
     RequestError::new(Status::StaleEpoch, message)
 }
@@ -287,17 +381,24 @@ mod tests {
 
         fn new() -> Scene {
             let scratch = Scratch::new();
-            let restores = Restores::new(Arc::clone(&scratch.segment), Connections::new(2, None, 0), None);
+            let restores = Restores::new(
+                Arc::clone(&scratch.segment),
+                Connections::new(2, None, 0),
+                None,
+            );
             Scene { scratch, restores }
         }
 
         fn begin(&self) -> Result<(), RequestError> {
             let epoch = self.scratch.segment.restore_epoch();
-            self.restores.begin(Scene::RESTORER, epoch, &RestoreBegin { restore: RESTORE })
+            self.restores
+                .begin(Scene::RESTORER, epoch, &RestoreBegin { restore: RESTORE })
         }
 
         fn abort(&self) -> Result<(), Status> {
-            let aborted = self.restores.abort(Scene::RESTORER, &RestoreAbort { restore: RESTORE });
+            let aborted = self
+                .restores
+                .abort(Scene::RESTORER, &RestoreAbort { restore: RESTORE });
             aborted.map_err(|error| error.status)
         }
 
@@ -310,14 +411,26 @@ mod tests {
     fn a_restore_that_wrote_nothing_can_be_aborted() {
         let scene = Scene::new();
         let epoch = scene.scratch.segment.restore_epoch();
-        assert_eq!(scene.abort(), Err(Status::Malformed), "no restore is running");
+        assert_eq!(
+            scene.abort(),
+            Err(Status::Malformed),
+            "no restore is running"
+        );
         scene.begin().unwrap();
         scene.restores.admit(Scene::RESTORER, false).unwrap();
-        let foreign = scene.restores.abort(Scene::OTHER, &RestoreAbort { restore: RESTORE });
+        let foreign = scene
+            .restores
+            .abort(Scene::OTHER, &RestoreAbort { restore: RESTORE });
         assert_eq!(foreign.unwrap_err().status, Status::Malformed);
-        assert_eq!((scene.is_open(), scene.abort(), scene.is_open()), (false, Ok(()), true));
+        assert_eq!(
+            (scene.is_open(), scene.abort(), scene.is_open()),
+            (false, Ok(()), true)
+        );
         assert_eq!(scene.scratch.segment.restore_epoch(), epoch);
-        scene.restores.admit(Scene::OTHER, true).expect("the gate has opened since the request met it");
+        scene
+            .restores
+            .admit(Scene::OTHER, true)
+            .expect("the gate has opened since the request met it");
         assert_eq!(scene.abort(), Err(Status::Malformed), "the restore is over");
     }
 
@@ -326,7 +439,14 @@ mod tests {
         let scene = Scene::new();
         let request = RestoreBegin { restore: RESTORE };
         scene.begin().unwrap();
-        assert_eq!(scene.restores.revoke(Scene::OTHER, &request).unwrap_err().status, Status::Malformed);
+        assert_eq!(
+            scene
+                .restores
+                .revoke(Scene::OTHER, &request)
+                .unwrap_err()
+                .status,
+            Status::Malformed
+        );
         scene.restores.revoke(Scene::RESTORER, &request).unwrap();
         assert_eq!((scene.abort(), scene.is_open()), (Ok(()), true));
     }
@@ -337,10 +457,17 @@ mod tests {
         scene.begin().unwrap();
         scene.restores.admit(Scene::RESTORER, true).unwrap();
         scene.begin().expect("the same connection may begin again");
-        assert_eq!((scene.abort(), scene.is_open()), (Err(Status::Restoring), false));
+        assert_eq!(
+            (scene.abort(), scene.is_open()),
+            (Err(Status::Restoring), false)
+        );
         scene.restores.connection_closed(Scene::RESTORER);
         scene.begin().expect("the next restore");
-        assert_eq!(scene.abort(), Err(Status::Restoring), "the previous restore has left a mixture");
+        assert_eq!(
+            scene.abort(),
+            Err(Status::Restoring),
+            "the previous restore has left a mixture"
+        );
         scene.restores.connection_closed(Scene::RESTORER);
         assert!(!scene.is_open() && scene.restores.admit(Scene::OTHER, false).is_err());
     }
@@ -361,7 +488,11 @@ mod tests {
             let scene = Scene::new();
             scene.begin().unwrap();
             scene.restores.admit(Scene::RESTORER, has_written).unwrap();
-            Restores::new(Arc::clone(&scene.scratch.segment), Connections::new(2, None, 0), None);
+            Restores::new(
+                Arc::clone(&scene.scratch.segment),
+                Connections::new(2, None, 0),
+                None,
+            );
             assert_eq!(scene.is_open(), !has_written);
         }
     }
@@ -371,13 +502,17 @@ mod tests {
         let scene = Scene::new();
         let older = scene.scratch.segment.restore_epoch();
         assert!(scene.scratch.segment.raise_restore_epoch(older + 1));
-        let error = scene.restores.begin(Scene::RESTORER, older, &RestoreBegin { restore: RESTORE });
+        let error =
+            scene
+                .restores
+                .begin(Scene::RESTORER, older, &RestoreBegin { restore: RESTORE });
         assert_eq!(error.unwrap_err().status, Status::StaleEpoch);
         assert!(scene.is_open());
         scene.begin().expect("no restore is running");
     }
 
-    /// The request announces itself, meets the gate and takes the lock. Meanwhile the restore waits for the request.
+    /// The request announces itself, meets the gate and takes the lock. Meanwhile the restore waits
+    /// for the request.
     #[test]
     fn a_request_at_the_closing_gate_does_not_deadlock() {
         let scratch = Scratch::new();
@@ -400,12 +535,18 @@ mod tests {
                 while !scratch.segment.is_restoring() && !restore.is_finished() {
                     std::thread::yield_now();
                 }
-                sender.send(restores.admit(other_id, true).is_err()).unwrap();
+                sender
+                    .send(restores.admit(other_id, true).is_err())
+                    .unwrap();
             });
             let is_rejected = results.recv_timeout(DEADLOCK);
             // Ends the restore's wait, even if the request got no reply.
             other.activity.end();
-            assert_eq!(is_rejected, Ok(true), "the request and the restore wait for each other");
+            assert_eq!(
+                is_rejected,
+                Ok(true),
+                "the request and the restore wait for each other"
+            );
         });
     }
 

@@ -26,7 +26,8 @@ use crate::restore::reason_if_closed;
 use crate::threads::{SpawnThread, ThreadPool, spawn};
 use crate::{accept, preflight};
 
-/// Time in which requests to replicated memory can end before a stop. It is longer than the timeout of an operation.
+/// Time in which requests to replicated memory can end before a stop. It is longer than the timeout
+/// of an operation.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time in which the clients of a stopping server can read its last replies.
 const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,24 +62,45 @@ impl Server {
     ) -> Result<Server, StartError> {
         let id = options.id;
         let last = config.n() - 1;
-        let entry = config.servers().get(id as usize).ok_or(StartError::NoSuchServer { id, last })?;
+        let entry = config
+            .servers()
+            .get(id as usize)
+            .ok_or(StartError::NoSuchServer { id, last })?;
         check_noted_version(&config.metadata_file(id), options.versions)?;
-        let keyring = config.secret_file().map(in_effect::keyring).transpose()?.map(Arc::new);
+        let keyring = config
+            .secret_file()
+            .map(in_effect::keyring)
+            .transpose()?
+            .map(Arc::new);
         let address = entry.address.to_string();
-        let tls = config.tls().map(|files| Tls::load_for(&address, &files.ca, &files.cert, &files.key)).transpose()?;
-        let local = options.listen.map_or_else(|| address.clone(), |local| local.to_string());
+        let tls = config
+            .tls()
+            .map(|files| Tls::load_for(&address, &files.ca, &files.cert, &files.key))
+            .transpose()?;
+        let local = options
+            .listen
+            .map_or_else(|| address.clone(), |local| local.to_string());
         // The addresses are checked before the segment is created or taken over.
         let scope = ListenScope::new(keyring.is_some());
-        if let Some(open) = [&address, &local].into_iter().find(|one| !scope.allows(one)) {
-            return Err(StartError::Exposed { id, address: open.clone() });
+        if let Some(open) = [&address, &local]
+            .into_iter()
+            .find(|one| !scope.allows(one))
+        {
+            return Err(StartError::Exposed {
+                id,
+                address: open.clone(),
+            });
         }
         let http = entry.http.as_ref().map(ToString::to_string);
         if let Some(address) = http.as_ref().filter(|http| !scope.allows(http)) {
-            return Err(StartError::ExposedHttp { id, address: address.clone() });
+            return Err(StartError::ExposedHttp {
+                id,
+                address: address.clone(),
+            });
         }
         let start_http = |address: &str| start_http(options, address, scope, config, spawn);
-        // Monitors get a response while the memory is allocated. After an error there is another attempt below, because
-        // a server that is exiting may still have the address.
+        // Monitors get a response while the memory is allocated. After an error there is another
+        // attempt below, because a server that is exiting may still have the address.
         let early_http = http.as_deref().and_then(|address| start_http(address).ok());
         let spec = segment_spec(config, id);
         preflight::check_file_size(&spec)?;
@@ -93,9 +115,18 @@ impl Server {
         }
         let segment = Arc::new(segment);
         let is_new = matches!(opened, Opened::Created);
-        let listeners = listen(options, &unix_name(config.name(), id, &address), &local, tls.as_ref(), scope);
+        let listeners = listen(
+            options,
+            &unix_name(config.name(), id, &address),
+            &local,
+            tls.as_ref(),
+            scope,
+        );
         let server = listeners.and_then(|listeners| {
-            let http = early_http.map_or_else(|| http.as_deref().map(start_http).transpose(), |http| Ok(Some(http)));
+            let http = early_http.map_or_else(
+                || http.as_deref().map(start_http).transpose(),
+                |http| Ok(Some(http)),
+            );
             let http = match http {
                 // Memory without metrics is better than no memory.
                 Err(error) if options.serves_again => {
@@ -105,9 +136,21 @@ impl Server {
                 http => http?,
             };
             let log = OpenLog::open(config, id, &segment, options.is_invited)?;
-            let config = config_of_members(config, id, log.members()).map_err(|source| log.corrupt(source))?;
-            let files = OpenedFiles { oplog, keyring, tls: tls.clone(), log };
-            let context = Arc::new(ServerContext::new(&config, options, Arc::clone(&segment), files, spawn)?);
+            let config = config_of_members(config, id, log.members())
+                .map_err(|source| log.corrupt(source))?;
+            let files = OpenedFiles {
+                oplog,
+                keyring,
+                tls: tls.clone(),
+                log,
+            };
+            let context = Arc::new(ServerContext::new(
+                &config,
+                options,
+                Arc::clone(&segment),
+                files,
+                spawn,
+            )?);
             context.close_new_memory();
             if let Some(pager) = &context.pager {
                 let fences = Arc::clone(&context.metadata.fences);
@@ -116,16 +159,27 @@ impl Server {
                 let memory = Arc::clone(&segment);
                 pager.set_check(move |MappingSpec { bytes, fence, .. }| {
                     // Mappings of other machines continue through a move.
-                    if let Some(reason) = reason_if_closed(&memory).filter(|reason| reason.status != Status::Moved) {
+                    if let Some(reason) =
+                        reason_if_closed(&memory).filter(|reason| reason.status != Status::Moved)
+                    {
                         return Err(reason.message);
                     }
                     fences.check_mapping(first + bytes.start, bytes.end - bytes.start, *fence)
                 });
             }
             let pool = ThreadPool::new(spawn);
-            let mut server = Server { context, listeners, pool, threads: Vec::new(), http: None, opened };
+            let mut server = Server {
+                context,
+                listeners,
+                pool,
+                threads: Vec::new(),
+                http: None,
+                opened,
+            };
             // After an error, the drop of `server` ends the threads that were started.
-            server.spawn_threads(&config, options, spawn, http).map_err(StartError::Thread)?;
+            server
+                .spawn_threads(&config, options, spawn, http)
+                .map_err(StartError::Thread)?;
             if config.n() == 1 && !options.is_invited {
                 // No other server has to agree, so the memory is ready in a moment.
                 server.context.wait_for_memory_report();
@@ -149,14 +203,22 @@ impl Server {
         http.iter().for_each(|http| http.attach(&self.context));
         self.http = http;
         let context = Arc::clone(&self.context);
-        self.threads.push(spawn("health", Box::new(move || context.monitor_health()))?);
+        self.threads
+            .push(spawn("health", Box::new(move || context.monitor_health()))?);
         let cuts = Arc::clone(&self.context.cuts);
-        self.threads.push(spawn("cut-timer", Box::new(move || cuts.run_timer()))?);
-        for (name, listener) in ["accept-unix", "accept-tcp"].into_iter().zip(&self.listeners) {
+        self.threads
+            .push(spawn("cut-timer", Box::new(move || cuts.run_timer()))?);
+        for (name, listener) in ["accept-unix", "accept-tcp"]
+            .into_iter()
+            .zip(&self.listeners)
+        {
             let listener = Arc::clone(listener);
             let context = Arc::clone(&self.context);
             let pool = Arc::clone(&self.pool);
-            self.threads.push(spawn(name, Box::new(move || accept::run(&listener, context, pool)))?);
+            self.threads.push(spawn(
+                name,
+                Box::new(move || accept::run(&listener, context, pool)),
+            )?);
         }
         let context = Arc::clone(&self.context);
         let config = config.clone();
@@ -181,15 +243,24 @@ impl Server {
         self.context.status()
     }
 
-    /// Opens the operation log again, if there is one. After an error, the server keeps the open file.
+    /// Opens the operation log again, if there is one. After an error, the server keeps the open
+    /// file.
     pub fn reopen_op_log(&self) -> Result<(), StartError> {
-        let reopen = |log: &OpLog| log.reopen().map_err(|source| StartError::OpLog { path: log.path.clone(), source });
+        let reopen = |log: &OpLog| {
+            log.reopen().map_err(|source| StartError::OpLog {
+                path: log.path.clone(),
+                source,
+            })
+        };
         self.context.oplog.iter().try_for_each(reopen)
     }
 
-    /// Sets whether the process has rejected the present files of its settings. The server reports that as a problem.
+    /// Sets whether the process has rejected the present files of its settings. The server reports
+    /// that as a problem.
     pub fn set_rejected_reload(&self, is_rejected: bool) {
-        self.context.has_rejected_reload.store(is_rejected, Ordering::Relaxed);
+        self.context
+            .has_rejected_reload
+            .store(is_rejected, Ordering::Relaxed);
     }
 
     /// Whether a restore is running, which a stop would interrupt.
@@ -202,26 +273,37 @@ impl Server {
         ReadyWait(Arc::clone(&self.context))
     }
 
-    /// Stops accepting, and returns the sockets for [`ServerOptions::listeners`] of the next server. Until that one starts,
-    /// new clients wait and are not refused. Call [`Server::stop`] next.
+    /// Stops accepting, and returns the sockets for [`ServerOptions::listeners`] of the next
+    /// server. Until that one starts, new clients wait and are not refused. Call [`Server::stop`]
+    /// next.
     pub fn take_listeners(&mut self) -> KeptListeners {
         self.drain();
         let of_frames = self.listeners.iter().map(|listener| &**listener);
         let of_pager = self.context.pager.iter().map(|pager| pager.listener());
-        let kept = KeptListeners::of(of_frames.chain(of_pager).chain(self.http.iter().map(Http::listener)));
+        let kept = KeptListeners::of(
+            of_frames
+                .chain(of_pager)
+                .chain(self.http.iter().map(Http::listener)),
+        );
         self.listeners.iter().for_each(|listener| listener.close());
         let deadline = Instant::now() + LAST_HANDSHAKES_TIMEOUT;
         // Each accept thread has a reference to its socket.
-        let is_accepting = || self.listeners.iter().any(|listener| Arc::strong_count(listener) > 1);
-        while (is_accepting() || self.context.watchdog.has_any_in(Phase::Handshake)) && Instant::now() < deadline {
+        let is_accepting = || {
+            self.listeners
+                .iter()
+                .any(|listener| Arc::strong_count(listener) > 1)
+        };
+        while (is_accepting() || self.context.watchdog.has_any_in(Phase::Handshake))
+            && Instant::now() < deadline
+        {
             self.context.pause(Duration::from_millis(1));
         }
         kept
     }
 
-    /// Stops the server: it accepts no new connections, executes the requests that it has received, replies to them,
-    /// and tells every client that no other request was executed. The segment remains and is marked clean. Returns
-    /// false if a connection thread did not end in time.
+    /// Stops the server: it accepts no new connections, executes the requests that it has received,
+    /// replies to them, and tells every client that no other request was executed. The segment
+    /// remains and is marked clean. Returns false if a connection thread did not end in time.
     pub fn stop(&mut self) -> bool {
         self.drain();
         if self.context.stopping.swap(true, Ordering::Relaxed) {
@@ -231,29 +313,46 @@ impl Server {
         self.context.resume.notify_all();
         self.context.moves.stop();
         self.context.waiters.notify_all();
-        self.context.pager.iter().for_each(|pager| pager.stop_waiting());
+        self.context
+            .pager
+            .iter()
+            .for_each(|pager| pager.stop_waiting());
         self.context.cuts.stop();
-        self.context.replicas.iter().for_each(|replicas| replicas.stop());
+        self.context
+            .replicas
+            .iter()
+            .for_each(|replicas| replicas.stop());
         // Requests that wait for the metadata get an error.
         self.context.metadata.stop();
         self.context.watchdog.finish_reading_all();
-        let has_ended = self.context.connections.wait_until_none(LAST_REPLIES_TIMEOUT) || {
-            self.context.watchdog.shutdown_all();
-            self.context.connections.wait_until_none(STOP_TIMEOUT)
-        };
+        let has_ended = self
+            .context
+            .connections
+            .wait_until_none(LAST_REPLIES_TIMEOUT)
+            || {
+                self.context.watchdog.shutdown_all();
+                self.context.connections.wait_until_none(STOP_TIMEOUT)
+            };
         for thread in self.threads.drain(..) {
             // A thread that panicked has printed the reason.
             let _ = thread.join();
         }
         self.pool.shut_down();
-        // A new server that waits for the segment needs the addresses as soon as it has the segment.
+        // A new server that waits for the segment needs the addresses as soon as it has the
+        // segment.
         self.listeners.clear();
         // Until now, the endpoint has reported the stop.
         self.http = None;
-        self.context.replicas.iter().for_each(|replicas| replicas.save_history());
+        self.context
+            .replicas
+            .iter()
+            .for_each(|replicas| replicas.save_history());
         if self.context.segment.must_move(&self.context.cluster) {
             // The next server has another file, which the stores of these programs would not reach.
-            self.context.pager.iter().for_each(|pager| pager.revoke_in_place("the file of its segment was removed"));
+            self.context
+                .pager
+                .iter()
+                .for_each(|pager| pager.revoke_in_place("the file of its segment was removed"));
         }
         // Until now, requests have needed blocks that programs map.
         self.context.pager.iter().for_each(|pager| pager.stop());
@@ -268,35 +367,56 @@ impl Server {
         self.context.lost_name()
     }
 
-    /// Leaves the memory where the next server finds it, also if its file was removed or replaced. Call this after
-    /// [`Server::stop`], when all requests have ended.
+    /// Leaves the memory where the next server finds it, also if its file was removed or replaced.
+    /// Call this after [`Server::stop`], when all requests have ended.
     pub fn keep_memory(&self) -> Result<(), ShmError> {
-        let ServerContext { segment, cluster, saved, .. } = &*self.context;
+        let ServerContext {
+            segment,
+            cluster,
+            saved,
+            ..
+        } = &*self.context;
         if !segment.has_lost_name() {
             return Ok(());
         }
         match segment.keep(cluster, saved)? {
-            Kept::Named => tracing::warn!(path = %segment.path().display(), "the memory has its file again"),
-            Kept::Saved => tracing::warn!(path = %saved.path().display(), "the memory is saved for the next start"),
+            Kept::Named => {
+                tracing::warn!(path = %segment.path().display(), "the memory has its file again")
+            }
+            Kept::Saved => {
+                tracing::warn!(path = %saved.path().display(), "the memory is saved for the next start")
+            }
         }
         Ok(())
     }
 
-    /// Deletes the segment if its memory has moved to another machine. Call this after [`Server::stop`].
+    /// Deletes the segment if its memory has moved to another machine. Call this after
+    /// [`Server::stop`].
     pub fn free_moved_memory(&self) -> Result<(), ShmError> {
-        self.context.segment.unlink_if_replaced(self.context.replicas.is_some())
+        self.context
+            .segment
+            .unlink_if_replaced(self.context.replicas.is_some())
     }
 
-    /// Sends new requests for replicated memory to other replicas, and completes those in progress. This comes first in a
-    /// stop, because their rounds need the connections of the other servers.
+    /// Sends new requests for replicated memory to other replicas, and completes those in progress.
+    /// This comes first in a stop, because their rounds need the connections of the other servers.
     fn drain(&self) {
-        let Some(replicas) = self.context.replicas.as_ref().filter(|replicas| replicas.begin_drain()) else { return };
+        let Some(replicas) = self
+            .context
+            .replicas
+            .as_ref()
+            .filter(|replicas| replicas.begin_drain())
+        else {
+            return;
+        };
         let deadline = Instant::now() + DRAIN_TIMEOUT;
-        self.context.connections.wait_for_requests_while(|| replicas.reaches_majority() && Instant::now() < deadline);
+        self.context
+            .connections
+            .wait_for_requests_while(|| replicas.reaches_majority() && Instant::now() < deadline);
     }
 
-    /// Waits for requests that were still running when [`Server::stop`] returned false. Returns false if they have not
-    /// ended after `timeout`.
+    /// Waits for requests that were still running when [`Server::stop`] returned false. Returns
+    /// false if they have not ended after `timeout`.
     pub fn wait_for_requests(&self, timeout: Duration) -> bool {
         self.context.connections.wait_until_none(timeout)
     }
@@ -308,30 +428,47 @@ impl Drop for Server {
     }
 }
 
-/// Returns the specification of a server's segment, which has room for all replicas that the server stores.
+/// Returns the specification of a server's segment, which has room for all replicas that the server
+/// stores.
 pub fn segment_spec(config: &Config, id: u32) -> SegmentSpec {
     let replicas = config.replicas();
     let k_bytes = config.k() * u64::from(replicas);
-    SegmentSpec { cluster: config.name().to_owned(), id, n: config.n(), k_bytes, registers: replicas > 1 }
+    SegmentSpec {
+        cluster: config.name().to_owned(),
+        id,
+        n: config.n(),
+        k_bytes,
+        registers: replicas > 1,
+    }
 }
 
-/// Opens the segment. If another process holds it, waits briefly, because that may be a server that was just stopped
-/// or killed and is still exiting.
+/// Opens the segment. If another process holds it, waits briefly, because that may be a server that
+/// was just stopped or killed and is still exiting.
 fn open_segment(spec: &SegmentSpec) -> Result<(Segment, Opened), StartError> {
     let deadline = Instant::now() + PREVIOUS_EXIT_TIMEOUT;
     loop {
         match Segment::open(spec) {
             // `Segment::open` sleeps while it waits for the lock, so this loop does not spin.
             Err(ShmError::Busy { .. }) if Instant::now() < deadline => {}
-            Err(ShmError::Busy { path, pid }) => return Err(StartError::AlreadyRunning { id: spec.id, path, pid }),
+            Err(ShmError::Busy { path, pid }) => {
+                return Err(StartError::AlreadyRunning {
+                    id: spec.id,
+                    path,
+                    pid,
+                });
+            }
             opened => return Ok(opened?),
         }
     }
 }
 
-/// Replaces a replicated segment that has torn blocks by a new one, which the other replicas rebuild. A replica must
-/// not vote with memory that may be incomplete.
-fn discard_if_torn(spec: &SegmentSpec, segment: Segment, opened: Opened) -> Result<(Segment, Opened), ShmError> {
+/// Replaces a replicated segment that has torn blocks by a new one, which the other replicas
+/// rebuild. A replica must not vote with memory that may be incomplete.
+fn discard_if_torn(
+    spec: &SegmentSpec,
+    segment: Segment,
+    opened: Opened,
+) -> Result<(Segment, Opened), ShmError> {
     if !spec.registers || segment.torn_blocks() == 0 {
         return Ok((segment, opened));
     }
@@ -344,7 +481,10 @@ fn discard_if_torn(spec: &SegmentSpec, segment: Segment, opened: Opened) -> Resu
 }
 
 fn open_log(path: &Path) -> Result<OpLog, StartError> {
-    OpLog::open(path).map_err(|source| StartError::OpLog { path: path.to_owned(), source })
+    OpLog::open(path).map_err(|source| StartError::OpLog {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 /// Listens for the name `unix`, and on the address `tcp`.
@@ -358,8 +498,12 @@ fn listen(
     let id = options.id;
     let kept = &options.listeners;
     let failed = |endpoint, error| StartError::listen(id, &endpoint, error);
-    let unix = kept.open_unix(unix).map_err(|error| failed(Endpoint::Unix(unix.to_owned()), error.into()))?;
-    let tcp = kept.open_tcp(tcp, tls, scope).map_err(|error| failed(Endpoint::Tcp(tcp.to_owned()), error))?;
+    let unix = kept
+        .open_unix(unix)
+        .map_err(|error| failed(Endpoint::Unix(unix.to_owned()), error.into()))?;
+    let tcp = kept
+        .open_tcp(tcp, tls, scope)
+        .map_err(|error| failed(Endpoint::Tcp(tcp.to_owned()), error))?;
     Ok(vec![Arc::new(unix), Arc::new(tcp)])
 }
 
@@ -372,7 +516,10 @@ fn start_http(
     spawn: SpawnThread,
 ) -> Result<Http, StartError> {
     let failed = |error| StartError::listen(options.id, &Endpoint::Tcp(address.to_owned()), error);
-    let listener = options.listeners.open_tcp(address, None, scope).map_err(failed)?;
+    let listener = options
+        .listeners
+        .open_tcp(address, None, scope)
+        .map_err(failed)?;
     Http::start(listener, config.limits(), spawn).map_err(StartError::Thread)
 }
 
@@ -385,17 +532,29 @@ mod tests {
     fn an_open_socket_without_a_secret_is_rejected() {
         let unix = format!("mcomp-server-open.{}", std::process::id());
         let open = |scope| listen(&ServerOptions::default(), &unix, "0.0.0.0:0", None, scope);
-        assert!(matches!(open(ListenScope::Loopback), Err(StartError::Exposed { .. })));
+        assert!(matches!(
+            open(ListenScope::Loopback),
+            Err(StartError::Exposed { .. })
+        ));
         open(ListenScope::Any).expect("there is a secret");
     }
 
-    /// The segment is free when the server is dropped, which is later. The next server must then find the addresses free.
+    /// The segment is free when the server is dropped, which is later. The next server must then
+    /// find the addresses free.
     #[test]
     fn a_stopped_server_has_freed_its_addresses() {
         let mut running = Running::start();
         let address = running.config.servers()[0].address.to_string();
         let unix = unix_name(running.config.name(), 0, &address);
-        let open = || listen(&ServerOptions::default(), &unix, &address, None, ListenScope::Loopback);
+        let open = || {
+            listen(
+                &ServerOptions::default(),
+                &unix,
+                &address,
+                None,
+                ListenScope::Loopback,
+            )
+        };
         assert!(matches!(open(), Err(StartError::Listen { .. })));
         assert!(running.server.stop());
         open().expect("the addresses are free");
@@ -406,13 +565,24 @@ mod tests {
     fn a_failed_start_leaves_nothing_behind() {
         let cluster = one_server();
         let config = cluster.config();
-        let no_tcp: SpawnThread =
-            |name, work| if name == "accept-tcp" { Err(io::Error::other(name)) } else { spawn(name, work) };
+        let no_tcp: SpawnThread = |name, work| {
+            if name == "accept-tcp" {
+                Err(io::Error::other(name))
+            } else {
+                spawn(name, work)
+            }
+        };
         let error = Server::start_with(&config, &ServerOptions::default(), no_tcp).unwrap_err();
         assert!(matches!(error, StartError::Thread(_)), "{error}");
-        // A remaining thread would keep a listening socket, and a remaining segment would be taken over.
-        let server = Server::start(&config, &ServerOptions::default()).expect("nothing is in its way");
-        assert!(matches!(server.opened(), Opened::Created), "{:?}", server.opened());
+        // A remaining thread would keep a listening socket, and a remaining segment would be taken
+        // over.
+        let server =
+            Server::start(&config, &ServerOptions::default()).expect("nothing is in its way");
+        assert!(
+            matches!(server.opened(), Opened::Created),
+            "{:?}",
+            server.opened()
+        );
         let path = server.context.segment.path().to_owned();
         drop(server);
         let error = Server::start_with(&config, &ServerOptions::default(), no_tcp).unwrap_err();

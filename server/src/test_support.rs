@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mcomp_config::Config;
-use mcomp_net::{ConnectError, Connection, Credentials, Endpoint, PeerOrigin, Timeouts, Watchdog, WatchdogLimits};
+use mcomp_net::{
+    ConnectError, Connection, Credentials, Endpoint, PeerOrigin, Timeouts, Watchdog, WatchdogLimits,
+};
 use mcomp_shm::{Segment, SegmentSpec};
 use mcomp_test_support::scratch::{ScratchCluster, Shape};
 use mcomp_wire::Role;
@@ -30,9 +32,18 @@ pub(crate) struct Scratch {
 impl Scratch {
     pub(crate) fn new() -> Scratch {
         let cluster = one_server();
-        let spec = SegmentSpec { cluster: cluster.name.clone(), id: 0, n: 1, k_bytes: K_BYTES, registers: false };
+        let spec = SegmentSpec {
+            cluster: cluster.name.clone(),
+            id: 0,
+            n: 1,
+            k_bytes: K_BYTES,
+            registers: false,
+        };
         let (segment, _) = Segment::open(&spec).expect("a segment");
-        Scratch { segment: Arc::new(segment), cluster }
+        Scratch {
+            segment: Arc::new(segment),
+            cluster,
+        }
     }
 }
 
@@ -46,9 +57,16 @@ pub(crate) fn one_server() -> ScratchCluster {
 /// Adds a connection of a user.
 pub(crate) fn enter(connections: &Arc<Connections>) -> ConnectionGuard {
     let limit = DEADLOCK;
-    let limits = WatchdogLimits { handshake: limit, frame: limit, write: limit, request: limit };
+    let limits = WatchdogLimits {
+        handshake: limit,
+        frame: limit,
+        write: limit,
+        request: limit,
+    };
     let watchdog = Watchdog::start(limits).expect("a thread");
-    connections.enter(PeerOrigin::User(0), &watchdog).expect("there is room")
+    connections
+        .enter(PeerOrigin::User(0), &watchdog)
+        .expect("there is room")
 }
 
 /// A server in a cluster of its own.
@@ -71,7 +89,11 @@ impl Running {
         let cluster = one_server();
         let config = cluster.config();
         let server = Server::start_with(&config, options, spawn).expect("a server");
-        Running { config, server, _cluster: cluster }
+        Running {
+            config,
+            server,
+            _cluster: cluster,
+        }
     }
 
     /// Connects as a client over TCP. The nil id stands for no session.
@@ -88,7 +110,12 @@ impl Running {
         self.config.servers()[0].address.to_string()
     }
 
-    fn connect_over(&self, endpoint: &Endpoint, role: Role, session: Uuid) -> Result<Connection, ConnectError> {
+    fn connect_over(
+        &self,
+        endpoint: &Endpoint,
+        role: Role,
+        session: Uuid,
+    ) -> Result<Connection, ConnectError> {
         let hello = Hello {
             cluster: self.config.name().to_owned(),
             role,
@@ -99,7 +126,15 @@ impl Running {
             features: 0,
             auth: Vec::new(),
         };
-        Connection::open(endpoint, &hello, Timeouts { connect: DEADLOCK, request: DEADLOCK }, Credentials::default())
+        Connection::open(
+            endpoint,
+            &hello,
+            Timeouts {
+                connect: DEADLOCK,
+                request: DEADLOCK,
+            },
+            Credentials::default(),
+        )
     }
 }
 

@@ -1,6 +1,7 @@
 //! Threads of a server. Connections share a pool.
 //!
-//! Idle threads of the pool are reused, because starting one costs as much as dozens of small requests.
+//! Idle threads of the pool are reused, because starting one costs as much as dozens of small
+//! requests.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,14 +20,18 @@ const MAX_IDLE: usize = 8;
 /// Time after which an idle thread ends.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Function that starts a thread with a name. Tests replace it to simulate a machine without free threads.
+/// Function that starts a thread with a name. Tests replace it to simulate a machine without free
+/// threads.
 pub(crate) type SpawnThread = fn(&str, Box<dyn FnOnce() + Send>) -> io::Result<JoinHandle<()>>;
 
 /// Serves one connection until it ends.
 type Job = Box<dyn FnOnce() + Send>;
 
 pub(crate) fn spawn(name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES).spawn(work)
+    std::thread::Builder::new()
+        .name(name.to_owned())
+        .stack_size(STACK_BYTES)
+        .spawn(work)
 }
 
 /// Threads for the connections of a server.
@@ -49,10 +54,15 @@ struct ThreadPoolState {
 
 impl ThreadPool {
     pub(crate) fn new(spawn: SpawnThread) -> Arc<ThreadPool> {
-        Arc::new(ThreadPool { spawn, state: Mutex::default(), changed: Condvar::new() })
+        Arc::new(ThreadPool {
+            spawn,
+            state: Mutex::default(),
+            changed: Condvar::new(),
+        })
     }
 
-    /// Runs a job at once, on an idle thread or else on a new one. Fails if no thread can be started.
+    /// Runs a job at once, on an idle thread or else on a new one. Fails if no thread can be
+    /// started.
     pub(crate) fn serve(self: &Arc<ThreadPool>, job: Job) -> io::Result<()> {
         let mut state = self.state.lock();
         if state.idle > state.jobs.len() {
@@ -125,7 +135,8 @@ mod tests {
         let threads: Vec<ThreadId> = (0..3)
             .map(|_| {
                 let sender = sender.clone();
-                pool.serve(Box::new(move || sender.send(current().id()).unwrap())).unwrap();
+                pool.serve(Box::new(move || sender.send(current().id()).unwrap()))
+                    .unwrap();
                 // A woken thread counts as idle until it runs, so first wait for its message.
                 let thread = ids.recv().unwrap();
                 wait_for_idle(&pool, 1);

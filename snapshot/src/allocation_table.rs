@@ -1,9 +1,9 @@
-//! The allocation table of a cut. A name in it has the bytes that it had at the cut. Every other name of that instant is
-//! reported as missing.
+//! The allocation table of a cut. A name in it has the bytes that it had at the cut. Every other
+//! name of that instant is reported as missing.
 //!
-//! A cut does not wait for the metadata, and commands continue while the table is read. So the servers note their
-//! positions in the log during the cut, and keep the recent changes of allocations. The master reads the table, and
-//! undoes the changes since the cut. For example:
+//! A cut does not wait for the metadata, and commands continue while the table is read. So the
+//! servers note their positions in the log during the cut, and keep the recent changes of
+//! allocations. The master reads the table, and undoes the changes since the cut. For example:
 //!
 //! | entry | command | the snapshot has |
 //! |---|---|---|
@@ -15,10 +15,12 @@
 //! | 10 | replace `a`, whose new bytes were half written at the cut | `a` as of entry 7 |
 //! | 11 | allocate `d` in the old memory of `a` | no `d` |
 //!
-//! The entries 8 to 9 are the *window* of this cut: the table of the cut is the one after some entry of the window.
-//! An allocation is saved if it is the same in the whole window, and its memory was zeroed before the switch.
+//! The entries 8 to 9 are the *window* of this cut: the table of the cut is the one after some
+//! entry of the window. An allocation is saved if it is the same in the whole window, and its
+//! memory was zeroed before the switch.
 //!
-//! Leaves out: a window of one entry for every cut. That needs another round of messages while writers wait.
+//! Leaves out: a window of one entry for every cut. That needs another round of messages while
+//! writers wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,11 +45,19 @@ pub(crate) struct LogWindow {
 impl LogWindow {
     /// The table of the cut, from the history since the first entry.
     pub(crate) fn table(&self, history: AllocationHistory) -> SavedTable {
-        let by_address = history.allocations.into_iter().map(|allocation| (allocation.addr, allocation));
+        let by_address = history
+            .allocations
+            .into_iter()
+            .map(|allocation| (allocation.addr, allocation));
         let mut table: BTreeMap<u64, Allocation> = by_address.collect();
         let mut changed = BTreeSet::new();
         let mut left_out = Vec::new();
-        for AllocationChange { index, addr, before } in history.changes.into_iter().rev() {
+        for AllocationChange {
+            index,
+            addr,
+            before,
+        } in history.changes.into_iter().rev()
+        {
             let after = table.remove(&addr);
             if index <= self.last && before.as_ref().map(identity) != after.as_ref().map(identity) {
                 changed.insert(addr);
@@ -55,24 +65,44 @@ impl LogWindow {
             }
             table.extend(before.map(|before| (addr, before)));
         }
-        let is_exact = |allocation: &Allocation| !changed.contains(&allocation.addr) && self.is_ready(allocation);
+        let is_exact = |allocation: &Allocation| {
+            !changed.contains(&allocation.addr) && self.is_ready(allocation)
+        };
         let (exact, others): (Vec<_>, Vec<_>) = table.into_values().partition(is_exact);
-        let missing: BTreeSet<_> = left_out.into_iter().chain(others).filter_map(as_missing).collect();
-        SavedTable { allocations: exact.into_iter().map(Into::into).collect(), missing: missing.into_iter().collect() }
+        let missing: BTreeSet<_> = left_out
+            .into_iter()
+            .chain(others)
+            .filter_map(as_missing)
+            .collect();
+        SavedTable {
+            allocations: exact.into_iter().map(Into::into).collect(),
+            missing: missing.into_iter().collect(),
+        }
     }
 
     fn is_ready(&self, allocation: &Allocation) -> bool {
-        let is_zeroed = |home: u32| self.ready.get(home as usize).is_some_and(|ready| *ready >= allocation.ready_at);
+        let is_zeroed = |home: u32| {
+            self.ready
+                .get(home as usize)
+                .is_some_and(|ready| *ready >= allocation.ready_at)
+        };
         allocation.servers(self.k).into_iter().all(is_zeroed)
     }
 }
 
-/// The fields that decide which bytes a name has, and what they mean. A change of the owner leaves them alone.
+/// The fields that decide which bytes a name has, and what they mean. A change of the owner leaves
+/// them alone.
 fn identity(allocation: &Allocation) -> (u64, u64, Option<&str>, &[(String, String)]) {
-    (allocation.generation, allocation.size, allocation.name.as_deref(), &allocation.labels)
+    (
+        allocation.generation,
+        allocation.size,
+        allocation.name.as_deref(),
+        &allocation.labels,
+    )
 }
 
-/// The entry of a missing allocation in the table. An orphan without a name is of no use after a restore.
+/// The entry of a missing allocation in the table. An orphan without a name is of no use after a
+/// restore.
 fn as_missing(allocation: Allocation) -> Option<MissingAllocation> {
     let is_orphan = allocation.owner_after_restore() == Owner::Orphaned;
     match allocation.name {
@@ -84,7 +114,8 @@ fn as_missing(allocation: Allocation) -> Option<MissingAllocation> {
 
 #[cfg(test)]
 mod tests {
-    //! All histories of four commands on two addresses, with every window, and with wrong versions of the rule.
+    //! All histories of four commands on two addresses, with every window, and with wrong versions
+    //! of the rule.
 
     use super::*;
     use crate::file::SavedAllocation;
@@ -105,7 +136,8 @@ mod tests {
         MemoryIsAlwaysReady,
     }
 
-    /// The allocation that entry `index` makes. Its time of creation tells it from others in a saved table.
+    /// The allocation that entry `index` makes. Its time of creation tells it from others in a
+    /// saved table.
     fn allocated(addr: u64, index: u64) -> Allocation {
         let name = None;
         let labels = Vec::new();
@@ -119,15 +151,22 @@ mod tests {
             is_orphan: false,
             extents: Vec::new(),
         };
-        Allocation { generation: index, ready_at: index, ..saved.into() }
+        Allocation {
+            generation: index,
+            ready_at: index,
+            ..saved.into()
+        }
     }
 
-    /// The tables that entry `index` can make: it allocates, frees, grows, or publishes under one of two names.
+    /// The tables that entry `index` can make: it allocates, frees, grows, or publishes under one
+    /// of two names.
     fn successors(table: &Table, index: u64) -> Vec<Table> {
         let mut all = Vec::new();
         for at in 0..2 {
             let with = |allocation: Option<Allocation>| {
-                let name = allocation.as_ref().and_then(|allocation| allocation.name.clone());
+                let name = allocation
+                    .as_ref()
+                    .and_then(|allocation| allocation.name.clone());
                 let mut next = table.clone();
                 next[1 - at].take_if(|other| name.is_some() && other.name == name);
                 next[at] = allocation;
@@ -138,38 +177,64 @@ mod tests {
                 continue;
             };
             all.push(with(None));
-            all.push(with(Some(Allocation { size: old.size + 1, ready_at: index, ..old.clone() })));
-            all.extend(["a", "b"].map(|name| with(Some(Allocation { name: Some(name.into()), ..old.clone() }))));
+            all.push(with(Some(Allocation {
+                size: old.size + 1,
+                ready_at: index,
+                ..old.clone()
+            })));
+            all.extend(["a", "b"].map(|name| {
+                with(Some(Allocation {
+                    name: Some(name.into()),
+                    ..old.clone()
+                }))
+            }));
         }
         all
     }
 
     /// Each history has the table after each entry, from entry 0 on.
     fn histories() -> Vec<Vec<Table>> {
-        let first = Allocation { name: Some("a".into()), ..allocated(0, 0) };
+        let first = Allocation {
+            name: Some("a".into()),
+            ..allocated(0, 0)
+        };
         let mut histories = vec![vec![[Some(first), None]]];
         for index in 1..=COMMANDS {
             let extend = |tables: &Vec<Table>| {
                 let nexts = successors(&tables[tables.len() - 1], index);
-                nexts.into_iter().map(|next| [&tables[..], &[next]].concat()).collect::<Vec<_>>()
+                nexts
+                    .into_iter()
+                    .map(|next| [&tables[..], &[next]].concat())
+                    .collect::<Vec<_>>()
             };
             histories = histories.iter().flat_map(extend).collect();
         }
         histories
     }
 
-    /// The result of the queries. The first address is read right after the cut, and the second one at the end.
+    /// The result of the queries. The first address is read right after the cut, and the second one
+    /// at the end.
     fn read(tables: &[Table], window: &LogWindow) -> AllocationHistory {
-        let parts = [&tables[window.last as usize][0], &tables[COMMANDS as usize][1]];
+        let parts = [
+            &tables[window.last as usize][0],
+            &tables[COMMANDS as usize][1],
+        ];
         let mut changes = Vec::new();
         for index in window.first + 1..=COMMANDS {
             let before = &tables[index as usize - 1];
             let after = &tables[index as usize];
             for at in (0..2).filter(|at| before[*at] != after[*at]) {
-                changes.push(AllocationChange { index, addr: at as u64 * K, before: before[at].clone() });
+                changes.push(AllocationChange {
+                    index,
+                    addr: at as u64 * K,
+                    before: before[at].clone(),
+                });
             }
         }
-        AllocationHistory { allocations: parts.into_iter().flatten().cloned().collect(), changes }
+        AllocationHistory {
+            allocations: parts.into_iter().flatten().cloned().collect(),
+            changes,
+        }
     }
 
     fn saved(tables: &[Table], window: &LogWindow, mistake: Option<Mistake>) -> SavedTable {
@@ -178,17 +243,22 @@ mod tests {
             Some(Mistake::WindowEndsEarly) => window.last = window.first,
             Some(Mistake::WindowBeginsLate) => window.first = window.last,
             Some(Mistake::MemoryIsAlwaysReady) => window.ready.fill(u64::MAX),
-            Some(Mistake::OnlyTheEndsAreCompared) if tables[window.first as usize] == tables[window.last as usize] => {
+            Some(Mistake::OnlyTheEndsAreCompared)
+                if tables[window.first as usize] == tables[window.last as usize] =>
+            {
                 window.first = window.last;
             }
             _ => {}
         }
         let mut history = read(tables, &window);
-        history.changes.retain(|change| mistake != Some(Mistake::NothingIsUndone) || change.index <= window.last);
+        history.changes.retain(|change| {
+            mistake != Some(Mistake::NothingIsUndone) || change.index <= window.last
+        });
         window.table(history)
     }
 
-    /// Whether exactly the allocations are saved that are right for every possible cut, and the others are reported.
+    /// Whether exactly the allocations are saved that are right for every possible cut, and the
+    /// others are reported.
     fn is_right(tables: &[Table], window: &LogWindow, saved: &SavedTable) -> bool {
         let possible = &tables[window.first as usize..=window.last as usize];
         let mut exact = Vec::new();
@@ -197,19 +267,34 @@ mod tests {
             let is_stable = possible.iter().all(|table| table[at] == possible[0][at]);
             let versions = possible.iter().filter_map(|table| table[at].clone());
             match &possible[0][at] {
-                Some(one) if is_stable && one.ready_at <= window.ready[at] => exact.push(one.clone().into()),
+                Some(one) if is_stable && one.ready_at <= window.ready[at] => {
+                    exact.push(one.clone().into())
+                }
                 _ => missing.extend(versions.filter_map(as_missing)),
             }
         }
-        *saved == SavedTable { allocations: exact, missing: missing.into_iter().collect() }
+        *saved
+            == SavedTable {
+                allocations: exact,
+                missing: missing.into_iter().collect(),
+            }
     }
 
     fn is_always_right(histories: &[Vec<Table>], mistake: Option<Mistake>) -> bool {
-        let ends = (0..=COMMANDS).flat_map(|first| (first..=COMMANDS).map(move |last| (first, last)));
+        let ends =
+            (0..=COMMANDS).flat_map(|first| (first..=COMMANDS).map(move |last| (first, last)));
         // The second server is one entry late.
-        let window = |(first, last): (u64, u64)| LogWindow { first, last, ready: vec![first, first.max(1) - 1], k: K };
-        ends.map(window)
-            .all(|window| histories.iter().all(|tables| is_right(tables, &window, &saved(tables, &window, mistake))))
+        let window = |(first, last): (u64, u64)| LogWindow {
+            first,
+            last,
+            ready: vec![first, first.max(1) - 1],
+            k: K,
+        };
+        ends.map(window).all(|window| {
+            histories
+                .iter()
+                .all(|tables| is_right(tables, &window, &saved(tables, &window, mistake)))
+        })
     }
 
     #[test]
@@ -221,42 +306,105 @@ mod tests {
     fn each_known_mistake_is_detected() {
         use Mistake::*;
         let histories = histories();
-        for mistake in [NothingIsUndone, WindowEndsEarly, WindowBeginsLate, OnlyTheEndsAreCompared, MemoryIsAlwaysReady]
-        {
+        for mistake in [
+            NothingIsUndone,
+            WindowEndsEarly,
+            WindowBeginsLate,
+            OnlyTheEndsAreCompared,
+            MemoryIsAlwaysReady,
+        ] {
             assert!(!is_always_right(&histories, Some(mistake)), "{mistake:?}");
         }
     }
 
     #[test]
     fn a_new_owner_loses_no_name() {
-        let named = Allocation { name: Some("a".into()), ..allocated(0, 0) };
-        let orphan = Allocation { owner: Owner::Orphaned, ..named.clone() };
-        let window = LogWindow { first: 0, last: 1, ready: vec![0], k: K };
-        let changes = vec![AllocationChange { index: 1, addr: 0, before: Some(named.clone()) }];
-        let table = window.table(AllocationHistory { allocations: vec![orphan], changes });
-        assert_eq!(table, SavedTable { allocations: vec![named.into()], missing: Vec::new() });
+        let named = Allocation {
+            name: Some("a".into()),
+            ..allocated(0, 0)
+        };
+        let orphan = Allocation {
+            owner: Owner::Orphaned,
+            ..named.clone()
+        };
+        let window = LogWindow {
+            first: 0,
+            last: 1,
+            ready: vec![0],
+            k: K,
+        };
+        let changes = vec![AllocationChange {
+            index: 1,
+            addr: 0,
+            before: Some(named.clone()),
+        }];
+        let table = window.table(AllocationHistory {
+            allocations: vec![orphan],
+            changes,
+        });
+        assert_eq!(
+            table,
+            SavedTable {
+                allocations: vec![named.into()],
+                missing: Vec::new()
+            }
+        );
     }
 
     #[test]
     fn an_allocation_needs_all_of_its_servers() {
-        let allocations = vec![Allocation { capacity: 2 * K, ..allocated(K, 5) }];
+        let allocations = vec![Allocation {
+            capacity: 2 * K,
+            ..allocated(K, 5)
+        }];
         let missing = |ready: &[u64]| {
-            let window = LogWindow { first: 5, last: 5, ready: ready.to_vec(), k: K };
-            window.table(AllocationHistory { allocations: allocations.clone(), changes: Vec::new() }).missing
+            let window = LogWindow {
+                first: 5,
+                last: 5,
+                ready: ready.to_vec(),
+                k: K,
+            };
+            window
+                .table(AllocationHistory {
+                    allocations: allocations.clone(),
+                    changes: Vec::new(),
+                })
+                .missing
         };
         assert_eq!(missing(&[0, 5, 5]), []);
         assert_eq!(missing(&[5, 5, 4]), [MissingAllocation::At(0x10)]);
-        assert_eq!(missing(&[5, 5]), [MissingAllocation::At(0x10)], "the last server was added after the cut");
+        assert_eq!(
+            missing(&[5, 5]),
+            [MissingAllocation::At(0x10)],
+            "the last server was added after the cut"
+        );
     }
 
     #[test]
     fn a_split_allocation_needs_only_the_servers_of_its_extents() {
         let k = mcomp_wire::BLOCK_SIZE;
-        let extents = [2 * k, 0].map(|addr| mcomp_wire::meta::Extent { addr, size: k }).to_vec();
-        let allocations = vec![Allocation { size: 2 * k, capacity: 2 * k, extents, ..allocated(2 * k, 5) }];
+        let extents = [2 * k, 0]
+            .map(|addr| mcomp_wire::meta::Extent { addr, size: k })
+            .to_vec();
+        let allocations = vec![Allocation {
+            size: 2 * k,
+            capacity: 2 * k,
+            extents,
+            ..allocated(2 * k, 5)
+        }];
         let missing = |ready: &[u64]| {
-            let window = LogWindow { first: 5, last: 5, ready: ready.to_vec(), k };
-            window.table(AllocationHistory { allocations: allocations.clone(), changes: Vec::new() }).missing
+            let window = LogWindow {
+                first: 5,
+                last: 5,
+                ready: ready.to_vec(),
+                k,
+            };
+            window
+                .table(AllocationHistory {
+                    allocations: allocations.clone(),
+                    changes: Vec::new(),
+                })
+                .missing
         };
         assert_eq!(missing(&[5, 0, 5]), []);
         assert_eq!(missing(&[4, 5, 5]), [MissingAllocation::At(0x2000)]);

@@ -1,16 +1,18 @@
 //! Copies of snapshots in `snapshot.backup`.
 //!
-//! The goal is a state: each complete snapshot in the folder of this machine has a verified copy. One thread works towards
-//! it (`backup/copier.rs`), whichever process made the snapshot, and however long ago. This file has the state that the
-//! thread shares with the others.
+//! The goal is a state: each complete snapshot in the folder of this machine has a verified copy.
+//! One thread works towards it (`backup/copier.rs`), whichever process made the snapshot, and
+//! however long ago. This file has the state that the thread shares with the others.
 //!
 //! Promises:
-//! - A slow or failing backup never delays a snapshot, and delays a stop by at most [`STOP_TIMEOUT`].
-//! - A copy counts when it was read back (`file/copy.rs`). The record of that survives restarts (`file/receipts.rs`).
+//! - A slow or failing backup never delays a snapshot, and delays a stop by at most
+//!   [`STOP_TIMEOUT`].
+//! - A copy counts when it was read back (`file/copy.rs`). The record of that survives restarts
+//!   (`file/receipts.rs`).
 //! - A missing copy is reported until it exists, or its snapshot is removed.
 //!
-//! Leaves out: reading old copies again, apart from the chain of a new manual snapshot, and that of the newest one after
-//! a start and once a day.
+//! Leaves out: reading old copies again, apart from the chain of a new manual snapshot, and that of
+//! the newest one after a start and once a day.
 
 mod copier;
 
@@ -68,11 +70,13 @@ struct BackupState {
     receipts: Receipts,
     /// The snapshots without a verified copy: the name of the copy, and the path of the original.
     missing: Vec<(String, PathBuf)>,
-    /// Reason why a copy is missing or the backup cannot be used. None while the first attempts are in progress.
+    /// Reason why a copy is missing or the backup cannot be used. None while the first attempts are
+    /// in progress.
     error: Option<String>,
     /// Whether the error is one of the backup as a whole.
     is_unusable: bool,
-    /// Error of a file in the backup that cannot be read, and has stopped the removal of old copies.
+    /// Error of a file in the backup that cannot be read, and has stopped the removal of old
+    /// copies.
     unreadable: Option<String>,
     /// Time of the last step of a copy.
     stepped: Option<Instant>,
@@ -83,25 +87,39 @@ struct BackupState {
 }
 
 impl Backups {
-    /// Makes the store of mcomp.cfg that of this process, and starts the thread if there is a backup.
+    /// Makes the store of mcomp.cfg that of this process, and starts the thread if there is a
+    /// backup.
     pub(crate) fn start(config: Config, id: u32) -> io::Result<Arc<Backups>> {
         let store = Store::install(config.snapshot());
-        let backups = Arc::new(Backups { config, store, state: Mutex::default(), changed: Condvar::new() });
+        let backups = Arc::new(Backups {
+            config,
+            store,
+            state: Mutex::default(),
+            changed: Condvar::new(),
+        });
         if let Some(backup) = &backups.config.snapshot().backup {
-            let copier = Copier::new(Arc::clone(&backups), backup.clone(), backups.config.snapshot().master == id);
+            let copier = Copier::new(
+                Arc::clone(&backups),
+                backup.clone(),
+                backups.config.snapshot().master == id,
+            );
             backups.state.lock().has_thread = true;
-            std::thread::Builder::new().name("backup".to_owned()).spawn(move || copier.run())?;
+            std::thread::Builder::new()
+                .name("backup".to_owned())
+                .spawn(move || copier.run())?;
         }
         Ok(backups)
     }
 
-    /// Aborts the copy in progress, and all waits for the object store. A thread that hangs in a file server is left behind.
+    /// Aborts the copy in progress, and all waits for the object store. A thread that hangs in a
+    /// file server is left behind.
     pub(crate) fn stop(&self) {
         self.store.stop();
         let mut state = self.state.lock();
         state.is_stopped = true;
         self.changed.notify_all();
-        self.changed.wait_while_for(&mut state, |state| state.has_thread, STOP_TIMEOUT);
+        self.changed
+            .wait_while_for(&mut state, |state| state.has_thread, STOP_TIMEOUT);
     }
 
     /// Tells the thread that this process has made a snapshot.
@@ -111,15 +129,18 @@ impl Backups {
         if state.has_thread && state.missing.iter().all(|(name, _)| *name != created.name) {
             let excess = state.missing.len().saturating_sub(MAX_MISSING);
             state.missing.drain(..excess);
-            state.missing.push((created.name.clone(), PathBuf::from(&created.path)));
+            state
+                .missing
+                .push((created.name.clone(), PathBuf::from(&created.path)));
         }
         state.has_made = true;
         state.has_work = true;
         self.changed.notify_all();
     }
 
-    /// Waits for the copy of a new snapshot, if there is a backup. The wait ends with a failure that is no outage, after
-    /// `timeout` without progress, or when `is_wanted` returns false. The thread continues in any case.
+    /// Waits for the copy of a new snapshot, if there is a backup. The wait ends with a failure
+    /// that is no outage, after `timeout` without progress, or when `is_wanted` returns false. The
+    /// thread continues in any case.
     pub(crate) fn copy(
         &self,
         created: &SnapshotCreated,
@@ -136,21 +157,35 @@ impl Backups {
         };
         self.copy_in_background(created);
         // Each waiting request holds a connection.
-        let timeout = if waiting > MAX_WAITING { Duration::ZERO } else { timeout };
+        let timeout = if waiting > MAX_WAITING {
+            Duration::ZERO
+        } else {
+            timeout
+        };
         let copied = self.wait_for(&created.name, timeout, is_wanted);
         self.state.lock().requests.remove(&created.name);
         copied.map_err(|why| SnapshotError::Unavailable {
             name: "the backup".to_owned(),
-            reason: format!("{why}; the snapshot is only in {}, and will be copied later", created.path),
+            reason: format!(
+                "{why}; the snapshot is only in {}, and will be copied later",
+                created.path
+            ),
         })
     }
 
-    fn wait_for(&self, name: &str, timeout: Duration, is_wanted: &mut dyn FnMut() -> bool) -> Result<(), String> {
+    fn wait_for(
+        &self,
+        name: &str,
+        timeout: Duration,
+        is_wanted: &mut dyn FnMut() -> bool,
+    ) -> Result<(), String> {
         let began = Instant::now();
         loop {
             let mut state = self.state.lock();
-            let is_open = |state: &mut BackupState| state.requests[name].is_none() && !state.is_stopped;
-            self.changed.wait_while_for(&mut state, is_open, WAIT_INTERVAL);
+            let is_open =
+                |state: &mut BackupState| state.requests[name].is_none() && !state.is_stopped;
+            self.changed
+                .wait_while_for(&mut state, is_open, WAIT_INTERVAL);
             if let Some(result) = state.requests[name].clone() {
                 return result;
             }
@@ -161,7 +196,11 @@ impl Backups {
             let error = state.error.clone();
             drop(state);
             if is_stalled || began.elapsed() >= self.config.snapshot().time_limit || !is_wanted() {
-                return Err(self.store.trouble().or(error).unwrap_or_else(|| "the copy takes too long".to_owned()));
+                return Err(self
+                    .store
+                    .trouble()
+                    .or(error)
+                    .unwrap_or_else(|| "the copy takes too long".to_owned()));
             }
         }
     }
@@ -173,17 +212,29 @@ impl Backups {
         let mut missing = state.missing.clone();
         let is_unusable = state.is_unusable;
         let mut verified_us = newest(&state.receipts);
-        let error = state.error.clone().or_else(|| state.slowness(self.config.snapshot().time_limit));
+        let error = state
+            .error
+            .clone()
+            .or_else(|| state.slowness(self.config.snapshot().time_limit));
         drop(state);
         if !missing.is_empty() {
-            // Another process with the same folder may have made the copies, and a person may have removed snapshots.
+            // Another process with the same folder may have made the copies, and a person may have
+            // removed snapshots.
             let saved = self.load_receipts().unwrap_or_default();
             missing.retain(|(name, path)| !saved.verified.contains_key(name) && path.exists());
             verified_us = verified_us.max(newest(&saved));
         }
-        let error = self.store.trouble().or(error).filter(|_| is_unusable || !missing.is_empty());
+        let error = self
+            .store
+            .trouble()
+            .or(error)
+            .filter(|_| is_unusable || !missing.is_empty());
         let error = limits::cut_message(&error.unwrap_or_default()).to_owned();
-        Some(BackupStatus { verified_us, missing: missing.len() as u64, error })
+        Some(BackupStatus {
+            verified_us,
+            missing: missing.len() as u64,
+            error,
+        })
     }
 
     /// Error of a file in the backup that stops the removal of old copies.
@@ -198,8 +249,14 @@ impl Backups {
     /// Name of the backup in the receipts.
     fn place(&self) -> String {
         match &self.config.snapshot().backup {
-            Some(path) if is_in_object_store(path) => format!("{} {}", path.display(), self.store.url()),
-            path => path.as_deref().unwrap_or(Path::new("")).display().to_string(),
+            Some(path) if is_in_object_store(path) => {
+                format!("{} {}", path.display(), self.store.url())
+            }
+            path => path
+                .as_deref()
+                .unwrap_or(Path::new(""))
+                .display()
+                .to_string(),
         }
     }
 }
@@ -209,45 +266,66 @@ impl BackupState {
     fn slowness(&self, time_limit: Duration) -> Option<String> {
         let since = self.busy_since?;
         if self.idle_since(since) > STALL_TIMEOUT {
-            return Some(format!("the backup has not replied for over {}", format_duration(STALL_TIMEOUT)));
+            return Some(format!(
+                "the backup has not replied for over {}",
+                format_duration(STALL_TIMEOUT)
+            ));
         }
-        (since.elapsed() > time_limit).then(|| format!("a copy takes longer than {}", format_duration(time_limit)))
+        (since.elapsed() > time_limit)
+            .then(|| format!("a copy takes longer than {}", format_duration(time_limit)))
     }
 
     /// Time without a step of a copy, counted from `began` at the earliest.
     fn idle_since(&self, began: Instant) -> Duration {
-        self.stepped.map_or(began, |stepped| stepped.max(began)).elapsed()
+        self.stepped
+            .map_or(began, |stepped| stepped.max(began))
+            .elapsed()
     }
 }
 
-/// Time of the newest snapshot with a verified copy. Dates in the future count only if there is no other.
+/// Time of the newest snapshot with a verified copy. Dates in the future count only if there is no
+/// other.
 fn newest(receipts: &Receipts) -> Option<i64> {
     let latest_us = Timestamp::now().as_microsecond() + FUTURE_US;
-    receipts.verified.values().copied().max_by_key(|created_us| (*created_us <= latest_us, *created_us))
+    receipts
+        .verified
+        .values()
+        .copied()
+        .max_by_key(|created_us| (*created_us <= latest_us, *created_us))
 }
 
-/// Whether this machine has a record of verified copies in the folder `backup`. If so, no process creates that folder again.
+/// Whether this machine has a record of verified copies in the folder `backup`. If so, no process
+/// creates that folder again.
 pub fn had_copies(config: &Config, backup: &Path) -> bool {
     let place = backup.display().to_string();
     let receipts = Dir::open(&config.snapshot().dir).and_then(|dir| Receipts::load(&dir, &place));
     receipts.is_ok_and(|receipts| !receipts.verified.is_empty())
 }
 
-/// Tries a backup that exists: lists it, and writes, reads and removes a small file. Returns within 15 s. The inner result is
-/// that of the removal, without which only old copies stay.
+/// Tries a backup that exists: lists it, and writes, reads and removes a small file. Returns within
+/// 15 s. The inner result is that of the removal, without which only old copies stay.
 ///
 /// # Errors
 ///
 /// [`FileError::Io`] with the step that has failed.
 pub fn probe_backup(config: &Config, backup: &Path) -> Result<Result<(), FileError>, FileError> {
     let store = Store::install(config.snapshot());
-    let failed = |source| FileError::Io { doing: "use", path: backup.to_owned(), source };
+    let failed = |source| FileError::Io {
+        doing: "use",
+        path: backup.to_owned(),
+        source,
+    };
     let path = backup.to_owned();
     let (sender, receiver) = channel();
     let probe = move || drop(sender.send(Dir::open(path).and_then(|dir| dir.probe())));
-    std::thread::Builder::new().name("probe".to_owned()).spawn(probe).map_err(failed)?;
+    std::thread::Builder::new()
+        .name("probe".to_owned())
+        .spawn(probe)
+        .map_err(failed)?;
     receiver.recv_timeout(PROBE_TIMEOUT).unwrap_or_else(|_| {
-        let why = store.trouble().unwrap_or_else(|| format!("it does not reply within {PROBE_TIMEOUT:?}"));
+        let why = store
+            .trouble()
+            .unwrap_or_else(|| format!("it does not reply within {PROBE_TIMEOUT:?}"));
         store.stop();
         Err(failed(io::Error::new(io::ErrorKind::TimedOut, why)))
     })

@@ -1,10 +1,12 @@
 //! Copies one segment as it was at a cut, into compressed chunks.
 //!
-//! A few threads share the blocks in stripes. Each thread reads its stripe, skips blocks that need not be in the file,
-//! and compresses the others in chunks. A full snapshot skips blocks that are zero. An incremental one finds the changed
-//! blocks in the block table, and reads no others. Both report all blocks that were torn or lost at the cut.
+//! A few threads share the blocks in stripes. Each thread reads its stripe, skips blocks that need
+//! not be in the file, and compresses the others in chunks. A full snapshot skips blocks that are
+//! zero. An incremental one finds the changed blocks in the block table, and reads no others. Both
+//! report all blocks that were torn or lost at the cut.
 //!
-//! Servers never wait for a copy: it reads a read-only mapping. If the cut ends before the copy, the copy fails.
+//! Servers never wait for a copy: it reads a read-only mapping. If the cut ends before the copy,
+//! the copy fails.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -27,8 +29,8 @@ const QUEUE: usize = 8;
 /// Maximum number of threads that copy and compress.
 const MAX_WORKERS: usize = 4;
 
-/// Blocks of one stripe, as many as in the longest chunk. Stripes are short, because a thread in the background checks
-/// after each one whether it must yield.
+/// Blocks of one stripe, as many as in the longest chunk. Stripes are short, because a thread in
+/// the background checks after each one whether it must yield.
 const STRIPE_BLOCKS: u64 = MAX_CHUNK_BLOCKS;
 
 /// Time after which a half-written block means that its server is frozen or dead.
@@ -39,14 +41,14 @@ const BLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) enum CollectError {
     /// The segment cannot be mapped.
     #[error(
-        "the snapshot process cannot read the segment of server {server}: {source}; it must run on the machine of the \
-         server, as the same user"
+        "the snapshot process cannot read the segment of server {server}: {source}; it must run \
+         on the machine of the server, as the same user"
     )]
     Segment { server: u32, source: ShmError },
     /// The segment is not the one that was cut.
     #[error(
-        "the segment on this machine is {found}, but the cut has segment {wanted}: the server has new memory, or runs \
-         elsewhere"
+        "the segment on this machine is {found}, but the cut has segment {wanted}: the server has \
+         new memory, or runs elsewhere"
     )]
     OtherSegment { found: Uuid, wanted: Uuid },
     /// The segment does not contain the requested blocks.
@@ -59,7 +61,10 @@ pub(crate) enum CollectError {
     #[error(transparent)]
     Encode(#[from] FileError),
     /// A copying thread has ended without an error message, so it has probably panicked.
-    #[error("a copying thread has stopped: {left} blocks are missing; see the messages of the snapshot process")]
+    #[error(
+        "a copying thread has stopped: {left} blocks are missing; see the messages of the \
+         snapshot process"
+    )]
     Incomplete { left: u64 },
     /// A thread cannot be started.
     #[error("cannot start a thread (ulimit -u, or a limit on tasks): {0}: try again later")]
@@ -75,8 +80,8 @@ pub(crate) struct Collection {
 /// Progress of a copy.
 #[derive(Debug, Default)]
 pub(crate) struct CollectProgress {
-    /// Blocks of the stripes whose chunks have all been sent. Relaxed: during the copy it is only displayed. The final
-    /// read comes after the last sender was dropped, which orders it.
+    /// Blocks of the stripes whose chunks have all been sent. Relaxed: during the copy it is only
+    /// displayed. The final read comes after the last sender was dropped, which orders it.
     done: AtomicU64,
     blocks: u64,
 }
@@ -102,21 +107,40 @@ impl Collection {
         space: Space,
         request: SnapshotCollect,
     ) -> Result<Collection, CollectError> {
-        let reader = SegmentReader::open(cluster, server).map_err(|source| CollectError::Segment { server, source })?;
+        let reader = SegmentReader::open(cluster, server)
+            .map_err(|source| CollectError::Segment { server, source })?;
         let found = Uuid::from_bytes(reader.segment_id());
         if found != request.segment {
-            return Err(CollectError::OtherSegment { found, wanted: request.segment });
+            return Err(CollectError::OtherSegment {
+                found,
+                wanted: request.segment,
+            });
         }
         let blocks = space.k() / BLOCK_BYTES;
-        // With replicated memory, a segment contains the blocks of its own server, and those of the servers before it.
+        // With replicated memory, a segment contains the blocks of its own server, and those of the
+        // servers before it.
         let is_valid = request.home < space.n() && server < space.n();
         let replica = is_valid.then(|| (server + space.n() - request.home) % space.n());
-        let part = replica.and_then(|replica| reader.part_of_replica(replica, (reader.blocks() / blocks) as u32));
-        let first = part.ok_or(CollectError::NoCopy { server, home: request.home })? * blocks;
-        let progress = Arc::new(CollectProgress { done: AtomicU64::new(0), blocks });
+        let part = replica
+            .and_then(|replica| reader.part_of_replica(replica, (reader.blocks() / blocks) as u32));
+        let first = part.ok_or(CollectError::NoCopy {
+            server,
+            home: request.home,
+        })? * blocks;
+        let progress = Arc::new(CollectProgress {
+            done: AtomicU64::new(0),
+            blocks,
+        });
         let base = u64::from(request.home) * space.k();
         let next = AtomicU64::new(0);
-        let work = Arc::new(CollectWork { reader, request, base, first, next, progress: Arc::clone(&progress) });
+        let work = Arc::new(CollectWork {
+            reader,
+            request,
+            base,
+            first,
+            next,
+            progress: Arc::clone(&progress),
+        });
         let (sender, parts) = sync_channel(QUEUE);
         for index in 0..workers() {
             let work = Arc::clone(&work);
@@ -124,9 +148,14 @@ impl Collection {
             let name = format!("copy-{index}");
             let copy = move || {
                 let mut copied = CopiedBlocks::new();
-                in_background(work.progress.blocks * BLOCK_BYTES, || work.copy_next(&mut copied, &sender));
+                in_background(work.progress.blocks * BLOCK_BYTES, || {
+                    work.copy_next(&mut copied, &sender)
+                });
             };
-            std::thread::Builder::new().name(name).stack_size(512 << 10).spawn(copy)?;
+            std::thread::Builder::new()
+                .name(name)
+                .stack_size(512 << 10)
+                .spawn(copy)?;
         }
         Ok(Collection { parts, progress })
     }
@@ -138,8 +167,13 @@ impl Collection {
             Ok(item) => item,
             Err(RecvTimeoutError::Timeout) => CollectedItem::Nothing,
             Err(RecvTimeoutError::Disconnected) => {
-                // A thread that panics drops its sender like one that has finished, but its last blocks are missing.
-                match self.progress.blocks.saturating_sub(self.progress.done.load(Ordering::Relaxed)) {
+                // A thread that panics drops its sender like one that has finished, but its last
+                // blocks are missing.
+                match self
+                    .progress
+                    .blocks
+                    .saturating_sub(self.progress.done.load(Ordering::Relaxed))
+                {
                     0 => CollectedItem::Done,
                     left => CollectedItem::Failed(CollectError::Incomplete { left }),
                 }
@@ -169,13 +203,21 @@ pub(crate) enum CollectedItem {
 }
 
 fn workers() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from).min(MAX_WORKERS)
+    std::thread::available_parallelism()
+        .map_or(1, usize::from)
+        .min(MAX_WORKERS)
 }
 
 impl CollectWork {
     /// Copies the next stripe. Ends if there is none left, or if the receiver has gone.
-    fn copy_next(&self, copied: &mut CopiedBlocks, parts: &SyncSender<CollectedItem>) -> ControlFlow<()> {
-        let Some(stripe) = self.next_stripe() else { return ControlFlow::Break(()) };
+    fn copy_next(
+        &self,
+        copied: &mut CopiedBlocks,
+        parts: &SyncSender<CollectedItem>,
+    ) -> ControlFlow<()> {
+        let Some(stripe) = self.next_stripe() else {
+            return ControlFlow::Break(());
+        };
         match self.copy_stripe(stripe, copied, parts) {
             Ok(true) => ControlFlow::Continue(()),
             Ok(false) => ControlFlow::Break(()),
@@ -188,7 +230,10 @@ impl CollectWork {
 
     fn next_stripe(&self) -> Option<Range<u64>> {
         let first = self.next.fetch_add(STRIPE_BLOCKS, Ordering::Relaxed);
-        let end = self.progress.blocks.min(first.saturating_add(STRIPE_BLOCKS));
+        let end = self
+            .progress
+            .blocks
+            .min(first.saturating_add(STRIPE_BLOCKS));
         (first < end).then_some(first..end)
     }
 
@@ -199,17 +244,24 @@ impl CollectWork {
         copied: &mut CopiedBlocks,
         parts: &SyncSender<CollectedItem>,
     ) -> Result<bool, CollectError> {
-        let blocks: Vec<_> =
-            stripe.map(|block| self.meta(block).map(|meta| (block, meta))).collect::<Result<_, _>>()?;
+        let blocks: Vec<_> = stripe
+            .map(|block| self.meta(block).map(|meta| (block, meta)))
+            .collect::<Result<_, _>>()?;
         let poison = self.poison(&blocks);
         if !poison.is_empty() && parts.send(CollectedItem::PoisonedBlocks(poison)).is_err() {
             return Ok(false);
         }
-        let copy = if self.request.since == 0 { CollectWork::copy_non_zero } else { CollectWork::copy_changed };
+        let copy = if self.request.since == 0 {
+            CollectWork::copy_non_zero
+        } else {
+            CollectWork::copy_changed
+        };
         if !copy(self, &blocks, copied, parts)? {
             return Ok(false);
         }
-        self.progress.done.fetch_add(blocks.len() as u64, Ordering::Relaxed);
+        self.progress
+            .done
+            .fetch_add(blocks.len() as u64, Ordering::Relaxed);
         Ok(true)
     }
 
@@ -238,7 +290,8 @@ impl CollectWork {
         ranges.extend(chunker.finish());
         for range in ranges {
             copied.keep_from(None);
-            (range.first..range.first + range.blocks).try_for_each(|block| self.copy_block(block, copied).map(drop))?;
+            (range.first..range.first + range.blocks)
+                .try_for_each(|block| self.copy_block(block, copied).map(drop))?;
             if parts.send(self.encode(range, copied)?).is_err() {
                 return Ok(false);
             }
@@ -270,7 +323,8 @@ impl CollectWork {
         }
     }
 
-    /// Whether the block must be in a full snapshot. It is copied if so, or if an open chunk may include it in a gap.
+    /// Whether the block must be in a full snapshot. It is copied if so, or if an open chunk may
+    /// include it in a gap.
     fn take_block(
         &self,
         block: u64,
@@ -290,24 +344,46 @@ impl CollectWork {
     }
 
     fn meta(&self, block: u64) -> Result<BlockMeta, CutError> {
-        self.reader.cut_meta(self.first + block, self.request.epoch, Instant::now() + BLOCK_TIMEOUT)
+        self.reader.cut_meta(
+            self.first + block,
+            self.request.epoch,
+            Instant::now() + BLOCK_TIMEOUT,
+        )
     }
 
-    fn copy_block<'a>(&self, block: u64, copied: &'a mut CopiedBlocks) -> Result<&'a [u8; BLOCK], CutError> {
+    fn copy_block<'a>(
+        &self,
+        block: u64,
+        copied: &'a mut CopiedBlocks,
+    ) -> Result<&'a [u8; BLOCK], CutError> {
         let bytes = copied.space_for(block);
-        self.reader.cut_block(self.first + block, self.request.epoch, bytes, Instant::now() + BLOCK_TIMEOUT)?;
+        self.reader.cut_block(
+            self.first + block,
+            self.request.epoch,
+            bytes,
+            Instant::now() + BLOCK_TIMEOUT,
+        )?;
         Ok(bytes)
     }
 
-    fn encode(&self, range: BlockRange, copied: &CopiedBlocks) -> Result<CollectedItem, CollectError> {
+    fn encode(
+        &self,
+        range: BlockRange,
+        copied: &CopiedBlocks,
+    ) -> Result<CollectedItem, CollectError> {
         let addr = self.base + range.first * BLOCK_BYTES;
-        let chunk = EncodedChunk::encode(self.request.cut, addr, copied.bytes(range), self.request.level)?;
+        let chunk = EncodedChunk::encode(
+            self.request.cut,
+            addr,
+            copied.bytes(range),
+            self.request.level,
+        )?;
         Ok(CollectedItem::Chunk(chunk))
     }
 }
 
-/// Copies of consecutive blocks, from block `first` on. There is space for one chunk and one more block, which is the
-/// maximum.
+/// Copies of consecutive blocks, from block `first` on. There is space for one chunk and one more
+/// block, which is the maximum.
 struct CopiedBlocks {
     first: u64,
     blocks: usize,
@@ -316,7 +392,11 @@ struct CopiedBlocks {
 
 impl CopiedBlocks {
     fn new() -> CopiedBlocks {
-        CopiedBlocks { first: 0, blocks: 0, bytes: vec![0; (MAX_CHUNK_BLOCKS as usize + 1) * BLOCK] }
+        CopiedBlocks {
+            first: 0,
+            blocks: 0,
+            bytes: vec![0; (MAX_CHUNK_BLOCKS as usize + 1) * BLOCK],
+        }
     }
 
     /// Returns space for `block`, which must follow the last one unless there are no blocks.
@@ -324,10 +404,16 @@ impl CopiedBlocks {
         if self.blocks == 0 {
             self.first = block;
         }
-        debug_assert_eq!(self.first + self.blocks as u64, block, "blocks are copied in order");
+        debug_assert_eq!(
+            self.first + self.blocks as u64,
+            block,
+            "blocks are copied in order"
+        );
         let at = self.blocks * BLOCK;
         self.blocks += 1;
-        self.bytes[at..].first_chunk_mut().expect("space for a chunk and a block")
+        self.bytes[at..]
+            .first_chunk_mut()
+            .expect("space for a chunk and a block")
     }
 
     fn forget_last(&mut self) {
@@ -345,7 +431,8 @@ impl CopiedBlocks {
             None => self.blocks = 0,
             Some(block) if block > self.first => {
                 let removed = (block - self.first) as usize;
-                self.bytes.copy_within(removed * BLOCK..self.blocks * BLOCK, 0);
+                self.bytes
+                    .copy_within(removed * BLOCK..self.blocks * BLOCK, 0);
                 self.first = block;
                 self.blocks = self.blocks - removed;
             }
@@ -360,13 +447,22 @@ mod tests {
 
     fn collection(done: u64) -> Collection {
         let (_, parts) = sync_channel(1);
-        Collection { parts, progress: Arc::new(CollectProgress { done: AtomicU64::new(done), blocks: 8 }) }
+        Collection {
+            parts,
+            progress: Arc::new(CollectProgress {
+                done: AtomicU64::new(done),
+                blocks: 8,
+            }),
+        }
     }
 
     /// A thread that panics drops its sender, like one that has finished.
     #[test]
     fn a_copy_is_incomplete_after_a_thread_has_panicked() {
-        assert!(matches!(collection(8).next(Duration::ZERO), CollectedItem::Done));
+        assert!(matches!(
+            collection(8).next(Duration::ZERO),
+            CollectedItem::Done
+        ));
         let left = match collection(5).next(Duration::ZERO) {
             CollectedItem::Failed(CollectError::Incomplete { left }) => left,
             _ => panic!("an incomplete copy must fail"),

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
-use mcomp_net::{Cancellation, ConnectError, Connection, Credentials, Dialer, PeerAddress, Timeouts, in_effect};
+use mcomp_net::{
+    Cancellation, ConnectError, Connection, Credentials, Dialer, PeerAddress, Timeouts, in_effect,
+};
 use mcomp_shm::segment_owner;
 use mcomp_wire::control::{Hello, features};
 use mcomp_wire::{Role, Status};
@@ -28,11 +30,25 @@ pub(crate) fn connect(
 ) -> Result<Connection, SnapshotError> {
     let to_error = |error| SnapshotError::connect(name, error);
     let cancellation = Cancellation::default();
-    match connect_with(config, address, (server, config.n()), role, timeouts(config), &cancellation, to_error) {
+    match connect_with(
+        config,
+        address,
+        (server, config.n()),
+        role,
+        timeouts(config),
+        &cancellation,
+        to_error,
+    ) {
         // A server has no limit for the connections of nodes. So it is busy only while it stops.
-        Err(SnapshotError::Rejected { name, status: Status::Busy, message }) if role == Role::Node => {
-            Err(SnapshotError::Rejected { name, status: Status::Stopping, message })
-        }
+        Err(SnapshotError::Rejected {
+            name,
+            status: Status::Busy,
+            message,
+        }) if role == Role::Node => Err(SnapshotError::Rejected {
+            name,
+            status: Status::Stopping,
+            message,
+        }),
         connected => connected,
     }
 }
@@ -40,14 +56,37 @@ pub(crate) fn connect(
 /// Connects to server `id`, which may know another number of servers.
 pub(crate) fn connect_any_size(config: &Config, id: u32) -> Result<Connection, SnapshotError> {
     let address = config.servers()[id as usize].address.to_string();
-    connect_with(config, address, (id, 0), Role::Node, timeouts(config), &Cancellation::default(), of_any_server)
+    connect_with(
+        config,
+        address,
+        (id, 0),
+        Role::Node,
+        timeouts(config),
+        &Cancellation::default(),
+        of_any_server,
+    )
 }
 
 /// Like [`connect_any_size`], with another timeout for the connection and for each request.
-pub(crate) fn connect_within(config: &Config, id: u32, timeout: Duration) -> Result<Connection, SnapshotError> {
+pub(crate) fn connect_within(
+    config: &Config,
+    id: u32,
+    timeout: Duration,
+) -> Result<Connection, SnapshotError> {
     let address = config.servers()[id as usize].address.to_string();
-    let timeouts = Timeouts { connect: timeout, request: timeout };
-    connect_with(config, address, (id, 0), Role::Node, timeouts, &Cancellation::default(), of_any_server)
+    let timeouts = Timeouts {
+        connect: timeout,
+        request: timeout,
+    };
+    connect_with(
+        config,
+        address,
+        (id, 0),
+        Role::Node,
+        timeouts,
+        &Cancellation::default(),
+        of_any_server,
+    )
 }
 
 fn of_any_server(error: ConnectError) -> SnapshotError {
@@ -63,11 +102,23 @@ fn connect_with(
     cancellation: &Cancellation,
     to_error: impl FnOnce(ConnectError) -> SnapshotError,
 ) -> Result<Connection, SnapshotError> {
-    let hello = Hello { n, features: features::CLUSTER_ID, ..Hello::new(config.name(), role, server, config.k()) };
+    let hello = Hello {
+        n,
+        features: features::CLUSTER_ID,
+        ..Hello::new(config.name(), role, server, config.k())
+    };
     let keyring = keyring(config)?;
     let tls = tls(config)?;
-    let server_users: Vec<u32> = config.server_user().into_iter().chain(segment_owner(config.name(), server)).collect();
-    let credentials = Credentials { keyring: keyring.as_ref(), tls: tls.as_ref(), server_users: &server_users };
+    let server_users: Vec<u32> = config
+        .server_user()
+        .into_iter()
+        .chain(segment_owner(config.name(), server))
+        .collect();
+    let credentials = Credentials {
+        keyring: keyring.as_ref(),
+        tls: tls.as_ref(),
+        server_users: &server_users,
+    };
     let mut dialer = Dialer::new(hello, credentials, timeouts);
     dialer.cancellation = cancellation.clone();
     dialer.open(&PeerAddress::new(address)).map_err(to_error)
@@ -78,42 +129,55 @@ pub(crate) fn keyring(config: &Config) -> Result<Option<Keyring>, SnapshotError>
     Ok(config.secret_file().map(in_effect::keyring).transpose()?)
 }
 
-/// Loads the keys that sign snapshot files, if the cluster has a secret. A rotated secret counts even before a reload,
-/// because a snapshot must stay valid when the old key is retired.
+/// Loads the keys that sign snapshot files, if the cluster has a secret. A rotated secret counts
+/// even before a reload, because a snapshot must stay valid when the old key is retired.
 ///
 /// # Errors
 ///
 /// [`SnapshotError::Secret`] when the secret that mcomp.cfg names cannot be loaded.
 pub fn file_keys(config: &Config) -> Result<Option<FileKeys>, SnapshotError> {
-    let Some(accepted) = keyring(config)? else { return Ok(None) };
-    let present = config.secret_file().and_then(|path| Keyring::load(path).ok());
+    let Some(accepted) = keyring(config)? else {
+        return Ok(None);
+    };
+    let present = config
+        .secret_file()
+        .and_then(|path| Keyring::load(path).ok());
     let rotated = present.filter(|present| present.shares_key_with(&accepted, Role::Node));
     Ok(Some(FileKeys::of(&rotated.unwrap_or(accepted))))
 }
 
 /// The certificates in effect, if mcomp.cfg names some.
 fn tls(config: &Config) -> Result<Option<Tls>, SnapshotError> {
-    Ok(config.tls().map(|files| in_effect::tls(&files.ca, &files.cert, &files.key)).transpose()?)
+    Ok(config
+        .tls()
+        .map(|files| in_effect::tls(&files.ca, &files.cert, &files.key))
+        .transpose()?)
 }
 
 fn timeouts(config: &Config) -> Timeouts {
     let client = config.client();
-    Timeouts { connect: client.connect_timeout.min(client.timeout), request: client.timeout }
+    Timeouts {
+        connect: client.connect_timeout.min(client.timeout),
+        request: client.timeout,
+    }
 }
 
 /// Address of the snapshot process of server `id`.
 pub(crate) fn snapshot_address(config: &Config, id: u32) -> Result<String, SnapshotError> {
-    let entry = config.server(id).map_err(|error| SnapshotError::Config(error.to_string()))?;
+    let entry = config
+        .server(id)
+        .map_err(|error| SnapshotError::Config(error.to_string()))?;
     match &entry.snapshot {
         Some(address) => Ok(address.to_string()),
         None => Err(SnapshotError::Config(format!(
-            "server {id} has no snapshot process: add `snapshot = \"host:port\"` to its [[server]] in its mcomp.cfg"
+            "server {id} has no snapshot process: add `snapshot = \"host:port\"` to its \
+             [[server]] in its mcomp.cfg"
         ))),
     }
 }
 
-/// Connects to the snapshot process of server `id`, and returns its name for errors as well. The process has few
-/// connections, so this waits for a free one, up to the timeout of a request.
+/// Connects to the snapshot process of server `id`, and returns its name for errors as well. The
+/// process has few connections, so this waits for a free one, up to the timeout of a request.
 pub(crate) fn connect_snapshot_process(
     config: &Config,
     id: u32,
@@ -132,16 +196,33 @@ pub(crate) fn connect_cancellable(
     let address = snapshot_address(config, id)?;
     let name = format!("snapshot process {id} ({address})");
     let to_error = |error: ConnectError| match &error {
-        ConnectError::Unreachable { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused => {
-            SnapshotError::NotRunning { id, address: address.clone(), reason: error.to_string() }
+        ConnectError::Unreachable { source, .. }
+            if source.kind() == io::ErrorKind::ConnectionRefused =>
+        {
+            SnapshotError::NotRunning {
+                id,
+                address: address.clone(),
+                reason: error.to_string(),
+            }
         }
         _ => SnapshotError::connect(&name, error),
     };
     let began = Instant::now();
     let mut delay = MIN_BUSY_DELAY;
     loop {
-        match connect_with(config, address.clone(), (id, config.n()), role, timeouts(config), cancellation, to_error) {
-            Err(SnapshotError::Rejected { status: Status::Busy, .. }) if began.elapsed() < config.client().timeout => {
+        match connect_with(
+            config,
+            address.clone(),
+            (id, config.n()),
+            role,
+            timeouts(config),
+            cancellation,
+            to_error,
+        ) {
+            Err(SnapshotError::Rejected {
+                status: Status::Busy,
+                ..
+            }) if began.elapsed() < config.client().timeout => {
                 std::thread::sleep(delay);
                 delay = MAX_BUSY_DELAY.min(2 * delay);
             }

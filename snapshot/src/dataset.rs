@@ -28,24 +28,38 @@ pub struct Dataset {
     chain: Chain,
     /// A name has no allocation if it changed during the cut.
     names: BTreeMap<String, Option<Allocation>>,
-    /// Chunks of earlier reads. No thread waits for this lock, because a fork may have inherited it.
+    /// Chunks of earlier reads. No thread waits for this lock, because a fork may have inherited
+    /// it.
     cache: Mutex<ChunkCache>,
 }
 
 impl Dataset {
-    /// Reads the names of a chain. The caller decides whether to trust it, with [`Chain::authenticate`].
+    /// Reads the names of a chain. The caller decides whether to trust it, with
+    /// [`Chain::authenticate`].
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::NoTable`], or [`SnapshotError::File`] when the allocation table cannot be read.
+    /// [`SnapshotError::NoTable`], or [`SnapshotError::File`] when the allocation table cannot be
+    /// read.
     pub fn of(chain: Chain) -> Result<Dataset, SnapshotError> {
         let newest = chain.newest();
-        let no_table = || SnapshotError::NoTable { path: newest.path().to_owned() };
+        let no_table = || SnapshotError::NoTable {
+            path: newest.path().to_owned(),
+        };
         let table = newest.allocation_table()?.ok_or_else(no_table)?;
-        let missing = newest.missing().iter().filter_map(|missing| Some((missing.name()?.to_owned(), None)));
-        let saved = table.into_iter().filter_map(|saved| Some((saved.name.clone()?, Some(saved.into()))));
+        let missing = newest
+            .missing()
+            .iter()
+            .filter_map(|missing| Some((missing.name()?.to_owned(), None)));
+        let saved = table
+            .into_iter()
+            .filter_map(|saved| Some((saved.name.clone()?, Some(saved.into()))));
         let names = missing.chain(saved).collect();
-        Ok(Dataset { chain, names, cache: Mutex::default() })
+        Ok(Dataset {
+            chain,
+            names,
+            cache: Mutex::default(),
+        })
     }
 
     /// Its files.
@@ -58,22 +72,34 @@ impl Dataset {
         self.chain.newest().path()
     }
 
-    /// The names that begin with `prefix`, in ascending order. They include those that changed during the cut.
+    /// The names that begin with `prefix`, in ascending order. They include those that changed
+    /// during the cut.
     pub fn names<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a str> {
-        let from_prefix = self.names.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        from_prefix.map(|(name, _)| name.as_str()).take_while(move |name| name.starts_with(prefix))
+        let from_prefix = self
+            .names
+            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        from_prefix
+            .map(|(name, _)| name.as_str())
+            .take_while(move |name| name.starts_with(prefix))
     }
 
     /// The allocation that had a name at the cut. Its addresses are those of the snapshot.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::NotSaved`], or [`SnapshotError::Changed`] when the name changed during the cut.
+    /// [`SnapshotError::NotSaved`], or [`SnapshotError::Changed`] when the name changed during the
+    /// cut.
     pub fn find(&self, name: &str) -> Result<&Allocation, SnapshotError> {
         match self.names.get(name) {
             Some(Some(allocation)) => Ok(allocation),
-            Some(None) => Err(SnapshotError::Changed { path: self.path().to_owned(), name: name.to_owned() }),
-            None => Err(SnapshotError::NotSaved { path: self.path().to_owned(), wanted: format!("name {name:?}") }),
+            Some(None) => Err(SnapshotError::Changed {
+                path: self.path().to_owned(),
+                name: name.to_owned(),
+            }),
+            None => Err(SnapshotError::NotSaved {
+                path: self.path().to_owned(),
+                wanted: format!("name {name:?}"),
+            }),
         }
     }
 
@@ -81,18 +107,20 @@ impl Dataset {
     ///
     /// # Errors
     ///
-    /// [`Error::OutOfRange`] when the bytes exceed the allocation. Otherwise those of [`Dataset::find`] and of
-    /// [`Chain::read_at`].
+    /// [`Error::OutOfRange`] when the bytes exceed the allocation. Otherwise those of
+    /// [`Dataset::find`] and of [`Chain::read_at`].
     pub fn read_at(&self, name: &str, offset: u64, into: &mut [u8]) -> Result<(), SnapshotError> {
         let allocation = self.find(name)?;
         self.with_cache(|cache| self.read_run(allocation, offset, into, cache))
     }
 
-    /// Reads a run of `len` bytes at each offset into `into`, one run after the other. Runs in one chunk decode it once.
+    /// Reads a run of `len` bytes at each offset into `into`, one run after the other. Runs in one
+    /// chunk decode it once.
     ///
     /// # Errors
     ///
-    /// [`Error::Usage`] when the runs do not fill `into`, and [`Error::Cancelled`]. Otherwise those of [`Dataset::read_at`].
+    /// [`Error::Usage`] when the runs do not fill `into`, and [`Error::Cancelled`]. Otherwise those
+    /// of [`Dataset::read_at`].
     pub fn gather(
         &self,
         name: &str,
@@ -103,7 +131,11 @@ impl Dataset {
     ) -> Result<(), SnapshotError> {
         let allocation = self.find(name)?;
         if offsets.len().checked_mul(len) != Some(into.len()) {
-            let message = format!("{} runs of {len} bytes do not fill a buffer of {}", offsets.len(), into.len());
+            let message = format!(
+                "{} runs of {len} bytes do not fill a buffer of {}",
+                offsets.len(),
+                into.len()
+            );
             return Err(Error::Usage(message).into());
         }
         let mut order: Vec<usize> = (0..offsets.len()).collect();
@@ -115,7 +147,12 @@ impl Dataset {
                     check_cancellation(cancellation)?;
                     checked = Instant::now();
                 }
-                self.read_run(allocation, offsets[run], &mut into[run * len..][..len], cache)?;
+                self.read_run(
+                    allocation,
+                    offsets[run],
+                    &mut into[run * len..][..len],
+                    cache,
+                )?;
             }
             Ok(())
         })
@@ -123,7 +160,9 @@ impl Dataset {
 
     /// Fails if an allocation has a poisoned block.
     pub(crate) fn check_unpoisoned(&self, allocation: &Allocation) -> Result<(), FileError> {
-        allocation.ranges().try_for_each(|(addr, size)| self.chain.check_readable(addr, size).map(drop))
+        allocation
+            .ranges()
+            .try_for_each(|(addr, size)| self.chain.check_readable(addr, size).map(drop))
     }
 
     fn with_cache<T>(&self, read: impl FnOnce(&mut ChunkCache) -> T) -> T {
@@ -143,7 +182,11 @@ impl Dataset {
         let len = into.len() as u64;
         let size = allocation.size;
         let end = offset.checked_add(len).filter(|end| *end <= size);
-        let end = end.ok_or(Error::OutOfRange { addr: offset, len, size })?;
+        let end = end.ok_or(Error::OutOfRange {
+            addr: offset,
+            len,
+            size,
+        })?;
         for (addr, len) in addresses(allocation, offset..end) {
             let (part, rest) = into.split_at_mut(len as usize);
             self.chain.read_cached(addr, part, cache)?;
@@ -155,7 +198,9 @@ impl Dataset {
 
 /// Fails if the program has cancelled the call.
 pub(crate) fn check_cancellation(cancellation: &Cancellation) -> Result<(), Error> {
-    cancellation.check().map_err(|_| Error::Cancelled(Outcome::Fail))
+    cancellation
+        .check()
+        .map_err(|_| Error::Cancelled(Outcome::Fail))
 }
 
 /// Address and length of each contiguous part of some offsets in an allocation.

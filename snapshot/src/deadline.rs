@@ -1,7 +1,8 @@
 //! Time limit of a snapshot in the master.
 //!
-//! The master aborts a snapshot when its process stops, or when the time is over. The time is for servers and snapshot
-//! processes that are alive but never finish. The servers have a limit of their own, for a master that is dead.
+//! The master aborts a snapshot when its process stops, or when the time is over. The time is for
+//! servers and snapshot processes that are alive but never finish. The servers have a limit of
+//! their own, for a master that is dead.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -20,7 +21,11 @@ pub(crate) struct Deadline<'a> {
 impl Deadline<'_> {
     /// Starts the time limit of a snapshot.
     pub(crate) fn new(stopping: &AtomicBool, time_limit: Duration) -> Deadline<'_> {
-        Deadline { stopping, began: Instant::now(), time_limit }
+        Deadline {
+            stopping,
+            began: Instant::now(),
+            time_limit,
+        }
     }
 
     /// Time since the start.
@@ -51,7 +56,14 @@ mod tests {
         let long = Duration::from_secs(600);
         Deadline::new(&going, long).check().unwrap();
         let late = Deadline::new(&going, Duration::ZERO).check().unwrap_err();
-        assert_eq!((late.kind(), late.exit_code()), ("cut_aborted", 75), "{late}");
-        assert_eq!(Deadline::new(&stopping, long).check().unwrap_err().kind(), "unavailable");
+        assert_eq!(
+            (late.kind(), late.exit_code()),
+            ("cut_aborted", 75),
+            "{late}"
+        );
+        assert_eq!(
+            Deadline::new(&stopping, long).check().unwrap_err().kind(),
+            "unavailable"
+        );
     }
 }

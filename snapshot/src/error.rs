@@ -29,7 +29,10 @@ pub enum SnapshotError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// A snapshot process cannot listen on its address.
-    #[error("snapshot process {id} cannot listen on {address}: {source}{}", mcomp_net::listen_advice(source))]
+    #[error(
+        "snapshot process {id} cannot listen on {address}: {source}{}",
+        mcomp_net::listen_advice(source)
+    )]
     Listen {
         /// Id of its server.
         id: u32,
@@ -70,7 +73,10 @@ pub enum SnapshotError {
         message: String,
     },
     /// The peer has violated the protocol.
-    #[error("{name} sent an invalid reply: {reason}; check that all machines run the same version of mcomp")]
+    #[error(
+        "{name} sent an invalid reply: {reason}; check that all machines run the same version of \
+         mcomp"
+    )]
     Protocol {
         /// Its name, with id and address.
         name: String,
@@ -96,8 +102,8 @@ pub enum SnapshotError {
     },
     /// An allocation of the snapshot does not fit into this cluster. Nothing was changed.
     #[error(
-        "the snapshot has an allocation up to byte {end}, but this cluster has only {space} bytes: \
-         increase k or the number of servers"
+        "the snapshot has an allocation up to byte {end}, but this cluster has only {space} \
+         bytes: increase k or the number of servers"
     )]
     NoRoom {
         /// Address after the last allocated byte.
@@ -107,8 +113,8 @@ pub enum SnapshotError {
     },
     /// A place may have a newer snapshot than those that were found. Nothing was changed.
     #[error(
-        "the newest snapshot is not known: {reason}; try again when all places reply, or restore the newest one that \
-         is available with --skip-unavailable"
+        "the newest snapshot is not known: {reason}; try again when all places reply, or restore \
+         the newest one that is available with --skip-unavailable"
     )]
     NewestUnknown {
         /// The places, with their errors.
@@ -121,7 +127,10 @@ pub enum SnapshotError {
         reason: String,
     },
     /// The snapshot has no names. Nothing was changed.
-    #[error("{path} has no names, because the metadata was unavailable at its cut: use another snapshot")]
+    #[error(
+        "{path} has no names, because the metadata was unavailable at its cut: use another \
+         snapshot"
+    )]
     NoTable {
         /// The file.
         path: PathBuf,
@@ -136,7 +145,8 @@ pub enum SnapshotError {
     },
     /// A name has no value in the snapshot. Nothing was changed.
     #[error(
-        "{name:?} was made, replaced or freed during the cut of {path}, so its bytes are unknown: use another snapshot"
+        "{name:?} was made, replaced or freed during the cut of {path}, so its bytes are unknown: \
+         use another snapshot"
     )]
     Changed {
         /// The file.
@@ -147,8 +157,12 @@ pub enum SnapshotError {
     /// A restore of some names has no reply to its last command.
     #[error("the restore has replaced all of its names or none, so repeat it: {0}")]
     Undecided(mcomp_client::Error),
-    /// The restore has failed, and could not open the memory again. The memory stays closed until a restore succeeds.
-    #[error("the restore has failed: {reason}; the memory stays closed until a restore succeeds: repeat it")]
+    /// The restore has failed, and could not open the memory again. The memory stays closed until a
+    /// restore succeeds.
+    #[error(
+        "the restore has failed: {reason}; the memory stays closed until a restore succeeds: \
+         repeat it"
+    )]
     CutOff {
         /// Description of the error.
         reason: String,
@@ -156,51 +170,85 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// A snapshot process would listen on an address that other machines can reach, without a secret.
+    /// A snapshot process would listen on an address that other machines can reach, without a
+    /// secret.
     pub(crate) fn exposed(id: u32, address: &str) -> SnapshotError {
         SnapshotError::Config(format!(
-            "snapshot process {id} cannot listen on {address} without a secret, because other machines could read the \
-             memory there: create one with `mcomp secret create`, and name it in mcomp.cfg on every machine: \
-             [security] secret_file = \"mcomp.secret\""
+            "snapshot process {id} cannot listen on {address} without a secret, because other \
+             machines could read the memory there: create one with `mcomp secret create`, and \
+             name it in mcomp.cfg on every machine: [security] secret_file = \"mcomp.secret\""
         ))
     }
 
     pub(crate) fn connect(name: impl Into<String>, error: ConnectError) -> SnapshotError {
         let name = name.into();
         match error {
-            ConnectError::Rejected { status, message, .. } => SnapshotError::Rejected { name, status, message },
-            ConnectError::Protocol { message, .. } => SnapshotError::Protocol { name, reason: message },
-            error => SnapshotError::Unavailable { name, reason: error.to_string() },
+            ConnectError::Rejected {
+                status, message, ..
+            } => SnapshotError::Rejected {
+                name,
+                status,
+                message,
+            },
+            ConnectError::Protocol { message, .. } => SnapshotError::Protocol {
+                name,
+                reason: message,
+            },
+            error => SnapshotError::Unavailable {
+                name,
+                reason: error.to_string(),
+            },
         }
     }
 
     /// The process of the master stops.
     pub(crate) fn stopped() -> SnapshotError {
         let name = THIS_PROCESS.to_owned();
-        SnapshotError::Unavailable { name, reason: "it was stopped".to_owned() }
+        SnapshotError::Unavailable {
+            name,
+            reason: "it was stopped".to_owned(),
+        }
     }
 
     /// The time limit of the master is over. The error looks like that of a server.
     pub(crate) fn time_limit_reached(time_limit: Duration) -> SnapshotError {
-        let message =
-            format!("the snapshot took longer than {time_limit:?}: increase snapshot.time_limit in mcomp.cfg");
-        SnapshotError::Rejected { name: THIS_PROCESS.to_owned(), status: Status::CutAborted, message }
+        let message = format!(
+            "the snapshot took longer than {time_limit:?}: increase snapshot.time_limit in \
+             mcomp.cfg"
+        );
+        SnapshotError::Rejected {
+            name: THIS_PROCESS.to_owned(),
+            status: Status::CutAborted,
+            message,
+        }
     }
 
     /// Too many snapshots are waiting.
     pub(crate) fn queue_full() -> SnapshotError {
         let message = format!("{MAX_WAITING} snapshots are waiting already: try again later");
-        SnapshotError::Rejected { name: THIS_PROCESS.to_owned(), status: Status::Busy, message }
+        SnapshotError::Rejected {
+            name: THIS_PROCESS.to_owned(),
+            status: Status::Busy,
+            message,
+        }
     }
 
     pub(crate) fn call(name: impl Into<String>, error: CallError) -> SnapshotError {
         let name = name.into();
         match error {
-            CallError::Rejected { status, message } => SnapshotError::Rejected { name, status, message },
-            CallError::TimedOut(_) | CallError::Lost(_) => {
-                SnapshotError::Unavailable { name, reason: error.to_string() }
-            }
-            error => SnapshotError::Protocol { name, reason: error.to_string() },
+            CallError::Rejected { status, message } => SnapshotError::Rejected {
+                name,
+                status,
+                message,
+            },
+            CallError::TimedOut(_) | CallError::Lost(_) => SnapshotError::Unavailable {
+                name,
+                reason: error.to_string(),
+            },
+            error => SnapshotError::Protocol {
+                name,
+                reason: error.to_string(),
+            },
         }
     }
 
@@ -234,7 +282,10 @@ impl SnapshotError {
 
     /// Whether memory may have been changed.
     pub fn outcome_unknown(&self) -> bool {
-        matches!(self, SnapshotError::CutOff { .. } | SnapshotError::Undecided(_))
+        matches!(
+            self,
+            SnapshotError::CutOff { .. } | SnapshotError::Undecided(_)
+        )
     }
 
     /// Exit code of a command that ends with this error.
@@ -253,7 +304,9 @@ impl SnapshotError {
             SnapshotError::File(FileError::Io { .. }) => 74,
             SnapshotError::File(FileError::Unproved { .. }) => 77,
             SnapshotError::File(FileError::NotFound { .. }) => 1,
-            SnapshotError::File(FileError::Bad { .. } | FileError::Chain { .. } | FileError::Poisoned { .. }) => 65,
+            SnapshotError::File(
+                FileError::Bad { .. } | FileError::Chain { .. } | FileError::Poisoned { .. },
+            ) => 65,
             SnapshotError::File(_) => 64,
             SnapshotError::Cluster(error) => error.exit_code(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => 73,
@@ -267,7 +320,9 @@ impl SnapshotError {
     /// Status that carries the error over the network.
     pub(crate) fn status(&self) -> Status {
         match self {
-            SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => Status::Unavailable,
+            SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => {
+                Status::Unavailable
+            }
             SnapshotError::Rejected { status, .. } => *status,
             SnapshotError::File(FileError::Io { .. }) => Status::LocalIo,
             SnapshotError::File(_) => Status::BadData,
@@ -281,7 +336,11 @@ impl SnapshotError {
 
 fn rejected_exit_code(status: Status) -> u8 {
     match status {
-        Status::Busy | Status::StaleEpoch | Status::Restoring | Status::CutAborted | Status::Moved => 75,
+        Status::Busy
+        | Status::StaleEpoch
+        | Status::Restoring
+        | Status::CutAborted
+        | Status::Moved => 75,
         Status::Unavailable | Status::Stopping | Status::MemoryLost => 69,
         Status::Full => 73,
         Status::LocalIo => 74,

@@ -1,21 +1,24 @@
 //! The snapshot file: the memory of a cluster at one cut.
 //!
-//! A file contains the blocks of one cut in chunks of at most 1 MiB. A full file stands alone. An incremental one
-//! contains the blocks that have changed since its parent, which is the file with the parent's cut id in the same
-//! folder. Each file can also contain the allocation table of its cut, and marks of blocks that were torn or lost.
-//! `docs/snapshot.md` describes every byte.
+//! A file contains the blocks of one cut in chunks of at most 1 MiB. A full file stands alone. An
+//! incremental one contains the blocks that have changed since its parent, which is the file with
+//! the parent's cut id in the same folder. Each file can also contain the allocation table of its
+//! cut, and marks of blocks that were torn or lost. `docs/snapshot.md` describes every byte.
 //!
 //! Promises:
 //! - A file gets its final name when it is complete and synced, or never.
-//! - Every byte is covered by a checksum or has one valid value. So [`SnapshotFile::verify`] rejects a file with any
-//!   byte changed, removed or added.
-//! - Each length, count and name in a file is checked before memory is allocated for it or it is used.
+//! - Every byte is covered by a checksum or has one valid value. So [`SnapshotFile::verify`]
+//!   rejects a file with any byte changed, removed or added.
+//! - Each length, count and name in a file is checked before memory is allocated for it or it is
+//!   used.
 //! - Without the key, a signed file cannot be changed unnoticed.
-//! - Memory is limited to the chunk table, the marks, the names of the allocations, and 1 MiB for each file of a chain. The chunk
-//!   table needs 64 bytes for each chunk. Chunks that are not full are at least [`GAP_BLOCKS`] blocks apart.
+//! - Memory is limited to the chunk table, the marks, the names of the allocations, and 1 MiB for
+//!   each file of a chain. The chunk table needs 64 bytes for each chunk. Chunks that are not full
+//!   are at least [`GAP_BLOCKS`] blocks apart.
 //!
-//! Leaves out: sockets, shared memory, the lifetime of allocations, and the origin of keys. A user with write access to
-//! the folder can write a valid file without a MAC, and replace a file by an older one.
+//! Leaves out: sockets, shared memory, the lifetime of allocations, and the origin of keys. A user
+//! with write access to the folder can write a valid file without a MAC, and replace a file by an
+//! older one.
 
 mod allocation_table;
 mod calls;
@@ -49,9 +52,9 @@ mod folder_tests;
 #[cfg(test)]
 mod mac_tests;
 #[cfg(test)]
-mod poison_tests;
-#[cfg(test)]
 mod model_tests;
+#[cfg(test)]
+mod poison_tests;
 
 pub use allocation_table::{MissingAllocation, SavedAllocation, SavedTable};
 pub(crate) use chain::authenticate;
@@ -68,10 +71,10 @@ pub use format::chunk::{Codec, Decoded, EncodedChunk, MAX_CHUNK_BYTES};
 pub use format::chunker::{BlockRange, Chunker, GAP_BLOCKS, MAX_CHUNK_BLOCKS, chunk_runs};
 pub use format::footer::ChunkEntry;
 pub use format::mac::{FileKeys, Mac, Unsigned};
-pub use format::poison::PoisonedBlocks;
 pub use format::meta::{MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRecord};
 pub use format::name::{MAX_CLUSTER_BYTES, SnapshotName};
 pub use format::order::Lineage;
+pub use format::poison::PoisonedBlocks;
 pub(crate) use random_access::ChunkCache;
 pub use reader::SnapshotFile;
 pub(crate) use receipts::{RECEIPTS_FILE, Receipts};

@@ -7,7 +7,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mcomp_net::{
-    Connection, Credentials, Endpoint, Listener, ReceiveBuffer, Stream, Timeouts, begin_frame, finish_frame,
+    Connection, Credentials, Endpoint, Listener, ReceiveBuffer, Stream, Timeouts, begin_frame,
+    finish_frame,
 };
 use mcomp_wire::control::{self, Hello, Welcome};
 use mcomp_wire::{Header, Role, flags, limits};
@@ -16,7 +17,8 @@ use uuid::Uuid;
 /// Long enough for any machine. A test that waits for so long has found a deadlock.
 const DEADLOCK: Duration = Duration::from_secs(60);
 
-/// A server or snapshot process that serves one connection. It keeps the connection open until it is dropped.
+/// A server or snapshot process that serves one connection. It keeps the connection open until it
+/// is dropped.
 pub(crate) struct TestPeer {
     endpoint: Endpoint,
     leave: Option<Sender<()>>,
@@ -34,12 +36,18 @@ impl TestPeer {
     pub(crate) fn start(serve: impl FnOnce(&mut PeerEnd, Header) + Send + 'static) -> TestPeer {
         static NEXT: AtomicU32 = AtomicU32::new(1);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let endpoint = Endpoint::Unix(format!("mcomp-snapshot-far.{}.{number}", std::process::id()));
+        let endpoint = Endpoint::Unix(format!(
+            "mcomp-snapshot-far.{}.{number}",
+            std::process::id()
+        ));
         let listener = Listener::bind(&endpoint).expect("a unique name");
         let (leave, left) = channel::<()>();
         let thread = std::thread::spawn(move || {
             let stream = listener.accept().expect("the test connects");
-            let mut peer = PeerEnd { stream, input: ReceiveBuffer::new(limits::MAX_BODY) };
+            let mut peer = PeerEnd {
+                stream,
+                input: ReceiveBuffer::new(limits::MAX_BODY),
+            };
             let hello = peer.receive();
             peer.reply(hello, &control::encode(&welcome()));
             let request = peer.receive();
@@ -47,16 +55,33 @@ impl TestPeer {
             // The connection stays open until the peer is dropped.
             let _ = left.recv();
         });
-        TestPeer { endpoint, leave: Some(leave), thread: Some(thread) }
+        TestPeer {
+            endpoint,
+            leave: Some(leave),
+            thread: Some(thread),
+        }
     }
 
     pub(crate) fn connect(&mut self) -> Connection {
         let cluster = "demo".to_owned();
         let session = Uuid::nil();
         let auth = Vec::new();
-        let hello = Hello { cluster, role: Role::Node, server: 0, k: 4096, n: 1, session, features: 0, auth };
-        let timeouts = Timeouts { connect: DEADLOCK, request: DEADLOCK };
-        Connection::open(&self.endpoint, &hello, timeouts, Credentials::default()).expect("the peer listens")
+        let hello = Hello {
+            cluster,
+            role: Role::Node,
+            server: 0,
+            k: 4096,
+            n: 1,
+            session,
+            features: 0,
+            auth,
+        };
+        let timeouts = Timeouts {
+            connect: DEADLOCK,
+            request: DEADLOCK,
+        };
+        Connection::open(&self.endpoint, &hello, timeouts, Credentials::default())
+            .expect("the peer listens")
     }
 }
 
@@ -64,7 +89,10 @@ impl Drop for TestPeer {
     fn drop(&mut self) {
         drop(self.leave.take());
         let ended = self.thread.take().map(JoinHandle::join);
-        assert!(std::thread::panicking() || !matches!(ended, Some(Err(_))), "the peer panicked");
+        assert!(
+            std::thread::panicking() || !matches!(ended, Some(Err(_))),
+            "the peer panicked"
+        );
     }
 }
 
@@ -74,9 +102,21 @@ impl PeerEnd {
         let mut out = Vec::new();
         let at = begin_frame(&mut out);
         out.extend_from_slice(body);
-        let Header { kind, request_id, .. } = header;
+        let Header {
+            kind, request_id, ..
+        } = header;
         let flags = (header.flags & flags::MORE) | flags::REPLY;
-        finish_frame(&mut out, at, Header { kind, request_id, flags, ..Header::default() }, true);
+        finish_frame(
+            &mut out,
+            at,
+            Header {
+                kind,
+                request_id,
+                flags,
+                ..Header::default()
+            },
+            true,
+        );
         self.stream.write_all(&out).expect("the test reads");
     }
 

@@ -1,7 +1,8 @@
 //! Receives the chunks of all snapshot processes, and writes them into one file.
 //!
-//! One thread per snapshot process receives, and one thread writes. A short queue between them limits the memory of the
-//! master. So a slow disk slows the copies down, but never the servers. All these threads run in the background.
+//! One thread per snapshot process receives, and one thread writes. A short queue between them
+//! limits the memory of the master. So a slow disk slows the copies down, but never the servers.
+//! All these threads run in the background.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
@@ -11,7 +12,9 @@ use std::time::Duration;
 use mcomp_config::Config;
 use mcomp_net::{CallError, Connection, Stream};
 use mcomp_shm::{STEP_BYTES, in_background};
-use mcomp_wire::control::{self, SnapshotCollect, SnapshotCollected, SnapshotPoison, SnapshotProgress};
+use mcomp_wire::control::{
+    self, SnapshotCollect, SnapshotCollected, SnapshotPoison, SnapshotProgress,
+};
 use mcomp_wire::{Chunk, Kind, Role};
 
 use crate::SnapshotError;
@@ -39,13 +42,16 @@ pub(crate) struct CopyStream {
 enum GatherEvent {
     Chunk(EncodedChunk),
     PoisonedBlocks(Vec<Range<u64>>),
-    Progress { server: usize, progress: SnapshotProgress },
+    Progress {
+        server: usize,
+        progress: SnapshotProgress,
+    },
     Failed(SnapshotError),
 }
 
 impl CopyStream {
-    /// Connects to all snapshot processes, so that missing ones are known before the cut. With replicated memory,
-    /// missing ones are left out, because other servers have the same blocks.
+    /// Connects to all snapshot processes, so that missing ones are known before the cut. With
+    /// replicated memory, missing ones are left out, because other servers have the same blocks.
     pub(crate) fn connect_all(config: &Config) -> Result<Vec<Option<CopyStream>>, SnapshotError> {
         let connect = |id| match CopyStream::connect(config, id) {
             Err(error) if config.replicas() > 1 => {
@@ -57,24 +63,33 @@ impl CopyStream {
         (0..config.n()).map(connect).collect()
     }
 
-    /// Assigns one connection to the memory of each server, in order. A process that copies the memory of several
-    /// servers gets further connections.
+    /// Assigns one connection to the memory of each server, in order. A process that copies the
+    /// memory of several servers gets further connections.
     pub(crate) fn for_sources(
         config: &Config,
         mut connected: Vec<Option<CopyStream>>,
         sources: &[CopySource],
     ) -> Result<Vec<CopyStream>, SnapshotError> {
         let for_source = |(home, source): (usize, &CopySource)| {
-            let idle = connected.get_mut(source.server as usize).and_then(Option::take);
+            let idle = connected
+                .get_mut(source.server as usize)
+                .and_then(Option::take);
             let copier = idle.map_or_else(|| CopyStream::connect(config, source.server), Ok)?;
-            Ok(CopyStream { server: home, ..copier })
+            Ok(CopyStream {
+                server: home,
+                ..copier
+            })
         };
         sources.iter().enumerate().map(for_source).collect()
     }
 
     fn connect(config: &Config, id: u32) -> Result<CopyStream, SnapshotError> {
         let (name, connection) = connect_snapshot_process(config, id, Role::Node)?;
-        Ok(CopyStream { name, server: id as usize, connection })
+        Ok(CopyStream {
+            name,
+            server: id as usize,
+            connection,
+        })
     }
 
     fn handle(&self) -> Stream {
@@ -96,8 +111,12 @@ impl CopyStream {
         events: &SyncSender<GatherEvent>,
     ) -> Result<(), CallError> {
         self.connection.set_most_at_once(STEP_BYTES);
-        self.connection.start(Kind::SnapshotCollect, &control::encode(request))?;
-        let mut received = SnapshotCollected { chunks: 0, poisoned_blocks: 0 };
+        self.connection
+            .start(Kind::SnapshotCollect, &control::encode(request))?;
+        let mut received = SnapshotCollected {
+            chunks: 0,
+            poisoned_blocks: 0,
+        };
         let first = u64::from(request.home) * k;
         // Receives the next frame. Returns whether another one is expected.
         let mut receive_next = || -> Result<bool, CallError> {
@@ -113,8 +132,13 @@ impl CopyStream {
                     count_poisoned(&runs, first..first + k, &mut received.poisoned_blocks)?;
                     GatherEvent::PoisonedBlocks(runs)
                 }
-                Some(Kind::SnapshotProgress) => GatherEvent::Progress { server, progress: control::decode(body)? },
-                Some(Kind::SnapshotCollect) => return check_counts(&received, &control::decode(body)?).map(|()| false),
+                Some(Kind::SnapshotProgress) => GatherEvent::Progress {
+                    server,
+                    progress: control::decode(body)?,
+                },
+                Some(Kind::SnapshotCollect) => {
+                    return check_counts(&received, &control::decode(body)?).map(|()| false);
+                }
                 _ => return Err(CallError::BadReply(format!("unexpected frame: {header}"))),
             };
             Ok(events.send(event).is_ok())
@@ -144,7 +168,9 @@ pub(crate) fn write_snapshot(
                 let sender = sender.clone();
                 let receive = move || copier.receive(k, request, &sender);
                 let thread = Builder::new().name(name).stack_size(256 << 10);
-                thread.spawn_scoped(scope, receive).map_err(SnapshotError::Thread)?;
+                thread
+                    .spawn_scoped(scope, receive)
+                    .map_err(SnapshotError::Thread)?;
             }
             drop(sender);
             write_all(events, k, requests.len(), writer, limit, progress)
@@ -170,7 +196,10 @@ fn write_all(
         match events.recv_timeout(POLL_INTERVAL) {
             Ok(GatherEvent::Chunk(chunk)) => writer.append(&chunk)?,
             Ok(GatherEvent::PoisonedBlocks(runs)) => writer.mark(&runs),
-            Ok(GatherEvent::Progress { server, progress: latest }) => {
+            Ok(GatherEvent::Progress {
+                server,
+                progress: latest,
+            }) => {
                 by_server[server] = latest;
                 progress(sum(&by_server));
             }
@@ -189,30 +218,43 @@ fn write_all(
 
 /// Progress of all servers together. The numbers come from peers, so the sum must not overflow.
 fn sum(by_server: &[SnapshotProgress]) -> SnapshotProgress {
-    let sum = |part: fn(&SnapshotProgress) -> u64| by_server.iter().map(part).fold(0, u64::saturating_add);
-    SnapshotProgress { done: sum(|server| server.done), total: sum(|server| server.total) }
+    let sum = |part: fn(&SnapshotProgress) -> u64| {
+        by_server.iter().map(part).fold(0, u64::saturating_add)
+    };
+    SnapshotProgress {
+        done: sum(|server| server.done),
+        total: sum(|server| server.total),
+    }
 }
 
-/// Checks the numbers of chunks and marks. A restore would set the memory of a missing chunk to zero, and serve the stale
-/// bytes of a missing mark.
+/// Checks the numbers of chunks and marks. A restore would set the memory of a missing chunk to
+/// zero, and serve the stale bytes of a missing mark.
 fn check_counts(received: &SnapshotCollected, sent: &SnapshotCollected) -> Result<(), CallError> {
     let check = |received: u64, sent: u64, what: &str| match received == sent {
         true => Ok(()),
-        false => Err(CallError::BadReply(format!("{received} {what} arrived, but {sent} were sent"))),
+        false => Err(CallError::BadReply(format!(
+            "{received} {what} arrived, but {sent} were sent"
+        ))),
     };
     check(received.chunks, sent.chunks, "chunks")?;
     check(received.poisoned_blocks, sent.poisoned_blocks, "marks")
 }
 
-/// Adds the blocks of `runs` to `count`. They must lie in `memory`, and all of them must fit into it. So a peer cannot make
-/// the master store more runs than there are blocks.
-fn count_poisoned(runs: &[Range<u64>], memory: Range<u64>, count: &mut u64) -> Result<(), CallError> {
+/// Adds the blocks of `runs` to `count`. They must lie in `memory`, and all of them must fit into
+/// it. So a peer cannot make the master store more runs than there are blocks.
+fn count_poisoned(
+    runs: &[Range<u64>],
+    memory: Range<u64>,
+    count: &mut u64,
+) -> Result<(), CallError> {
     for run in runs {
         let blocks = run.end.saturating_sub(run.start) / BLOCK_BYTES;
         *count += blocks;
         let is_inside = memory.start <= run.start && run.end <= memory.end;
         if blocks == 0 || !is_inside || *count > (memory.end - memory.start) / BLOCK_BYTES {
-            return Err(CallError::BadReply(format!("the marks {run:?} do not fit into the memory {memory:?}")));
+            return Err(CallError::BadReply(format!(
+                "the marks {run:?} do not fit into the memory {memory:?}"
+            )));
         }
     }
     Ok(())
@@ -222,8 +264,14 @@ fn read_chunk(body: &[u8]) -> Result<EncodedChunk, CallError> {
     let chunk = Chunk::parse(body)?;
     let unknown = || CallError::BadReply(format!("chunk codec {}", chunk.codec));
     let codec = Codec::from_number(chunk.codec).ok_or_else(unknown)?;
-    EncodedChunk::from_parts(chunk.addr, chunk.length, codec, chunk.crc, chunk.stored.to_vec())
-        .map_err(|error| CallError::BadReply(error.to_string()))
+    EncodedChunk::from_parts(
+        chunk.addr,
+        chunk.length,
+        codec,
+        chunk.crc,
+        chunk.stored.to_vec(),
+    )
+    .map_err(|error| CallError::BadReply(error.to_string()))
 }
 
 #[cfg(test)]
@@ -242,16 +290,43 @@ mod tests {
         let mut peer = TestPeer::start(move |peer, request| {
             let chunk = EncodedChunk::encode(Uuid::nil(), 0, &[7; 4096], 0).unwrap();
             let body = Chunk::from(&chunk);
-            let header = Header { kind: Kind::SnapshotChunk as u8, flags: mcomp_wire::flags::MORE, ..request };
+            let header = Header {
+                kind: Kind::SnapshotChunk as u8,
+                flags: mcomp_wire::flags::MORE,
+                ..request
+            };
             peer.reply(header, &[&body.emit_head(), body.stored].concat());
-            peer.reply(request, &control::encode(&SnapshotCollected { chunks: sent, poisoned_blocks: 0 }));
+            peer.reply(
+                request,
+                &control::encode(&SnapshotCollected {
+                    chunks: sent,
+                    poisoned_blocks: 0,
+                }),
+            );
         });
-        let copier = CopyStream { name: "a copier".into(), server: 0, connection: peer.connect() };
+        let copier = CopyStream {
+            name: "a copier".into(),
+            server: 0,
+            connection: peer.connect(),
+        };
         let (sender, events) = sync_channel(QUEUE);
-        let request = SnapshotCollect { cut: Uuid::nil(), epoch: 1, segment: Uuid::nil(), since: 0, level: 0, home: 0 };
+        let request = SnapshotCollect {
+            cut: Uuid::nil(),
+            epoch: 1,
+            segment: Uuid::nil(),
+            since: 0,
+            level: 0,
+            home: 0,
+        };
         copier.receive(4096, &request, &sender);
         drop(sender);
-        events.iter().find_map(|event| if let GatherEvent::Failed(error) = event { Some(error) } else { None })
+        events.iter().find_map(|event| {
+            if let GatherEvent::Failed(error) = event {
+                Some(error)
+            } else {
+                None
+            }
+        })
     }
 
     /// Processes that are alive but never finish must not block the master forever.
@@ -259,7 +334,11 @@ mod tests {
     fn the_master_stops_at_its_time_limit() {
         let dir = tempfile::tempdir().unwrap();
         let folder = Folder::open_or_create(dir.path()).unwrap();
-        let segment = ServerRecord { segment: Uuid::nil(), change_from_epoch: 0, cut_epoch: 2 };
+        let segment = ServerRecord {
+            segment: Uuid::nil(),
+            change_from_epoch: 0,
+            cut_epoch: 2,
+        };
         let meta = Meta {
             cluster: "demo".into(),
             k_bytes: 4096,
@@ -276,11 +355,23 @@ mod tests {
         };
         let mut writer = SnapshotWriter::create(folder.dir(), meta).unwrap();
         let mut peer = TestPeer::start(|_, _| {});
-        let copiers = vec![CopyStream { name: "a copier".into(), server: 0, connection: peer.connect() }];
-        let request = SnapshotCollect { cut: Uuid::nil(), epoch: 2, segment: Uuid::nil(), since: 0, level: 0, home: 0 };
+        let copiers = vec![CopyStream {
+            name: "a copier".into(),
+            server: 0,
+            connection: peer.connect(),
+        }];
+        let request = SnapshotCollect {
+            cut: Uuid::nil(),
+            epoch: 2,
+            segment: Uuid::nil(),
+            since: 0,
+            level: 0,
+            home: 0,
+        };
         let going = AtomicBool::new(false);
         let limit = Deadline::new(&going, Duration::from_millis(1));
-        let aborted = write_snapshot(copiers, 4096, &[request], &mut writer, &limit, &mut |_| {}).unwrap_err();
+        let aborted = write_snapshot(copiers, 4096, &[request], &mut writer, &limit, &mut |_| {})
+            .unwrap_err();
         assert_eq!(aborted.kind(), "cut_aborted", "{aborted}");
     }
 
@@ -288,27 +379,48 @@ mod tests {
     fn a_missing_chunk_fails_the_snapshot() {
         assert!(receive(1).is_none());
         let failed = receive(2).expect("one chunk is missing").to_string();
-        assert!(failed.contains("1 chunks arrived, but 2 were sent"), "{failed}");
+        assert!(
+            failed.contains("1 chunks arrived, but 2 were sent"),
+            "{failed}"
+        );
     }
 
     #[test]
     fn the_marks_of_a_peer_are_not_believed() {
         let count = |runs: &[(u64, u64)]| {
-            let (runs, mut count): (Vec<_>, _) = (runs.iter().map(|(start, end)| *start..*end).collect(), 0);
-            count_poisoned(&runs, 0x4000..0x8000, &mut count).ok().map(|()| count)
+            let (runs, mut count): (Vec<_>, _) =
+                (runs.iter().map(|(start, end)| *start..*end).collect(), 0);
+            count_poisoned(&runs, 0x4000..0x8000, &mut count)
+                .ok()
+                .map(|()| count)
         };
         assert_eq!(count(&[(0x7000, 0x8000), (0x4000, 0x6000)]), Some(3));
-        for wrong in [(0x3000, 0x5000), (0x7000, u64::MAX), (0x5000, 0x5000), (0x6000, 0x5000)] {
+        for wrong in [
+            (0x3000, 0x5000),
+            (0x7000, u64::MAX),
+            (0x5000, 0x5000),
+            (0x6000, 0x5000),
+        ] {
             assert_eq!(count(&[wrong]), None, "{wrong:x?}");
         }
-        assert_eq!(count(&[(0x4000, 0x5000); 5]), None, "more marks than blocks");
-        let collected = |poisoned_blocks| SnapshotCollected { chunks: 0, poisoned_blocks };
+        assert_eq!(
+            count(&[(0x4000, 0x5000); 5]),
+            None,
+            "more marks than blocks"
+        );
+        let collected = |poisoned_blocks| SnapshotCollected {
+            chunks: 0,
+            poisoned_blocks,
+        };
         assert!(check_counts(&collected(1), &collected(2)).is_err());
     }
 
     #[test]
     fn the_total_progress_does_not_overflow() {
-        let server = SnapshotProgress { done: 1, total: u64::MAX };
+        let server = SnapshotProgress {
+            done: 1,
+            total: u64::MAX,
+        };
         let all = sum(&[server.clone(), server]);
         assert_eq!((all.done, all.total), (2, u64::MAX));
     }

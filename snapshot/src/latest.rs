@@ -1,7 +1,7 @@
 //! The search for the newest snapshot, for `mcomp restore latest` and for the automatic restore.
 //!
-//! It lists the folder of this machine, those of all snapshot processes and the backup, and verifies files. Module
-//! `newest` makes all decisions.
+//! It lists the folder of this machine, those of all snapshot processes and the backup, and
+//! verifies files. Module `newest` makes all decisions.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -13,10 +13,11 @@ use mcomp_wire::Role;
 use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::file::{
-    Chain, FileError, FileKeys, Folder, Meta, ProgressFn, SnapshotEntry, SnapshotFile, Unsigned, authenticate,
+    Chain, FileError, FileKeys, Folder, Meta, ProgressFn, SnapshotEntry, SnapshotFile, Unsigned,
+    authenticate,
 };
 use crate::members::present;
-use crate::newest::{Choice, RestoreTrigger, NoChoice, Place, Survey};
+use crate::newest::{Choice, NoChoice, Place, RestoreTrigger, Survey};
 use crate::peer_folder::{folder_of_peer, own_folder};
 use crate::restore::{Restore, RestoreOptions, no_majority};
 use crate::s3::{is_in_object_store, use_object_store};
@@ -36,14 +37,15 @@ pub struct Latest {
 }
 
 impl Latest {
-    /// Finds the newest complete snapshot, and prepares it as [`Restore::prepare_with`] does. This needs a majority of
-    /// the servers. With `skips_unavailable`, places and files that cannot be read are left aside. `progress` gets the
-    /// bytes of one file after another.
+    /// Finds the newest complete snapshot, and prepares it as [`Restore::prepare_with`] does. This
+    /// needs a majority of the servers. With `skips_unavailable`, places and files that cannot be
+    /// read are left aside. `progress` gets the bytes of one file after another.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::NewestUnknown`] when a newer snapshot may exist. [`SnapshotError::NoLatest`] when there is no
-    /// valid snapshot, or several clusters have one. Otherwise the errors of [`Restore::prepare`].
+    /// [`SnapshotError::NewestUnknown`] when a newer snapshot may exist.
+    /// [`SnapshotError::NoLatest`] when there is no valid snapshot, or several clusters have one.
+    /// Otherwise the errors of [`Restore::prepare`].
     pub fn find(
         config: &Config,
         options: RestoreOptions,
@@ -52,8 +54,15 @@ impl Latest {
     ) -> Result<Latest, SnapshotError> {
         use_object_store(config);
         let config = &present(config);
-        let cluster = Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(config) })?;
-        let trigger = if skips_unavailable { RestoreTrigger::SkipUnavailable } else { RestoreTrigger::Operator };
+        let cluster = Cluster::with_options(Options {
+            role: Role::Admin,
+            ..Options::from_config(config)
+        })?;
+        let trigger = if skips_unavailable {
+            RestoreTrigger::SkipUnavailable
+        } else {
+            RestoreTrigger::Operator
+        };
         let mut searches = 1;
         loop {
             let mut search = Search::begin(config, &cluster, options, trigger)?;
@@ -63,7 +72,10 @@ impl Latest {
             match search.choose(progress) {
                 Err(reason) if is_file_gone(&reason) && searches < MAX_SEARCHES => searches += 1,
                 Err(reason) => return Err(search.explain(reason)),
-                Ok(Choice { doubt: Some(reason), .. }) => return Err(SnapshotError::NewestUnknown { reason }),
+                Ok(Choice {
+                    doubt: Some(reason),
+                    ..
+                }) => return Err(SnapshotError::NewestUnknown { reason }),
                 Ok(choice) => return search.prepare(choice),
             }
         }
@@ -83,10 +95,16 @@ pub(crate) enum Location<'a> {
 impl<'a> Location<'a> {
     /// All places of a cluster, the nearest first.
     pub(crate) fn all(config: &'a Config) -> Vec<Location<'a>> {
-        let with_process = (0..).zip(config.servers()).filter(|(_, server)| server.snapshot.is_some());
+        let with_process = (0..)
+            .zip(config.servers())
+            .filter(|(_, server)| server.snapshot.is_some());
         let processes = with_process.map(|(id, _)| Location::Process(id));
         let backup = config.snapshot().backup.as_deref().map(Location::Backup);
-        [Location::Own].into_iter().chain(processes).chain(backup).collect()
+        [Location::Own]
+            .into_iter()
+            .chain(processes)
+            .chain(backup)
+            .collect()
     }
 
     /// Name for messages.
@@ -100,7 +118,8 @@ impl<'a> Location<'a> {
 
     fn open(self, config: &Config) -> Result<Option<Folder>, FileError> {
         match self {
-            // The user of a command may lack the right to read it. Its process is asked in any case.
+            // The user of a command may lack the right to read it. Its process is asked in any
+            // case.
             Location::Own => Ok(own_folder(config).ok().flatten()),
             Location::Process(id) => Ok(Some(folder_of_peer(config, id))),
             // A missing folder is an error, because its disk may not be mounted.
@@ -121,7 +140,8 @@ pub(crate) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Reads the records of the metadata. They come first, so that the listings are at least as new.
+    /// Reads the records of the metadata. They come first, so that the listings are at least as
+    /// new.
     pub(crate) fn begin(
         config: &'a Config,
         cluster: &Cluster,
@@ -131,12 +151,28 @@ impl<'a> Search<'a> {
         let records = cluster.snapshot_records().map_err(no_majority)?;
         let recorded = records.newest;
         let restored = records.ancestors.first().copied();
-        let cluster_id = cluster.dedicated(0)?.welcome().cluster_id().ok_or_else(|| SnapshotError::Unavailable {
-            name: "server 0".to_owned(),
-            reason: "it does not have the metadata yet: try again".to_owned(),
-        })?;
-        let survey = Survey { cluster_id, recorded, restored, places: Vec::new(), trigger };
-        Ok(Search { config, options, keys: file_keys(config)?, survey, folders: Vec::new() })
+        let cluster_id = cluster
+            .dedicated(0)?
+            .welcome()
+            .cluster_id()
+            .ok_or_else(|| SnapshotError::Unavailable {
+                name: "server 0".to_owned(),
+                reason: "it does not have the metadata yet: try again".to_owned(),
+            })?;
+        let survey = Survey {
+            cluster_id,
+            recorded,
+            restored,
+            places: Vec::new(),
+            trigger,
+        };
+        Ok(Search {
+            config,
+            options,
+            keys: file_keys(config)?,
+            survey,
+            folders: Vec::new(),
+        })
     }
 
     /// Lists a place. Returns the reason if its listing is missing or incomplete.
@@ -145,62 +181,110 @@ impl<'a> Search<'a> {
         let mut listing = Vec::new();
         let listed = location.open(self.config).and_then(|opened| {
             folder = opened;
-            let Some((entries, unread)) = folder.as_ref().map(Folder::scan).transpose()? else { return Ok(()) };
+            let Some((entries, unread)) = folder.as_ref().map(Folder::scan).transpose()? else {
+                return Ok(());
+            };
             listing = entries;
             unread.map_or(Ok(()), Err)
         });
         if matches!(location, Location::Own) && listed.is_err() {
             return None;
         }
-        listing.retain(|entry| entry.meta.as_ref().is_none_or(|meta| meta.cluster == self.config.name()));
-        // An empty folder may be the mount point of a missing disk. That of a backup may have got copies since.
+        listing.retain(|entry| {
+            entry
+                .meta
+                .as_ref()
+                .is_none_or(|meta| meta.cluster == self.config.name())
+        });
+        // An empty folder may be the mount point of a missing disk. That of a backup may have got
+        // copies since.
         let may_omit = listing.is_empty() || matches!(location, Location::Backup(_));
         let may_lie = matches!(location, Location::Backup(path) if is_in_object_store(path) || listing.is_empty());
         let silence = listed.err().map(|error| error.to_string());
         self.folders.push(folder);
-        self.survey.places.push(Place { name: location.name(), listing, silence: silence.clone(), may_omit, may_lie });
+        self.survey.places.push(Place {
+            name: location.name(),
+            listing,
+            silence: silence.clone(),
+            may_omit,
+            may_lie,
+        });
         silence
     }
 
     /// Chooses among the listed snapshots, and verifies the chain.
-    pub(crate) fn choose(&self, progress: ProgressFn<'_>) -> Result<Choice<SnapshotFile>, NoChoice> {
+    pub(crate) fn choose(
+        &self,
+        progress: ProgressFn<'_>,
+    ) -> Result<Choice<SnapshotFile>, NoChoice> {
         self.survey.choose(|place, entry| {
-            let folder = self.folders[place].as_ref().expect("a place with entries was opened");
-            verify(folder, entry, self.keys.as_ref(), self.options.unsigned, progress)
+            let folder = self.folders[place]
+                .as_ref()
+                .expect("a place with entries was opened");
+            verify(
+                folder,
+                entry,
+                self.keys.as_ref(),
+                self.options.unsigned,
+                progress,
+            )
         })
     }
 
     /// Prepares the restore of the chosen snapshot.
     pub(crate) fn prepare(&self, choice: Choice<SnapshotFile>) -> Result<Latest, SnapshotError> {
-        let mut notes: Vec<String> = self.silences().map(|silence| format!("skipped {silence}")).collect();
-        notes.extend(choice.passed_over.iter().map(|name| format!("the newer snapshot {name} is damaged or missing")));
+        let mut notes: Vec<String> = self
+            .silences()
+            .map(|silence| format!("skipped {silence}"))
+            .collect();
+        notes.extend(
+            choice
+                .passed_over
+                .iter()
+                .map(|name| format!("the newer snapshot {name} is damaged or missing")),
+        );
         if !choice.meta.belongs_to(self.survey.cluster_id) {
-            notes.push("this cluster has saved no memory, so the snapshot is of an earlier one".to_owned());
+            notes.push(
+                "this cluster has saved no memory, so the snapshot is of an earlier one".to_owned(),
+            );
         } else if self.survey.has_other_cluster() {
-            notes.push("another cluster with this name has snapshots too: see `mcomp snapshot ls`".to_owned());
+            notes.push(
+                "another cluster with this name has snapshots too: see `mcomp snapshot ls`"
+                    .to_owned(),
+            );
         }
-        let unpoisoned = self.survey.newest_unpoisoned(choice.meta.cluster_id).map(|entry| entry.path.clone());
+        let unpoisoned = self
+            .survey
+            .newest_unpoisoned(choice.meta.cluster_id)
+            .map(|entry| entry.path.clone());
         let chain = Chain::of_files(choice.files)?;
         let path = chain.newest().path().to_owned();
         let restore = Restore::of_verified(self.config, chain, self.options, |_| unpoisoned)?;
-        Ok(Latest { restore, path, notes })
+        Ok(Latest {
+            restore,
+            path,
+            notes,
+        })
     }
 
     /// The error for a failed choice.
     pub(crate) fn explain(&self, reason: NoChoice) -> SnapshotError {
         let describe = |entry: &SnapshotEntry| entry.path.display().to_string();
         match reason {
-            NoChoice::Silence => {
-                SnapshotError::NewestUnknown { reason: self.silences().collect::<Vec<_>>().join("; ") }
-            }
-            NoChoice::File(error @ FileError::Io { .. }) => SnapshotError::NewestUnknown { reason: error.to_string() },
+            NoChoice::Silence => SnapshotError::NewestUnknown {
+                reason: self.silences().collect::<Vec<_>>().join("; "),
+            },
+            NoChoice::File(error @ FileError::Io { .. }) => SnapshotError::NewestUnknown {
+                reason: error.to_string(),
+            },
             NoChoice::File(error) => error.into(),
             NoChoice::Nothing => SnapshotError::NoLatest {
-                reason: "no place has a valid snapshot of this cluster: put one into snapshot.dir".to_owned(),
+                reason: "no place has a valid snapshot of this cluster: put one into snapshot.dir"
+                    .to_owned(),
             },
-            NoChoice::Predecessor => {
-                SnapshotError::NoLatest { reason: "only an earlier cluster with this name has saved memory".to_owned() }
-            }
+            NoChoice::Predecessor => SnapshotError::NoLatest {
+                reason: "only an earlier cluster with this name has saved memory".to_owned(),
+            },
             NoChoice::Ambiguous(newest) => SnapshotError::NoLatest {
                 reason: format!(
                     "several earlier clusters have this name: restore one of {}",
@@ -231,7 +315,11 @@ fn verify(
     let identity = |meta: &Meta| (meta.cut, meta.parent, meta.position());
     if entry.meta.as_ref().map(identity) != Some(identity(file.meta())) {
         let source = std::io::Error::other("it has changed since it was listed");
-        return Err(FileError::Io { doing: "read", path: entry.path.clone(), source });
+        return Err(FileError::Io {
+            doing: "read",
+            path: entry.path.clone(),
+            source,
+        });
     }
     authenticate(&file, keys, unsigned)?;
     file.verify(progress)?;

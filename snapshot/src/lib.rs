@@ -1,31 +1,37 @@
 //! Exact snapshots of an mcomp cluster, and restore.
 //!
-//! A snapshot process runs beside each server ([`Snapshotter`]). One of them is the master, as mcomp.cfg says. A
-//! snapshot passes through these files:
+//! A snapshot process runs beside each server ([`Snapshotter`]). One of them is the master, as
+//! mcomp.cfg says. A snapshot passes through these files:
 //!
-//! 1. **Request** (`requests.rs`, `snapshotter.rs`): a client or the schedule asks the master for a snapshot.
-//! 2. **Cut** (`master.rs`, `cut_coordinator.rs`): the master makes all servers switch to a new snapshot epoch at one
-//!    instant. From then on, the servers save the old contents of each block before they change it. The master
-//!    then finds the allocations of that instant (`allocation_table.rs`).
-//! 3. **Copy** (`collect.rs`): each snapshot process reads its server's segment as it was at the cut, and compresses it
-//!    into chunks.
+//! 1. **Request** (`requests.rs`, `snapshotter.rs`): a client or the schedule asks the master for a
+//!    snapshot.
+//! 2. **Cut** (`master.rs`, `cut_coordinator.rs`): the master makes all servers switch to a new
+//!    snapshot epoch at one instant. From then on, the servers save the old contents of each block
+//!    before they change it. The master then finds the allocations of that instant
+//!    (`allocation_table.rs`).
+//! 3. **Copy** (`collect.rs`): each snapshot process reads its server's segment as it was at the
+//!    cut, and compresses it into chunks.
 //! 4. **Send** (`service.rs`, `gather.rs`): the snapshot processes send the chunks to the master.
-//! 5. **Write** (`file/writer.rs`): the master writes one file, gives it its final name, and removes old ones
-//!    (`file/retention.rs`). It copies the file to a second folder or an object store (`backup.rs`, `s3.rs`).
-//! 6. **Restore** (`restore.rs`): an operator writes the memory of a file back into a cluster, over the network.
-//!    The master can do so by itself when memory is lost (`recovery.rs`). It looks for the newest snapshot in
-//!    all places (`latest.rs`, `peer_folder.rs`), by the rules of `newest.rs`.
+//! 5. **Write** (`file/writer.rs`): the master writes one file, gives it its final name, and
+//!    removes old ones (`file/retention.rs`). It copies the file to a second folder or an object
+//!    store (`backup.rs`, `s3.rs`).
+//! 6. **Restore** (`restore.rs`): an operator writes the memory of a file back into a cluster, over
+//!    the network. The master can do so by itself when memory is lost (`recovery.rs`). It looks for
+//!    the newest snapshot in all places (`latest.rs`, `peer_folder.rs`), by the rules of
+//!    `newest.rs`.
 //!
-//! A program can also read the names of a file (`dataset.rs`), and restore some of them while the cluster continues
-//! (`prefix_restore.rs`).
+//! A program can also read the names of a file (`dataset.rs`), and restore some of them while the
+//! cluster continues (`prefix_restore.rs`).
 //!
 //! Promises:
-//! - Writers never wait for a snapshot process. It maps the segment read-only, and can be killed or frozen at any
-//!   moment.
-//! - A snapshot is exact and complete, or it fails. A failure is logged and counted with its reason, and leaves no
-//!   file. Blocks that were torn or lost at the cut have no value, so they get a mark.
+//! - Writers never wait for a snapshot process. It maps the segment read-only, and can be killed or
+//!   frozen at any moment.
+//! - A snapshot is exact and complete, or it fails. A failure is logged and counted with its
+//!   reason, and leaves no file. Blocks that were torn or lost at the cut have no value, so they
+//!   get a mark.
 //!
-//! If the master does not respond, the next snapshot process makes the scheduled snapshots (`members.rs`).
+//! If the master does not respond, the next snapshot process makes the scheduled snapshots
+//! (`members.rs`).
 //!
 //! Leaves out: when to make snapshots, apart from a fixed schedule.
 //!
@@ -44,7 +50,8 @@
 //! | `ConnectionLimiter::open` (crate `net`) | the number of connections by origin | a map operation |
 //! | `SnapshotterContext::pause` | nothing: threads wait on it for a time or for the stop | nothing |
 //!
-//! None of them is taken while another one is held, and no thread waits for one during socket or file IO.
+//! None of them is taken while another one is held, and no thread waits for one during socket or
+//! file IO.
 
 mod allocation_table;
 mod backup;

@@ -1,19 +1,21 @@
-//! The choice of the newest snapshot among all places that may have one. It does no IO and reads no clock.
+//! The choice of the newest snapshot among all places that may have one. It does no IO and reads no
+//! clock.
 //!
-//! An example: the master has made A, and a deputy B while the master was away. Both are in the backup. After a power
-//! failure, the disk of the deputy is gone, and the store is still starting:
+//! An example: the master has made A, and a deputy B while the master was away. Both are in the
+//! backup. After a power failure, the disk of the deputy is gone, and the store is still starting:
 //!
 //! 1. The store does not reply. A place is [silent](Place::silence), so nothing is chosen.
-//! 2. The store lists only A. The metadata has recorded B, so A is chosen with a [doubt](Choice::doubt), and
-//!    [`Patience`] holds it back.
+//! 2. The store lists only A. The metadata has recorded B, so A is chosen with a
+//!    [doubt](Choice::doubt), and [`Patience`] holds it back.
 //! 3. The store lists B too. B is verified and chosen without a doubt.
 //!
 //! Rules:
 //! - Snapshots are ordered by their position in the log of their cluster.
-//! - A snapshot is complete if each file of its chain has a valid copy in some place. Marks do not matter.
+//! - A snapshot is complete if each file of its chain has a valid copy in some place. Marks do not
+//!   matter.
 //! - Only a damaged snapshot is passed over. Any other error ends the choice.
-//! - The snapshots of an earlier cluster count if those of this cluster are all empty. An operator must restore them
-//!   the first time.
+//! - The snapshots of an earlier cluster count if those of this cluster are all empty. An operator
+//!   must restore them the first time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -23,8 +25,8 @@ use uuid::Uuid;
 
 use crate::file::{FileError, MAX_CHAIN_FILES, Meta, SnapshotEntry};
 
-/// Time for which all places must confirm a doubtful choice. A store that starts, or a disk that is being mounted, may
-/// show less than it has.
+/// Time for which all places must confirm a doubtful choice. A store that starts, or a disk that is
+/// being mounted, may show less than it has.
 pub(crate) const DOUBT_TIME: Duration = Duration::from_secs(60);
 
 /// A folder or a backup, with its reply.
@@ -94,15 +96,22 @@ pub(crate) enum NoChoice {
 }
 
 impl Survey {
-    /// Chooses the newest complete snapshot. `verify` opens a file of the place with this index, and checks every byte.
+    /// Chooses the newest complete snapshot. `verify` opens a file of the place with this index,
+    /// and checks every byte.
     pub(crate) fn choose<F>(
         &self,
         verify: impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>,
     ) -> Result<Choice<F>, NoChoice> {
-        if self.trigger != RestoreTrigger::SkipUnavailable && self.places.iter().any(|place| place.silence.is_some()) {
+        if self.trigger != RestoreTrigger::SkipUnavailable
+            && self.places.iter().any(|place| place.silence.is_some())
+        {
             return Err(NoChoice::Silence);
         }
-        let mut copies = Copies { survey: self, verify, valid: HashMap::new() };
+        let mut copies = Copies {
+            survey: self,
+            verify,
+            valid: HashMap::new(),
+        };
         let own = self.newest_first(|meta| meta.belongs_to(self.cluster_id));
         if own.is_empty() && self.recorded.is_none() {
             return self.choose_of_predecessor(&mut copies);
@@ -119,18 +128,23 @@ impl Survey {
 
     /// The newest complete snapshot without marks, of the cluster with this id.
     pub(crate) fn newest_unpoisoned(&self, cluster_id: u64) -> Option<&SnapshotEntry> {
-        let mut snapshots = self.newest_first(|meta| meta.belongs_to(cluster_id)).into_iter();
+        let mut snapshots = self
+            .newest_first(|meta| meta.belongs_to(cluster_id))
+            .into_iter();
         snapshots.find_map(|(entry, _)| entry.is_unpoisoned().then_some(entry))
     }
 
     /// Whether another cluster of this name has a snapshot that is not empty.
     pub(crate) fn has_other_cluster(&self) -> bool {
-        self.snapshots().any(|(entry, meta)| entry.has_memory && !meta.belongs_to(self.cluster_id))
+        self.snapshots()
+            .any(|(entry, meta)| entry.has_memory && !meta.belongs_to(self.cluster_id))
     }
 
     /// Whether only other clusters have saved any memory, as on new machines after a disaster.
     fn is_successor(&self) -> bool {
-        let has_memory = self.snapshots().any(|(entry, meta)| entry.has_memory && meta.belongs_to(self.cluster_id));
+        let has_memory = self
+            .snapshots()
+            .any(|(entry, meta)| entry.has_memory && meta.belongs_to(self.cluster_id));
         !has_memory && self.has_other_cluster()
     }
 
@@ -142,12 +156,21 @@ impl Survey {
                 newest.entry(meta.cluster_id).or_insert((entry, meta));
             }
         }
-        let is_continued = |older: &Meta| newest.values().any(|(_, meta)| *meta != older && meta.descends_from(older));
-        let last: Vec<_> = newest.values().filter(|(_, meta)| !is_continued(meta)).collect();
+        let is_continued = |older: &Meta| {
+            newest
+                .values()
+                .any(|(_, meta)| *meta != older && meta.descends_from(older))
+        };
+        let last: Vec<_> = newest
+            .values()
+            .filter(|(_, meta)| !is_continued(meta))
+            .collect();
         match last[..] {
             [] => Err(NoChoice::Nothing),
             [(_, meta)] => Ok(meta.cluster_id),
-            _ => Err(NoChoice::Ambiguous(last.iter().map(|(entry, _)| (*entry).clone()).collect())),
+            _ => Err(NoChoice::Ambiguous(
+                last.iter().map(|(entry, _)| (*entry).clone()).collect(),
+            )),
         }
     }
 
@@ -181,7 +204,12 @@ impl Survey {
             passed_over.sort();
             passed_over.dedup();
             let doubt = self.doubt(&passed_over, recorded.is_some());
-            return Ok(Choice { files, meta: meta.clone(), passed_over, doubt });
+            return Ok(Choice {
+                files,
+                meta: meta.clone(),
+                passed_over,
+                doubt,
+            });
         }
         Err(NoChoice::Nothing)
     }
@@ -193,23 +221,35 @@ impl Survey {
         let is_listed = |name: &String| self.entries().any(|(_, entry)| entry.name == *name);
         let may_omit = self.places.iter().any(|place| place.may_omit);
         if let Some(name) = passed_over.iter().find(|name| may_omit && !is_listed(name)) {
-            return Some(format!("the newer snapshot {name} was made, but no place lists it"));
+            return Some(format!(
+                "the newer snapshot {name} was made, but no place lists it"
+            ));
         }
         let place = self.places.iter().find(|place| place.may_lie)?;
         // Without a record, a file whose header is damaged may be the newest one.
-        let unknown = place.listing.iter().find(|entry| entry.meta.is_none() && !has_record);
+        let unknown = place
+            .listing
+            .iter()
+            .find(|entry| entry.meta.is_none() && !has_record);
         let name = passed_over.last().or(unknown.map(|entry| &entry.name))?;
-        Some(format!("the snapshot {name} is damaged, but {} may have a good copy", place.name))
+        Some(format!(
+            "the snapshot {name} is damaged, but {} may have a good copy",
+            place.name
+        ))
     }
 
     fn newest_first(&self, is_wanted: impl Fn(&Meta) -> bool) -> Vec<(&SnapshotEntry, &Meta)> {
-        let mut snapshots: Vec<_> = self.snapshots().filter(|(_, meta)| is_wanted(meta)).collect();
+        let mut snapshots: Vec<_> = self
+            .snapshots()
+            .filter(|(_, meta)| is_wanted(meta))
+            .collect();
         snapshots.sort_by_key(|(_, meta)| std::cmp::Reverse(meta.order()));
         snapshots
     }
 
     fn snapshots(&self) -> impl Iterator<Item = (&SnapshotEntry, &Meta)> {
-        self.entries().filter_map(|(_, entry)| Some((entry, entry.meta.as_ref()?)))
+        self.entries()
+            .filter_map(|(_, entry)| Some((entry, entry.meta.as_ref()?)))
     }
 
     /// All entries, each with the index of its place.
@@ -240,21 +280,31 @@ impl<F, V: FnMut(usize, &SnapshotEntry) -> Result<F, FileError>> Copies<'_, F, V
                 let found = self.find(cut)?;
                 self.valid.insert(cut, found);
             }
-            let Some((_, parent)) = self.valid[&cut] else { return Ok(None) };
+            let Some((_, parent)) = self.valid[&cut] else {
+                return Ok(None);
+            };
             cuts.push(cut);
             next = parent;
         }
-        Ok(cuts.iter().map(|cut| self.valid.remove(cut)?.map(|(file, _)| file)).collect())
+        Ok(cuts
+            .iter()
+            .map(|cut| self.valid.remove(cut)?.map(|(file, _)| file))
+            .collect())
     }
 
     fn find(&mut self, cut: Uuid) -> Result<Option<(F, Option<Uuid>)>, FileError> {
         let mut failure = None;
         for (place, entry) in self.survey.entries() {
-            let Some(meta) = entry.meta.as_ref().filter(|meta| meta.cut == cut) else { continue };
+            let Some(meta) = entry.meta.as_ref().filter(|meta| meta.cut == cut) else {
+                continue;
+            };
             match (self.verify)(place, entry) {
                 Ok(file) => return Ok(Some((file, meta.parent.map(|parent| parent.cut)))),
-                Err(error @ FileError::Bad { .. }) => tracing::warn!(%error, "a damaged file is skipped"),
-                Err(FileError::Io { .. }) if self.survey.trigger == RestoreTrigger::SkipUnavailable => {}
+                Err(error @ FileError::Bad { .. }) => {
+                    tracing::warn!(%error, "a damaged file is skipped")
+                }
+                Err(FileError::Io { .. })
+                    if self.survey.trigger == RestoreTrigger::SkipUnavailable => {}
                 Err(error) => failure = Some(error),
             }
         }
@@ -270,8 +320,13 @@ pub(crate) struct Patience {
 }
 
 impl Patience {
-    /// Whether the result of [`Survey::choose`] may be restored. `now` is the time of a monotonic clock.
-    pub(crate) fn accepts<F>(&mut self, chosen: &Result<Choice<F>, NoChoice>, now: Duration) -> bool {
+    /// Whether the result of [`Survey::choose`] may be restored. `now` is the time of a monotonic
+    /// clock.
+    pub(crate) fn accepts<F>(
+        &mut self,
+        chosen: &Result<Choice<F>, NoChoice>,
+        now: Duration,
+    ) -> bool {
         let before = self.since.take();
         let Ok(choice) = chosen else { return false };
         if choice.doubt.is_none() {

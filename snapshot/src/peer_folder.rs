@@ -1,7 +1,8 @@
-//! Reading the folder of another snapshot process, so that a snapshot can be restored from any machine.
+//! Reading the folder of another snapshot process, so that a snapshot can be restored from any
+//! machine.
 //!
-//! The process sends names and raw bytes. The reader checks them as it checks any file, so it trusts the process in
-//! nothing but the completeness of its list.
+//! The process sends names and raw bytes. The reader checks them as it checks any file, so it
+//! trusts the process in nothing but the completeness of its list.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -17,11 +18,19 @@ use crate::file::{Dir, FileError, Folder, PeerFolder};
 
 /// The folder of the snapshot process of server `id`. This sends no request yet.
 pub(crate) fn folder_of_peer(config: &Config, id: u32) -> Folder {
-    let peer = Peer { config: config.clone(), id, idle: Mutex::default() };
-    Folder::of(Dir::of_peer(Arc::new(peer), format!("snapshotter-{id}:").into()))
+    let peer = Peer {
+        config: config.clone(),
+        id,
+        idle: Mutex::default(),
+    };
+    Folder::of(Dir::of_peer(
+        Arc::new(peer),
+        format!("snapshotter-{id}:").into(),
+    ))
 }
 
-/// The snapshot folder of this machine. None if it does not exist, because the first snapshot creates it.
+/// The snapshot folder of this machine. None if it does not exist, because the first snapshot
+/// creates it.
 pub(crate) fn own_folder(config: &Config) -> Result<Option<Folder>, FileError> {
     match Folder::open(&config.snapshot().dir) {
         Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
@@ -31,10 +40,14 @@ pub(crate) fn own_folder(config: &Config) -> Result<Option<Folder>, FileError> {
 
 /// Body of the reply to SNAPSHOT_NAMES.
 pub(crate) fn names_reply(config: &Config) -> Result<Vec<u8>, Rejection> {
-    let names = own_folder(config).and_then(|folder| folder.as_ref().map_or(Ok(Vec::new()), Folder::names));
+    let names =
+        own_folder(config).and_then(|folder| folder.as_ref().map_or(Ok(Vec::new()), Folder::names));
     let body = control::encode(&names.map_err(rejection)?);
     if body.len() > limits::MAX_PAYLOAD {
-        return Err(Rejection::new(Status::Full, "the folder has too many snapshots to list them: remove some"));
+        return Err(Rejection::new(
+            Status::Full,
+            "the folder has too many snapshots to list them: remove some",
+        ));
     }
     Ok(body)
 }
@@ -43,10 +56,14 @@ pub(crate) fn names_reply(config: &Config) -> Result<Vec<u8>, Rejection> {
 pub(crate) fn read_reply(config: &Config, request: &SnapshotRead) -> Result<Vec<u8>, Rejection> {
     let SnapshotRead { name, offset, len } = request;
     if *len as usize > limits::MAX_PAYLOAD {
-        let message = format!("{len} bytes are more than the maximum of {}", limits::MAX_PAYLOAD);
+        let message = format!(
+            "{len} bytes are more than the maximum of {}",
+            limits::MAX_PAYLOAD
+        );
         return Err(Rejection::new(Status::Malformed, message));
     }
-    let read = Folder::open(&config.snapshot().dir).and_then(|folder| folder.read(name, *offset, *len as usize));
+    let read = Folder::open(&config.snapshot().dir)
+        .and_then(|folder| folder.read(name, *offset, *len as usize));
     let (file_bytes, bytes) = read.map_err(rejection)?;
     Ok([&file_bytes.to_le_bytes()[..], &bytes].concat())
 }
@@ -75,9 +92,15 @@ impl PeerFolder for Peer {
 
     fn read(&self, name: &str, buffer: &mut [u8], offset: u64) -> io::Result<u64> {
         let (part, rest) = buffer.split_at_mut(buffer.len().min(limits::MAX_PAYLOAD));
-        let request = SnapshotRead { name: name.to_owned(), offset, len: part.len() as u32 };
+        let request = SnapshotRead {
+            name: name.to_owned(),
+            offset,
+            len: part.len() as u32,
+        };
         let reply = self.call(Kind::SnapshotRead, &control::encode(&request))?;
-        let (size, bytes) = reply.split_first_chunk().ok_or_else(|| io::Error::other("the reply has no size"))?;
+        let (size, bytes) = reply
+            .split_first_chunk()
+            .ok_or_else(|| io::Error::other("the reply has no size"))?;
         part.copy_from_slice(bytes.get(..part.len()).ok_or(ErrorKind::UnexpectedEof)?);
         if rest.is_empty() {
             return Ok(u64::from_le_bytes(*size));
@@ -93,7 +116,10 @@ impl Peer {
             let used = self.idle.lock().pop();
             let is_used = used.is_some();
             let mut connection = used.map_or_else(|| self.connect(), Ok)?;
-            match connection.call_raw(kind, body).map(|(_, reply)| reply.to_vec()) {
+            match connection
+                .call_raw(kind, body)
+                .map(|(_, reply)| reply.to_vec())
+            {
                 Ok(reply) => {
                     self.idle.lock().push(connection);
                     return Ok(reply);
@@ -106,14 +132,22 @@ impl Peer {
 
     fn connect(&self) -> io::Result<Connection> {
         let connected = connect_snapshot_process(&self.config, self.id, Role::Admin);
-        connected.map(|(_, connection)| connection).map_err(io::Error::other)
+        connected
+            .map(|(_, connection)| connection)
+            .map_err(io::Error::other)
     }
 }
 
 fn kind_of(error: &CallError) -> ErrorKind {
     match error {
-        CallError::Rejected { status: Status::NotFound, .. } => ErrorKind::NotFound,
-        CallError::Rejected { status: Status::BadData, .. } => ErrorKind::InvalidData,
+        CallError::Rejected {
+            status: Status::NotFound,
+            ..
+        } => ErrorKind::NotFound,
+        CallError::Rejected {
+            status: Status::BadData,
+            ..
+        } => ErrorKind::InvalidData,
         _ => ErrorKind::Other,
     }
 }

@@ -1,11 +1,12 @@
-//! `snapshot.restore_on_loss`: the master restores the newest snapshot when the servers report lost memory.
+//! `snapshot.restore_on_loss`: the master restores the newest snapshot when the servers report lost
+//! memory.
 //!
-//! A restore takes back acknowledged writes, so it needs certainty. All servers must reply, and all replicas of the memory
-//! must report the loss. They must still do so after a pause, and again when the restore begins. A dead server, or one
-//! that the others can rebuild, never causes a restore.
+//! A restore takes back acknowledged writes, so it needs certainty. All servers must reply, and all
+//! replicas of the memory must report the loss. They must still do so after a pause, and again when
+//! the restore begins. A dead server, or one that the others can rebuild, never causes a restore.
 //!
-//! The snapshot must be the newest one, so all places must reply as well (`newest.rs`). Until then the memory stays
-//! closed, and the status of the master has the reasons.
+//! The snapshot must be the newest one, so all places must reply as well (`newest.rs`). Until then
+//! the memory stays closed, and the status of the master has the reasons.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,12 +16,12 @@ use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
 use mcomp_wire::control::{RecoveryStatus, RestoreBlocker, ServerStatus};
 use mcomp_wire::lineage::{Rollback, SnapshotEvent};
-use mcomp_wire::{Remedy, ProblemKind, Role, limits};
+use mcomp_wire::{ProblemKind, Remedy, Role, limits};
 use parking_lot::Mutex;
 
 use crate::SnapshotError;
 use crate::latest::{Latest, Location, Search};
-use crate::newest::{DOUBT_TIME, RestoreTrigger, NoChoice, Patience};
+use crate::newest::{DOUBT_TIME, NoChoice, Patience, RestoreTrigger};
 use crate::restore::{RestoreOptions, RestorePlan, count_with};
 
 /// Time between two checks. A server learns the state of the others at least this often.
@@ -78,9 +79,13 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Checks the servers of `config`, and restores if that is due. Returns the time until the next check.
+    /// Checks the servers of `config`, and restores if that is due. Returns the time until the next
+    /// check.
     pub(crate) fn check(&mut self, config: &Config) -> Duration {
-        let max_delay = match self.lost_cluster(config).map(|cluster| self.restore(config, &cluster)) {
+        let max_delay = match self
+            .lost_cluster(config)
+            .map(|cluster| self.restore(config, &cluster))
+        {
             None | Some(Ok(true)) => {
                 self.silent.clear();
                 self.blocker = None;
@@ -92,8 +97,15 @@ impl<'a> Recovery<'a> {
                 self.note_failure(&error);
                 // After these errors, the next attempt is cheap or may succeed at any moment.
                 use SnapshotError::{NewestUnknown, NoLatest, Unavailable};
-                let is_outage = matches!(error, NewestUnknown { .. } | NoLatest { .. } | Unavailable { .. });
-                if is_outage { MAX_WAIT_DELAY } else { MAX_RETRY_DELAY }
+                let is_outage = matches!(
+                    error,
+                    NewestUnknown { .. } | NoLatest { .. } | Unavailable { .. }
+                );
+                if is_outage {
+                    MAX_WAIT_DELAY
+                } else {
+                    MAX_RETRY_DELAY
+                }
             }
         };
         self.publish();
@@ -107,14 +119,23 @@ impl<'a> Recovery<'a> {
             SnapshotError::NewestUnknown { .. } => Remedy::SkipUnavailable("wait"),
             _ => Remedy::Plain("remove the cause; the master tries again within a minute"),
         };
-        self.blocker = Some(blocker(&format!("lost memory cannot be restored: {error}"), &remedy));
+        self.blocker = Some(blocker(
+            &format!("lost memory cannot be restored: {error}"),
+            &remedy,
+        ));
     }
 
     /// The cluster, if this check and the last one have found a loss.
     fn lost_cluster(&mut self, config: &Config) -> Option<Cluster> {
         let was_lost = std::mem::take(&mut self.was_lost);
-        let known = self.cluster.take().filter(|cluster| cluster.space().n() == config.n());
-        let (cluster, statuses) = self.request_statuses(config, known).inspect_err(log_no_check).ok()?;
+        let known = self
+            .cluster
+            .take()
+            .filter(|cluster| cluster.space().n() == config.n());
+        let (cluster, statuses) = self
+            .request_statuses(config, known)
+            .inspect_err(log_no_check)
+            .ok()?;
         self.was_lost = self.is_lost(config, &statuses);
         if !self.was_lost {
             self.end_recovery(&cluster).inspect_err(log_no_check).ok()?;
@@ -130,7 +151,12 @@ impl<'a> Recovery<'a> {
         known: Option<Cluster>,
     ) -> Result<(Cluster, Vec<ServerStatus>), mcomp_client::Error> {
         let is_new = known.is_none();
-        let connect = || Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(config) });
+        let connect = || {
+            Cluster::with_options(Options {
+                role: Role::Admin,
+                ..Options::from_config(config)
+            })
+        };
         let cluster = known.map_or_else(connect, Ok)?;
         let statuses = cluster.statuses().into_iter().collect::<Result<_, _>>()?;
         if is_new {
@@ -161,23 +187,46 @@ impl<'a> Recovery<'a> {
 
     /// Returns whether the memory was restored. Otherwise it waits for a place.
     fn restore(&mut self, config: &Config, cluster: &Cluster) -> Result<bool, SnapshotError> {
-        let Some(Latest { restore, path, notes }) = self.find(config, cluster)? else { return Ok(false) };
-        let RestorePlan { created_us, missing, poisoned_blocks, newest_unpoisoned, .. } = restore.plan().clone();
+        let Some(Latest {
+            restore,
+            path,
+            notes,
+        }) = self.find(config, cluster)?
+        else {
+            return Ok(false);
+        };
+        let RestorePlan {
+            created_us,
+            missing,
+            poisoned_blocks,
+            newest_unpoisoned,
+            ..
+        } = restore.plan().clone();
         let time = Timestamp::from_microsecond(created_us).unwrap_or_default();
         let now = Timestamp::now();
         let age_seconds = now.duration_since(time).as_secs().try_into().unwrap_or(0);
-        let rollback = Rollback { time_us: now.as_microsecond(), age_seconds };
+        let rollback = Rollback {
+            time_us: now.as_microsecond(),
+            age_seconds,
+        };
         let begin = |statuses: &[ServerStatus]| {
             if !self.is_lost(config, statuses) {
                 let reason = "the servers no longer report a loss".to_owned();
-                return Err(SnapshotError::Unavailable { name: "the automatic restore".to_owned(), reason });
+                return Err(SnapshotError::Unavailable {
+                    name: "the automatic restore".to_owned(),
+                    reason,
+                });
             }
             self.is_recovering = true;
             Ok(cluster.record(SnapshotEvent::Recovering(true))?)
         };
         let restored = restore.run_if(begin, Some(rollback), &mut |_, _| {})?;
         self.report.status.lock().rollback = Some(rollback);
-        if self.end_recovery(cluster).inspect_err(log_no_check).is_err() {
+        if self
+            .end_recovery(cluster)
+            .inspect_err(log_no_check)
+            .is_err()
+        {
             self.cluster = None;
         }
         tracing::warn!(
@@ -199,8 +248,17 @@ impl<'a> Recovery<'a> {
     }
 
     /// The snapshot to restore. None while a place is silent, or the choice is doubtful.
-    fn find(&mut self, config: &Config, cluster: &Cluster) -> Result<Option<Latest>, SnapshotError> {
-        let mut search = Search::begin(config, cluster, RestoreOptions::STRICT, RestoreTrigger::Automatic)?;
+    fn find(
+        &mut self,
+        config: &Config,
+        cluster: &Cluster,
+    ) -> Result<Option<Latest>, SnapshotError> {
+        let mut search = Search::begin(
+            config,
+            cluster,
+            RestoreOptions::STRICT,
+            RestoreTrigger::Automatic,
+        )?;
         for location in Location::all(config) {
             self.list(&mut search, location);
         }
@@ -210,14 +268,16 @@ impl<'a> Recovery<'a> {
         let choice = match chosen {
             Err(NoChoice::Silence) => return Ok(None),
             Err(NoChoice::Predecessor) => {
-                let text = "lost memory is not restored, because only an earlier cluster with this name has saved any";
+                let text = "lost memory is not restored, because only an earlier cluster with \
+                            this name has saved any";
                 self.blocker = Some(blocker(text, &Remedy::RestorePredecessor));
                 return Ok(None);
             }
             chosen => chosen.map_err(|reason| search.explain(reason))?,
         };
         if let Some(doubt) = choice.doubt.as_ref().filter(|_| !is_accepted) {
-            let text = format!("the restore of lost memory waits for {DOUBT_TIME:?}, because {doubt}");
+            let text =
+                format!("the restore of lost memory waits for {DOUBT_TIME:?}, because {doubt}");
             self.blocker = Some(blocker(&text, &Remedy::SkipUnavailable("wait")));
             return Ok(None);
         }
@@ -225,12 +285,14 @@ impl<'a> Recovery<'a> {
         search.prepare(choice).map(Some)
     }
 
-    /// Lists a place. A store may take minutes to fail, so the backup counts as silent until it has replied.
+    /// Lists a place. A store may take minutes to fail, so the backup counts as silent until it has
+    /// replied.
     fn list(&mut self, search: &mut Search<'_>, location: Location<'_>) {
         let name = location.name();
         let before = self.silent.get(&name).cloned();
         if matches!(location, Location::Backup(_)) && before.is_none() {
-            self.silent.insert(name.clone(), "it has not replied yet".to_owned());
+            self.silent
+                .insert(name.clone(), "it has not replied yet".to_owned());
         }
         self.publish();
         let Some(reason) = search.list(location) else {
@@ -245,15 +307,28 @@ impl<'a> Recovery<'a> {
 
     fn publish(&self) {
         let remedy = Remedy::SkipUnavailable("bring it back");
-        let waits = |(name, reason)| blocker(&format!("the restore of lost memory waits for {name}: {reason}"), &remedy);
-        let blockers = self.blocker.clone().into_iter().chain(self.silent.iter().map(waits));
+        let waits = |(name, reason)| {
+            blocker(
+                &format!("the restore of lost memory waits for {name}: {reason}"),
+                &remedy,
+            )
+        };
+        let blockers = self
+            .blocker
+            .clone()
+            .into_iter()
+            .chain(self.silent.iter().map(waits));
         self.report.status.lock().blockers = blockers.take(MAX_BLOCKERS).collect();
     }
 }
 
 fn blocker(text: &str, remedy: &Remedy) -> RestoreBlocker {
     let is_waiting = matches!(remedy, Remedy::SkipUnavailable(_));
-    RestoreBlocker { text: limits::cut_message(text).to_owned(), remedy: remedy.to_string(), is_waiting }
+    RestoreBlocker {
+        text: limits::cut_message(text).to_owned(),
+        remedy: remedy.to_string(),
+        is_waiting,
+    }
 }
 
 fn log_no_check(error: &mcomp_client::Error) {

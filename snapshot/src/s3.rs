@@ -1,14 +1,16 @@
 //! Objects in S3 and compatible stores, named `s3://BUCKET/KEY`.
 //!
 //! Promises:
-//! - [`ErrorKind::NotFound`] means that the store has replied that there is no such object. [`ErrorKind::UnexpectedEof`]
-//!   means that the object is shorter than a read. Any other error says nothing about the object.
+//! - [`ErrorKind::NotFound`] means that the store has replied that there is no such object.
+//!   [`ErrorKind::UnexpectedEof`] means that the object is shorter than a read. Any other error
+//!   says nothing about the object.
 //! - A listing is complete, or it is an error. It has limits in bytes, pages and time.
 //! - A reply is checked before it is used. A status of 200 is not yet a success.
-//! - Credentials and signatures are only in headers, and redirects are not followed. Errors repeat no text of a reply.
+//! - Credentials and signatures are only in headers, and redirects are not followed. Errors repeat
+//!   no text of a reply.
 //!
-//! `store.rs` sends and repeats requests, `signature.rs` signs them, `reply.rs` checks the replies, and `upload.rs` stores
-//! objects.
+//! `store.rs` sends and repeats requests, `signature.rs` signs them, `reply.rs` checks the replies,
+//! and `upload.rs` stores objects.
 //!
 //! Leaves out: other sources of credentials than variables, and creating buckets.
 
@@ -34,11 +36,13 @@ pub(crate) use store::{Backoff, Store};
 use store::{Call, Patience};
 
 const SCHEME: &str = "s3://";
-/// Limits for all pages of a listing together. A page has up to 1,000 names, and a name needs about 400 bytes.
+/// Limits for all pages of a listing together. A page has up to 1,000 names, and a name needs about
+/// 400 bytes.
 const MAX_LISTING_BYTES: usize = 32 << 20;
 const MAX_PAGES: usize = 1000;
 const LISTING_TIMEOUT: Duration = Duration::from_secs(300);
-/// Smallest read. The rest serves the next reads, because a request takes as long as this many bytes.
+/// Smallest read. The rest serves the next reads, because a request takes as long as this many
+/// bytes.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 
 /// Whether a path names a place in an object store.
@@ -62,19 +66,30 @@ pub(crate) struct Location {
 impl Location {
     /// Parses `s3://BUCKET/KEY`. Sends no request.
     pub(crate) fn of(path: &Path) -> io::Result<Location> {
-        let rest = path.to_str().and_then(|path| path.strip_prefix(SCHEME)).ok_or(ErrorKind::InvalidFilename)?;
+        let rest = path
+            .to_str()
+            .and_then(|path| path.strip_prefix(SCHEME))
+            .ok_or(ErrorKind::InvalidFilename)?;
         let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
         if !mcomp_config::is_bucket_name(bucket) {
             return Err(io::Error::other(
                 "the name of a bucket has only letters, digits, dots, dashes and underscores",
             ));
         }
-        Ok(Location { store: Store::current(), bucket: bucket.to_owned(), key: key.trim_end_matches('/').to_owned() })
+        Ok(Location {
+            store: Store::current(),
+            bucket: bucket.to_owned(),
+            key: key.trim_end_matches('/').to_owned(),
+        })
     }
 
     /// Sorted names of all objects directly below this prefix.
     pub(crate) fn list(&self) -> io::Result<Vec<String>> {
-        let prefix = if self.key.is_empty() { String::new() } else { format!("{}/", self.key) };
+        let prefix = if self.key.is_empty() {
+            String::new()
+        } else {
+            format!("{}/", self.key)
+        };
         let mut names = Vec::new();
         let mut token = None;
         let mut bytes = 0;
@@ -95,7 +110,8 @@ impl Location {
             }
         }
         Err(io::Error::other(format!(
-            "the listing exceeds {} MiB, {MAX_PAGES} pages or {LISTING_TIMEOUT:?}: use a prefix for snapshots only",
+            "the listing exceeds {} MiB, {MAX_PAGES} pages or {LISTING_TIMEOUT:?}: use a prefix \
+             for snapshots only",
             MAX_LISTING_BYTES >> 20
         )))
     }
@@ -103,33 +119,67 @@ impl Location {
     fn list_page(&self, prefix: &str, token: Option<&str>) -> io::Result<ListPage> {
         let mut query = vec![("list-type", "2"), ("delimiter", "/"), ("prefix", prefix)];
         query.extend(token.map(|token| ("continuation-token", token)));
-        let call = Call { key: "", query: &query, ..self.call(Method::GET) };
-        Ok(self.store.send(&call, Patience::FirstContact, |reply| ListPage::parse(&reply, token))?)
+        let call = Call {
+            key: "",
+            query: &query,
+            ..self.call(Method::GET)
+        };
+        Ok(self.store.send(&call, Patience::FirstContact, |reply| {
+            ListPage::parse(&reply, token)
+        })?)
     }
 
     /// Removes the object. In a bucket with versions, as with Object Lock, this only hides it.
     pub(crate) fn remove(&self) -> io::Result<()> {
-        Ok(self.store.send(&self.call(Method::DELETE), Patience::FirstContact, |_| Ok(()))?)
+        Ok(self
+            .store
+            .send(&self.call(Method::DELETE), Patience::FirstContact, |_| {
+                Ok(())
+            })?)
     }
 
     /// Opens the object for reading, and returns its size too.
     pub(crate) fn open(self) -> io::Result<(Object, u64)> {
         let first = self.get(0, READ_AHEAD_BYTES, None)?;
         let size = first.object_bytes;
-        Ok((Object { location: self, size, ahead: Mutex::new((0, first.bytes)) }, size))
+        Ok((
+            Object {
+                location: self,
+                size,
+                ahead: Mutex::new((0, first.bytes)),
+            },
+            size,
+        ))
     }
 
-    /// Reads `len` bytes, or fewer at the end of the object. `size` is that of the object, if it is open already.
+    /// Reads `len` bytes, or fewer at the end of the object. `size` is that of the object, if it is
+    /// open already.
     fn get(&self, offset: u64, len: usize, size: Option<u64>) -> Result<ObjectPart, StoreError> {
         let range = offset..offset.saturating_add(len as u64);
-        let call = Call { range: Some(range.clone()), ..self.call(Method::GET) };
-        let patience = if size.is_some() { Patience::Transfer } else { Patience::FirstContact };
-        self.store.send(&call, patience, |reply| ObjectPart::parse(reply, &range, size))
+        let call = Call {
+            range: Some(range.clone()),
+            ..self.call(Method::GET)
+        };
+        let patience = if size.is_some() {
+            Patience::Transfer
+        } else {
+            Patience::FirstContact
+        };
+        self.store.send(&call, patience, |reply| {
+            ObjectPart::parse(reply, &range, size)
+        })
     }
 
     /// A request for the object without parameters.
     fn call(&self, method: Method) -> Call<'_> {
-        Call { method, bucket: &self.bucket, key: &self.key, query: &[], range: None, body: Arc::default() }
+        Call {
+            method,
+            bucket: &self.bucket,
+            key: &self.key,
+            query: &[],
+            range: None,
+            body: Arc::default(),
+        }
     }
 }
 
@@ -150,13 +200,19 @@ impl Object {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         let mut copy_from = |(start, bytes): &(u64, Vec<u8>)| {
-            buffer.copy_from_slice(bytes.get(offset.checked_sub(*start)? as usize..)?.get(..len)?);
+            buffer.copy_from_slice(
+                bytes
+                    .get(offset.checked_sub(*start)? as usize..)?
+                    .get(..len)?,
+            );
             Some(())
         };
         if len == 0 || copy_from(&self.ahead.lock()).is_some() {
             return Ok(());
         }
-        let part = self.location.get(offset, len.max(READ_AHEAD_BYTES), Some(self.size))?;
+        let part = self
+            .location
+            .get(offset, len.max(READ_AHEAD_BYTES), Some(self.size))?;
         buffer.copy_from_slice(&part.bytes[..len]);
         if len < READ_AHEAD_BYTES {
             *self.ahead.lock() = (offset, part.bytes);

@@ -1,11 +1,13 @@
 //! The age of the newest snapshot, and the times at which the next one is due and overdue.
 //!
 //! Promises
-//! - The age comes from the files in the folder. So it survives a restart, and a removed file does not count.
-//! - A cluster cannot have unsaved writes from before its first start, whose time is a part of its id. So the first
-//!   snapshot is due one interval after that start, however often the processes restart.
-//! - The wall clock is read once for each date. Afterwards the age grows with the monotonic clock. A date in the future
-//!   proves nothing, so it makes the next snapshot due at once.
+//! - The age comes from the files in the folder. So it survives a restart, and a removed file does
+//!   not count.
+//! - A cluster cannot have unsaved writes from before its first start, whose time is a part of its
+//!   id. So the first snapshot is due one interval after that start, however often the processes
+//!   restart.
+//! - The wall clock is read once for each date. Afterwards the age grows with the monotonic clock.
+//!   A date in the future proves nothing, so it makes the next snapshot due at once.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -19,7 +21,8 @@ use crate::SnapshotError;
 use crate::master::newest_snapshots;
 use crate::stats::SnapshotCounts;
 
-/// Time for which the list of an unchanged folder is used. A file may be damaged without a change of its folder.
+/// Time for which the list of an unchanged folder is used. A file may be damaged without a change
+/// of its folder.
 const LIST_MAX_AGE: Duration = Duration::from_secs(10);
 /// Time in which two changes of a folder may get the same date.
 const FOLDER_DATE_STEP: Duration = Duration::from_millis(50);
@@ -81,7 +84,11 @@ pub(crate) struct Freshness {
 
 impl Schedule {
     pub(crate) fn new(config: Config) -> Schedule {
-        Schedule { config, started: Instant::now(), known: Mutex::default() }
+        Schedule {
+            config,
+            started: Instant::now(),
+            known: Mutex::default(),
+        }
     }
 
     /// The newest snapshots in the folder, the newest first.
@@ -89,21 +96,36 @@ impl Schedule {
         Ok(self.listing()?.snapshots)
     }
 
-    /// Error of a file in the folder that cannot be read. Such a file stops the removal of old snapshots.
+    /// Error of a file in the folder that cannot be read. Such a file stops the removal of old
+    /// snapshots.
     pub(crate) fn unreadable(&self) -> Option<String> {
         self.listing().ok()?.unreadable
     }
 
     fn listing(&self) -> Result<Listing, SnapshotError> {
-        let changed = self.config.snapshot().dir.metadata().and_then(|stat| stat.modified()).ok();
-        let is_current = |listing: &Listing| listing.changed == changed && listing.read_at.elapsed() < LIST_MAX_AGE;
+        let changed = self
+            .config
+            .snapshot()
+            .dir
+            .metadata()
+            .and_then(|stat| stat.modified())
+            .ok();
+        let is_current = |listing: &Listing| {
+            listing.changed == changed && listing.read_at.elapsed() < LIST_MAX_AGE
+        };
         if let Some(listing) = self.known.lock().listing.clone().filter(is_current) {
             return Ok(listing);
         }
-        let is_settled = changed.is_none_or(|at| !at.elapsed().is_ok_and(|since| since < FOLDER_DATE_STEP));
+        let is_settled =
+            changed.is_none_or(|at| !at.elapsed().is_ok_and(|since| since < FOLDER_DATE_STEP));
         let (snapshots, unread) = newest_snapshots(&self.config)?;
         let unreadable = unread.map(|error| error.to_string());
-        let listing = Listing { snapshots: snapshots.into(), unreadable, read_at: Instant::now(), changed };
+        let listing = Listing {
+            snapshots: snapshots.into(),
+            unreadable,
+            read_at: Instant::now(),
+            changed,
+        };
         self.known.lock().listing = is_settled.then(|| listing.clone());
         Ok(listing)
     }
@@ -120,23 +142,37 @@ impl Schedule {
         let snapshots = self.snapshots().unwrap_or_default();
         let newest = snapshots.iter().find(|snapshot| snapshot.complete).cloned();
         let mut known = self.known.lock();
-        known.newest = newest.as_ref().map(|snapshot| Date::of(snapshot.created_us, known.newest));
+        known.newest = newest
+            .as_ref()
+            .map(|snapshot| Date::of(snapshot.created_us, known.newest));
         let age = known.newest.and_then(Date::age);
         let certain = age.into_iter().chain(known.birth.and_then(Date::age)).min();
-        let is_doubtful = age.is_none() && known.newest.is_some() || certain.is_none() && known.birth.is_some();
+        let is_doubtful =
+            age.is_none() && known.newest.is_some() || certain.is_none() && known.birth.is_some();
         let uptime = self.started.elapsed();
         let unsaved = match known.newest {
             Some(date) if age.is_none() => date.seen_at.elapsed(),
             _ => certain.unwrap_or(uptime),
         };
-        Freshness { newest, age, unsaved, is_doubtful }
+        Freshness {
+            newest,
+            age,
+            unsaved,
+            is_doubtful,
+        }
     }
 
     /// Whether a scheduled snapshot is missing for longer than a slow one or a restart can explain.
     pub(crate) fn is_overdue(&self, freshness: &Freshness, counts: &SnapshotCounts) -> bool {
         let settings = self.config.snapshot();
-        let Some(every) = settings.every else { return false };
-        let running = if counts.is_running { settings.time_limit } else { Duration::ZERO };
+        let Some(every) = settings.every else {
+            return false;
+        };
+        let running = if counts.is_running {
+            settings.time_limit
+        } else {
+            Duration::ZERO
+        };
         let slowness = 2 * Duration::from_micros(counts.last_took_us) + running;
         freshness.unsaved > every + every.clamp(MIN_GRACE, MAX_GRACE) + slowness
     }
@@ -145,18 +181,29 @@ impl Schedule {
 impl Freshness {
     /// Time until the next snapshot is due.
     pub(crate) fn due_in(&self, every: Duration) -> Duration {
-        if self.is_doubtful { Duration::ZERO } else { every.saturating_sub(self.unsaved) }
+        if self.is_doubtful {
+            Duration::ZERO
+        } else {
+            every.saturating_sub(self.unsaved)
+        }
     }
 }
 
 impl Date {
     /// `known` if it has this time, and otherwise a date that is seen now.
     fn of(unix_us: i64, known: Option<Date>) -> Date {
-        known.filter(|known| known.unix_us == unix_us).unwrap_or_else(|| {
-            let age_us = Timestamp::now().as_microsecond().saturating_sub(unix_us);
-            let age_then = (age_us > -CLOCK_SKEW_US).then(|| Duration::from_micros(age_us.max(0).cast_unsigned()));
-            Date { unix_us, seen_at: Instant::now(), age_then }
-        })
+        known
+            .filter(|known| known.unix_us == unix_us)
+            .unwrap_or_else(|| {
+                let age_us = Timestamp::now().as_microsecond().saturating_sub(unix_us);
+                let age_then = (age_us > -CLOCK_SKEW_US)
+                    .then(|| Duration::from_micros(age_us.max(0).cast_unsigned()));
+                Date {
+                    unix_us,
+                    seen_at: Instant::now(),
+                    age_then,
+                }
+            })
     }
 
     fn age(self) -> Option<Duration> {
@@ -172,18 +219,26 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    /// The state of an hourly schedule without snapshots, in a cluster that has begun this many minutes ago.
+    /// The state of an hourly schedule without snapshots, in a cluster that has begun this many
+    /// minutes ago.
     fn after(minutes: i64, is_running: bool) -> (u64, bool) {
         let dir = tempfile::tempdir().unwrap();
-        let text = "cluster = { name = 'a', k = 4096, n = 1 }\nsnapshot = { every = '1h' }\n\
-                    [[server]]\naddress = '127.0.0.1:1'\nsnapshot = '127.0.0.1:2'";
-        let schedule =
-            Schedule::new(Config::parse(text, &dir.path().join("mcomp.cfg"), &Overrides::default()).unwrap());
+        let text = "cluster = { name = 'a', k = 4096, n = 1 }\nsnapshot = { every = '1h' \
+                    }\n[[server]]\naddress = '127.0.0.1:1'\nsnapshot = '127.0.0.1:2'";
+        let schedule = Schedule::new(
+            Config::parse(text, &dir.path().join("mcomp.cfg"), &Overrides::default()).unwrap(),
+        );
         let began_ms = Timestamp::now().as_millisecond() - minutes * 60_000;
         schedule.set_cluster_id(began_ms.cast_unsigned() << CLUSTER_ID_RANDOM_BITS);
         let freshness = schedule.freshness();
-        let counts = SnapshotCounts { is_running, ..SnapshotCounts::default() };
-        (freshness.due_in(HOUR).as_secs().div_ceil(600) * 10, schedule.is_overdue(&freshness, &counts))
+        let counts = SnapshotCounts {
+            is_running,
+            ..SnapshotCounts::default()
+        };
+        (
+            freshness.due_in(HOUR).as_secs().div_ceil(600) * 10,
+            schedule.is_overdue(&freshness, &counts),
+        )
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! One connection to a snapshot process. It serves copies for the master, new snapshots for operators, and status
-//! requests.
+//! One connection to a snapshot process. It serves copies for the master, new snapshots for
+//! operators, and status requests.
 //!
 //! Requests of a connection are executed one after another. Long ones stream their reply.
 
@@ -13,12 +13,13 @@ use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::is_tls;
 use mcomp_net::{
-    FrameEncoder, Phase, ReceiveBuffer, ReceivedFrame, Rejection, RejectionCause, RejectionCounters, Stream,
-    UnprovenBytes, Watch, begin_frame,
+    FrameEncoder, Phase, ReceiveBuffer, ReceivedFrame, Rejection, RejectionCause,
+    RejectionCounters, Stream, UnprovenBytes, Watch, begin_frame,
 };
 use mcomp_shm::{STEP_BYTES, in_background};
 use mcomp_wire::control::{
-    self, SnapshotCollect, SnapshotCollected, SnapshotCreate, SnapshotPoison, SnapshotProgress, SnapshotterStatus,
+    self, SnapshotCollect, SnapshotCollected, SnapshotCreate, SnapshotPoison, SnapshotProgress,
+    SnapshotterStatus,
 };
 use mcomp_wire::{Chunk, FrameError, Header, Kind, Role, Space, Status, flags, limits};
 use serde::Serialize;
@@ -34,8 +35,9 @@ use crate::recovery::RecoveryReport;
 use crate::schedule::Schedule;
 use crate::stats::{CopyLimiter, SnapshotStats};
 
-/// Maximum number of parallel copies of the segment. There is one for each server whose blocks can be copied here, and
-/// one that the master has aborted but that has not ended yet. Each copy has threads of its own, and chunks in memory.
+/// Maximum number of parallel copies of the segment. There is one for each server whose blocks can
+/// be copied here, and one that the master has aborted but that has not ended yet. Each copy has
+/// threads of its own, and chunks in memory.
 pub(crate) fn max_copies(replicas: u32) -> usize {
     replicas as usize + 1
 }
@@ -102,7 +104,17 @@ impl PeerConnection {
         let encoder = FrameEncoder::default();
         let role = Role::Client;
         let n = service.config.n();
-        PeerConnection { stream, input, watch, role, n, has_handshake: false, encoder, unproven_bytes, service }
+        PeerConnection {
+            stream,
+            input,
+            watch,
+            role,
+            n,
+            has_handshake: false,
+            encoder,
+            unproven_bytes,
+            service,
+        }
     }
 
     /// Serves requests until the peer leaves, violates the protocol or is too slow.
@@ -137,15 +149,20 @@ impl PeerConnection {
 
     /// Waits for the next request.
     ///
-    /// The master may wait for long, until the cut is made. All other peers must send their request at once, because
-    /// silent connections would use up the connection limit.
+    /// The master may wait for long, until the cut is made. All other peers must send their request
+    /// at once, because silent connections would use up the connection limit.
     fn next_request(&mut self) -> io::Result<ReceivedFrame> {
-        self.watch.enter(if self.role == Role::Node { Phase::Request } else { Phase::Handshake });
+        self.watch.enter(if self.role == Role::Node {
+            Phase::Request
+        } else {
+            Phase::Handshake
+        });
         self.next_frame(true)
     }
 
-    /// Waits for a frame in the current phase. With `times_rest`, the rest of the frame has the time limit of a frame,
-    /// and the phase is idle afterwards. Without it, the current phase continues.
+    /// Waits for a frame in the current phase. With `times_rest`, the rest of the frame has the
+    /// time limit of a frame, and the phase is idle afterwards. Without it, the current phase
+    /// continues.
     fn next_frame(&mut self, times_frame: bool) -> io::Result<ReceivedFrame> {
         let mut is_timed = !times_frame;
         loop {
@@ -182,7 +199,11 @@ impl PeerConnection {
             }
             Some(Kind::SnapshotList) => {
                 let () = self.decode(frame)?;
-                let listed = self.service.schedule.snapshots().map_err(|error| error_for_peer(&error))?;
+                let listed = self
+                    .service
+                    .schedule
+                    .snapshots()
+                    .map_err(|error| error_for_peer(&error))?;
                 Ok(self.reply(frame.header, Kind::SnapshotList, 0, &&*listed)?)
             }
             Some(kind @ Kind::SnapshotNames) => {
@@ -204,7 +225,10 @@ impl PeerConnection {
             }
             Some(Kind::Bye) => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
             known => {
-                let message = format!("a snapshot process does not serve requests of kind {:#04x}", frame.header.kind);
+                let message = format!(
+                    "a snapshot process does not serve requests of kind {:#04x}",
+                    frame.header.kind
+                );
                 let error = Rejection::new(Status::UnknownKind, message);
                 if known.is_some() {
                     return Err(error.into());
@@ -220,14 +244,27 @@ impl PeerConnection {
         let service = Arc::clone(&self.service);
         let too_many = || {
             let max = max_copies(service.config.replicas());
-            Rejection::new(Status::Busy, format!("{max} copies of this segment are in progress: try again later"))
+            Rejection::new(
+                Status::Busy,
+                format!("{max} copies of this segment are in progress: try again later"),
+            )
         };
         let _permit = service.copies.take().ok_or_else(too_many)?;
-        let aborted = |error: crate::collect::CollectError| Rejection::new(Status::CutAborted, error.to_string());
-        let space = Space::new(service.config.k(), self.n)
-            .ok_or_else(|| Rejection::new(Status::Malformed, format!("a cluster cannot have {} servers", self.n)))?;
-        let collection = Collection::start(service.config.name(), service.id, space, request).map_err(aborted)?;
-        let mut sent = SnapshotCollected { chunks: 0, poisoned_blocks: 0 };
+        let aborted = |error: crate::collect::CollectError| {
+            Rejection::new(Status::CutAborted, error.to_string())
+        };
+        let space = Space::new(service.config.k(), self.n).ok_or_else(|| {
+            Rejection::new(
+                Status::Malformed,
+                format!("a cluster cannot have {} servers", self.n),
+            )
+        })?;
+        let collection = Collection::start(service.config.name(), service.id, space, request)
+            .map_err(aborted)?;
+        let mut sent = SnapshotCollected {
+            chunks: 0,
+            poisoned_blocks: 0,
+        };
         let mut reported = Instant::now();
         // Sends the next chunk. Returns whether it was the last one.
         let mut send_next = move || -> Result<bool, RequestFailure> {
@@ -237,8 +274,16 @@ impl PeerConnection {
                     self.send_chunk(header, &chunk)?;
                 }
                 CollectedItem::PoisonedBlocks(runs) => {
-                    sent.poisoned_blocks += runs.iter().map(|run| (run.end - run.start) / BLOCK_BYTES).sum::<u64>();
-                    self.reply(header, Kind::SnapshotPoison, flags::MORE, &SnapshotPoison { runs })?;
+                    sent.poisoned_blocks += runs
+                        .iter()
+                        .map(|run| (run.end - run.start) / BLOCK_BYTES)
+                        .sum::<u64>();
+                    self.reply(
+                        header,
+                        Kind::SnapshotPoison,
+                        flags::MORE,
+                        &SnapshotPoison { runs },
+                    )?;
                 }
                 CollectedItem::Nothing => {}
                 CollectedItem::Failed(error) => return Err(aborted(error).into()),
@@ -262,24 +307,40 @@ impl PeerConnection {
 
     fn create(&mut self, header: Header, request: &SnapshotCreate) -> Result<(), RequestFailure> {
         let service = Arc::clone(&self.service);
-        let wanted = if request.incremental { SnapshotRequest::Incremental } else { SnapshotRequest::Full };
+        let wanted = if request.incremental {
+            SnapshotRequest::Incremental
+        } else {
+            SnapshotRequest::Full
+        };
         let mut reported = None::<Instant>;
-        let created = service.master.create(wanted, &service.stats, &mut |progress| {
-            if reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
-                // The snapshot continues even if the peer has left.
-                let _ = self.send_progress(header, (progress.done, progress.total));
-                reported = Some(Instant::now());
-            }
-        });
+        let created = service
+            .master
+            .create(wanted, &service.stats, &mut |progress| {
+                if reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
+                    // The snapshot continues even if the peer has left.
+                    let _ = self.send_progress(header, (progress.done, progress.total));
+                    reported = Some(Instant::now());
+                }
+            });
         let created = created.map_err(|error| error_for_peer(&error))?;
-        let mut is_peer_waiting =
-            || self.send_progress(header, (service.config.space(), service.config.space())).is_ok();
-        service.backups.copy(&created, OUTAGE_TIMEOUT, &mut is_peer_waiting).map_err(|error| error_for_peer(&error))?;
+        let mut is_peer_waiting = || {
+            self.send_progress(header, (service.config.space(), service.config.space()))
+                .is_ok()
+        };
+        service
+            .backups
+            .copy(&created, OUTAGE_TIMEOUT, &mut is_peer_waiting)
+            .map_err(|error| error_for_peer(&error))?;
         Ok(self.reply(header, Kind::SnapshotCreate, 0, &created)?)
     }
 
     fn send_progress(&mut self, header: Header, (done, total): (u64, u64)) -> io::Result<()> {
-        self.reply(header, Kind::SnapshotProgress, flags::MORE, &SnapshotProgress { done, total })
+        self.reply(
+            header,
+            Kind::SnapshotProgress,
+            flags::MORE,
+            &SnapshotProgress { done, total },
+        )
     }
 
     fn send_chunk(&mut self, request: Header, chunk: &EncodedChunk) -> io::Result<()> {
@@ -290,11 +351,25 @@ impl PeerConnection {
         })
     }
 
-    fn reply<T: Serialize>(&mut self, request: Header, kind: Kind, more: u16, message: &T) -> io::Result<()> {
-        self.send(request, kind, more, |out| out.extend_from_slice(&control::encode(message)))
+    fn reply<T: Serialize>(
+        &mut self,
+        request: Header,
+        kind: Kind,
+        more: u16,
+        message: &T,
+    ) -> io::Result<()> {
+        self.send(request, kind, more, |out| {
+            out.extend_from_slice(&control::encode(message))
+        })
     }
 
-    fn send(&mut self, request: Header, kind: Kind, more: u16, body: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
+    fn send(
+        &mut self,
+        request: Header,
+        kind: Kind,
+        more: u16,
+        body: impl FnOnce(&mut Vec<u8>),
+    ) -> io::Result<()> {
         let mut out = Vec::new();
         let at = begin_frame(&mut out);
         body(&mut out);
@@ -313,7 +388,8 @@ impl PeerConnection {
         self.service.rejections.count(error);
         let mut out = Vec::new();
         let max = self.unproven_bytes.max_message_len(0);
-        self.encoder.rejection(&mut out, &request, error.status, &error.message, max);
+        self.encoder
+            .rejection(&mut out, &request, error.status, &error.message, max);
         self.write(&out)
     }
 
@@ -327,12 +403,21 @@ impl PeerConnection {
     /// Writes within the time limit of the current phase.
     fn write_in_phase(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.unproven_bytes.sent(bytes.len());
-        bytes.chunks(STEP_BYTES).try_for_each(|step| self.stream.write_all(step))
+        bytes
+            .chunks(STEP_BYTES)
+            .try_for_each(|step| self.stream.write_all(step))
     }
 
-    fn decode_for<T: DeserializeOwned>(&self, frame: &ReceivedFrame, role: Role) -> Result<T, Rejection> {
+    fn decode_for<T: DeserializeOwned>(
+        &self,
+        frame: &ReceivedFrame,
+        role: Role,
+    ) -> Result<T, Rejection> {
         if self.role != role {
-            let message = format!("this request needs the role {role}, but the connection has the role {}", self.role);
+            let message = format!(
+                "this request needs the role {role}, but the connection has the role {}",
+                self.role
+            );
             return Err(Rejection::new(Status::Denied, message));
         }
         self.decode(frame)
@@ -371,16 +456,20 @@ impl Service {
 
     /// Error of a file in the folder or in the backup that stops the removal of old snapshots.
     pub(crate) fn unreadable(&self) -> Option<String> {
-        self.schedule.unreadable().or_else(|| self.backups.unreadable())
+        self.schedule
+            .unreadable()
+            .or_else(|| self.backups.unreadable())
     }
 }
 
 /// Converts an error for the peer that requested the snapshot.
 fn error_for_peer(error: &SnapshotError) -> Rejection {
     match error {
-        SnapshotError::Rejected { name, status, message } => {
-            Rejection::new(*status, format!("{name} refused: {message}"))
-        }
+        SnapshotError::Rejected {
+            name,
+            status,
+            message,
+        } => Rejection::new(*status, format!("{name} refused: {message}")),
         error => Rejection::new(error.status(), error.to_string()),
     }
 }

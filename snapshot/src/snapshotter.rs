@@ -1,5 +1,5 @@
-//! The snapshot process: accepts connections, serves each on a thread, and makes scheduled snapshots if it is the
-//! master, or if the master does not respond.
+//! The snapshot process: accepts connections, serves each on a thread, and makes scheduled
+//! snapshots if it is the master, or if the master does not respond.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,8 +11,9 @@ use mcomp_config::Config;
 use mcomp_net::http::MonitorEndpoint;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
-    AcceptError, Accepted, ConnectionHandler, ConnectionLimiter, ConnectionPermit, KeptListeners, ListenError,
-    ListenScope, Listener, PeerOrigin, Phase, RejectionCause, RejectionCounters, Stream, Watchdog, WatchdogLimits,
+    AcceptError, Accepted, ConnectionHandler, ConnectionLimiter, ConnectionPermit, KeptListeners,
+    ListenError, ListenScope, Listener, PeerOrigin, Phase, RejectionCause, RejectionCounters,
+    Stream, Watchdog, WatchdogLimits,
 };
 use mcomp_shm::segment_owner;
 use parking_lot::{Condvar, Mutex};
@@ -33,19 +34,23 @@ pub const MAX_CONNECTIONS: usize = 64;
 
 /// Maximum number of connections from one origin, so that none can block the master or an operator.
 ///
-/// The master makes at most two copies here at once, and at most nine operators wait for a snapshot.
+/// The master makes at most two copies here at once, and at most nine operators wait for a
+/// snapshot.
 const MAX_OF_ONE: usize = MAX_CONNECTIONS / 2;
 
 /// Time that a stopping process waits for its connection threads.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time without progress after which the last snapshot before a stop is left for the next process to copy.
+/// Time without progress after which the last snapshot before a stop is left for the next process
+/// to copy.
 const LAST_COPY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time in which the other processes can start before the first snapshot, and the first delay after a failed one.
+/// Time in which the other processes can start before the first snapshot, and the first delay after
+/// a failed one.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 
-/// Longest delay after a failed snapshot, and between two looks at a schedule. The delay doubles with each failure.
+/// Longest delay after a failed snapshot, and between two looks at a schedule. The delay doubles
+/// with each failure.
 const MAX_DELAY: Duration = Duration::from_secs(300);
 
 /// Time after which a substitute asks again, if the snapshot of another process is due.
@@ -82,7 +87,8 @@ impl Snapshotter {
         Snapshotter::start_on(config, id, None, &KeptListeners::default())
     }
 
-    /// Like [`Snapshotter::start`]. `listen` is the local address, if others reach the process at a different one.
+    /// Like [`Snapshotter::start`]. `listen` is the local address, if others reach the process at a
+    /// different one.
     pub fn start_on(
         config: &Config,
         id: u32,
@@ -96,18 +102,28 @@ impl Snapshotter {
         if !scope.allows(&address) {
             return Err(SnapshotError::exposed(id, &address));
         }
-        let tls = config.tls().map(|files| Tls::load_for(&address, &files.ca, &files.cert, &files.key)).transpose()?;
+        let tls = config
+            .tls()
+            .map(|files| Tls::load_for(&address, &files.ca, &files.cert, &files.key))
+            .transpose()?;
         let address = listen.map_or(address, |local| local.to_string());
         let listener = match kept.open_tcp(&address, tls.as_ref(), scope) {
             Ok(listener) => Arc::new(listener),
             Err(ListenError::Exposed) => return Err(SnapshotError::exposed(id, &address)),
-            Err(ListenError::Io(source)) => return Err(SnapshotError::Listen { id, address, source }),
+            Err(ListenError::Io(source)) => {
+                return Err(SnapshotError::Listen {
+                    id,
+                    address,
+                    source,
+                });
+            }
         };
         let limits = config.limits();
         let watchdog_limits = WatchdogLimits {
             handshake: limits.handshake_timeout,
             frame: limits.frame_timeout,
-            // The master receives chunks as fast as it can write them. The time limit of the snapshot ends this wait.
+            // The master receives chunks as fast as it can write them. The time limit of the
+            // snapshot ends this wait.
             write: config.snapshot().time_limit,
             // The master connects before the cut, and sends its request after it.
             request: config.snapshot().time_limit,
@@ -131,24 +147,40 @@ impl Snapshotter {
             pause: Mutex::default(),
             resume: Condvar::new(),
         });
-        let mut snapshotter = Snapshotter { shared, listener, threads: Vec::new(), http: None };
+        let mut snapshotter = Snapshotter {
+            shared,
+            listener,
+            threads: Vec::new(),
+            http: None,
+        };
         snapshotter.http = metrics::serve(&snapshotter.shared.service, kept, spawn)?;
-        snapshotter.spawn_threads(config).map_err(SnapshotError::Thread)?;
+        snapshotter
+            .spawn_threads(config)
+            .map_err(SnapshotError::Thread)?;
         Ok(snapshotter)
     }
 
-    /// The sockets, for the next snapshot process in this process. They stay open after [`Snapshotter::stop`].
+    /// The sockets, for the next snapshot process in this process. They stay open after
+    /// [`Snapshotter::stop`].
     pub fn keep_listeners(&self) -> KeptListeners {
-        KeptListeners::of(self.http.iter().map(MonitorEndpoint::listener).chain([&*self.listener]))
+        KeptListeners::of(
+            self.http
+                .iter()
+                .map(MonitorEndpoint::listener)
+                .chain([&*self.listener]),
+        )
     }
 
-    /// Calls `on_departure` from a new thread when the server of this process was removed or has moved away, and has deleted its
-    /// segment and ended.
+    /// Calls `on_departure` from a new thread when the server of this process was removed or has
+    /// moved away, and has deleted its segment and ended.
     ///
     /// # Errors
     ///
     /// [`SnapshotError::Thread`]: the thread cannot start.
-    pub fn watch_departure(&mut self, on_departure: impl FnOnce() + Send + 'static) -> Result<(), SnapshotError> {
+    pub fn watch_departure(
+        &mut self,
+        on_departure: impl FnOnce() + Send + 'static,
+    ) -> Result<(), SnapshotError> {
         let shared = Arc::clone(&self.shared);
         let had_segment = shared.has_segment();
         let watch = move || {
@@ -156,7 +188,8 @@ impl Snapshotter {
                 on_departure();
             }
         };
-        self.threads.push(spawn("departure", watch).map_err(SnapshotError::Thread)?);
+        self.threads
+            .push(spawn("departure", watch).map_err(SnapshotError::Thread)?);
         Ok(())
     }
 
@@ -169,18 +202,25 @@ impl Snapshotter {
         self.is_master() && self.shared.service.config.snapshot().restore_on_loss
     }
 
-    /// Makes a last snapshot if a reboot of this machine would lose memory, and this process would restore it. Errors are
-    /// logged.
+    /// Makes a last snapshot if a reboot of this machine would lose memory, and this process would
+    /// restore it. Errors are logged.
     pub fn save_for_reboot(&self) {
-        let Service { config, master, stats, backups, .. } = &*self.shared.service;
+        let Service {
+            config,
+            master,
+            stats,
+            backups,
+            ..
+        } = &*self.shared.service;
         if self.restores_on_loss() && config.replicas() == 1 {
             let created = master.create(SnapshotRequest::Scheduled, stats, &mut |_| {});
-            let _ = created.and_then(|created| backups.copy(&created, LAST_COPY_TIMEOUT, &mut || true));
+            let _ =
+                created.and_then(|created| backups.copy(&created, LAST_COPY_TIMEOUT, &mut || true));
         }
     }
 
-    /// Stops the process: aborts a snapshot in progress, and closes all connections. False when a thread did not end in
-    /// time.
+    /// Stops the process: aborts a snapshot in progress, and closes all connections. False when a
+    /// thread did not end in time.
     pub fn stop(&mut self) -> bool {
         if self.shared.stopping.swap(true, Ordering::Relaxed) {
             return true;
@@ -202,14 +242,18 @@ impl Snapshotter {
     fn spawn_threads(&mut self, config: &Config) -> std::io::Result<()> {
         let listener = Arc::clone(&self.listener);
         let shared = Arc::clone(&self.shared);
-        self.threads.push(spawn("accept", move || mcomp_net::accept(&listener, &*shared))?);
+        self.threads.push(spawn("accept", move || {
+            mcomp_net::accept(&listener, &*shared)
+        })?);
         if let Some(every) = config.snapshot().every {
             let shared = Arc::clone(&self.shared);
-            self.threads.push(spawn("schedule", move || shared.keep_schedule(every))?);
+            self.threads
+                .push(spawn("schedule", move || shared.keep_schedule(every))?);
         }
         if self.restores_on_loss() {
             let shared = Arc::clone(&self.shared);
-            self.threads.push(spawn("recovery", move || shared.restore_on_loss())?);
+            self.threads
+                .push(spawn("recovery", move || shared.restore_on_loss())?);
         }
         Ok(())
     }
@@ -229,11 +273,22 @@ impl SnapshotterContext {
 
     /// Makes a snapshot every `every`, from start to start, unless another process is in charge.
     fn keep_schedule(&self, every: Duration) {
-        let Service { config, id, schedule, stats, master, .. } = &*self.service;
+        let Service {
+            config,
+            id,
+            schedule,
+            stats,
+            master,
+            ..
+        } = &*self.service;
         let mut retry_delay = FIRST_DELAY;
         // Start of the last snapshot of this schedule.
         let mut last: Option<Instant> = None;
-        let learn_cluster = || cluster_id(config, *id).map(|cluster_id| schedule.set_cluster_id(cluster_id)).is_some();
+        let learn_cluster = || {
+            cluster_id(config, *id)
+                .map(|cluster_id| schedule.set_cluster_id(cluster_id))
+                .is_some()
+        };
         let mut knows_cluster = learn_cluster();
         self.pause(FIRST_DELAY.min(every));
         while !self.is_stopping() {
@@ -246,10 +301,17 @@ impl SnapshotterContext {
                 continue;
             }
             let by_last = last.map(|last| every.saturating_sub(last.elapsed()));
-            let due_in = schedule.freshness().due_in(every).min(by_last.unwrap_or(every));
+            let due_in = schedule
+                .freshness()
+                .due_in(every)
+                .min(by_last.unwrap_or(every));
             if !due_in.is_zero() {
                 // The id of the cluster may make the snapshot due earlier.
-                self.pause(due_in.min(if knows_cluster { MAX_DELAY } else { FIRST_DELAY }));
+                self.pause(due_in.min(if knows_cluster {
+                    MAX_DELAY
+                } else {
+                    FIRST_DELAY
+                }));
                 continue;
             }
             let began = Instant::now();
@@ -266,9 +328,16 @@ impl SnapshotterContext {
 
     /// Returns whether the snapshot was published. The master counts and logs errors.
     fn make_scheduled(&self) -> bool {
-        let Service { master, stats, backups, .. } = &*self.service;
+        let Service {
+            master,
+            stats,
+            backups,
+            ..
+        } = &*self.service;
         let created = master.create(SnapshotRequest::Scheduled, stats, &mut |_| {});
-        created.map(|created| backups.copy_in_background(&created)).is_ok()
+        created
+            .map(|created| backups.copy_in_background(&created))
+            .is_ok()
     }
 
     /// Checks for lost memory until the process stops. A stop waits for a restore in progress.
@@ -279,9 +348,12 @@ impl SnapshotterContext {
         }
     }
 
-    /// Returns false if the process stops first. The servers are asked only while a segment that existed is missing.
+    /// Returns false if the process stops first. The servers are asked only while a segment that
+    /// existed is missing.
     fn await_departure(&self, mut had_segment: bool) -> bool {
-        let Service { config, id, master, .. } = &*self.service;
+        let Service {
+            config, id, master, ..
+        } = &*self.service;
         while !self.is_stopping() {
             if self.has_segment() {
                 had_segment = true;
@@ -307,7 +379,8 @@ impl SnapshotterContext {
 
     /// Ends all waits, because the process stops.
     fn wake(&self) {
-        // A thread that holds the lock has read the flag before the stop, and waits as soon as the lock is free.
+        // A thread that holds the lock has read the flag before the stop, and waits as soon as the
+        // lock is free.
         drop(self.pause.lock());
         self.resume.notify_all();
     }
@@ -316,13 +389,28 @@ impl SnapshotterContext {
 impl ConnectionHandler for SnapshotterContext {
     type Permit = ConnectionPermit;
 
-    fn admit(&self, stream: Stream, origin: PeerOrigin) -> Result<Accepted<ConnectionPermit>, AcceptError> {
+    fn admit(
+        &self,
+        stream: Stream,
+        origin: PeerOrigin,
+    ) -> Result<Accepted<ConnectionPermit>, AcceptError> {
         let permit = self.connections.take_or_evict(origin, &self.watchdog)?;
         let watch = self.watchdog.watch(&stream, origin, Phase::Handshake);
-        Ok(Accepted { stream, watch, permit })
+        Ok(Accepted {
+            stream,
+            watch,
+            permit,
+        })
     }
 
-    fn serve(&self, Accepted { stream, watch, permit }: Accepted<ConnectionPermit>) -> Result<(), AcceptError> {
+    fn serve(
+        &self,
+        Accepted {
+            stream,
+            watch,
+            permit,
+        }: Accepted<ConnectionPermit>,
+    ) -> Result<(), AcceptError> {
         // A stop shuts down all watched connections. This one may have arrived a moment later.
         if self.is_stopping() {
             return Ok(());
@@ -337,13 +425,16 @@ impl ConnectionHandler for SnapshotterContext {
 
     fn rejected(&self, why: &AcceptError) -> String {
         self.service.rejections.count_cause(why.cause());
-        // Strangers can cause this as often as they like, so it is only logged at the level `debug`.
+        // Strangers can cause this as often as they like, so it is only logged at the level
+        // `debug`.
         tracing::debug!(%why, "connection rejected");
         why.to_string()
     }
 
     fn timed_out(&self) {
-        self.service.rejections.count_cause(RejectionCause::HandshakeTimeout);
+        self.service
+            .rejections
+            .count_cause(RejectionCause::HandshakeTimeout);
     }
 
     fn pause(&self, duration: Duration) {
@@ -352,5 +443,8 @@ impl ConnectionHandler for SnapshotterContext {
 }
 
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> std::io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name.to_owned()).stack_size(512 << 10).spawn(work)
+    std::thread::Builder::new()
+        .name(name.to_owned())
+        .stack_size(512 << 10)
+        .spawn(work)
 }

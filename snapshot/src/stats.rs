@@ -6,8 +6,8 @@ use mcomp_wire::control::SnapshotCreated;
 use mcomp_wire::limits;
 use parking_lot::{Condvar, Mutex};
 
-/// Maximum number of waiting snapshots. Each holds a connection, and the master's process needs some for itself and for
-/// status requests.
+/// Maximum number of waiting snapshots. Each holds a connection, and the master's process needs
+/// some for itself and for status requests.
 pub(crate) const MAX_WAITING: usize = 8;
 
 /// Counts and the last result.
@@ -64,8 +64,8 @@ impl SnapshotStats {
     }
 }
 
-/// Queue of snapshots: one at a time, in the order of the requests. So the schedule cannot overtake requests, even if
-/// it is always due.
+/// Queue of snapshots: one at a time, in the order of the requests. So the schedule cannot overtake
+/// requests, even if it is always due.
 ///
 /// A waiting snapshot has a ticket and no lock, because making a snapshot needs IO.
 #[derive(Debug, Default)]
@@ -75,7 +75,8 @@ pub(crate) struct SnapshotQueue {
     released: Condvar,
 }
 
-/// Numbers of tickets. The holder of ticket `done` makes its snapshot, if that ticket was given out.
+/// Numbers of tickets. The holder of ticket `done` makes its snapshot, if that ticket was given
+/// out.
 #[derive(Debug, Default)]
 struct TicketQueue {
     given: usize,
@@ -128,12 +129,18 @@ pub(crate) struct CopyPermit<'a>(&'a CopyLimiter);
 
 impl CopyLimiter {
     pub(crate) fn new(max: usize) -> CopyLimiter {
-        CopyLimiter { free: AtomicUsize::new(max) }
+        CopyLimiter {
+            free: AtomicUsize::new(max),
+        }
     }
 
     /// Takes a permit, if one is free.
     pub(crate) fn take(&self) -> Option<CopyPermit<'_>> {
-        let result = self.free.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1));
+        let result = self
+            .free
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| {
+                free.checked_sub(1)
+            });
         result.is_ok().then(|| CopyPermit(self))
     }
 }
@@ -175,8 +182,12 @@ mod tests {
         let queue = SnapshotQueue::default();
         let first = queue.take().expect("the queue is empty");
         std::thread::scope(|scope| {
-            let waiters: Vec<_> = (0..MAX_WAITING).map(|_| scope.spawn(|| queue.take().is_some())).collect();
-            while queue.waiting() < MAX_WAITING && !waiters.iter().any(|waiter| waiter.is_finished()) {
+            let waiters: Vec<_> = (0..MAX_WAITING)
+                .map(|_| scope.spawn(|| queue.take().is_some()))
+                .collect();
+            while queue.waiting() < MAX_WAITING
+                && !waiters.iter().any(|waiter| waiter.is_finished())
+            {
                 std::thread::yield_now();
             }
             assert!(queue.take().is_none());

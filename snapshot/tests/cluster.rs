@@ -1,5 +1,5 @@
-//! Snapshot and restore with real servers and snapshot processes in this process. The end-to-end tests kill and freeze
-//! processes.
+//! Snapshot and restore with real servers and snapshot processes in this process. The end-to-end
+//! tests kill and freeze processes.
 
 use std::fs::File;
 use std::io::IoSliceMut;
@@ -30,14 +30,31 @@ impl Running {
     fn start(dir: &Path, n: u32, k: u64, extra: &str) -> Running {
         let scratch = ScratchCluster::create().expect("a scratch cluster");
         let config = config(&scratch, dir, n, k, extra);
-        let server =
-            |id| Server::start(&config, &mcomp_server::ServerOptions { id, ..Default::default() }).expect("a server");
+        let server = |id| {
+            Server::start(
+                &config,
+                &mcomp_server::ServerOptions {
+                    id,
+                    ..Default::default()
+                },
+            )
+            .expect("a server")
+        };
         let snapshotter = |id| Snapshotter::start(&config, id).expect("a snapshot process");
         let servers: Vec<Server> = (0..n).map(server).collect();
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
-        assert!(servers.iter().all(|server| mcomp_wire::is_ready(&server.ready_wait().until(Some(deadline)))));
+        assert!(
+            servers
+                .iter()
+                .all(|server| mcomp_wire::is_ready(&server.ready_wait().until(Some(deadline))))
+        );
         let snapshotters = (0..n).map(snapshotter).collect();
-        Running { config, snapshotters, servers, scratch }
+        Running {
+            config,
+            snapshotters,
+            servers,
+            scratch,
+        }
     }
 
     fn client(&self) -> Cluster {
@@ -51,7 +68,10 @@ impl Running {
 
 /// A configuration with its files in `dir`, so that the snapshots outlast the cluster.
 fn config(scratch: &ScratchCluster, dir: &Path, n: u32, k: u64, extra: &str) -> Config {
-    let shape = Shape { has_snapshotters: true, ..Shape::new(n, k) };
+    let shape = Shape {
+        has_snapshotters: true,
+        ..Shape::new(n, k)
+    };
     let text = scratch.config_text(&shape.with(extra));
     Config::parse(&text, &dir.join("mcomp.cfg"), &Overrides::default()).expect("a valid config")
 }
@@ -83,7 +103,12 @@ fn a_restore_works_with_other_n_and_k() {
         image[1 << 20..(1 << 20) + 100_000].fill(0);
         image
     };
-    let newest = Folder::open(dir.path().join("snapshots")).unwrap().list().unwrap().pop().unwrap();
+    let newest = Folder::open(dir.path().join("snapshots"))
+        .unwrap()
+        .list()
+        .unwrap()
+        .pop()
+        .unwrap();
     for (n, k) in [(2, 2 << 20), (5, 640 << 10), (3, 1 << 20)] {
         let cluster = Running::start(dir.path(), n, k, "");
         let client = cluster.client();
@@ -92,21 +117,45 @@ fn a_restore_works_with_other_n_and_k() {
         assert_eq!(restore.plan().files, 2);
         restore.run(&mut |_, _| {}).unwrap();
         let older = client.read_at(0, &mut [0; 8]).unwrap_err();
-        assert_eq!(older.kind(), "stale_epoch", "a client of the memory before it: {older}");
+        assert_eq!(
+            older.kind(),
+            "stale_epoch",
+            "a client of the memory before it: {older}"
+        );
         let found = cluster.client().read_vec(0, client.size()).unwrap();
-        assert!(found[..image.len().min(found.len())] == image[..image.len().min(found.len())], "{n} x {k}");
-        assert!(found.iter().skip(image.len()).all(|&byte| byte == 0), "the rest is zero");
+        assert!(
+            found[..image.len().min(found.len())] == image[..image.len().min(found.len())],
+            "{n} x {k}"
+        );
+        assert!(
+            found.iter().skip(image.len()).all(|&byte| byte == 0),
+            "the rest is zero"
+        );
     }
-    let small = config(&ScratchCluster::create().unwrap(), dir.path(), 2, 512 << 10, "");
+    let small = config(
+        &ScratchCluster::create().unwrap(),
+        dir.path(),
+        2,
+        512 << 10,
+        "",
+    );
     let rejected = Restore::prepare(&small, &newest.path, &mut |_, _| {}).unwrap_err();
-    assert!(matches!(rejected, SnapshotError::DoesNotFit { .. }), "{rejected}");
+    assert!(
+        matches!(rejected, SnapshotError::DoesNotFit { .. }),
+        "{rejected}"
+    );
 }
 
 /// Whether the middle of a file is in the page cache. Always true for file systems in memory.
 fn is_cached(path: impl AsRef<Path>) -> bool {
     let file = File::open(path).unwrap();
     let middle = file.metadata().unwrap().len() / 2;
-    let read = preadv2(&file, &mut [IoSliceMut::new(&mut [0; 8])], middle, ReadWriteFlags::NOWAIT);
+    let read = preadv2(
+        &file,
+        &mut [IoSliceMut::new(&mut [0; 8])],
+        middle,
+        ReadWriteFlags::NOWAIT,
+    );
     read != Err(Errno::AGAIN)
 }
 
@@ -127,7 +176,10 @@ fn only_the_newest_files_stay_in_the_page_cache() {
     let full = cluster.create(false);
     client.write_at(0, &random_bytes(1 << 20, 4)).unwrap();
     let incremental = cluster.create(true);
-    assert!(!incremental.full && is_cached(&full.path) && is_cached(&incremental.path), "restored together");
+    assert!(
+        !incremental.full && is_cached(&full.path) && is_cached(&incremental.path),
+        "restored together"
+    );
     let newest = cluster.create(false);
     let cached = [&full.path, &incremental.path, &newest.path].map(is_cached);
     assert_eq!(cached, [false, false, true]);
@@ -136,24 +188,47 @@ fn only_the_newest_files_stay_in_the_page_cache() {
 #[test]
 fn a_snapshot_fails_while_a_process_is_missing() {
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster = Running::start(dir.path(), 2, 64 << 10, "[client]\nconnect_timeout = \"500ms\"\n");
+    let mut cluster = Running::start(
+        dir.path(),
+        2,
+        64 << 10,
+        "[client]\nconnect_timeout = \"500ms\"\n",
+    );
     cluster.client().write_at(0, b"kept").unwrap();
     cluster.snapshotters.pop();
     let failed = mcomp_snapshot::create(&cluster.config, false, &mut |_| {}).unwrap_err();
     assert_eq!(failed.exit_code(), 69, "{failed}");
-    assert!(failed.to_string().contains("snapshot process 1"), "{failed}");
-    cluster.snapshotters.push(Snapshotter::start(&cluster.config, 1).unwrap());
+    assert!(
+        failed.to_string().contains("snapshot process 1"),
+        "{failed}"
+    );
+    cluster
+        .snapshotters
+        .push(Snapshotter::start(&cluster.config, 1).unwrap());
     let stopped = cluster.servers.pop();
     drop(stopped);
     let failed = mcomp_snapshot::create(&cluster.config, false, &mut |_| {}).unwrap_err();
     assert!(failed.to_string().contains("server 1"), "{failed}");
-    cluster
-        .servers
-        .push(Server::start(&cluster.config, &mcomp_server::ServerOptions { id: 1, ..Default::default() }).unwrap());
+    cluster.servers.push(
+        Server::start(
+            &cluster.config,
+            &mcomp_server::ServerOptions {
+                id: 1,
+                ..Default::default()
+            },
+        )
+        .unwrap(),
+    );
     let created = cluster.create(false);
-    Chain::open(&created.path).unwrap().verify(&mut |_, _| {}).unwrap();
+    Chain::open(&created.path)
+        .unwrap()
+        .verify(&mut |_, _| {})
+        .unwrap();
     let status = mcomp_snapshot::snapshotter_status(&cluster.config, 0).unwrap();
-    assert_eq!((status.ok, status.aborted, status.last.as_str()), (1, 2, created.name.as_str()));
+    assert_eq!(
+        (status.ok, status.aborted, status.last.as_str()),
+        (1, 2, created.name.as_str())
+    );
     assert_eq!(cluster.servers[0].status().counters.snapshot.ok, 1);
 }
 
@@ -163,21 +238,46 @@ fn the_schedule_mixes_full_and_incremental_snapshots() {
     let extra = "[snapshot]\nevery = \"100ms\"\nkeep = 3\nfull_every = 2\n";
     let cluster = Running::start(dir.path(), 2, 64 << 10, extra);
     let client = cluster.client();
-    let folder = || Folder::open(dir.path().join("snapshots")).unwrap().list().unwrap();
+    let folder = || {
+        Folder::open(dir.path().join("snapshots"))
+            .unwrap()
+            .list()
+            .unwrap()
+    };
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
     let mut number = 0u64;
-    while mcomp_snapshot::snapshotter_status(&cluster.config, 0).unwrap().ok < 6 {
+    while mcomp_snapshot::snapshotter_status(&cluster.config, 0)
+        .unwrap()
+        .ok
+        < 6
+    {
         number += 1;
         client.write_at(8, &number.to_le_bytes()).unwrap();
-        assert!(std::time::Instant::now() < deadline, "six snapshots in 30 s");
+        assert!(
+            std::time::Instant::now() < deadline,
+            "six snapshots in 30 s"
+        );
     }
     drop(cluster);
     let kept = folder();
-    assert!((3..=4).contains(&kept.len()), "three, and the parent of the oldest: {}", kept.len());
-    let full: Vec<bool> = kept.iter().map(|entry| entry.meta.as_ref().unwrap().is_full()).collect();
-    assert!(full.windows(2).all(|pair| pair[0] != pair[1]), "every second one is full: {full:?}");
+    assert!(
+        (3..=4).contains(&kept.len()),
+        "three, and the parent of the oldest: {}",
+        kept.len()
+    );
+    let full: Vec<bool> = kept
+        .iter()
+        .map(|entry| entry.meta.as_ref().unwrap().is_full())
+        .collect();
+    assert!(
+        full.windows(2).all(|pair| pair[0] != pair[1]),
+        "every second one is full: {full:?}"
+    );
     for entry in kept {
-        Chain::open(&entry.path).unwrap().verify(&mut |_, _| {}).unwrap();
+        Chain::open(&entry.path)
+            .unwrap()
+            .verify(&mut |_, _| {})
+            .unwrap();
     }
 }
 
@@ -189,15 +289,37 @@ fn a_restore_that_cannot_close_a_server_changes_nothing() {
     let client = cluster.client();
     client.write_at(k - 2, b"kept").unwrap();
     let snapshot = cluster.create(false).path;
-    let restore = || Restore::prepare(&cluster.config, Path::new(&snapshot), &mut |_, _| {}).unwrap();
-    let admin = Options { role: Role::Admin, ..Options::from_config(&cluster.config) };
+    let restore =
+        || Restore::prepare(&cluster.config, Path::new(&snapshot), &mut |_, _| {}).unwrap();
+    let admin = Options {
+        role: Role::Admin,
+        ..Options::from_config(&cluster.config)
+    };
     let mut other = Cluster::with_options(admin).unwrap().dedicated(1).unwrap();
     let other_restore = uuid::Uuid::from_u128(1);
-    other.call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore: other_restore }).unwrap();
+    other
+        .call::<_, ()>(
+            Kind::RestoreBegin,
+            &RestoreBegin {
+                restore: other_restore,
+            },
+        )
+        .unwrap();
     let rejected = restore().run(&mut |_, _| {}).unwrap_err();
-    assert_eq!((rejected.kind(), rejected.outcome_unknown()), ("busy", false), "{rejected}");
-    assert_eq!(client.read_vec(k - 2, 2).unwrap(), b"ke", "server 0 is open again, under the old epoch");
-    let restore_end = RestoreEnd { restore: other_restore, restore_epoch: other.welcome().restore_epoch + 1 };
+    assert_eq!(
+        (rejected.kind(), rejected.outcome_unknown()),
+        ("busy", false),
+        "{rejected}"
+    );
+    assert_eq!(
+        client.read_vec(k - 2, 2).unwrap(),
+        b"ke",
+        "server 0 is open again, under the old epoch"
+    );
+    let restore_end = RestoreEnd {
+        restore: other_restore,
+        restore_epoch: other.welcome().restore_epoch + 1,
+    };
     other.call::<_, ()>(Kind::RestoreEnd, &restore_end).unwrap();
     restore().run(&mut |_, _| {}).unwrap();
     assert_eq!(cluster.client().read_vec(k - 2, 4).unwrap(), b"kept");
@@ -211,7 +333,10 @@ fn a_failed_copy_is_not_repeated() {
     // The server keeps its segment, but the snapshot process cannot open it.
     std::fs::remove_file(cluster.scratch.segment_path(0)).unwrap();
     let failed = mcomp_snapshot::create(&cluster.config, false, &mut |_| {}).unwrap_err();
-    assert!(failed.to_string().contains("cannot read the segment"), "{failed}");
+    assert!(
+        failed.to_string().contains("cannot read the segment"),
+        "{failed}"
+    );
     assert_eq!(cluster.servers[0].status().counters.snapshot.aborted, 1);
 }
 
@@ -220,18 +345,25 @@ fn a_torn_block_gets_a_mark_and_must_fit_like_data() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Running::start(dir.path(), 1, 64 << 10, "");
     // Mark block 3 as torn, as after a crash during a write: bit 0 of the flags in its entry.
-    let segment = std::fs::File::options().write(true).open(cluster.scratch.segment_path(0)).unwrap();
+    let segment = std::fs::File::options()
+        .write(true)
+        .open(cluster.scratch.segment_path(0))
+        .unwrap();
     segment.write_all_at(&[1], 4096 + 3 * 64 + 56).unwrap();
     let created = cluster.create(false);
     assert_eq!((created.poisoned_blocks, created.memory_bytes), (1, 0));
     let other_dir = tempfile::tempdir().unwrap();
     let smaller = Running::start(other_dir.path(), 1, 8 << 10, "");
-    let error = Restore::prepare(&smaller.config, created.path.as_ref(), &mut |_, _| {}).unwrap_err();
+    let error =
+        Restore::prepare(&smaller.config, created.path.as_ref(), &mut |_, _| {}).unwrap_err();
     assert!(error.to_string().contains("up to byte 16384"), "{error}");
 }
 
 fn latest(cluster: &Running) -> Result<Latest, SnapshotError> {
-    let options = RestoreOptions { unsigned: Unsigned::Reject, accepts_loss: false };
+    let options = RestoreOptions {
+        unsigned: Unsigned::Reject,
+        accepts_loss: false,
+    };
     Latest::find(&cluster.config, options, false, &mut |_, _| {})
 }
 
@@ -240,25 +372,43 @@ fn the_latest_snapshot_may_have_marks() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Running::start(dir.path(), 1, 64 << 10, "");
     let unpoisoned = cluster.create(false).path;
-    let segment = File::options().write(true).open(cluster.scratch.segment_path(0)).unwrap();
+    let segment = File::options()
+        .write(true)
+        .open(cluster.scratch.segment_path(0))
+        .unwrap();
     segment.write_all_at(&[1], 4096 + 3 * 64 + 56).unwrap();
     let poisoned = cluster.create(false).cut;
     let plan = latest(&cluster).unwrap().restore.plan().clone();
-    assert_eq!((plan.cut, plan.poisoned_blocks, plan.newest_unpoisoned), (poisoned, 1, Some(unpoisoned.into())));
+    assert_eq!(
+        (plan.cut, plan.poisoned_blocks, plan.newest_unpoisoned),
+        (poisoned, 1, Some(unpoisoned.into()))
+    );
 }
 
 #[test]
 fn the_latest_of_unrelated_predecessors_is_not_guessed() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Running::start(dir.path(), 1, 64 << 10, "");
-    let own = Chain::open(cluster.create(false).path).unwrap().meta().clone();
+    let own = Chain::open(cluster.create(false).path)
+        .unwrap()
+        .meta()
+        .clone();
     let folder = Folder::open(dir.path().join("snapshots")).unwrap();
     let save = |cluster_id: u64, ancestors| {
-        let lineage = Lineage { ancestors, ..Lineage::default() };
-        let meta =
-            Meta { cluster_id, cut: uuid::Uuid::from_u128(u128::from(cluster_id) << 96), lineage, ..own.clone() };
+        let lineage = Lineage {
+            ancestors,
+            ..Lineage::default()
+        };
+        let meta = Meta {
+            cluster_id,
+            cut: uuid::Uuid::from_u128(u128::from(cluster_id) << 96),
+            lineage,
+            ..own.clone()
+        };
         let mut writer = SnapshotWriter::create(folder.dir(), meta.clone()).unwrap();
-        writer.append(&EncodedChunk::encode(meta.cut, 0, &[1; 4096], 1).unwrap()).unwrap();
+        writer
+            .append(&EncodedChunk::encode(meta.cut, 0, &[1; 4096], 1).unwrap())
+            .unwrap();
         writer.finish().unwrap();
         meta
     };
@@ -266,7 +416,10 @@ fn the_latest_of_unrelated_predecessors_is_not_guessed() {
     let successor = save(1, vec![first.position()]);
     assert_eq!(latest(&cluster).unwrap().restore.plan().cut, successor.cut);
     save(3, Vec::new());
-    assert!(matches!(latest(&cluster), Err(SnapshotError::NoLatest { .. })));
+    assert!(matches!(
+        latest(&cluster),
+        Err(SnapshotError::NoLatest { .. })
+    ));
 }
 
 #[test]
@@ -283,10 +436,20 @@ fn one_wrong_clock_dates_no_later_snapshot() {
         ..first.clone()
     };
     let folder = Folder::open(dir.path().join("snapshots")).unwrap();
-    SnapshotWriter::create(folder.dir(), ahead.clone()).unwrap().finish().unwrap();
+    SnapshotWriter::create(folder.dir(), ahead.clone())
+        .unwrap()
+        .finish()
+        .unwrap();
     let now = meta(cluster.create(false).path);
-    assert!((first.created_us..first.created_us + ten_years_us / 2).contains(&now.created_us), "{now:?}");
+    assert!(
+        (first.created_us..first.created_us + ten_years_us / 2).contains(&now.created_us),
+        "{now:?}"
+    );
     assert!(now.number > ahead.number, "it is the newest");
     let next = meta(cluster.create(true).path);
-    assert_eq!(next.parent.map(|parent| parent.cut), Some(now.cut), "and built on");
+    assert_eq!(
+        next.parent.map(|parent| parent.cut),
+        Some(now.cut),
+        "and built on"
+    );
 }

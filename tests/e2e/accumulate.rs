@@ -1,4 +1,5 @@
-//! Accumulations are checked before they change anything, need few requests, and count each operand once.
+//! Accumulations are checked before they change anything, need few requests, and count each operand
+//! once.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -19,7 +20,10 @@ const BLOCK: u64 = 4096;
 
 /// Options whose timeout is long enough for a loaded machine.
 fn patient(cluster: &Cluster) -> Options {
-    Options { timeout: TIMEOUT, ..Options::from_config(&cluster.config()) }
+    Options {
+        timeout: TIMEOUT,
+        ..Options::from_config(&cluster.config())
+    }
 }
 
 fn connect(options: Options) -> Client {
@@ -28,37 +32,70 @@ fn connect(options: Options) -> Client {
 
 /// Adds `values` to the runs of `len` bytes at the offsets.
 fn add(client: &Client, offsets: &[u64], len: usize, values: &[f64]) -> Result<(), Error> {
-    let operands: Vec<u8> = values.iter().flat_map(|value| value.to_le_bytes()).collect();
+    let operands: Vec<u8> = values
+        .iter()
+        .flat_map(|value| value.to_le_bytes())
+        .collect();
     client.accumulate_runs(AccumulateOp::Add, ElementType::F64, offsets, len, &operands)
 }
 
 fn floats(client: &Client) -> Vec<f64> {
     let bytes = client.read_vec(0, client.size()).expect("all memory");
-    bytes.as_chunks().0.iter().copied().map(f64::from_le_bytes).collect()
+    bytes
+        .as_chunks()
+        .0
+        .iter()
+        .copied()
+        .map(f64::from_le_bytes)
+        .collect()
 }
 
 /// Number of accumulations that each server has counted.
 fn requests(client: &Client) -> Vec<u64> {
-    let counters = client.statuses().into_iter().map(|status| status.expect("a status").counters);
-    counters.map(|counters| counters.ops.get("accumulate").copied().unwrap_or_default()).collect()
+    let counters = client
+        .statuses()
+        .into_iter()
+        .map(|status| status.expect("a status").counters);
+    counters
+        .map(|counters| counters.ops.get("accumulate").copied().unwrap_or_default())
+        .collect()
 }
 
-/// The roundings show the order of the operands, also across requests and in the runs that cross a block or a server.
+/// The roundings show the order of the operands, also across requests and in the runs that cross a
+/// block or a server.
 #[test]
 fn floats_are_added_in_the_given_order() {
     for replicas in [1, 3] {
-        let cluster = Setup::new(3, "1200KiB").replicated(replicas).start_servers();
+        let cluster = Setup::new(3, "1200KiB")
+            .replicated(replicas)
+            .start_servers();
         cluster.wait_until_serving();
-        let (client, mut random) = (connect(patient(&cluster)), fastrand::Rng::with_seed(seed_or(1)));
+        let (client, mut random) = (
+            connect(patient(&cluster)),
+            fastrand::Rng::with_seed(seed_or(1)),
+        );
         let mut expected = vec![0.0; client.size() as usize / 8];
-        for (count, run, places) in [(40_000, 1, 700), (3_000, 50, expected.len() - 50), (2, 300_000, 9), (0, 1, 1)] {
-            let offsets: Vec<u64> = (0..count).map(|_| 8 * random.usize(..places) as u64).collect();
+        for (count, run, places) in [
+            (40_000, 1, 700),
+            (3_000, 50, expected.len() - 50),
+            (2, 300_000, 9),
+            (0, 1, 1),
+        ] {
+            let offsets: Vec<u64> = (0..count)
+                .map(|_| 8 * random.usize(..places) as u64)
+                .collect();
             let values: Vec<f64> = (0..count * run).map(|_| random.f64() - 0.5).collect();
             add(&client, &offsets, 8 * run, &values).expect("no fault");
             for (offset, values) in offsets.iter().zip(values.chunks(run)) {
-                expected[*offset as usize / 8..].iter_mut().zip(values).for_each(|(sum, value)| *sum += value);
+                expected[*offset as usize / 8..]
+                    .iter_mut()
+                    .zip(values)
+                    .for_each(|(sum, value)| *sum += value);
             }
-            assert!(floats(&client) == expected, "{count} runs of {run} floats with {replicas} replicas");
+            assert!(
+                floats(&client) == expected,
+                "{count} runs of {run} floats with {replicas} replicas"
+            );
         }
     }
 }
@@ -80,33 +117,64 @@ fn a_rejected_call_changes_nothing() {
     let mut cluster = Setup::new(1, "64KiB").start_servers();
     let client = connect(patient(&cluster));
     let session = client.session().expect("a session");
-    let allocation = session.allocate(AllocationSpec { size: BLOCK, ..AllocationSpec::default() }).expect("space");
+    let allocation = session
+        .allocate(AllocationSpec {
+            size: BLOCK,
+            ..AllocationSpec::default()
+        })
+        .expect("space");
     let handle = client.open_allocation(&allocation).expect("a handle");
-    let kind = |client, offsets: &[u64], len| add(client, offsets, len, &[1.0; 2]).expect_err("a mistake").kind();
+    let kind = |client, offsets: &[u64], len| {
+        add(client, offsets, len, &[1.0; 2])
+            .expect_err("a mistake")
+            .kind()
+    };
     assert_eq!(kind(&handle, &[0, 4], 8), "unaligned");
     assert_eq!(kind(&handle, &[0, 8, 16, 24], 4), "usage");
     assert_eq!(kind(&handle, &[0], 8), "usage");
     assert_eq!(kind(&handle, &[0, BLOCK], 8), "out_of_range");
-    session.free(allocation.addr, Some(allocation.generation)).expect("it exists");
-    wait_until("the server has ended the allocation", || handle.checksum(0, 8).is_err());
+    session
+        .free(allocation.addr, Some(allocation.generation))
+        .expect("it exists");
+    wait_until("the server has ended the allocation", || {
+        handle.checksum(0, 8).is_err()
+    });
     assert_eq!(kind(&handle, &[0, 8], 8), "not_found");
     drop(session);
     assert!(floats(&client).iter().all(|sum| *sum == 0.0));
 
     cluster.stop_server(0);
-    let segment = File::options().write(true).open(cluster.segment_path(0)).expect("it is there");
+    let segment = File::options()
+        .write(true)
+        .open(cluster.segment_path(0))
+        .expect("it is there");
     // The flags of block 9: docs/internals/segment.md.
-    segment.write_all_at(&[1], BLOCK + 9 * 64 + 56).expect("a torn block");
+    segment
+        .write_all_at(&[1], BLOCK + 9 * 64 + 56)
+        .expect("a torn block");
     cluster.start_server(0);
     let client = connect(patient(&cluster));
-    let error = add(&client, &[8 * BLOCK, 9 * BLOCK], BLOCK as usize, &[1.0; 1024]).expect_err("a torn block");
+    let error = add(
+        &client,
+        &[8 * BLOCK, 9 * BLOCK],
+        BLOCK as usize,
+        &[1.0; 1024],
+    )
+    .expect_err("a torn block");
     assert_eq!(error.kind(), "torn");
-    assert_eq!(client.read_vec(8 * BLOCK, BLOCK).expect("a whole block"), [0; BLOCK as usize]);
+    assert_eq!(
+        client.read_vec(8 * BLOCK, BLOCK).expect("a whole block"),
+        [0; BLOCK as usize]
+    );
 }
 
 /// Connects with session 1. Returns whether the session has a progress record.
 fn open_session(cluster: &Cluster, wanted: u32) -> (Peer, bool) {
-    let hello = Hello { session: Uuid::from_u128(1), features: wanted, ..raw::hello(cluster, 0, Role::Client) };
+    let hello = Hello {
+        session: Uuid::from_u128(1),
+        features: wanted,
+        ..raw::hello(cluster, 0, Role::Client)
+    };
     let peer = Peer::open(&raw::tcp(cluster, 0), &hello);
     let has_record = peer.features & features::PROGRESS != 0;
     (peer, has_record)
@@ -115,7 +183,11 @@ fn open_session(cluster: &Cluster, wanted: u32) -> (Peer, bool) {
 /// Adds 1 to each byte of the ranges, as elements of two bytes.
 fn send(peer: &mut Peer, id: u64, ranges: &[(u64, u64)]) -> Status {
     let mut body = Vec::new();
-    Accumulation { op: AccumulateOp::Add, element: ElementType::U16 }.emit(ranges, &mut body);
+    Accumulation {
+        op: AccumulateOp::Add,
+        element: ElementType::U16,
+    }
+    .emit(ranges, &mut body);
     body.extend(ranges.iter().flat_map(|(_, len)| vec![1; *len as usize]));
     peer.call(Kind::Accumulate as u8, id, &body).status()
 }
@@ -123,12 +195,19 @@ fn send(peer: &mut Peer, id: u64, ranges: &[(u64, u64)]) -> Status {
 #[test]
 fn later_servers_know_the_progress_of_a_session() {
     let mut cluster = Setup::new(1, "64KiB").start_servers();
-    assert!(!open_session(&cluster, features::PROGRESS).1, "only a new session gets a record");
-    let (mut peer, has_record) = open_session(&cluster, features::PROGRESS | features::NEW_PROGRESS);
+    assert!(
+        !open_session(&cluster, features::PROGRESS).1,
+        "only a new session gets a record"
+    );
+    let (mut peer, has_record) =
+        open_session(&cluster, features::PROGRESS | features::NEW_PROGRESS);
     assert!(has_record);
     assert_eq!(send(&mut peer, 2, &[(0, 2), (3, 2)]), Status::Unaligned);
     assert_eq!(send(&mut peer, 3, &[(0, 2), (4, 3)]), Status::Unaligned);
-    assert_eq!(send(&mut peer, 4, &[(0, 2), (64 << 10, 2)]), Status::OutOfRange);
+    assert_eq!(
+        send(&mut peer, 4, &[(0, 2), (64 << 10, 2)]),
+        Status::OutOfRange
+    );
     assert_eq!(send(&mut peer, 5, &[(0, 4), (2, 2)]), Status::Ok);
     let kill = |cluster: &mut Cluster| {
         cluster.kill_server(0);
@@ -144,21 +223,38 @@ fn later_servers_know_the_progress_of_a_session() {
         assert_eq!(send(&mut peer, 5, &[(0, 4), (2, 2)]), Status::Ok);
         assert_eq!(send(&mut peer, 1 << 48, &[(0, 2)]), Status::Malformed);
     }
-    assert_eq!(cluster.client().read_vec(0, 6).expect("a read"), [1, 1, 2, 2, 0, 0]);
+    assert_eq!(
+        cluster.client().read_vec(0, 6).expect("a read"),
+        [1, 1, 2, 2, 0, 0]
+    );
 }
 
-/// The server is killed in the second part of a call, and its segment is changed by `damage`. Returns the result of the call.
+/// The server is killed in the second part of a call, and its segment is changed by `damage`.
+/// Returns the result of the call.
 fn interrupted_call(damage: impl FnOnce(&File)) -> (Result<(), Error>, Vec<f64>) {
     let mut cluster = Setup::new(1, "64KiB").prepare();
     cluster.start_server_with_prefix(&["env", "MCOMP_STRETCH_COPY_US=1000000"], 0);
     cluster.wait_until_serving();
     let (client, path) = (connect(patient(&cluster)), cluster.segment_path(0));
-    let segment = File::options().read(true).write(true).open(path).expect("it is there");
+    let segment = File::options()
+        .read(true)
+        .write(true)
+        .open(path)
+        .expect("it is there");
     let result = std::thread::scope(|scope| {
         // Further parts leave time for the kill on a loaded machine.
-        let call = scope.spawn(|| add(&client, &[[0, BLOCK], [8, 8], [8, 8], [8, 8]].concat(), 8, &[1.0; 8]));
+        let call = scope.spawn(|| {
+            add(
+                &client,
+                &[[0, BLOCK], [8, 8], [8, 8], [8, 8]].concat(),
+                8,
+                &[1.0; 8],
+            )
+        });
         let mut seq = [0];
-        wait_until("block 1 changes", || segment.read_exact_at(&mut seq, BLOCK + 64 + 8).is_ok() && seq != [0]);
+        wait_until("block 1 changes", || {
+            segment.read_exact_at(&mut seq, BLOCK + 64 + 8).is_ok() && seq != [0]
+        });
         cluster.kill_server(0);
         damage(&segment);
         cluster.start_server(0);
@@ -172,11 +268,22 @@ fn interrupted_call(damage: impl FnOnce(&File)) -> (Result<(), Error>, Vec<f64>)
 #[test]
 fn an_interrupted_call_continues_only_with_its_record() {
     let (result, sums) = interrupted_call(|_| {});
-    assert!(result.is_ok() && sums == [1.0, 1.0, 6.0], "{result:?}, {sums:?}");
+    assert!(
+        result.is_ok() && sums == [1.0, 1.0, 6.0],
+        "{result:?}, {sums:?}"
+    );
     // The records lie before the shadow area: docs/internals/segment.md.
     let (result, sums) = interrupted_call(|segment| {
-        let (end, records) = (segment.metadata().expect("a size").len() - (64 << 10), vec![0; 4096 * 64]);
-        segment.write_all_at(&records, end - records.len() as u64).expect("no records");
+        let (end, records) = (
+            segment.metadata().expect("a size").len() - (64 << 10),
+            vec![0; 4096 * 64],
+        );
+        segment
+            .write_all_at(&records, end - records.len() as u64)
+            .expect("no records");
     });
-    assert!(matches!(result, Err(Error::Unknown(_))) && sums[..2] == [1.0, 1.0], "{result:?}, {sums:?}");
+    assert!(
+        matches!(result, Err(Error::Unknown(_))) && sums[..2] == [1.0, 1.0],
+        "{result:?}, {sums:?}"
+    );
 }

@@ -1,7 +1,8 @@
-//! The contract of the command line: each exit code with its kind, outcome and message, as text and as JSON.
+//! The contract of the command line: each exit code with its kind, outcome and message, as text and
+//! as JSON.
 //!
-//! Leaves out exit code 70, a bug of the command itself, because no test can cause one. The tests get the same code
-//! from a server that reports an internal error.
+//! Leaves out exit code 70, a bug of the command itself, because no test can cause one. The tests
+//! get the same code from a server that reports an internal error.
 
 /// What commands print and where; flags, numbers, help and completion.
 mod output;
@@ -30,29 +31,51 @@ fn setup() -> Setup {
 /// Parses one line of JSON that has an outcome.
 fn parsed(stdout: &[u8]) -> Value {
     let text = std::str::from_utf8(stdout).expect("JSON is UTF-8");
-    let line = text.strip_suffix('\n').unwrap_or_else(|| panic!("no newline at the end of {text:?}"));
+    let line = text
+        .strip_suffix('\n')
+        .unwrap_or_else(|| panic!("no newline at the end of {text:?}"));
     assert!(!line.contains('\n'), "more than one line: {text}");
     let value: Value = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
-    assert!(matches!(value["outcome"].as_str(), Some("ok" | "fail" | "unknown")), "no outcome: {value}");
+    assert!(
+        matches!(value["outcome"].as_str(), Some("ok" | "fail" | "unknown")),
+        "no outcome: {value}"
+    );
     value
 }
 
-/// Runs a command that must fail with this exit code and kind, as text and with `--json`. Checks that it prints no data
-/// and the same message in both, and returns the message.
+/// Runs a command that must fail with this exit code and kind, as text and with `--json`. Checks
+/// that it prints no data and the same message in both, and returns the message.
 fn failure(cluster: &Cluster, code: i32, kind: &str, args: &[&str]) -> String {
     let output = cluster.exits(code, args);
-    assert!(output.stdout.is_empty(), "mcomp {args:?} prints data and fails: {output:?}");
+    assert!(
+        output.stdout.is_empty(),
+        "mcomp {args:?} prints data and fails: {output:?}"
+    );
     let stderr = String::from_utf8(output.stderr).expect("messages are UTF-8");
-    let text =
-        stderr.lines().next().and_then(|line| line.strip_prefix("mcomp: ")).unwrap_or_else(|| panic!("{stderr:?}"));
+    let text = stderr
+        .lines()
+        .next()
+        .and_then(|line| line.strip_prefix("mcomp: "))
+        .unwrap_or_else(|| panic!("{stderr:?}"));
     let output = cluster.exits(code, &[&["--json"], args].concat());
     let reply = parsed(&output.stdout);
     let outcome = if code == 2 { "unknown" } else { "fail" };
-    assert_eq!((&reply["outcome"], &reply["kind"]), (&json!(outcome), &json!(kind)), "mcomp {args:?}: {reply}");
+    assert_eq!(
+        (&reply["outcome"], &reply["kind"]),
+        (&json!(outcome), &json!(kind)),
+        "mcomp {args:?}: {reply}"
+    );
     let sentence = reply["error"].as_str().expect("a sentence");
-    assert!(sentence.len() > 10 && !sentence.contains('\n'), "mcomp {args:?}: {sentence:?}");
+    assert!(
+        sentence.len() > 10 && !sentence.contains('\n'),
+        "mcomp {args:?}: {sentence:?}"
+    );
     let shape = |text: &str| -> String { text.chars().filter(|c| !c.is_ascii_digit()).collect() };
-    assert_eq!(shape(text), shape(sentence), "text and JSON have the same message");
+    assert_eq!(
+        shape(text),
+        shape(sentence),
+        "text and JSON have the same message"
+    );
     sentence.to_owned()
 }
 
@@ -65,19 +88,33 @@ fn with_input(cluster: &Cluster, args: &[&str], input: &[u8]) -> Output {
 }
 
 fn piped(mut command: Command) -> Child {
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("mcomp starts")
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("mcomp starts")
 }
 
-/// Runs a server that must not start, and returns the error message. A server that starts is killed.
+/// Runs a server that must not start, and returns the error message. A server that starts is
+/// killed.
 fn failure_to_start(cluster: &Cluster, code: i32, kind: &str, args: &[&str]) -> String {
     let mut child = piped(cluster.command(&[&["--json"], args].concat()));
     if wait_for_exit(&mut child).is_none() {
         let _ = child.kill();
     }
     let output = child.wait_with_output().expect("its output");
-    assert_eq!(output.status.code(), Some(code), "mcomp {args:?}: {output:?}");
+    assert_eq!(
+        output.status.code(),
+        Some(code),
+        "mcomp {args:?}: {output:?}"
+    );
     let reply = parsed(&output.stdout);
-    assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("fail"), &json!(kind)), "mcomp {args:?}: {reply}");
+    assert_eq!(
+        (&reply["outcome"], &reply["kind"]),
+        (&json!("fail"), &json!(kind)),
+        "mcomp {args:?}: {reply}"
+    );
     reply["error"].as_str().expect("a sentence").to_owned()
 }
 
@@ -95,13 +132,23 @@ fn codes_0_and_1_mean_yes_and_no() {
     let file = file.to_str().expect("a plain path");
     assert!(cluster.ok(&["write", "65533", "hello"]).is_empty());
     assert!(cluster.ok(&["compare", "65533", file]).is_empty());
-    assert_eq!(cluster.exits(1, &["compare", "65534", file]).stdout, b"65534\n");
+    assert_eq!(
+        cluster.exits(1, &["compare", "65534", file]).stdout,
+        b"65534\n"
+    );
     assert_eq!(cluster.ok(&["cas", "8", "0", "7"]), b"0\n");
     assert_eq!(cluster.exits(1, &["cas", "8", "0", "9"]).stdout, b"7\n");
     let lost = parsed(&cluster.exits(1, &["cas", "8", "0", "9", "--json"]).stdout);
     assert_eq!(lost, json!({"outcome": "ok", "swapped": false, "value": 7}));
-    let differs = parsed(&cluster.exits(1, &["compare", "65534", file, "--json"]).stdout);
-    assert_eq!(differs, json!({"outcome": "ok", "equal": false, "first_difference": 65534}));
+    let differs = parsed(
+        &cluster
+            .exits(1, &["compare", "65534", file, "--json"])
+            .stdout,
+    );
+    assert_eq!(
+        differs,
+        json!({"outcome": "ok", "equal": false, "first_difference": 65534})
+    );
     // Before the snapshot folder exists, and afterwards.
     for round in 0..2 {
         for args in [&["show"][..], &["verify"], &["export", "-o", "/dev/null"]] {
@@ -109,7 +156,11 @@ fn codes_0_and_1_mean_yes_and_no() {
                 let args = [&["snapshot", args[0], name], &args[1..]].concat();
                 let message = failure(&cluster, 1, "not_found", &args);
                 assert!(message.contains(name), "round {round}: {message}");
-                assert_eq!(message.contains("`mcomp snapshot ls`"), !name.contains('/'), "another folder: {message}");
+                assert_eq!(
+                    message.contains("`mcomp snapshot ls`"),
+                    !name.contains('/'),
+                    "another folder: {message}"
+                );
             }
         }
         failure(&cluster, 1, "not_found", &["restore", "missing.mcs"]);

@@ -1,7 +1,9 @@
-//! Servers killed with SIGKILL, servers that restart normally, and connections that break at any byte.
+//! Servers killed with SIGKILL, servers that restart normally, and connections that break at any
+//! byte.
 //!
-//! A killed server restarts with all acknowledged data and reports that it took over its segment. Clients continue. A
-//! counter contains at least the acknowledged adds, and at most those and the ones of unknown outcome.
+//! A killed server restarts with all acknowledged data and reports that it took over its segment.
+//! Clients continue. A counter contains at least the acknowledged adds, and at most those and the
+//! ones of unknown outcome.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -36,12 +38,17 @@ fn full_of_noise() -> (Cluster, Vec<u8>) {
     let mut random = fastrand::Rng::with_seed(seed());
     let cluster = Setup::new(N, "64KiB").start_servers();
     let noise: Vec<u8> = (0..u64::from(N) * K).map(|_| random.u8(..)).collect();
-    cluster.client().write_at(0, &noise).expect("the whole memory is written");
+    cluster
+        .client()
+        .write_at(0, &noise)
+        .expect("the whole memory is written");
     (cluster, noise)
 }
 
 fn whole(client: &Client) -> Vec<u8> {
-    client.read_vec(0, client.size()).expect("the whole memory is read")
+    client
+        .read_vec(0, client.size())
+        .expect("the whole memory is read")
 }
 
 fn incarnation(cluster: &Cluster, id: u32) -> u64 {
@@ -50,7 +57,11 @@ fn incarnation(cluster: &Cluster, id: u32) -> u64 {
 
 /// A client that connects over Unix sockets or TCP, and does not use the segments for writes.
 fn client(cluster: &Cluster, unix: bool) -> Client {
-    Client::with_options(Options { unix, ..Options::from_config(&cluster.config()) }).expect("a client")
+    Client::with_options(Options {
+        unix,
+        ..Options::from_config(&cluster.config())
+    })
+    .expect("a client")
 }
 
 fn segment(cluster: &Cluster, id: u32) -> PathBuf {
@@ -66,12 +77,22 @@ fn a_killed_server_restarts_with_all_its_data() {
         let ready = cluster.start_server_with_prefix(&[], id);
         assert!(ready.contains("taken over"), "{ready}");
         assert!(incarnation(&cluster, id) > before, "the incarnation grows");
-        assert!(whole(&cluster.client()) == noise, "bytes were lost with server {id}");
+        assert!(
+            whole(&cluster.client()) == noise,
+            "bytes were lost with server {id}"
+        );
     }
     (0..N).for_each(|id| cluster.kill_server(id));
     (0..N).for_each(|id| cluster.start_server(id));
-    assert!(whole(&cluster.client()) == noise, "bytes were lost with all servers");
-    let torn = cluster.client().statuses().into_iter().map(|status| status.expect("a status").counters.torn_blocks);
+    assert!(
+        whole(&cluster.client()) == noise,
+        "bytes were lost with all servers"
+    );
+    let torn = cluster
+        .client()
+        .statuses()
+        .into_iter()
+        .map(|status| status.expect("a status").counters.torn_blocks);
     assert_eq!(torn.sum::<u64>(), 0, "there were no writes");
 }
 
@@ -79,12 +100,18 @@ fn a_killed_server_restarts_with_all_its_data() {
 fn a_stopped_server_keeps_its_segment() {
     let (mut cluster, noise) = full_of_noise();
     (0..N).for_each(|id| cluster.stop_server(id));
-    assert!((0..N).all(|id| segment(&cluster, id).exists()), "SIGTERM leaves the memory");
+    assert!(
+        (0..N).all(|id| segment(&cluster, id).exists()),
+        "SIGTERM leaves the memory"
+    );
     for id in 0..N {
         let ready = cluster.start_server_with_prefix(&[], id);
         assert!(ready.contains("taken over"), "{ready}");
     }
-    assert!(whole(&cluster.client()) == noise, "bytes were lost by a clean stop");
+    assert!(
+        whole(&cluster.client()) == noise,
+        "bytes were lost by a clean stop"
+    );
 }
 
 #[test]
@@ -104,11 +131,17 @@ fn an_idle_client_continues_after_a_restart() {
             cluster.start_server(id);
         }
         // A client trusts a connection that it used a moment ago without checking its socket.
-        wait_until("the connections count as idle", || idle.elapsed() > Duration::from_millis(250));
+        wait_until("the connections count as idle", || {
+            idle.elapsed() > Duration::from_millis(250)
+        });
         for (at, client) in (0..).zip(&clients) {
             let addr = K * round + 16 * at;
-            client.write_at(addr, &noise[addr as usize..][..16]).expect("the first write after the restart");
-            client.fetch_add(addr, 0).expect("the first atomic after the restart");
+            client
+                .write_at(addr, &noise[addr as usize..][..16])
+                .expect("the first write after the restart");
+            client
+                .fetch_add(addr, 0)
+                .expect("the first atomic after the restart");
             assert!(whole(client) == noise, "the first read after the restart");
         }
     }
@@ -118,28 +151,58 @@ fn an_idle_client_continues_after_a_restart() {
 fn changes_on_a_dead_server_fail() {
     let (mut cluster, noise) = full_of_noise();
     let (used, unused) = (client(&cluster, false), client(&cluster, true));
-    assert!(whole(&used) == noise, "one client is connected when it happens");
+    assert!(
+        whole(&used) == noise,
+        "one client is connected when it happens"
+    );
     cluster.kill_server(1);
-    let short = Options { timeout: Duration::from_secs(1), ..Options::from_config(&cluster.config()) };
+    let short = Options {
+        timeout: Duration::from_secs(1),
+        ..Options::from_config(&cluster.config())
+    };
     let hasty = Client::with_options(short).expect("a client");
     for (what, client) in [("used", used), ("unused", unused), ("hasty", hasty)] {
         for (request, error) in changes(&client, K) {
             let expected = ["unavailable", "unknown", "timeout"];
-            assert!(expected.contains(&error.kind()), "{what} {request}: {error}");
-            assert!(error.to_string().contains("server 1"), "{what} {request}: {error}");
+            assert!(
+                expected.contains(&error.kind()),
+                "{what} {request}: {error}"
+            );
+            assert!(
+                error.to_string().contains("server 1"),
+                "{what} {request}: {error}"
+            );
         }
-        // The write spans a live server too. The client notices the dead one before it sends anything.
-        let error = client.write_at(K - 8, &[0xEE; 16]).expect_err("half of it leads to a dead server");
+        // The write spans a live server too. The client notices the dead one before it sends
+        // anything.
+        let error = client
+            .write_at(K - 8, &[0xEE; 16])
+            .expect_err("half of it leads to a dead server");
         assert_eq!(error.outcome(), Outcome::Fail, "{what}: {error}");
-        assert_eq!(client.read_vec(0, K).expect("the others serve on"), &noise[..K as usize]);
+        assert_eq!(
+            client.read_vec(0, K).expect("the others serve on"),
+            &noise[..K as usize]
+        );
     }
-    let started = ["write 65536 x", "read 65536 1", "fill 60000 70000 1", "add 65536 1", "status"];
+    let started = [
+        "write 65536 x",
+        "read 65536 1",
+        "fill 60000 70000 1",
+        "add 65536 1",
+        "status",
+    ];
     for line in started {
         let output = cluster.exits(69, &line.split_whitespace().collect::<Vec<_>>());
-        assert!(!output.stderr.is_empty() || line == "status", "mcomp {line} prints an error");
+        assert!(
+            !output.stderr.is_empty() || line == "status",
+            "mcomp {line} prints an error"
+        );
     }
     cluster.start_server(1);
-    assert!(whole(&cluster.client()) == noise, "a failed request has changed memory");
+    assert!(
+        whole(&cluster.client()) == noise,
+        "a failed request has changed memory"
+    );
 }
 
 /// The errors of requests that would change the block at `addr`, whose server is dead.
@@ -150,10 +213,18 @@ fn changes(client: &Client, addr: u64) -> Vec<(&'static str, Error)> {
     vec![
         ("add", client.fetch_add(addr, 1).expect_err("an add")),
         ("swap", client.swap(addr, 0xEE).expect_err("a swap")),
-        ("write", client.write_at(addr, &[0xEE]).expect_err("a write")),
+        (
+            "write",
+            client.write_at(addr, &[0xEE]).expect_err("a write"),
+        ),
         ("fill", client.fill(addr, BLOCK, 0xEE).expect_err("a fill")),
         ("copy", client.copy(addr, addr + 8, 8).expect_err("a copy")),
-        ("write_vectored", client.write_vectored(&[(addr, &[0xEE])]).expect_err("a vectored write")),
+        (
+            "write_vectored",
+            client
+                .write_vectored(&[(addr, &[0xEE])])
+                .expect_err("a vectored write"),
+        ),
         ("batch", of_batch),
     ]
 }
@@ -163,38 +234,74 @@ fn requests_to_a_frozen_server_time_out() {
     let (cluster, noise) = full_of_noise();
     let hasty = |unix| {
         let config = cluster.config();
-        let options =
-            Options { unix, segment: false, timeout: Duration::from_secs(1), ..Options::from_config(&config) };
+        let options = Options {
+            unix,
+            segment: false,
+            timeout: Duration::from_secs(1),
+            ..Options::from_config(&config)
+        };
         Client::with_options(options).expect("a client")
     };
     let clients = [hasty(true), hasty(false)];
     for client in &clients {
-        assert_eq!(client.fetch_add(K, 0).expect("it is connected"), word(&noise[K as usize..]));
+        assert_eq!(
+            client.fetch_add(K, 0).expect("it is connected"),
+            word(&noise[K as usize..])
+        );
     }
     let beside = cluster.client();
     beside.fetch_add(K, 0).expect("it is connected");
     cluster.freeze_server(1);
     for client in &clients {
-        let error = client.fetch_add(K, 1).expect_err("an add that reached a frozen server");
+        let error = client
+            .fetch_add(K, 1)
+            .expect_err("an add that reached a frozen server");
         assert_eq!((error.kind(), error.exit_code()), ("unknown", 2), "{error}");
-        let error = client.read_vec(K, 8).expect_err("a read of a frozen server");
-        assert_eq!((error.kind(), error.outcome()), ("timeout", Outcome::Fail), "{error}");
+        let error = client
+            .read_vec(K, 8)
+            .expect_err("a read of a frozen server");
+        assert_eq!(
+            (error.kind(), error.outcome()),
+            ("timeout", Outcome::Fail),
+            "{error}"
+        );
         assert!(client.read_vec(0, K).expect("the others serve on") == noise[..K as usize]);
     }
     let found = beside.read_vec(K, 8).expect("its segment is there");
-    assert!(found == noise[K as usize..][..8], "a reader of the segment does not need the server to be awake");
-    for line in ["read 65536 8 --timeout 300ms", "write 65536 x --timeout 300ms"] {
+    assert!(
+        found == noise[K as usize..][..8],
+        "a reader of the segment does not need the server to be awake"
+    );
+    for line in [
+        "read 65536 8 --timeout 300ms",
+        "write 65536 x --timeout 300ms",
+    ] {
         cluster.exits(124, &line.split_whitespace().collect::<Vec<_>>());
     }
     cluster.signal_server(1, Signal::CONT);
     // Both adds are in the sockets, and the server reads them some time after it wakes up.
-    let done = || cluster.client().fetch_add(K, 0).expect("it is awake").wrapping_sub(word(&noise[K as usize..]));
-    assert!(done() <= clients.len() as u64, "more adds were executed than requested");
+    let done = || {
+        cluster
+            .client()
+            .fetch_add(K, 0)
+            .expect("it is awake")
+            .wrapping_sub(word(&noise[K as usize..]))
+    };
+    assert!(
+        done() <= clients.len() as u64,
+        "more adds were executed than requested"
+    );
     for client in &clients {
         client.fetch_add(K, 0).expect("the clients go on");
     }
-    let rest = cluster.client().read_vec(K + 8, K - 8).expect("it is awake");
-    assert!(rest == noise[K as usize + 8..2 * K as usize], "only one word was changed");
+    let rest = cluster
+        .client()
+        .read_vec(K + 8, K - 8)
+        .expect("it is awake");
+    assert!(
+        rest == noise[K as usize + 8..2 * K as usize],
+        "only one word was changed"
+    );
 }
 
 fn word(bytes: &[u8]) -> u64 {
@@ -219,7 +326,10 @@ fn no_acknowledged_add_is_lost_when_a_server_is_killed() {
     let mut unknown = 0;
     for round in 0..rounds {
         let addr = round % (K / BLOCK) * BLOCK;
-        cluster.client().fill(addr, BLOCK, 0).expect("the counter is zero");
+        cluster
+            .client()
+            .fill(addr, BLOCK, 0)
+            .expect("the counter is zero");
         let tally = Tally::default();
         std::thread::scope(|scope| {
             let _stop = StopOnDrop(&tally.stop);
@@ -228,14 +338,25 @@ fn no_acknowledged_add_is_lost_when_a_server_is_killed() {
                 scope.spawn(move || add_until_stopped(client, addr, tally));
             }
             let enough = random.u64(20..400);
-            wait_until("the adders are at work", || tally.ok.load(Ordering::Relaxed) >= enough);
+            wait_until("the adders are at work", || {
+                tally.ok.load(Ordering::Relaxed) >= enough
+            });
             cluster.kill_server(0);
             cluster.start_server(0);
         });
-        let (ok, lost) = (tally.ok.load(Ordering::Relaxed), tally.unknown.load(Ordering::Relaxed));
+        let (ok, lost) = (
+            tally.ok.load(Ordering::Relaxed),
+            tally.unknown.load(Ordering::Relaxed),
+        );
         unknown += lost;
-        let found = cluster.client().fetch_add(addr, 0).expect("the counter is whole");
-        assert!((ok..=ok + lost).contains(&found), "{ok} done, {lost} unknown, {found} there");
+        let found = cluster
+            .client()
+            .fetch_add(addr, 0)
+            .expect("the counter is whole");
+        assert!(
+            (ok..=ok + lost).contains(&found),
+            "{ok} done, {lost} unknown, {found} there"
+        );
     }
     eprintln!("{rounds} kills, {unknown} adds of unknown outcome");
 }
@@ -244,7 +365,9 @@ fn add_until_stopped(client: &Client, addr: u64, tally: &Tally) {
     while !tally.stop.load(Ordering::Relaxed) {
         match client.fetch_add(addr, 1) {
             Ok(_) => tally.ok.fetch_add(1, Ordering::Relaxed),
-            Err(error) if error.outcome() == Outcome::Unknown => tally.unknown.fetch_add(1, Ordering::Relaxed),
+            Err(error) if error.outcome() == Outcome::Unknown => {
+                tally.unknown.fetch_add(1, Ordering::Relaxed)
+            }
             Err(_) => 0,
         };
     }
@@ -275,14 +398,17 @@ fn no_block_is_torn_when_a_server_is_killed_under_writes() {
                 scope.spawn(move || write_until_stopped(client, writer, progress, stop));
             }
             let enough = random.u64(1..200);
-            let is_enough = |progress: &WriteProgress| progress.done.load(Ordering::Relaxed) >= enough;
+            let is_enough =
+                |progress: &WriteProgress| progress.done.load(Ordering::Relaxed) >= enough;
             wait_until("the writers are at work", || progress.iter().any(is_enough));
             cluster.kill_server(0);
             // A write that was not sent yet is retried, and the next server may execute it.
             drop(stopping);
             cluster.start_server(0);
         });
-        (0..).zip(&progress).for_each(|(writer, progress)| check_written(&cluster, writer, progress));
+        (0..)
+            .zip(&progress)
+            .for_each(|(writer, progress)| check_written(&cluster, writer, progress));
         let status = cluster.client().status(0).expect("a status");
         assert_eq!(status.counters.torn_blocks, 0, "round {round}");
     }
@@ -305,11 +431,23 @@ fn write_until_stopped(client: &Client, writer: u64, progress: &WriteProgress, s
 
 /// Each block contains the last acknowledged write or the last tried one, whole.
 fn check_written(cluster: &Cluster, writer: u64, progress: &WriteProgress) {
-    let (done, tried) = (progress.done.load(Ordering::Relaxed), progress.tried.load(Ordering::Relaxed));
-    let bytes = cluster.client().read_vec(4 * writer * BLOCK, 4 * BLOCK).expect("whole blocks");
+    let (done, tried) = (
+        progress.done.load(Ordering::Relaxed),
+        progress.tried.load(Ordering::Relaxed),
+    );
+    let bytes = cluster
+        .client()
+        .read_vec(4 * writer * BLOCK, 4 * BLOCK)
+        .expect("whole blocks");
     for (block, bytes) in bytes.chunks(BLOCK as usize).enumerate() {
-        let held = [done, tried].iter().any(|count| bytes.chunks(8).all(|word| word == count.to_le_bytes()));
+        let held = [done, tried]
+            .iter()
+            .any(|count| bytes.chunks(8).all(|word| word == count.to_le_bytes()));
         let found: Vec<&[u8]> = vec![&bytes[..8], &bytes[bytes.len() - 8..]];
-        assert!(held, "block {block} of writer {writer}: {done} done, {tried} tried, first and last word {found:?}");
+        assert!(
+            held,
+            "block {block} of writer {writer}: {done} done, {tried} tried, first and last word \
+             {found:?}"
+        );
     }
 }

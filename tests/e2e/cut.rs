@@ -1,9 +1,11 @@
-//! Cuts are consistent: a snapshot that contains an operation also contains all operations before it.
+//! Cuts are consistent: a snapshot that contains an operation also contains all operations before
+//! it.
 //!
-//! Each writer owns a ring of blocks on one server. It fills block after block with its own count and with the counts
-//! of the others that it knows, from their acknowledged writes or from their memory. A snapshot is wrong if a block
-//! contains a count that its owner's ring lacks, or if a ring lacks a write before its newest one. Meanwhile snapshot
-//! processes are killed and frozen at random, and the writers must continue.
+//! Each writer owns a ring of blocks on one server. It fills block after block with its own count
+//! and with the counts of the others that it knows, from their acknowledged writes or from their
+//! memory. A snapshot is wrong if a block contains a count that its owner's ring lacks, or if a
+//! ring lacks a write before its newest one. Meanwhile snapshot processes are killed and frozen at
+//! random, and the writers must continue.
 
 use std::path::Path;
 use std::process::Command;
@@ -36,7 +38,10 @@ struct Writers {
 
 impl Writers {
     fn written(&self) -> u64 {
-        self.acknowledged.iter().map(|count| count.load(Ordering::SeqCst)).sum()
+        self.acknowledged
+            .iter()
+            .map(|count| count.load(Ordering::SeqCst))
+            .sum()
     }
 
     /// Waits for this number of further writes.
@@ -62,18 +67,25 @@ fn run_writer(client: &Client, remote: &Client, me: usize, writers: &Writers) {
             fields[1 + other] = match count % 3 {
                 // From the other thread, after its write was acknowledged.
                 0 => writers.acknowledged[other].load(Ordering::SeqCst),
-                // From the memory, through the server or the segment. This includes writes that were not acknowledged
-                // yet.
+                // From the memory, through the server or the segment. This includes writes that
+                // were not acknowledged yet.
                 1 => newest_count(remote, other),
                 _ => newest_count(client, other),
             };
         }
         let bytes = fields.map(u64::to_le_bytes).concat();
-        block.chunks_exact_mut(bytes.len()).for_each(|chunk| chunk.copy_from_slice(&bytes));
-        client.write_at(address(me, count % RING), &block).expect("the ring is written");
-        client.write_at(address(me, RING), &count.to_le_bytes()).expect("the head is written");
+        block
+            .chunks_exact_mut(bytes.len())
+            .for_each(|chunk| chunk.copy_from_slice(&bytes));
+        client
+            .write_at(address(me, count % RING), &block)
+            .expect("the ring is written");
+        client
+            .write_at(address(me, RING), &count.to_le_bytes())
+            .expect("the head is written");
         writers.acknowledged[me].store(count, Ordering::SeqCst);
-        // Without a pause, writers use most of both cores, and no more of their writes happen during a cut.
+        // Without a pause, writers use most of both cores, and no more of their writes happen
+        // during a cut.
         std::thread::sleep(WRITE_PAUSE);
     }
 }
@@ -81,10 +93,16 @@ fn run_writer(client: &Client, remote: &Client, me: usize, writers: &Writers) {
 /// The newest count in the ring of a writer.
 fn newest_count(client: &Client, of: usize) -> u64 {
     let mut counts = [[0; 8]; RING as usize];
-    let mut ranges: Vec<(u64, &mut [u8])> =
-        (0..).zip(&mut counts).map(|(block, count)| (address(of, block), &mut count[..])).collect();
+    let mut ranges: Vec<(u64, &mut [u8])> = (0..)
+        .zip(&mut counts)
+        .map(|(block, count)| (address(of, block), &mut count[..]))
+        .collect();
     client.read_vectored(&mut ranges).expect("the ring is read");
-    counts.into_iter().map(u64::from_le_bytes).max().expect("a ring has blocks")
+    counts
+        .into_iter()
+        .map(u64::from_le_bytes)
+        .max()
+        .expect("a ring has blocks")
 }
 
 fn image(path: &Path) -> Vec<u8> {
@@ -120,9 +138,13 @@ fn violation(image: &[u8]) -> Option<String> {
         for block in 0..RING {
             let found = word(address(server, block) as usize);
             // The last count up to the newest that belongs in this block.
-            let wanted = (0..RING).filter_map(|back| max.checked_sub(back)).find(|count| count % RING == block);
+            let wanted = (0..RING)
+                .filter_map(|back| max.checked_sub(back))
+                .find(|count| count % RING == block);
             if found != wanted.unwrap_or(0) {
-                return Some(format!("server {server} has {found} in block {block} and {max} in another"));
+                return Some(format!(
+                    "server {server} has {found} in block {block} and {max} in another"
+                ));
             }
         }
         let head = word(address(server, RING) as usize);
@@ -130,13 +152,19 @@ fn violation(image: &[u8]) -> Option<String> {
             return Some(format!("server {server} has head {head} and ring {max}"));
         }
         if seen[server] > max {
-            return Some(format!("a writer knows count {} of server {server}, which has {max}", seen[server]));
+            return Some(format!(
+                "a writer knows count {} of server {server}, which has {max}",
+                seen[server]
+            ));
         }
     }
     None
 }
 
-fn create(config: &Config, incremental: bool) -> Result<SnapshotCreated, mcomp_snapshot::SnapshotError> {
+fn create(
+    config: &Config,
+    incremental: bool,
+) -> Result<SnapshotCreated, mcomp_snapshot::SnapshotError> {
     mcomp_snapshot::create(config, incremental, &mut |_| {})
 }
 
@@ -155,7 +183,11 @@ fn during_writes<T>(cluster: &mut Cluster, body: impl FnOnce(&mut Cluster, &Writ
 }
 
 /// Counts consistent and failed snapshots, and panics for an inconsistent one.
-fn check_snapshot(created: Result<SnapshotCreated, mcomp_snapshot::SnapshotError>, exact: &mut u64, failed: &mut u64) {
+fn check_snapshot(
+    created: Result<SnapshotCreated, mcomp_snapshot::SnapshotError>,
+    exact: &mut u64,
+    failed: &mut u64,
+) {
     match created {
         Ok(created) => {
             let wrong = violation(&image(Path::new(&created.path)));
@@ -167,16 +199,25 @@ fn check_snapshot(created: Result<SnapshotCreated, mcomp_snapshot::SnapshotError
         }
         Err(error) => {
             *failed += 1;
-            assert!(*failed <= 100 + *exact, "most snapshots fail, lastly: {error}");
+            assert!(
+                *failed <= 100 + *exact,
+                "most snapshots fail, lastly: {error}"
+            );
         }
     }
 }
 
 /// Removes all snapshots on which the newest one does not build.
 fn remove_old_snapshots(newest: &Path) {
-    let cluster = Chain::open(newest).expect("a snapshot").meta().cluster.clone();
+    let cluster = Chain::open(newest)
+        .expect("a snapshot")
+        .meta()
+        .cluster
+        .clone();
     let folder = Folder::open(newest.parent().expect("it is in a folder")).expect("the folder");
-    folder.prune_verified(&cluster, 1, PruneScope::All, None, &mut |_, _| {}).expect("old files can be removed");
+    folder
+        .prune_verified(&cluster, 1, PruneScope::All, None, &mut |_, _| {})
+        .expect("old files can be removed");
 }
 
 fn setup() -> Setup {
@@ -205,12 +246,16 @@ fn cuts_are_consistent_while_snapshot_processes_fail() {
     eprintln!("{exact} exact cuts, {failed} snapshots given up");
 }
 
-/// One replica is down at a time and gets the missed writes after its restart. Snapshot processes are killed at random.
+/// One replica is down at a time and gets the missed writes after its restart. Snapshot processes
+/// are killed at random.
 #[test]
 fn cuts_are_consistent_while_a_replica_is_down() {
     let cuts = scaled(150);
     let mut random = fastrand::Rng::with_seed(seed());
-    let mut cluster = setup().replicated(3).env("MCOMP_STRETCH_SWITCH_US", "200").start();
+    let mut cluster = setup()
+        .replicated(3)
+        .env("MCOMP_STRETCH_SWITCH_US", "200")
+        .start();
     cluster.wait_until_serving();
     let config = cluster.config();
     let (exact, failed) = during_writes(&mut cluster, |cluster, writers| {
@@ -218,8 +263,8 @@ fn cuts_are_consistent_while_a_replica_is_down() {
         while exact < cuts {
             match (random.u32(..12), down) {
                 (0, None) => {
-                    // The master's snapshot process finds out which servers are down; its own server may be one of
-                    // them.
+                    // The master's snapshot process finds out which servers are down; its own
+                    // server may be one of them.
                     let victim = random.u32(..SERVERS as u32);
                     cluster.kill_server(victim);
                     down = Some(victim);
@@ -250,14 +295,21 @@ fn a_replicated_cut_without_a_hold_is_detected() {
 /// A server that was down lacks writes until its copy is brought up to date.
 #[test]
 fn a_snapshot_of_a_stale_replica_is_detected() {
-    let mut cluster = setup().replicated(3).env("MCOMP_MUTANT", "unsettled").start();
+    let mut cluster = setup()
+        .replicated(3)
+        .env("MCOMP_MUTANT", "unsettled")
+        .start();
     let (client, config, mut count) = (cluster.client(), cluster.config(), 0);
     wait_until("a snapshot lacks an acknowledged write", || {
         count += 1;
         cluster.kill_server(1);
         client.fill(K, K, count).expect("two of three replicas");
         cluster.start_server(1);
-        let is_stale = |memory: &[u8]| memory[K as usize..][..K as usize].iter().any(|byte| *byte != count);
+        let is_stale = |memory: &[u8]| {
+            memory[K as usize..][..K as usize]
+                .iter()
+                .any(|byte| *byte != count)
+        };
         create(&config, false).is_ok_and(|created| is_stale(&image(Path::new(&created.path))))
     });
 }
@@ -281,8 +333,8 @@ fn create_with_a_kill(
     })
 }
 
-/// Freezes a snapshot process during a snapshot, until each writer has many more acknowledged writes, so none of them
-/// waits for it.
+/// Freezes a snapshot process during a snapshot, until each writer has many more acknowledged
+/// writes, so none of them waits for it.
 fn create_with_a_freeze(
     cluster: &Cluster,
     config: &Config,
@@ -313,7 +365,10 @@ fn check_detection(mutant: &str) {
 
 /// The same with another cluster.
 fn check_detection_in(setup: Setup, mutant: &str) {
-    let mut cluster = setup.env("MCOMP_MUTANT", mutant).env("MCOMP_STRETCH_SWITCH_US", "2000").start();
+    let mut cluster = setup
+        .env("MCOMP_MUTANT", mutant)
+        .env("MCOMP_STRETCH_SWITCH_US", "2000")
+        .start();
     cluster.wait_until_serving();
     let config = cluster.config();
     let found = during_writes(&mut cluster, |_, _| {
@@ -331,16 +386,24 @@ fn check_detection_in(setup: Setup, mutant: &str) {
 /// The machine of the master dies, and comes back.
 #[test]
 fn another_process_makes_snapshots_without_the_master() {
-    let mut cluster = Setup::new(3, "64KiB").replicated(3).with("[snapshot]\nevery = \"200ms\"").start();
+    let mut cluster = Setup::new(3, "64KiB")
+        .replicated(3)
+        .with("[snapshot]\nevery = \"200ms\"")
+        .start();
     cluster.wait_until_serving();
-    let made = |cluster: &Cluster, id| snapshotter_status(&cluster.config(), id).map_or(0, |status| status.ok);
+    let made = |cluster: &Cluster, id| {
+        snapshotter_status(&cluster.config(), id).map_or(0, |status| status.ok)
+    };
     wait_until("the master makes snapshots", || made(&cluster, 0) > 0);
     cluster.kill_snapshotter(0);
     cluster.kill_server(0);
     let before = made(&cluster, 1);
     wait_until("the next process continues", || made(&cluster, 1) > before);
     let created = create(&cluster.config(), false).expect("a snapshot without the master");
-    Chain::open(created.path).expect("it is complete").verify(&mut |_, _| {}).expect("it is valid");
+    Chain::open(created.path)
+        .expect("it is complete")
+        .verify(&mut |_, _| {})
+        .expect("it is valid");
     cluster.start_server(0);
     cluster.start_snapshotter(0);
     wait_until("the master is back", || made(&cluster, 0) > 0);
@@ -349,13 +412,21 @@ fn another_process_makes_snapshots_without_the_master() {
 /// Without replicas, the next process fails while the master's machine is away.
 #[test]
 fn the_errors_of_a_substitute_end_with_the_return_of_the_master() {
-    let mut cluster = Setup::new(2, "64KiB").with("[snapshot]\nevery = \"200ms\"").start();
-    let has_error =
-        |cluster: &Cluster| !snapshotter_status(&cluster.config(), 1).expect("a status").last_error.is_empty();
+    let mut cluster = Setup::new(2, "64KiB")
+        .with("[snapshot]\nevery = \"200ms\"")
+        .start();
+    let has_error = |cluster: &Cluster| {
+        !snapshotter_status(&cluster.config(), 1)
+            .expect("a status")
+            .last_error
+            .is_empty()
+    };
     cluster.kill_snapshotter(0);
     wait_until("the next process has failed", || has_error(&cluster));
     cluster.start_snapshotter(0);
-    wait_until("all is well", || !has_error(&cluster) && cluster.run(&["health"]).status.success());
+    wait_until("all is well", || {
+        !has_error(&cluster) && cluster.run(&["health"]).status.success()
+    });
 }
 
 #[test]
@@ -378,8 +449,14 @@ fn segment_reads_that_ignore_the_hold_are_detected() {
     }
     let this = std::env::current_exe().expect("the path of the test");
     let name = "cut::segment_reads_that_ignore_the_hold_are_detected";
-    let ran = Command::new(this).args(["--exact", name, "--nocapture"]).env(MUTANT, "held-read").output();
+    let ran = Command::new(this)
+        .args(["--exact", name, "--nocapture"])
+        .env(MUTANT, "held-read")
+        .output();
     let ran = ran.expect("the test runs again");
     let stderr = String::from_utf8_lossy(&ran.stderr);
-    assert!(ran.status.success() && stderr.contains("a writer knows count"), "{ran:?}");
+    assert!(
+        ran.status.success() && stderr.contains("a writer knows count"),
+        "{ran:?}"
+    );
 }

@@ -1,13 +1,14 @@
-//! Disk faults during snapshots: one fault before the n-th disk access of the master, for every n until a snapshot
-//! completes without meeting it.
+//! Disk faults during snapshots: one fault before the n-th disk access of the master, for every n
+//! until a snapshot completes without meeting it.
 //!
-//! The fault kills the snapshot process, makes the call fail with EIO or ENOSPC, or shortens a write. In every case:
+//! The fault kills the snapshot process, makes the call fail with EIO or ENOSPC, or shortens a
+//! write. In every case:
 //! - Each file with the name of a snapshot is complete, and contains the memory as of its cut.
 //! - The command reports what happened, and no server remains in a cut.
 //! - The next snapshot succeeds, and removes unfinished files.
 //!
-//! Needs a binary with the feature `faults`, which the one under test has. Leaves out data that a disk loses in a power
-//! failure.
+//! Needs a binary with the feature `faults`, which the one under test has. Leaves out data that a
+//! disk loses in a power failure.
 
 mod commands;
 mod folder;
@@ -42,12 +43,18 @@ const NEEDED: &[&str] = &["mkdir", "write", "rename"];
 /// Kinds of calls that remove old files. After a fault, a file may remain until the next snapshot.
 const REMOVING: &[&str] = &["open", "list", "lock", "unlink"];
 
-/// Tests a fault at every call of a snapshot that begins in this state. Returns how many calls of each kind there were.
-fn test_every_fault(cluster: &mut FaultyCluster, state: FolderState) -> BTreeMap<&'static str, u32> {
+/// Tests a fault at every call of a snapshot that begins in this state. Returns how many calls of
+/// each kind there were.
+fn test_every_fault(
+    cluster: &mut FaultyCluster,
+    state: FolderState,
+) -> BTreeMap<&'static str, u32> {
     let mut hits = BTreeMap::new();
     for &(kind, effects) in FAULTS {
         for &effect in effects {
-            let nth = (1..).find(|&nth| !test_fault(cluster, state, kind, nth, effect)).expect("it ends");
+            let nth = (1..)
+                .find(|&nth| !test_fault(cluster, state, kind, nth, effect))
+                .expect("it ends");
             assert!(nth < MAX_CALLS, "a fault at every {kind} is always met");
             *hits.entry(kind).or_insert(0) += nth - 1;
         }
@@ -56,8 +63,15 @@ fn test_every_fault(cluster: &mut FaultyCluster, state: FolderState) -> BTreeMap
     hits
 }
 
-/// Takes a snapshot with one fault, and one without. Returns false if the snapshot did not meet the fault.
-fn test_fault(cluster: &mut FaultyCluster, state: FolderState, kind: &str, nth: u32, effect: &str) -> bool {
+/// Takes a snapshot with one fault, and one without. Returns false if the snapshot did not meet the
+/// fault.
+fn test_fault(
+    cluster: &mut FaultyCluster,
+    state: FolderState,
+    kind: &str,
+    nth: u32,
+    effect: &str,
+) -> bool {
     let fault = format!("{kind}:{nth}:{effect}");
     let before = cluster.begin(state, &fault);
     let output = cluster.create(state);
@@ -68,7 +82,8 @@ fn test_fault(cluster: &mut FaultyCluster, state: FolderState, kind: &str, nth: 
         "kill" => check_killed(cluster, &output, &fault),
         "short" => check_created(cluster, &output, &fault),
         _ if output.status.success() => {
-            let excused = !NEEDED.contains(&kind) && (kind != "sync" || log.contains("could not be removed"));
+            let excused =
+                !NEEDED.contains(&kind) && (kind != "sync" || log.contains("could not be removed"));
             assert!(excused, "{fault}: a snapshot in spite of it: {output:?}");
             check_created(cluster, &output, &fault);
         }
@@ -79,7 +94,10 @@ fn test_fault(cluster: &mut FaultyCluster, state: FolderState, kind: &str, nth: 
     }
     let leftovers = cluster.leftovers();
     let excused = was_met && (effect == "kill" || REMOVING.contains(&kind));
-    assert!(leftovers.is_empty() || excused, "{fault}: {leftovers:?} were left");
+    assert!(
+        leftovers.is_empty() || excused,
+        "{fault}: {leftovers:?} were left"
+    );
     cluster.check(&fault);
     // The next snapshot would meet a fault that is still pending.
     check_recovery(cluster, state, &fault, !was_met || effect == "kill");
@@ -91,37 +109,74 @@ fn check_created(cluster: &FaultyCluster, output: &Output, fault: &str) {
     assert_eq!(output.status.code(), Some(0), "{fault}: {output:?}");
     let path = String::from_utf8_lossy(&output.stdout);
     let newest = cluster.names().pop().expect("a snapshot");
-    assert_eq!(path.trim(), cluster.folder().join(newest).to_str().expect("a plain path"), "{fault}");
+    assert_eq!(
+        path.trim(),
+        cluster
+            .folder()
+            .join(newest)
+            .to_str()
+            .expect("a plain path"),
+        "{fault}"
+    );
 }
 
 fn check_killed(cluster: &FaultyCluster, output: &Output, fault: &str) {
     let message = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(69), "{fault}: {output:?}");
-    assert!(message.contains(&format!("snapshot process 0 ({})", cluster.master())), "{fault}: {message}");
-    assert!(output.stdout.is_empty(), "{fault}: a path is promised: {output:?}");
+    assert!(
+        message.contains(&format!("snapshot process 0 ({})", cluster.master())),
+        "{fault}: {message}"
+    );
+    assert!(
+        output.stdout.is_empty(),
+        "{fault}: a path is promised: {output:?}"
+    );
 }
 
 fn check_failed(cluster: &FaultyCluster, output: &Output, fault: &str, effect: &str) {
     let message = String::from_utf8_lossy(&output.stderr);
-    let reason = if effect == "eio" { "Input/output error" } else { "No space left on device" };
+    let reason = if effect == "eio" {
+        "Input/output error"
+    } else {
+        "No space left on device"
+    };
     // The path in the error may be that of the parent folder, when the snapshot folder is created.
     let above = cluster.folder().parent().expect("it has one").to_owned();
     assert_eq!(output.status.code(), Some(74), "{fault}: {output:?}");
-    assert!(message.contains("cannot ") && message.contains(reason), "{fault}: {message}");
-    assert!(message.contains(above.to_str().expect("a plain path")), "{fault}: {message}");
-    assert!(output.stdout.is_empty(), "{fault}: a path is promised: {output:?}");
+    assert!(
+        message.contains("cannot ") && message.contains(reason),
+        "{fault}: {message}"
+    );
+    assert!(
+        message.contains(above.to_str().expect("a plain path")),
+        "{fault}: {message}"
+    );
+    assert!(
+        output.stdout.is_empty(),
+        "{fault}: a path is promised: {output:?}"
+    );
 }
 
-/// Checks that the next snapshot succeeds and removes unfinished files. `restart` replaces the snapshot process first.
+/// Checks that the next snapshot succeeds and removes unfinished files. `restart` replaces the
+/// snapshot process first.
 fn check_recovery(cluster: &mut FaultyCluster, state: FolderState, fault: &str, restart: bool) {
     if restart {
         cluster.restart();
     }
     cluster.change();
     let created = create(&cluster.config(), state == FolderState::Chain, &mut |_| {});
-    let created = created.unwrap_or_else(|error| panic!("{fault}: the next snapshot fails: {error}"));
-    assert_eq!(cluster.names().last(), Some(&created.name), "{fault}: it is not the newest");
-    assert!(cluster.leftovers().is_empty(), "{fault}: {:?} are still there", cluster.leftovers());
+    let created =
+        created.unwrap_or_else(|error| panic!("{fault}: the next snapshot fails: {error}"));
+    assert_eq!(
+        cluster.names().last(),
+        Some(&created.name),
+        "{fault}: it is not the newest"
+    );
+    assert!(
+        cluster.leftovers().is_empty(),
+        "{fault}: {:?} are still there",
+        cluster.leftovers()
+    );
     cluster.check(fault);
     cluster.stop();
 }
@@ -129,7 +184,11 @@ fn check_recovery(cluster: &mut FaultyCluster, state: FolderState, fault: &str, 
 /// Checks that all kinds of faults were met except `unused`.
 fn check_met(hits: &BTreeMap<&str, u32>, unused: &[&str]) {
     for (kind, count) in hits {
-        assert_eq!(*count == 0, unused.contains(kind), "{count} faults at {kind}: {hits:?}");
+        assert_eq!(
+            *count == 0,
+            unused.contains(kind),
+            "{count} faults at {kind}: {hits:?}"
+        );
     }
 }
 
@@ -164,12 +223,22 @@ fn files_are_synced_before_the_rename_and_folders_after() {
     cluster.begin_traced(FolderState::Full);
     check_created(&cluster, &cluster.create(FolderState::Full), "no fault");
     let log = cluster.log();
-    let calls = log.lines().filter_map(|line| line.split_once("disk call=")).map(|(_, call)| call);
-    let mut changes: Vec<&str> = calls.filter(|call| ["Write", "Sync", "Rename", "Unlink"].contains(call)).collect();
+    let calls = log
+        .lines()
+        .filter_map(|line| line.split_once("disk call="))
+        .map(|(_, call)| call);
+    let mut changes: Vec<&str> = calls
+        .filter(|call| ["Write", "Sync", "Rename", "Unlink"].contains(call))
+        .collect();
     // The file is written in several steps.
     changes.dedup_by(|call, before| *call == "Write" && *before == "Write");
     // First an unfinished file is removed, at the end those that are too old.
-    assert_eq!(changes, ["Unlink", "Write", "Sync", "Rename", "Sync", "Unlink", "Unlink", "Sync"]);
+    assert_eq!(
+        changes,
+        [
+            "Unlink", "Write", "Sync", "Rename", "Sync", "Unlink", "Unlink", "Sync"
+        ]
+    );
     cluster.stop();
 }
 
@@ -183,7 +252,11 @@ fn a_snapshot_survives_two_faults() {
         let state = [FolderState::Full, FolderState::Chain][random.usize(..2)];
         let mut one = |kinds: &[(&str, &[&str])]| {
             let (kind, effects) = kinds[random.usize(..kinds.len())];
-            format!("{kind}:{}:{}", random.u32(1..6), effects[random.usize(..effects.len())])
+            format!(
+                "{kind}:{}:{}",
+                random.u32(1..6),
+                effects[random.usize(..effects.len())]
+            )
         };
         let fault = format!("{},{}", one(FAULTS), one(FAULTS));
         cluster.begin(state, &fault);
@@ -205,7 +278,11 @@ fn only_the_master_uses_its_disk() {
     let mut cluster = FaultyCluster::start();
     cluster.start_other("any:1:kill");
     cluster.begin(FolderState::Full, "any:1000000:kill");
-    check_created(&cluster, &cluster.create(FolderState::Full), "any:1:kill at another process");
+    check_created(
+        &cluster,
+        &cluster.create(FolderState::Full),
+        "any:1:kill at another process",
+    );
     cluster.check("any:1:kill at another process");
     cluster.stop();
     cluster.stop_other();

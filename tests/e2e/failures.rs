@@ -1,5 +1,6 @@
-//! The failures of servers in docs/operations.md, in real clusters. The data of the web page must show each of them. The
-//! metrics of all processes then go to promtool, where they must fire the alert of the failure and no other.
+//! The failures of servers in docs/operations.md, in real clusters. The data of the web page must
+//! show each of them. The metrics of all processes then go to promtool, where they must fire the
+//! alert of the failure and no other.
 //!
 //! With `--nocapture`, each test prints the time until its failure was shown.
 
@@ -56,37 +57,61 @@ fn wait_for_live(gateway: &Gateway, is_there: impl Fn(&Value) -> bool) {
 fn shows(gateway: &Gateway, health: &str, state: &str, words: &str) {
     let began = Instant::now();
     wait_for_live(gateway, |live| {
-        let has_state = live["servers"][0]["state"].as_str().expect("a state").starts_with(state);
+        let has_state = live["servers"][0]["state"]
+            .as_str()
+            .expect("a state")
+            .starts_with(state);
         live["health"] == health && has_state && live["problems"].to_string().contains(words)
     });
     eprintln!("shown after {:.1?}: {words}", began.elapsed());
 }
 
-/// Waits until exactly these alerts would fire, once each, if the metrics kept their values for five minutes.
+/// Waits until exactly these alerts would fire, once each, if the metrics kept their values for
+/// five minutes.
 fn fires(cluster: &Cluster, alerts: &[&str]) {
     if !is_installed_or_skip() {
         return;
     }
-    let expected: Vec<Value> =
-        alerts.iter().map(|name| json!({"labels": format!("{{alertname={name:?}}}"), "value": 1})).collect();
+    let expected: Vec<Value> = alerts
+        .iter()
+        .map(|name| json!({"labels": format!("{{alertname={name:?}}}"), "value": 1}))
+        .collect();
     let firing = "count by (alertname) (ALERTS{alertstate='firing'})";
     let check = json!({"expr": firing, "eval_time": "5m", "exp_samples": expected});
-    let (rules, file) = (deployed("prometheus/alerts.yml"), cluster.dir.path().join("alerts.test.yml"));
+    let (rules, file) = (
+        deployed("prometheus/alerts.yml"),
+        cluster.dir.path().join("alerts.test.yml"),
+    );
     let text = fs::read_to_string(&rules).expect("the rules");
     let mut tested = Vec::new();
     wait_at_most(4 * TIMEOUT, "the alerts fire", || {
-        let targets = (0..cluster.n)
-            .flat_map(|id| [("mcomp", http(cluster, id)), ("mcomp-snapshotter", snapshot_http(cluster, id))]);
-        let series: Vec<Value> = targets.flat_map(|(job, address)| scrape(job, &address, &text)).collect();
+        let targets = (0..cluster.n).flat_map(|id| {
+            [
+                ("mcomp", http(cluster, id)),
+                ("mcomp-snapshotter", snapshot_http(cluster, id)),
+            ]
+        });
+        let series: Vec<Value> = targets
+            .flat_map(|(job, address)| scrape(job, &address, &text))
+            .collect();
         if series == tested {
             std::thread::sleep(SCRAPE_INTERVAL);
             return false;
         }
         let test = json!({"interval": "1m", "input_series": series, "promql_expr_test": [check]});
-        fs::write(&file, json!({"rule_files": [rules], "tests": [test]}).to_string()).expect("a file");
+        fs::write(
+            &file,
+            json!({"rule_files": [rules], "tests": [test]}).to_string(),
+        )
+        .expect("a file");
         tested = series;
-        let Err(output) = promtool("test rules", &file) else { return true };
-        assert!(output.contains("got:"), "promtool rejects its input: {output}");
+        let Err(output) = promtool("test rules", &file) else {
+            return true;
+        };
+        assert!(
+            output.contains("got:"),
+            "promtool rejects its input: {output}"
+        );
         eprintln!("{output}");
         false
     });
@@ -102,16 +127,26 @@ fn scrape(job: &str, address: &str, rules: &str) -> Vec<Value> {
         stream.read_to_string(&mut response)
     };
     let up = u8::from(get().is_ok());
-    let own = format!("up {up}\nscrape_duration_seconds {}", began.elapsed().as_secs());
+    let own = format!(
+        "up {up}\nscrape_duration_seconds {}",
+        began.elapsed().as_secs()
+    );
     let series = |line: &str| {
         let (series, value) = line.rsplit_once(' ').expect("a value");
         let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
         // Prometheus renames a label that the target has too.
         let labels = labels.replace("cluster=", "exported_cluster=");
         let series = format!("{name}{{cluster='test',job='{job}',instance='{address}',{labels}");
-        rules.contains(name).then(|| json!({"series": series, "values": format!("{value}x5")}))
+        rules
+            .contains(name)
+            .then(|| json!({"series": series, "values": format!("{value}x5")}))
     };
-    response.lines().filter(|line| line.starts_with("mcomp_")).chain(own.lines()).filter_map(series).collect()
+    response
+        .lines()
+        .filter(|line| line.starts_with("mcomp_"))
+        .chain(own.lines())
+        .filter_map(series)
+        .collect()
 }
 
 fn lose_memory(cluster: &mut Cluster, id: u32) {
@@ -124,7 +159,12 @@ fn cut_off_from_its_peers() {
     let (cluster, gateway) = healthy(replicated().breakable());
     fires(&cluster, &[]);
     cluster.network().split(&[&[0], &[1, 2]], Rule::Refuse);
-    shows(&gateway, "DEGRADED", "no leader", "no leader that this server can reach");
+    shows(
+        &gateway,
+        "DEGRADED",
+        "no leader",
+        "no leader that this server can reach",
+    );
     fires(&cluster, &["McompCutOff"]);
     cluster.network().heal();
     fires(&cluster, &[]);
@@ -136,19 +176,36 @@ fn expired_certificate() {
     let cluster = with_http(Setup::new(1, "64KiB").with(crate::tls::SECURITY));
     crate::tls::issue_expired(&cluster);
     let (cluster, gateway) = start_all(cluster);
-    shows(&gateway, "DEGRADED", "bad certificate", "the certificate of this server expired");
+    shows(
+        &gateway,
+        "DEGRADED",
+        "bad certificate",
+        "the certificate of this server expired",
+    );
     fires(&cluster, &["McompCertificateExpired"]);
     let (_, _, metrics) = crate::metrics::request(&http(&cluster, 0), "GET", "/metrics");
-    assert!(metrics.contains("\nmcomp_certificate_expiry_time_seconds 1577836800\n"), "{metrics}");
+    assert!(
+        metrics.contains("\nmcomp_certificate_expiry_time_seconds 1577836800\n"),
+        "{metrics}"
+    );
 }
 
 #[test]
 fn other_secret() {
     let (mut cluster, gateway) = healthy(replicated().secret(&Keyring::random().expect("keys")));
     let other = cluster.dir.path().join("other.secret");
-    Keyring::random().expect("keys").store(&other, "", true).expect("a file");
+    Keyring::random()
+        .expect("keys")
+        .store(&other, "", true)
+        .expect("a file");
     cluster.kill_server(0);
-    cluster.start_server_with_prefix(&["env", &format!("MCOMP_SECURITY_SECRET_FILE={}", other.display())], 0);
+    cluster.start_server_with_prefix(
+        &[
+            "env",
+            &format!("MCOMP_SECURITY_SECRET_FILE={}", other.display()),
+        ],
+        0,
+    );
     shows(&gateway, "DEGRADED", "denied", "secret");
     fires(&cluster, &["McompOtherSecret"]);
 }
@@ -159,7 +216,12 @@ fn full_metadata_disk() {
     limit_file_size(cluster.server_pid(0), Some(0));
     // Only the attempt matters: it adds an entry to the log.
     let _ = cluster.client().session();
-    shows(&gateway, "DEGRADED", "serving without log", "cannot be written");
+    shows(
+        &gateway,
+        "DEGRADED",
+        "serving without log",
+        "cannot be written",
+    );
     fires(&cluster, &["McompMetadataDiskFull"]);
 }
 
@@ -180,7 +242,12 @@ fn rebuilding() {
     // So the rebuild lasts as long as the test.
     cluster.network().split(&[&[0], &[1, 2]], Rule::LoseBlocks);
     cluster.start_server(0);
-    shows(&gateway, "DEGRADED", "rebuilding", "rebuilt from the other replicas");
+    shows(
+        &gateway,
+        "DEGRADED",
+        "rebuilding",
+        "rebuilt from the other replicas",
+    );
     fires(&cluster, &["McompRebuilding"]);
 }
 
@@ -189,7 +256,12 @@ fn most_copies_gone() {
     let (mut cluster, gateway) = healthy(replicated());
     (0..2).for_each(|id| lose_memory(&mut cluster, id));
     (0..2).for_each(|id| cluster.start_server(id));
-    shows(&gateway, "DOWN", "memory lost", "most replicas of some memory are lost");
+    shows(
+        &gateway,
+        "DOWN",
+        "memory lost",
+        "most replicas of some memory are lost",
+    );
     fires(&cluster, &["McompMostCopiesGone"]);
 }
 

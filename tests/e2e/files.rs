@@ -1,7 +1,7 @@
 //! A file is written to the memory and read back, also after all servers have lost their memory.
 //!
-//! The tests write a file, take snapshots, lose every server, and restore the snapshot onto fewer or more servers. They
-//! use the commands, and compare all bytes and the SHA-256 of files.
+//! The tests write a file, take snapshots, lose every server, and restore the snapshot onto fewer
+//! or more servers. They use the commands, and compare all bytes and the SHA-256 of files.
 
 use std::ffi::OsString;
 use std::fs;
@@ -34,21 +34,31 @@ struct FileInMemory {
 impl FileInMemory {
     fn new() -> FileInMemory {
         let mut random = fastrand::Rng::with_seed(seed());
-        let cluster = Setup::new(N, "64KiB").with("[snapshot]\nfull_every = 10").start();
+        let cluster = Setup::new(N, "64KiB")
+            .with("[snapshot]\nfull_every = 10")
+            .start();
         let bytes: Vec<u8> = (0..FILE_LEN).map(|_| random.u8(..)).collect();
         let file = cluster.dir.path().join("file.bin");
         fs::write(&file, &bytes).expect("a scratch file is written");
         cluster.ok(&["write", &FILE_ADDR.to_string(), "--file", text(&file)]);
         let mut memory = vec![0; SIZE];
         memory[FILE_ADDR..][..FILE_LEN].copy_from_slice(&bytes);
-        FileInMemory { cluster, file, memory, random }
+        FileInMemory {
+            cluster,
+            file,
+            memory,
+            random,
+        }
     }
 
     /// Changes some bytes across the first boundary, and the last byte of the memory.
     fn change(&mut self) {
         let patch: Vec<u8> = (0..9_000).map(|_| self.random.u8(..)).collect();
         for (addr, bytes) in [(K - 4_500, &patch[..]), (SIZE - 1, &[0x5A])] {
-            self.cluster.client().write_at(addr as u64, bytes).expect("the memory is changed");
+            self.cluster
+                .client()
+                .write_at(addr as u64, bytes)
+                .expect("the memory is changed");
             self.memory[addr..][..bytes.len()].copy_from_slice(bytes);
         }
     }
@@ -60,7 +70,11 @@ impl FileInMemory {
         let created = json(&self.cluster.ok(&args));
         assert_eq!(created["full"], !incremental, "{created}");
         let path = PathBuf::from(created["path"].as_str().expect("a path"));
-        assert_eq!(path.parent(), Some(self.cluster.snapshot_dir().as_path()), "{created}");
+        assert_eq!(
+            path.parent(),
+            Some(self.cluster.snapshot_dir().as_path()),
+            "{created}"
+        );
         path
     }
 
@@ -69,8 +83,13 @@ impl FileInMemory {
         self.cluster.reset(Setup::new(n, k));
         self.cluster.start_all_servers();
         let client = self.cluster.client();
-        assert!(whole(&self.cluster).iter().all(|&byte| byte == 0), "new memory is zero");
-        client.fill(0, client.size(), 0xDB).expect("the new memory gets contents that must go");
+        assert!(
+            whole(&self.cluster).iter().all(|&byte| byte == 0),
+            "new memory is zero"
+        );
+        client
+            .fill(0, client.size(), 0xDB)
+            .expect("the new memory gets contents that must go");
     }
 
     /// Restores a snapshot, and expects `wanted` followed by zeros.
@@ -79,8 +98,14 @@ impl FileInMemory {
         assert_eq!(restored["dry_run"], false, "{restored}");
         let found = whole(&self.cluster);
         let held = wanted.len().min(found.len());
-        assert!(found[..held] == wanted[..held], "the restored memory differs");
-        assert!(found[held..].iter().all(|&byte| byte == 0), "what the snapshot does not hold is zero");
+        assert!(
+            found[..held] == wanted[..held],
+            "the restored memory differs"
+        );
+        assert!(
+            found[held..].iter().all(|&byte| byte == 0),
+            "what the snapshot does not hold is zero"
+        );
     }
 
     /// Reads the file back with the command, and compares the hashes.
@@ -88,7 +113,11 @@ impl FileInMemory {
         let out = self.cluster.dir.path().join("out.bin");
         let (addr, len) = (FILE_ADDR.to_string(), FILE_LEN.to_string());
         self.cluster.ok(&["read", &addr, &len, "-o", text(&out)]);
-        assert_eq!(sha256(&out), sha256(&self.file), "the file is not what it was");
+        assert_eq!(
+            sha256(&out),
+            sha256(&self.file),
+            "the file is not what it was"
+        );
     }
 }
 
@@ -110,12 +139,19 @@ fn sha256(path: &Path) -> String {
 /// The whole memory.
 fn whole(cluster: &Cluster) -> Vec<u8> {
     let client = cluster.client();
-    client.read_vec(0, client.size()).expect("the whole memory is read")
+    client
+        .read_vec(0, client.size())
+        .expect("the whole memory is read")
 }
 
-/// The contents and restore epochs, which must not change when a restore is rejected or only planned.
+/// The contents and restore epochs, which must not change when a restore is rejected or only
+/// planned.
 fn contents_and_epochs(cluster: &Cluster) -> (Vec<u8>, Vec<u64>) {
-    let epochs = cluster.client().statuses().into_iter().map(|status| status.expect("a status").restore_epoch);
+    let epochs = cluster
+        .client()
+        .statuses()
+        .into_iter()
+        .map(|status| status.expect("a status").restore_epoch);
     (whole(cluster), epochs.collect())
 }
 
@@ -127,7 +163,13 @@ fn a_file_survives_the_loss_of_every_server() {
     let wanted = memory_file.memory.clone();
     memory_file.change();
     memory_file.restore(&snapshot, &wanted);
-    for (n, k) in [(2, "256KiB"), (5, "40KiB"), (1, "192KiB"), (12, "16KiB"), (N, "64KiB")] {
+    for (n, k) in [
+        (2, "256KiB"),
+        (5, "40KiB"),
+        (1, "192KiB"),
+        (12, "16KiB"),
+        (N, "64KiB"),
+    ] {
         memory_file.lose_all(n, k);
         memory_file.restore(&snapshot, &wanted);
         memory_file.check_file();
@@ -148,8 +190,13 @@ fn an_incremental_chain_survives_the_loss_of_every_server() {
             memory_file.restore(snapshot, memory);
         }
     }
-    let images = chain.iter().map(|(snapshot, memory)| (export(&memory_file.cluster, snapshot), memory));
-    assert!(images.into_iter().all(|(image, memory)| image == *memory), "an export differs from its memory");
+    let images = chain
+        .iter()
+        .map(|(snapshot, memory)| (export(&memory_file.cluster, snapshot), memory));
+    assert!(
+        images.into_iter().all(|(image, memory)| image == *memory),
+        "an export differs from its memory"
+    );
 }
 
 /// The memory image of a snapshot.
@@ -158,7 +205,10 @@ fn export(cluster: &Cluster, snapshot: &Path) -> Vec<u8> {
     cluster.ok(&["snapshot", "export", text(snapshot), "-o", text(&out)]);
     let image = fs::read(&out).expect("the image is read");
     let piped = cluster.ok(&["snapshot", "export", text(snapshot), "-o", "-"]);
-    assert!(image == piped, "an export to a pipe differs from one to a file");
+    assert!(
+        image == piped,
+        "an export to a pipe differs from one to a file"
+    );
     image
 }
 
@@ -168,7 +218,10 @@ fn an_export_equals_the_memory_and_replaces_a_file_at_the_end() {
     let snapshot = memory_file.snapshot(false);
     let image = export(&memory_file.cluster, &snapshot);
     assert_eq!(image.len(), SIZE, "exactly n times k bytes");
-    assert!(image == whole(&memory_file.cluster) && image == memory_file.memory, "the image differs from the memory");
+    assert!(
+        image == whole(&memory_file.cluster) && image == memory_file.memory,
+        "the image differs from the memory"
+    );
     let old = memory_file.cluster.dir.path().join("old.bin");
     fs::write(&old, b"old").expect("a file in the way");
     let export = ["snapshot", "export", text(&snapshot), "-o", text(&old)];
@@ -181,7 +234,10 @@ fn an_export_equals_the_memory_and_replaces_a_file_at_the_end() {
     damaged[middle] ^= 1;
     fs::write(&snapshot, &damaged).expect("it is repaired");
     memory_file.cluster.ok(&export);
-    assert!(fs::read(&old).expect("an image") == image, "as `read -o` does");
+    assert!(
+        fs::read(&old).expect("an image") == image,
+        "as `read -o` does"
+    );
 }
 
 #[test]
@@ -194,8 +250,18 @@ fn an_interrupted_export_leaves_no_file() {
     let folder = cluster.dir.path().join("images");
     fs::create_dir(&folder).expect("a folder");
     let out = folder.join("image.bin");
-    let export = ["snapshot", "export", created["path"].as_str().expect("a path"), "-o", text(&out)];
-    let names = || fs::read_dir(&folder).expect("the folder").map(|entry| entry.expect("a name").file_name());
+    let export = [
+        "snapshot",
+        "export",
+        created["path"].as_str().expect("a path"),
+        "-o",
+        text(&out),
+    ];
+    let names = || {
+        fs::read_dir(&folder)
+            .expect("the folder")
+            .map(|entry| entry.expect("a name").file_name())
+    };
     let mut exporting = cluster.command(&export).spawn().expect("mcomp runs");
     wait_until("the image is being written", || names().next().is_some());
     freeze(exporting.id());
@@ -203,7 +269,10 @@ fn an_interrupted_export_leaves_no_file() {
     send_signal(exporting.id(), Signal::INT);
     send_signal(exporting.id(), Signal::CONT);
     let status = exporting.wait().expect("it ends");
-    assert!(!was_done && status.signal() == Some(Signal::INT.as_raw()), "{status:?}");
+    assert!(
+        !was_done && status.signal() == Some(Signal::INT.as_raw()),
+        "{status:?}"
+    );
     assert_eq!(names().collect::<Vec<_>>(), Vec::<OsString>::new());
 }
 
@@ -213,7 +282,12 @@ fn a_dry_run_changes_nothing_and_needs_no_server() {
     let snapshot = memory_file.snapshot(false);
     memory_file.lose_all(2, "256KiB");
     let before = contents_and_epochs(&memory_file.cluster);
-    let planned = json(&memory_file.cluster.ok(&["restore", text(&snapshot), "--dry-run", "--json"]));
+    let planned =
+        json(
+            &memory_file
+                .cluster
+                .ok(&["restore", text(&snapshot), "--dry-run", "--json"]),
+        );
     assert_eq!(planned["dry_run"], true, "{planned}");
     assert_eq!(planned["plan"]["space_bytes"], SIZE, "{planned}");
     assert_eq!(planned["plan"]["target_bytes"], 512 << 10, "{planned}");
@@ -222,16 +296,28 @@ fn a_dry_run_changes_nothing_and_needs_no_server() {
         FILE_ADDR + FILE_LEN - trailing_zeros(&memory_file.memory),
         "{planned}"
     );
-    assert!(contents_and_epochs(&memory_file.cluster) == before, "a dry run has changed something");
+    assert!(
+        contents_and_epochs(&memory_file.cluster) == before,
+        "a dry run has changed something"
+    );
     memory_file.cluster.kill_server(0);
-    memory_file.cluster.ok(&["restore", text(&snapshot), "--dry-run"]);
-    let name = snapshot.file_name().and_then(|name| name.to_str()).expect("a plain name");
+    memory_file
+        .cluster
+        .ok(&["restore", text(&snapshot), "--dry-run"]);
+    let name = snapshot
+        .file_name()
+        .and_then(|name| name.to_str())
+        .expect("a plain name");
     memory_file.cluster.ok(&["restore", name, "--dry-run"]);
 }
 
 /// Number of zeros at the end of the file, whose contents are random.
 fn trailing_zeros(memory: &[u8]) -> usize {
-    memory[FILE_ADDR..][..FILE_LEN].iter().rev().take_while(|&&byte| byte == 0).count()
+    memory[FILE_ADDR..][..FILE_LEN]
+        .iter()
+        .rev()
+        .take_while(|&&byte| byte == 0)
+        .count()
 }
 
 #[test]
@@ -241,16 +327,26 @@ fn a_snapshot_that_does_not_fit_is_rejected_first() {
     memory_file.change();
     let full = memory_file.snapshot(false);
     // The file ends within the first 148 KiB. The change has set the last byte of the memory.
-    for (snapshot, n, k) in [(&small, 2, "64KiB"), (&small, 1, "144KiB"), (&full, 11, "16KiB"), (&full, 2, "92KiB")] {
+    for (snapshot, n, k) in [
+        (&small, 2, "64KiB"),
+        (&small, 1, "144KiB"),
+        (&full, 11, "16KiB"),
+        (&full, 2, "92KiB"),
+    ] {
         memory_file.lose_all(n, k);
         let before = contents_and_epochs(&memory_file.cluster);
         for dry_run in [&["--dry-run"][..], &[]] {
-            let output = memory_file.cluster.exits(73, &[&["restore", text(snapshot)], dry_run].concat());
+            let output = memory_file
+                .cluster
+                .exits(73, &[&["restore", text(snapshot)], dry_run].concat());
             let message = String::from_utf8_lossy(&output.stderr).into_owned();
             let size = before.0.len().to_string();
             assert!(message.contains(&size), "{size} is not in {message}");
         }
-        assert!(contents_and_epochs(&memory_file.cluster) == before, "a refused restore has changed something");
+        assert!(
+            contents_and_epochs(&memory_file.cluster) == before,
+            "a refused restore has changed something"
+        );
     }
     // Zeros at the end need no memory.
     memory_file.lose_all(1, "148KiB");
@@ -267,7 +363,10 @@ fn a_restore_without_all_servers_changes_nothing() {
         memory_file.cluster.kill_server(dead);
         memory_file.cluster.exits(69, &["restore", text(&snapshot)]);
         memory_file.cluster.start_server(dead);
-        assert!(whole(&memory_file.cluster) == before, "a restore without server {dead} has changed something");
+        assert!(
+            whole(&memory_file.cluster) == before,
+            "a restore without server {dead} has changed something"
+        );
     }
 }
 
@@ -277,14 +376,22 @@ fn a_snapshot_needs_every_snapshot_process() {
     for missing in 0..N {
         memory_file.cluster.stop_snapshotter(missing);
         let output = memory_file.cluster.exits(69, &["snapshot", "create"]);
-        let (message, address) =
-            (String::from_utf8_lossy(&output.stderr), memory_file.cluster.snapshot_address(missing));
+        let (message, address) = (
+            String::from_utf8_lossy(&output.stderr),
+            memory_file.cluster.snapshot_address(missing),
+        );
         assert!(message.contains(&address), "{address} is not in {message}");
         memory_file.cluster.start_snapshotter(missing);
     }
-    assert!(listed(&memory_file.cluster).is_empty(), "what failed has left no file");
+    assert!(
+        listed(&memory_file.cluster).is_empty(),
+        "what failed has left no file"
+    );
     let snapshot = memory_file.snapshot(false);
-    assert!(export(&memory_file.cluster, &snapshot) == memory_file.memory, "the next snapshot succeeds");
+    assert!(
+        export(&memory_file.cluster, &snapshot) == memory_file.memory,
+        "the next snapshot succeeds"
+    );
 }
 
 #[test]
@@ -295,51 +402,127 @@ fn prune_keeps_parents_of_incremental_snapshots() {
         made.push(memory_file.snapshot(incremental));
         memory_file.change();
     }
-    let names: Vec<&str> =
-        made.iter().map(|path| path.file_name().and_then(|name| name.to_str()).expect("a name")).collect();
+    let names: Vec<&str> = made
+        .iter()
+        .map(|path| {
+            path.file_name()
+                .and_then(|name| name.to_str())
+                .expect("a name")
+        })
+        .collect();
     assert_eq!(listed(&memory_file.cluster), names, "oldest first");
     for (path, is_full) in made.iter().zip([true, true, false, false]) {
-        let shown = json(&memory_file.cluster.ok(&["snapshot", "show", text(path), "--json"]));
-        assert_eq!((&shown["full"], &shown["state"]), (&is_full.into(), &"complete".into()), "{shown}");
-        assert_eq!((&shown["n"], &shown["k"]), (&N.into(), &K.into()), "{shown}");
+        let shown = json(
+            &memory_file
+                .cluster
+                .ok(&["snapshot", "show", text(path), "--json"]),
+        );
+        assert_eq!(
+            (&shown["full"], &shown["state"]),
+            (&is_full.into(), &"complete".into()),
+            "{shown}"
+        );
+        assert_eq!(
+            (&shown["n"], &shown["k"]),
+            (&N.into(), &K.into()),
+            "{shown}"
+        );
         assert_eq!(shown["cluster"], memory_file.cluster.name, "{shown}");
-        let verified = json(&memory_file.cluster.ok(&["snapshot", "verify", text(path), "--json"]));
-        assert_eq!((&verified["valid"], &verified["cut"]), (&true.into(), &shown["cut"]), "{verified}");
+        let verified = json(
+            &memory_file
+                .cluster
+                .ok(&["snapshot", "verify", text(path), "--json"]),
+        );
+        assert_eq!(
+            (&verified["valid"], &verified["cut"]),
+            (&true.into(), &shown["cut"]),
+            "{verified}"
+        );
     }
-    let verified = json(&memory_file.cluster.ok(&["snapshot", "verify", names[3], "--json"]));
-    assert_eq!(verified["files"], 3, "a full one and two that build on it: {verified}");
-    for human in [&["snapshot", "ls"][..], &["snapshot", "show", names[3]], &["snapshot", "verify", names[3]]] {
+    let verified = json(
+        &memory_file
+            .cluster
+            .ok(&["snapshot", "verify", names[3], "--json"]),
+    );
+    assert_eq!(
+        verified["files"], 3,
+        "a full one and two that build on it: {verified}"
+    );
+    for human in [
+        &["snapshot", "ls"][..],
+        &["snapshot", "show", names[3]],
+        &["snapshot", "verify", names[3]],
+    ] {
         let message = String::from_utf8(memory_file.cluster.ok(human)).expect("text");
         assert!(message.contains(names[3]), "{human:?}: {message}");
     }
-    let pruned = json(&memory_file.cluster.ok(&["snapshot", "prune", "--all", "--keep", "1", "--json"]));
+    let pruned = json(
+        &memory_file
+            .cluster
+            .ok(&["snapshot", "prune", "--all", "--keep", "1", "--json"]),
+    );
     assert_eq!(pruned["removed"], serde_json::json!([names[0]]), "{pruned}");
-    assert_eq!(listed(&memory_file.cluster), &names[1..], "the chain of the newest stays");
+    assert_eq!(
+        listed(&memory_file.cluster),
+        &names[1..],
+        "the chain of the newest stays"
+    );
     memory_file.cluster.ok(&["snapshot", "verify", names[3]]);
-    memory_file.cluster.exits(1, &["snapshot", "show", names[0]]);
+    memory_file
+        .cluster
+        .exits(1, &["snapshot", "show", names[0]]);
 }
 
 #[test]
 fn prune_keeps_an_old_snapshot_if_the_newest_is_damaged() {
     let memory_file = FileInMemory::new();
     let (old, new) = (memory_file.snapshot(false), memory_file.snapshot(false));
-    let name = |path: &Path| path.file_name().and_then(|name| name.to_str()).expect("a name").to_owned();
+    let name = |path: &Path| {
+        path.file_name()
+            .and_then(|name| name.to_str())
+            .expect("a name")
+            .to_owned()
+    };
     let mut bytes = fs::read(&new).expect("a snapshot");
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&new, &bytes).expect("it is damaged");
-    assert_eq!(listed(&memory_file.cluster).len(), 2, "a listing does not read the contents");
-    let pruned = json(&memory_file.cluster.ok(&["snapshot", "prune", "--all", "--keep", "1", "--json"]));
-    assert_eq!((&pruned["removed"], &pruned["broken"]), (&serde_json::json!([]), &serde_json::json!([name(&new)])));
-    let message = memory_file.cluster.run(&["snapshot", "prune", "--all", "--keep", "1"]);
+    assert_eq!(
+        listed(&memory_file.cluster).len(),
+        2,
+        "a listing does not read the contents"
+    );
+    let pruned = json(
+        &memory_file
+            .cluster
+            .ok(&["snapshot", "prune", "--all", "--keep", "1", "--json"]),
+    );
+    assert_eq!(
+        (&pruned["removed"], &pruned["broken"]),
+        (&serde_json::json!([]), &serde_json::json!([name(&new)]))
+    );
+    let message = memory_file
+        .cluster
+        .run(&["snapshot", "prune", "--all", "--keep", "1"]);
     let message = String::from_utf8(message.stderr).expect("text");
-    assert!(message.contains(&name(&new)) && message.contains("damaged file, not deleted"), "{message}");
+    assert!(
+        message.contains(&name(&new)) && message.contains("damaged file, not deleted"),
+        "{message}"
+    );
     memory_file.cluster.ok(&["snapshot", "verify", text(&old)]);
 
     bytes[middle] ^= 1;
     fs::write(&new, &bytes).expect("it is repaired");
-    let pruned = json(&memory_file.cluster.ok(&["snapshot", "prune", "--all", "--keep", "1", "--json"]));
-    assert_eq!(pruned["removed"], serde_json::json!([name(&old)]), "{pruned}");
+    let pruned = json(
+        &memory_file
+            .cluster
+            .ok(&["snapshot", "prune", "--all", "--keep", "1", "--json"]),
+    );
+    assert_eq!(
+        pruned["removed"],
+        serde_json::json!([name(&old)]),
+        "{pruned}"
+    );
 }
 
 fn listed(cluster: &Cluster) -> Vec<String> {

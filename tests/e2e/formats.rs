@@ -1,7 +1,9 @@
-//! Files of each cluster version, in `tests/data`. Every later build must open them, and find their contents.
+//! Files of each cluster version, in `tests/data`. Every later build must open them, and find their
+//! contents.
 //!
-//! Real clusters have written these files. With `MCOMP_TEST_UPDATE=1`, each test first writes those of the newest version
-//! again. The files of a released version never change; see docs/internals/adding.md.
+//! Real clusters have written these files. With `MCOMP_TEST_UPDATE=1`, each test first writes those
+//! of the newest version again. The files of a released version never change; see
+//! docs/internals/adding.md.
 
 use std::fs;
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -43,7 +45,9 @@ fn the_snapshots_of_each_version_are_restored() {
     let cluster = setup.start_servers();
     // Snapshots outlive their clusters.
     for folder in (1..=VersionRange::OWN.max).map(|version| folder_of(version, "snapshots")) {
-        let [full, incremental] = &files_in(&folder)[..] else { panic!("{folder:?} has two files") };
+        let [full, incremental] = &files_in(&folder)[..] else {
+            panic!("{folder:?} has two files")
+        };
         let restore = |file: &Path| {
             cluster.ok(&["restore", "--foreign", file.to_str().expect("UTF-8")]);
             cluster.client()
@@ -55,14 +59,16 @@ fn the_snapshots_of_each_version_are_restored() {
     }
 }
 
-/// The database has a Raft snapshot with the first contents, and entries behind it. Only the write-ahead log has the later
-/// ones, because the server was killed.
+/// The database has a Raft snapshot with the first contents, and entries behind it. Only the
+/// write-ahead log has the later ones, because the server was killed.
 #[test]
 fn a_server_continues_with_the_files_of_each_version() {
     if let Some(folder) = folder_to_renew("server") {
         write_server_files(Setup::new(1, "64KiB").start_servers(), &folder);
     }
-    for folder in (VersionRange::OWN.min..=VersionRange::OWN.max).map(|version| folder_of(version, "server")) {
+    for folder in
+        (VersionRange::OWN.min..=VersionRange::OWN.max).map(|version| folder_of(version, "server"))
+    {
         let mut cluster = Setup::new(1, "64KiB").prepare();
         install_server_files(&cluster, &folder);
         let ready = cluster.start_server_with_prefix(&[], 0);
@@ -73,7 +79,10 @@ fn a_server_continues_with_the_files_of_each_version() {
         assert_eq!(read(&client, "entry").expect("a read"), pattern("entry", 8));
         assert_eq!(client.locks().expect("the locks")[0].name, "held");
         let stale = client.open("leased").expect("a handle").write_at(0, b"x");
-        assert!(matches!(stale, Err(Error::Rejected(Status::Fenced, _))), "{stale:?}");
+        assert!(
+            matches!(stale, Err(Error::Rejected(Status::Fenced, _))),
+            "{stale:?}"
+        );
 
         let new = allocate(&client.session().expect("a session"), spec("new", 8));
         assert!(new.generation > allocation(&client, "later").generation);
@@ -85,15 +94,39 @@ fn a_server_continues_with_the_files_of_each_version() {
 
 fn write_first_contents(cluster: &Cluster, session: &Session) {
     let parts = vec![(cluster.n - 1, BLOCK), (0, 100)];
-    allocate(session, AllocationSpec { parts, ..spec("grid", BLOCK + 100) });
-    allocate(session, AllocationSpec { labels: labels(), ..spec("plain", 5000) });
-    allocate(session, AllocationSpec { parts: vec![(0, BLOCK)], ..spec("poisoned", BLOCK) });
+    allocate(
+        session,
+        AllocationSpec {
+            parts,
+            ..spec("grid", BLOCK + 100)
+        },
+    );
+    allocate(
+        session,
+        AllocationSpec {
+            labels: labels(),
+            ..spec("plain", 5000)
+        },
+    );
+    allocate(
+        session,
+        AllocationSpec {
+            parts: vec![(0, BLOCK)],
+            ..spec("poisoned", BLOCK)
+        },
+    );
 }
 
 fn check_first_contents(client: &Client) {
     check_unchanged_contents(client);
-    assert_eq!(read(client, "plain").expect("a read"), pattern("plain", 5000));
-    assert_eq!(read(client, "poisoned").expect("a read"), pattern("poisoned", BLOCK));
+    assert_eq!(
+        read(client, "plain").expect("a read"),
+        pattern("plain", 5000)
+    );
+    assert_eq!(
+        read(client, "poisoned").expect("a read"),
+        pattern("poisoned", BLOCK)
+    );
     assert_eq!(client.allocation_named("later").expect("a query"), None);
 }
 
@@ -101,24 +134,42 @@ fn check_first_contents(client: &Client) {
 fn write_later_contents(cluster: &mut Cluster, session: &Session) {
     let block = allocation(session.cluster(), "poisoned").addr / BLOCK;
     cluster.stop_server(0);
-    let segment = fs::File::options().write(true).open(cluster.segment_path(0)).expect("the segment");
-    segment.write_all_at(&[1], FIRST_FLAGS_AT + block * ENTRY_BYTES).expect("the flag of a torn block");
+    let segment = fs::File::options()
+        .write(true)
+        .open(cluster.segment_path(0))
+        .expect("the segment");
+    segment
+        .write_all_at(&[1], FIRST_FLAGS_AT + block * ENTRY_BYTES)
+        .expect("the flag of a torn block");
     cluster.start_server(0);
     cluster.wait_until_ready();
 
-    session.cluster().open("plain").and_then(|plain| plain.write_at(0, b"changed")).expect("a write");
+    session
+        .cluster()
+        .open("plain")
+        .and_then(|plain| plain.write_at(0, b"changed"))
+        .expect("a write");
     allocate(session, spec("later", 300));
 }
 
 fn check_later_contents(client: &Client) {
     check_unchanged_contents(client);
-    assert_eq!(read(client, "plain").expect("a read"), [b"changed", &pattern("plain", 5000)[7..]].concat());
-    assert_eq!(read(client, "later").expect("a read"), pattern("later", 300));
+    assert_eq!(
+        read(client, "plain").expect("a read"),
+        [b"changed", &pattern("plain", 5000)[7..]].concat()
+    );
+    assert_eq!(
+        read(client, "later").expect("a read"),
+        pattern("later", 300)
+    );
     assert!(matches!(read(client, "poisoned"), Err(Error::Torn(_))));
 }
 
 fn check_unchanged_contents(client: &Client) {
-    assert_eq!(read(client, "grid").expect("a read"), pattern("grid", BLOCK + 100));
+    assert_eq!(
+        read(client, "grid").expect("a read"),
+        pattern("grid", BLOCK + 100)
+    );
     assert_eq!(allocation(client, "grid").extents.len(), 2);
     assert_eq!(allocation(client, "plain").labels, labels());
 }
@@ -141,7 +192,12 @@ fn write_server_files(mut cluster: Cluster, folder: &Path) {
     let session = cluster.client().session_with_ttl(HOUR).expect("a session");
     write_first_contents(&cluster, &session);
     let lease_ms = Some(HOUR.as_millis() as u64);
-    session.allocate(AllocationSpec { lease_ms, ..spec("leased", 8) }).expect("a lease");
+    session
+        .allocate(AllocationSpec {
+            lease_ms,
+            ..spec("leased", 8)
+        })
+        .expect("a lease");
     let _held = session.lock("held", HOUR).expect("a lock");
     cause_raft_snapshot(&session);
     allocate(&session, spec("entry", 8));
@@ -150,22 +206,34 @@ fn write_server_files(mut cluster: Cluster, folder: &Path) {
 
     for (name, path) in server_files(&cluster) {
         let bytes = fs::read(path).expect("a file of the server");
-        fs::write(folder.join(name), zstd::encode_all(&bytes[..], 19).expect("compression")).expect("a copy");
+        fs::write(
+            folder.join(name),
+            zstd::encode_all(&bytes[..], 19).expect("compression"),
+        )
+        .expect("a copy");
     }
 }
 
 /// Adds more than 4 MiB of entries that change nothing, and that are easy to compress.
 fn cause_raft_snapshot(session: &Session) {
-    let labels = ["a", "b"].map(|key| (key.to_owned(), "x".repeat(4000))).to_vec();
+    let labels = ["a", "b"]
+        .map(|key| (key.to_owned(), "x".repeat(4000)))
+        .to_vec();
     for _ in 0..540 {
-        session.allocate(AllocationSpec { labels: labels.clone(), ..spec("plain", 8) }).expect_err("the name is taken");
+        session
+            .allocate(AllocationSpec {
+                labels: labels.clone(),
+                ..spec("plain", 8)
+            })
+            .expect_err("the name is taken");
     }
 }
 
 fn install_server_files(cluster: &Cluster, folder: &Path) {
     fs::create_dir(cluster.metadata_dir()).expect("a folder");
     for (name, path) in server_files(cluster) {
-        let mut bytes = zstd::decode_all(fs::File::open(folder.join(name)).expect(name)).expect(name);
+        let mut bytes =
+            zstd::decode_all(fs::File::open(folder.join(name)).expect(name)).expect(name);
         if path == cluster.segment_path(0) {
             adopt_segment(&mut bytes, &cluster.name);
         }
@@ -189,7 +257,11 @@ fn adopt_segment(segment: &mut [u8], cluster: &str) {
 fn server_files(cluster: &Cluster) -> [(&'static str, PathBuf); 3] {
     let database = cluster.config().metadata_file(0);
     let wal = database.with_extension("journal");
-    [("log.redb.zst", database), ("log.journal.zst", wal), ("segment.zst", cluster.segment_path(0))]
+    [
+        ("log.redb.zst", database),
+        ("log.journal.zst", wal),
+        ("segment.zst", cluster.segment_path(0)),
+    ]
 }
 
 /// The emptied folder with this name of the newest version, if the test is told to write it.
@@ -197,7 +269,10 @@ fn folder_to_renew(name: &str) -> Option<PathBuf> {
     std::env::var_os("MCOMP_TEST_UPDATE")?;
     let folder = folder_of(VersionRange::OWN.max, name);
     fs::create_dir_all(&folder).expect("a folder");
-    files_in(&folder).into_iter().try_for_each(fs::remove_file).expect("old files are removed");
+    files_in(&folder)
+        .into_iter()
+        .try_for_each(fs::remove_file)
+        .expect("old files are removed");
     Some(folder)
 }
 
@@ -216,11 +291,20 @@ fn files_in(folder: &Path) -> Vec<PathBuf> {
 /// The keys that have signed the snapshots.
 fn keyring() -> Keyring {
     let line = |(role, digit): (&str, &str)| format!("{role} {}\n", digit.repeat(64));
-    Keyring::parse(&[("client", "1"), ("node", "2"), ("admin", "3")].map(line).concat()).expect("a secret")
+    Keyring::parse(
+        &[("client", "1"), ("node", "2"), ("admin", "3")]
+            .map(line)
+            .concat(),
+    )
+    .expect("a secret")
 }
 
 fn spec(name: &str, size: u64) -> AllocationSpec {
-    AllocationSpec { size, name: Some(name.to_owned()), ..AllocationSpec::default() }
+    AllocationSpec {
+        size,
+        name: Some(name.to_owned()),
+        ..AllocationSpec::default()
+    }
 }
 
 fn labels() -> Vec<(String, String)> {
@@ -229,14 +313,20 @@ fn labels() -> Vec<(String, String)> {
 
 /// Bytes that differ between names, and between the blocks of one name.
 fn pattern(name: &str, size: u64) -> Vec<u8> {
-    (0..size).map(|at| name.as_bytes()[0] ^ (at % 251) as u8).collect()
+    (0..size)
+        .map(|at| name.as_bytes()[0] ^ (at % 251) as u8)
+        .collect()
 }
 
 /// Allocates memory, and writes the pattern of its name.
 fn allocate(session: &Session, spec: AllocationSpec) -> Allocation {
     let allocation = session.allocate(spec).expect("an allocation");
     let bytes = pattern(allocation.name.as_deref().expect("a name"), allocation.size);
-    session.cluster().open_allocation(&allocation).and_then(|memory| memory.write_at(0, &bytes)).expect("a write");
+    session
+        .cluster()
+        .open_allocation(&allocation)
+        .and_then(|memory| memory.write_at(0, &bytes))
+        .expect("a write");
     allocation
 }
 
@@ -245,5 +335,7 @@ fn allocation(client: &Client, name: &str) -> Allocation {
 }
 
 fn read(client: &Client, name: &str) -> Result<Vec<u8>, Error> {
-    client.open(name)?.read_vec(0, allocation(client, name).size)
+    client
+        .open(name)?
+        .read_vec(0, allocation(client, name).size)
 }

@@ -1,4 +1,5 @@
-//! The HTTP gateway: real gateway processes and servers, and requests written by hand to plain sockets.
+//! The HTTP gateway: real gateway processes and servers, and requests written by hand to plain
+//! sockets.
 
 /// Invalid, slow and oversized requests, and connection limits.
 mod http;
@@ -28,8 +29,8 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
-    /// Starts a gateway on a free port. Must run on the thread of the test, because a child dies with the thread that
-    /// started it.
+    /// Starts a gateway on a free port. Must run on the thread of the test, because a child dies
+    /// with the thread that started it.
     pub(crate) fn start(cluster: &Cluster, flags: &[&str]) -> Gateway {
         Gateway::start_with_log(cluster, flags, Stdio::inherit())
     }
@@ -37,17 +38,44 @@ impl Gateway {
     pub(crate) fn start_with_log(cluster: &Cluster, flags: &[&str], log: Stdio) -> Gateway {
         let (ip, parent) = (ip(cluster), std::process::id().to_string());
         let listen = format!("{ip}:0");
-        let args = [&["gateway", "--json", "--listen", &listen, "--die-with", &parent], flags].concat();
-        let mut child = cluster.command(&args).stdout(Stdio::piped()).stderr(log).spawn().expect("mcomp starts");
+        let args = [
+            &[
+                "gateway",
+                "--json",
+                "--listen",
+                &listen,
+                "--die-with",
+                &parent,
+            ],
+            flags,
+        ]
+        .concat();
+        let mut child = cluster
+            .command(&args)
+            .stdout(Stdio::piped())
+            .stderr(log)
+            .spawn()
+            .expect("mcomp starts");
         let mut ready = String::new();
         let read = BufReader::new(child.stdout.take().expect("piped")).read_line(&mut ready);
         let response: Option<Value> = read.ok().and_then(|_| serde_json::from_str(&ready).ok());
-        let Some(address) = response.as_ref().and_then(|response| response["address"].as_str()) else {
+        let Some(address) = response
+            .as_ref()
+            .and_then(|response| response["address"].as_str())
+        else {
             let _ = child.kill();
             panic!("the gateway did not start: {:?} {ready:?}", child.wait());
         };
-        let url = response.as_ref().and_then(|response| response["url"].as_str()).expect("a URL").to_owned();
-        Gateway { address: address.to_owned(), url, child }
+        let url = response
+            .as_ref()
+            .and_then(|response| response["url"].as_str())
+            .expect("a URL")
+            .to_owned();
+        Gateway {
+            address: address.to_owned(),
+            url,
+            child,
+        }
     }
 
     pub(crate) fn reload(&self) {
@@ -119,17 +147,35 @@ impl HttpResponse {
     }
 
     pub(crate) fn field(&self, name: &str) -> Option<&str> {
-        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+        self.head
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
     }
 
     /// Checks that the response is a problem document (RFC 9457) with this status and kind.
     pub(crate) fn assert_problem(&self, status: u16, kind: &str) {
         assert_eq!(self.status, status, "{self:?}");
-        assert_eq!(self.field("content-type"), Some("application/problem+json"), "{self:?}");
+        assert_eq!(
+            self.field("content-type"),
+            Some("application/problem+json"),
+            "{self:?}"
+        );
         let problem = self.json();
-        let expected = (status.into(), kind.into(), format!("urn:mcomp:problem:{kind}").into());
-        assert_eq!((&problem["status"], &problem["kind"], &problem["type"]), (&expected.0, &expected.1, &expected.2));
-        assert!(problem["detail"].as_str().is_some_and(|detail| detail.len() > 10), "{problem}");
+        let expected = (
+            status.into(),
+            kind.into(),
+            format!("urn:mcomp:problem:{kind}").into(),
+        );
+        assert_eq!(
+            (&problem["status"], &problem["kind"], &problem["type"]),
+            (&expected.0, &expected.1, &expected.2)
+        );
+        assert!(
+            problem["detail"]
+                .as_str()
+                .is_some_and(|detail| detail.len() > 10),
+            "{problem}"
+        );
         assert_eq!(problem["outcome"], "fail", "{problem}");
     }
 }
@@ -142,19 +188,29 @@ pub(crate) struct HttpConnection {
 
 impl HttpConnection {
     fn to(address: &str) -> HttpConnection {
-        HttpConnection { stream: BufReader::new(connect(address)), address: address.to_owned() }
+        HttpConnection {
+            stream: BufReader::new(connect(address)),
+            address: address.to_owned(),
+        }
     }
 
     fn call(&mut self, method: &str, path: &str, fields: &str, body: &[u8]) -> HttpResponse {
         let (address, len) = (&self.address, body.len());
-        let head = format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nContent-Length: {len}\r\n{fields}\r\n");
+        let head = format!(
+            "{method} {path} HTTP/1.1\r\nHost: {address}\r\nContent-Length: {len}\r\n{fields}\r\n"
+        );
         self.send(&[head.as_bytes(), body].concat());
         self.read_response(method == "HEAD")
     }
 
     fn write(&mut self, number: u64, value: &str) -> u64 {
         let body = serde_json::json!({"addr": number, "value": value}).to_string();
-        let response = self.call("POST", "/write", "Content-Type: application/json\r\n", body.as_bytes());
+        let response = self.call(
+            "POST",
+            "/write",
+            "Content-Type: application/json\r\n",
+            body.as_bytes(),
+        );
         assert_eq!(response.status, 200, "{response:?}");
         response.json()["tag"].as_u64().expect("a tag")
     }
@@ -167,14 +223,29 @@ impl HttpConnection {
     pub(crate) fn read_response(&mut self, head_only: bool) -> HttpResponse {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
-            assert_ne!(self.stream.read_line(&mut head).expect("a reply"), 0, "it ends after {head:?}");
+            assert_ne!(
+                self.stream.read_line(&mut head).expect("a reply"),
+                0,
+                "it ends after {head:?}"
+            );
         }
-        let status = head.strip_prefix("HTTP/1.1 ").and_then(|rest| rest[..3].parse().ok()).expect("a status");
-        let mut response = HttpResponse { status, head, body: Vec::new() };
-        let len = response.field("content-length").map_or(0, |len| len.parse().expect("a length"));
+        let status = head
+            .strip_prefix("HTTP/1.1 ")
+            .and_then(|rest| rest[..3].parse().ok())
+            .expect("a status");
+        let mut response = HttpResponse {
+            status,
+            head,
+            body: Vec::new(),
+        };
+        let len = response
+            .field("content-length")
+            .map_or(0, |len| len.parse().expect("a length"));
         if !head_only {
             response.body.resize(len, 0);
-            self.stream.read_exact(&mut response.body).expect("the body");
+            self.stream
+                .read_exact(&mut response.body)
+                .expect("the body");
         }
         response
     }
@@ -183,7 +254,8 @@ impl HttpConnection {
     fn assert_ended(mut self) {
         let mut rest = Vec::new();
         let ended = self.stream.read_to_end(&mut rest);
-        let is_late = matches!(&ended, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock);
+        let is_late =
+            matches!(&ended, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock);
         assert!(!is_late && rest.is_empty(), "{ended:?} {rest:?}");
     }
 }
@@ -195,7 +267,12 @@ fn connect(address: &str) -> TcpStream {
 }
 
 fn ip(cluster: &Cluster) -> String {
-    cluster.address(0).split(':').next().expect("an address").to_owned()
+    cluster
+        .address(0)
+        .split(':')
+        .next()
+        .expect("an address")
+        .to_owned()
 }
 
 #[test]
@@ -211,32 +288,57 @@ fn a_gateway_survives_the_restart_of_a_server() {
     response.assert_problem(503, "unavailable");
     assert_eq!(response.field("retry-after"), Some("1"));
     let response = connection.call("GET", "/read/16", "", b"");
-    assert_eq!(response.status, 200, "the other server is there: {}", String::from_utf8_lossy(&response.body));
+    assert_eq!(
+        response.status,
+        200,
+        "the other server is there: {}",
+        String::from_utf8_lossy(&response.body)
+    );
     let status = connection.call("GET", "/status", "", b"").json();
-    assert_eq!((&status["outcome"], &status["cluster"]), (&"ok".into(), &cluster.name.as_str().into()));
+    assert_eq!(
+        (&status["outcome"], &status["cluster"]),
+        (&"ok".into(), &cluster.name.as_str().into())
+    );
     assert_eq!(status["servers"][0]["state"], "unreachable");
     assert_eq!(status["servers"][1]["state"], "serving");
     cluster.start_server(0);
-    wait_until("the server is found again", || connection.call("GET", "/read/0", "", b"").status == 200);
-    assert_eq!(connection.call("GET", "/read/0", "", b"").json(), serde_json::json!({"tag": 1, "value": "kept"}));
+    wait_until("the server is found again", || {
+        connection.call("GET", "/read/0", "", b"").status == 200
+    });
+    assert_eq!(
+        connection.call("GET", "/read/0", "", b"").json(),
+        serde_json::json!({"tag": 1, "value": "kept"})
+    );
 }
 
-/// With replicas, registers and conditions use compare-and-swap on replicated blocks, and no single server is needed.
+/// With replicas, registers and conditions use compare-and-swap on replicated blocks, and no single
+/// server is needed.
 #[test]
 fn a_gateway_works_with_two_of_three_replicas() {
     let mut cluster = Setup::new(3, "64KiB").replicated(3).start_servers();
     let gateway = Gateway::start(&cluster, &[]);
     let mut connection = gateway.connection();
     let read = |connection: &mut HttpConnection| connection.call("GET", "/read/0", "", b"").json();
-    // Two servers accept requests before the third has joined. Without it, they are no majority after one dies.
+    // Two servers accept requests before the third has joined. Without it, they are no majority
+    // after one dies.
     cluster.wait_until_serving();
     assert_eq!(connection.write(0, "of three"), 1);
     cluster.kill_server(0);
-    assert_eq!(read(&mut connection), serde_json::json!({"tag": 1, "value": "of three"}));
+    assert_eq!(
+        read(&mut connection),
+        serde_json::json!({"tag": 1, "value": "of three"})
+    );
     assert_eq!(connection.write(0, "of two"), 2);
-    assert_eq!(read(&mut connection), serde_json::json!({"tag": 2, "value": "of two"}));
+    assert_eq!(
+        read(&mut connection),
+        serde_json::json!({"tag": 2, "value": "of two"})
+    );
     cluster.kill_server(1);
-    assert_ne!(connection.call("GET", "/read/0", "", b"").status, 200, "one is no majority");
+    assert_ne!(
+        connection.call("GET", "/read/0", "", b"").status,
+        200,
+        "one is no majority"
+    );
 }
 
 #[test]
@@ -244,16 +346,28 @@ fn an_unknown_outcome_is_reported_as_unknown() {
     let cluster = Setup::new(1, "64KiB").start_servers();
     let gateway = Gateway::start(&cluster, &["--remote", "--timeout", "1s"]);
     let mut connection = gateway.connection();
-    assert_eq!(connection.call("PUT", "/v1/memory/0", "", b"before").status, 204);
+    assert_eq!(
+        connection.call("PUT", "/v1/memory/0", "", b"before").status,
+        204
+    );
     cluster.freeze_server(0);
     let response = connection.call("PUT", "/v1/memory/0", "", b"after ");
     let problem = response.json();
-    assert_eq!((response.status, &problem["kind"], &problem["outcome"]), (504, &"unknown".into(), &"unknown".into()));
-    connection.call("GET", "/v1/memory/0", "Range: bytes=0-5\r\n", b"").assert_problem(504, "timeout");
+    assert_eq!(
+        (response.status, &problem["kind"], &problem["outcome"]),
+        (504, &"unknown".into(), &"unknown".into())
+    );
+    connection
+        .call("GET", "/v1/memory/0", "Range: bytes=0-5\r\n", b"")
+        .assert_problem(504, "timeout");
     cluster.signal_server(0, Signal::CONT);
-    wait_until("the server is found again", || connection.call("GET", "/read/1", "", b"").status == 200);
+    wait_until("the server is found again", || {
+        connection.call("GET", "/read/1", "", b"").status == 200
+    });
     // The request was sent, so it has been executed by now, or never will be.
-    let bytes = connection.call("GET", "/v1/memory/0", "Range: bytes=0-5\r\n", b"").body;
+    let bytes = connection
+        .call("GET", "/v1/memory/0", "Range: bytes=0-5\r\n", b"")
+        .body;
     assert!(bytes == b"before" || bytes == b"after ", "{bytes:?}");
 }
 
@@ -266,8 +380,13 @@ fn a_restore_is_reported_once() {
     let path = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path");
     connection.write(0, "after");
     cluster.ok(&["restore", path.trim()]);
-    connection.call("GET", "/read/0", "", b"").assert_problem(409, "stale_epoch");
-    assert_eq!(connection.call("GET", "/read/0", "", b"").json(), serde_json::json!({"tag": 1, "value": "before"}));
+    connection
+        .call("GET", "/read/0", "", b"")
+        .assert_problem(409, "stale_epoch");
+    assert_eq!(
+        connection.call("GET", "/read/0", "", b"").json(),
+        serde_json::json!({"tag": 1, "value": "before"})
+    );
 }
 
 #[test]
@@ -291,7 +410,10 @@ fn public_addresses_need_a_secret_and_a_token() {
     };
     let cluster = Setup::new(1, "64KiB").prepare();
     let response = rejection(&cluster, &["--listen", "0.0.0.0:0"]);
-    assert!(response.contains("0.0.0.0:0") && response.contains("`mcomp secret create`"), "{response}");
+    assert!(
+        response.contains("0.0.0.0:0") && response.contains("`mcomp secret create`"),
+        "{response}"
+    );
 
     let keyring = Keyring::random().expect("keys");
     let cluster = Setup::new(1, "64KiB").secret(&keyring).start_servers();
@@ -300,15 +422,26 @@ fn public_addresses_need_a_secret_and_a_token() {
     let file = cluster.dir.path().join("token");
     let token = file.to_str().expect("a plain path");
     std::fs::write(&file, "short\n").expect("a file");
-    let response = rejection(&cluster, &["--listen", "127.0.0.1:0", "--token-file", token]);
+    let response = rejection(
+        &cluster,
+        &["--listen", "127.0.0.1:0", "--token-file", token],
+    );
     assert!(response.contains("at least 16 characters"), "{response}");
     std::fs::write(&file, "a-word-of-some-length\n").expect("a file");
     let gateway = Gateway::start(&cluster, &["--token-file", token]);
     let response = gateway.get("/read/0");
     response.assert_problem(401, "denied");
     assert_eq!(response.field("www-authenticate"), Some("Bearer"));
-    let response = gateway.call("GET", "/read/0", "Authorization: Bearer a-word-of-some-length\r\n", b"");
-    assert_eq!(response.json(), serde_json::json!({"tag": 0, "value": "nil"}));
+    let response = gateway.call(
+        "GET",
+        "/read/0",
+        "Authorization: Bearer a-word-of-some-length\r\n",
+        b"",
+    );
+    assert_eq!(
+        response.json(),
+        serde_json::json!({"tag": 0, "value": "nil"})
+    );
 
     std::fs::write(&file, "another-word-of-some-length").expect("a file");
     let mut open = connect(&gateway.address);
@@ -316,7 +449,14 @@ fn public_addresses_need_a_secret_and_a_token() {
     // The reload closes all connections.
     let _ = open.read(&mut [0]);
     drop(open);
-    let with = |token: &str| gateway.call("GET", "/read/0", &format!("Authorization: Bearer {token}\r\n"), b"");
+    let with = |token: &str| {
+        gateway.call(
+            "GET",
+            "/read/0",
+            &format!("Authorization: Bearer {token}\r\n"),
+            b"",
+        )
+    };
     with("a-word-of-some-length").assert_problem(401, "denied");
     assert_eq!(with("another-word-of-some-length").json()["tag"], 0);
 }

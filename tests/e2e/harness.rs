@@ -10,10 +10,12 @@
 //! ```
 //!
 //! - Tests run in parallel: each cluster has its own name, scratch folder and loopback address.
-//! - Dropping a cluster, also after a panic, kills its processes and removes its segments and files.
+//! - Dropping a cluster, also after a panic, kills its processes and removes its segments and
+//!   files.
 //! - To wait for an event, use [`wait_until`] and never a fixed time.
 //! - A random test takes its length from [`scaled`], and its seed from [`seed`].
-//! - Threads that poll a flag are ended by a [`StopOnDrop`], so that a panic cannot make the test hang.
+//! - Threads that poll a flag are ended by a [`StopOnDrop`], so that a panic cannot make the test
+//!   hang.
 //! - A test that cannot run on every machine calls [`skip`].
 
 /// A cluster, its configuration, and its servers and snapshot processes.
@@ -41,8 +43,8 @@ pub(crate) use mcomp_test_support::skip::{is_root_or_skip, skip};
 pub(crate) use mcomp_test_support::stop::StopOnDrop;
 pub(crate) use network::{Network, Rule};
 pub(crate) use process::{
-    Process, await_frozen, copy_program, freeze, lines_of, mcomp, private_mounts, send_signal, wait_for_exit,
-    with_prefix, without_root_access,
+    Process, await_frozen, copy_program, freeze, lines_of, mcomp, private_mounts, send_signal,
+    wait_for_exit, with_prefix, without_root_access,
 };
 pub(crate) use target::{Target, fixed_client};
 
@@ -61,20 +63,29 @@ pub(crate) fn wait_until(what: &str, event: impl FnMut() -> bool) {
 pub(crate) fn wait_at_most(timeout: Duration, what: &str, mut event: impl FnMut() -> bool) {
     let deadline = Instant::now() + timeout;
     while !event() {
-        assert!(Instant::now() < deadline, "waited {timeout:?} in vain until {what}");
+        assert!(
+            Instant::now() < deadline,
+            "waited {timeout:?} in vain until {what}"
+        );
         pause_between_polls();
     }
 }
 
-/// Leaves the processor to the processes that a test polls. Without it, polling uses a third of the time of all tests.
+/// Leaves the processor to the processes that a test polls. Without it, polling uses a third of the
+/// time of all tests.
 pub(crate) fn pause_between_polls() {
     std::thread::sleep(Duration::from_micros(500));
 }
 
-/// Duration of a test: the seconds in this variable, or `default`. CONTRIBUTING.md lists the variables.
+/// Duration of a test: the seconds in this variable, or `default`. CONTRIBUTING.md lists the
+/// variables.
 pub(crate) fn seconds(variable: &str, default: u64) -> Duration {
-    let Ok(text) = std::env::var(variable) else { return Duration::from_secs(default) };
-    let seconds = text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a whole number of seconds"));
+    let Ok(text) = std::env::var(variable) else {
+        return Duration::from_secs(default);
+    };
+    let seconds = text
+        .parse()
+        .unwrap_or_else(|_| panic!("{variable}={text} is not a whole number of seconds"));
     Duration::from_secs(seconds)
 }
 
@@ -85,7 +96,9 @@ pub(crate) fn seed() -> u64 {
 
 /// Like [`seed`], for a test that is the same in each run unless the variable is set.
 pub(crate) fn seed_or(default: u64) -> u64 {
-    let given = std::env::var("MCOMP_TEST_SEED").ok().map(|text| text.parse().expect("a number"));
+    let given = std::env::var("MCOMP_TEST_SEED")
+        .ok()
+        .map(|text| text.parse().expect("a number"));
     let seed = given.unwrap_or(default);
     eprintln!("repeat with MCOMP_TEST_SEED={seed}");
     seed

@@ -1,4 +1,5 @@
-//! Health of real clusters: what servers report about themselves, and that a ready server is one whose neighbour may stop.
+//! Health of real clusters: what servers report about themselves, and that a ready server is one
+//! whose neighbour may stop.
 
 /// Voters, zones and changes of the servers.
 mod members;
@@ -28,12 +29,19 @@ fn is_ready(cluster: &Cluster, id: u32) -> bool {
 }
 
 fn wait_until_ready(cluster: &Cluster) {
-    wait_until("all servers are ready", || (0..cluster.n).all(|id| is_ready(cluster, id)));
+    wait_until("all servers are ready", || {
+        (0..cluster.n).all(|id| is_ready(cluster, id))
+    });
 }
 
-/// Restarts each server without its memory and metadata, and looks only at its `/readyz` before the next one.
+/// Restarts each server without its memory and metadata, and looks only at its `/readyz` before the
+/// next one.
 fn reboot_all_in_turn(n: u32) {
-    let mut cluster = with_http(Setup::new(n, &K.to_string()).replicated(n).with("[snapshot]\nevery = \"off\""));
+    let mut cluster = with_http(
+        Setup::new(n, &K.to_string())
+            .replicated(n)
+            .with("[snapshot]\nevery = \"off\""),
+    );
     (0..n).for_each(|id| cluster.start_server(id));
     wait_until_ready(&cluster);
     let client = cluster.client();
@@ -45,7 +53,10 @@ fn reboot_all_in_turn(n: u32) {
         cluster.stop_server(id);
         fs::remove_file(cluster.segment_path(id)).expect("the memory");
         let own = format!("{}.{id}.", cluster.name);
-        for file in fs::read_dir(cluster.metadata_dir()).expect("a folder").flatten() {
+        for file in fs::read_dir(cluster.metadata_dir())
+            .expect("a folder")
+            .flatten()
+        {
             if file.file_name().to_string_lossy().starts_with(&own) {
                 fs::remove_file(file.path()).expect("a metadata file");
             }
@@ -53,10 +64,20 @@ fn reboot_all_in_turn(n: u32) {
         cluster.start_server(id);
         wait_until("the server is ready", || is_ready(&cluster, id));
     }
-    assert!(cluster.client().read_vec(0, data.len() as u64).expect("a read") == data, "bytes are lost");
+    assert!(
+        cluster
+            .client()
+            .read_vec(0, data.len() as u64)
+            .expect("a read")
+            == data,
+        "bytes are lost"
+    );
     let listed = String::from_utf8(cluster.ok(&["stat", "ledger"])).expect("text");
     let address = String::from_utf8(address).expect("text");
-    assert!(listed.contains(address.trim()), "{listed} is not at {address}");
+    assert!(
+        listed.contains(address.trim()),
+        "{listed} is not at {address}"
+    );
 }
 
 #[test]
@@ -72,11 +93,20 @@ fn five_servers_that_reboot_in_turn_lose_nothing() {
 #[test]
 fn a_busy_cluster_has_no_problems() {
     const THREADS: u64 = 32;
-    let setup = Setup::new(3, &K.to_string()).replicated(3).with("[snapshot]\nevery = \"off\"");
+    let setup = Setup::new(3, &K.to_string())
+        .replicated(3)
+        .with("[snapshot]\nevery = \"off\"");
     let cluster = setup.start_servers();
     let client = cluster.client();
-    let problems = || client.statuses().into_iter().flat_map(|status| status.expect("a status").problems);
-    wait_until("the cluster has no problems", || problems().next().is_none());
+    let problems = || {
+        client
+            .statuses()
+            .into_iter()
+            .flat_map(|status| status.expect("a status").problems)
+    };
+    wait_until("the cluster has no problems", || {
+        problems().next().is_none()
+    });
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&is_done);
@@ -87,18 +117,25 @@ fn a_busy_cluster_has_no_problems() {
                     if is_done.load(Ordering::Relaxed) {
                         return;
                     }
-                    client.write_at(address, &[thread as u8; 4096]).expect("a write");
+                    client
+                        .write_at(address, &[thread as u8; 4096])
+                        .expect("a write");
                 }
             });
         }
-        let found: Vec<_> = (0..40).flat_map(|_| problems().collect::<Vec<_>>()).collect();
+        let found: Vec<_> = (0..40)
+            .flat_map(|_| problems().collect::<Vec<_>>())
+            .collect();
         assert_eq!(found, []);
     });
 }
 
 #[test]
 fn health_and_ok_to_stop_name_the_reasons() {
-    let mut cluster = Setup::new(3, "64KiB").replicated(3).with("[snapshot]\nevery = \"off\"").start_servers();
+    let mut cluster = Setup::new(3, "64KiB")
+        .replicated(3)
+        .with("[snapshot]\nevery = \"off\"")
+        .start_servers();
     let text = |output: std::process::Output| String::from_utf8(output.stdout).expect("text");
     let client = cluster.client();
     let is_ready = |id| client.status(id).is_ok_and(|status| status.is_ready());
@@ -109,22 +146,39 @@ fn health_and_ok_to_stop_name_the_reasons() {
     cluster.kill_server(1);
     wait_until("the others notice it", || !is_ready(0) && !is_ready(2));
     let found = text(cluster.exits(1, &["health"]));
-    assert!(found.starts_with("DEGRADED: ") && found.contains("server 1, unreachable: "), "{found}");
+    assert!(
+        found.starts_with("DEGRADED: ") && found.contains("server 1, unreachable: "),
+        "{found}"
+    );
     assert!(found.contains("`mcomp server --id 1 --config /"), "{found}");
     let found = text(cluster.exits(75, &["ok-to-stop", "0"]));
-    assert!(found.contains("the memory of server 0 has 1 of 3 copies"), "{found}");
+    assert!(
+        found.contains("the memory of server 0 has 1 of 3 copies"),
+        "{found}"
+    );
     assert!(found.contains("the metadata have 1 of 3 voters"), "{found}");
     cluster.exits(0, &["ok-to-stop", "1"]);
 
     // The monitor looks once a second, so it may miss a shorter absence.
     let lines = |cluster: &Cluster, what: &str| {
-        cluster.log("server", 0).lines().filter(|line| line.contains(what) && line.contains("server=1")).count()
+        cluster
+            .log("server", 0)
+            .lines()
+            .filter(|line| line.contains(what) && line.contains("server=1"))
+            .count()
     };
-    wait_until("server 0 logs the loss", || lines(&cluster, "another server is gone") > 0);
+    wait_until("server 0 logs the loss", || {
+        lines(&cluster, "another server is gone") > 0
+    });
     cluster.start_server(1);
     wait_until("all servers are ready", || (0..3).all(is_ready));
-    wait_until("server 0 logs the return", || lines(&cluster, "another server is back") > 0);
-    assert_eq!(["another server is gone", "another server is back"].map(|what| lines(&cluster, what)), [1, 1]);
+    wait_until("server 0 logs the return", || {
+        lines(&cluster, "another server is back") > 0
+    });
+    assert_eq!(
+        ["another server is gone", "another server is back"].map(|what| lines(&cluster, what)),
+        [1, 1]
+    );
 
     cluster.kill_server(1);
     cluster.kill_server(2);
@@ -141,25 +195,43 @@ fn a_frozen_server_is_a_problem_of_the_others() {
     (0..3).for_each(|id| cluster.start_server(id));
     wait_until_ready(&cluster);
     cluster.freeze_server(2);
-    wait_until("the others notice it", || (0..2).all(|id| !is_ready(&cluster, id)));
+    wait_until("the others notice it", || {
+        (0..2).all(|id| !is_ready(&cluster, id))
+    });
     let (_, _, body) = request(&http(&cluster, 0), "GET", "/readyz");
-    assert!(body.contains("peer_gone: no messages arrive from server 2"), "{body}");
+    assert!(
+        body.contains("peer_gone: no messages arrive from server 2"),
+        "{body}"
+    );
     let (_, _, metrics) = request(&http(&cluster, 0), "GET", "/metrics");
-    assert!(metrics.contains("\nmcomp_problem{kind=\"peer_gone\"} 1\n"), "{metrics}");
+    assert!(
+        metrics.contains("\nmcomp_problem{kind=\"peer_gone\"} 1\n"),
+        "{metrics}"
+    );
     cluster.signal_server(2, Signal::CONT);
     wait_until_ready(&cluster);
 }
 
 #[test]
 fn servers_know_of_a_snapshot_that_fails_before_its_cut() {
-    let mut cluster = Setup::new(2, "64KiB").with("[snapshot]\nevery = \"off\"").start();
+    let mut cluster = Setup::new(2, "64KiB")
+        .with("[snapshot]\nevery = \"off\"")
+        .start();
     let client = cluster.client();
     let problems = |id| client.status(id).expect("a status").problems;
-    wait_until("the cluster has no problems", || problems(0).is_empty() && problems(1).is_empty());
+    wait_until("the cluster has no problems", || {
+        problems(0).is_empty() && problems(1).is_empty()
+    });
     cluster.kill_snapshotter(1);
     assert!(!cluster.run(&["snapshot", "create"]).status.success());
     for id in 0..2 {
-        assert!(problems(id).iter().any(|problem| problem.text.contains("snapshot process 1")), "{:?}", problems(id));
+        assert!(
+            problems(id)
+                .iter()
+                .any(|problem| problem.text.contains("snapshot process 1")),
+            "{:?}",
+            problems(id)
+        );
     }
     cluster.start_snapshotter(1);
     cluster.ok(&["snapshot", "create"]);
@@ -171,7 +243,11 @@ fn status_fails_if_the_servers_cannot_reach_each_other() {
     let cluster = Setup::new(2, "64KiB").breakable().start_servers();
     cluster.wait_until_serving();
     cluster.ok(&["status"]);
-    [(0, 1), (1, 0)].into_iter().for_each(|(from, to)| cluster.network().set_rule(from, to, Rule::LoseMetadata));
-    wait_until("status says what health says", || cluster.run(&["status"]).status.code() == Some(69));
+    [(0, 1), (1, 0)]
+        .into_iter()
+        .for_each(|(from, to)| cluster.network().set_rule(from, to, Rule::LoseMetadata));
+    wait_until("status says what health says", || {
+        cluster.run(&["status"]).status.code() == Some(69)
+    });
     assert_eq!(cluster.run(&["health"]).status.code(), Some(69));
 }

@@ -1,4 +1,5 @@
-//! `mcomp init`, `bundle` and `join` in plain folders, without root and systemd. operations/hosts.sh has the units.
+//! `mcomp init`, `bundle` and `join` in plain folders, without root and systemd.
+//! operations/hosts.sh has the units.
 
 use std::fs::{self, File, Permissions};
 use std::net::TcpListener;
@@ -21,7 +22,10 @@ struct Site {
 
 impl Site {
     fn new() -> Site {
-        Site { processes: Vec::new(), scratch: ScratchCluster::create().expect("a scratch folder") }
+        Site {
+            processes: Vec::new(),
+            scratch: ScratchCluster::create().expect("a scratch folder"),
+        }
     }
 
     /// A site after `mcomp init` for one host, its own loopback address.
@@ -33,7 +37,16 @@ impl Site {
 
     fn init(&self, dir: &str, flags: &[&str]) {
         let (host, name) = (self.scratch.ip.to_string(), &self.scratch.name);
-        self.exits(0, &[&["init", "--hosts", &host, "--name", name, "-k", "64KiB", "--dir", dir], flags].concat());
+        self.exits(
+            0,
+            &[
+                &[
+                    "init", "--hosts", &host, "--name", name, "-k", "64KiB", "--dir", dir,
+                ],
+                flags,
+            ]
+            .concat(),
+        );
     }
 
     fn path(&self, path: &str) -> PathBuf {
@@ -51,13 +64,19 @@ impl Site {
 
     fn command(&self, args: &[&str]) -> Command {
         let mut command = mcomp(args);
-        command.current_dir(self.path("")).env("XDG_CONFIG_HOME", self.path("home"));
+        command
+            .current_dir(self.path(""))
+            .env("XDG_CONFIG_HOME", self.path("home"));
         command
     }
 
     /// Returns stdout and stderr.
     fn exits(&self, code: i32, args: &[&str]) -> String {
-        let Output { status, stdout, stderr } = self.command(args).output().expect("it runs");
+        let Output {
+            status,
+            stdout,
+            stderr,
+        } = self.command(args).output().expect("it runs");
         let text = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
         assert_eq!(status.code(), Some(code), "{args:?}: {text}");
         text
@@ -66,7 +85,10 @@ impl Site {
     /// Sends a bundle to `mcomp join -`, and returns its JSON.
     fn join(&self, bundle: &str, dir: &str) -> Value {
         let mut command = self.command(&["join", "-", "--dir", dir, "--json"]);
-        let output = command.stdin(File::open(self.path(bundle)).expect(bundle)).output().expect("it runs");
+        let output = command
+            .stdin(File::open(self.path(bundle)).expect(bundle))
+            .output()
+            .expect("it runs");
         assert!(output.status.success(), "{output:?}");
         serde_json::from_slice(&output.stdout).expect("JSON")
     }
@@ -74,41 +96,79 @@ impl Site {
     /// Runs the commands that `join` has printed.
     fn start(&mut self, joined: &Value) {
         for line in joined["commands"].as_array().expect("commands") {
-            let args: Vec<&str> = line.as_str().expect("a command").split(' ').skip(1).collect();
-            let child = self.command(&args).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+            let args: Vec<&str> = line
+                .as_str()
+                .expect("a command")
+                .split(' ')
+                .skip(1)
+                .collect();
+            let child = self
+                .command(&args)
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn();
             self.processes.push(Process(child.expect("it starts")));
         }
     }
 
     /// Runs `mcomp member`, and joins with the bundle that it writes for `host`. Returns its notes.
     fn change(&mut self, args: &[&str], host: &str) -> String {
-        let mut command = self.command(&[&["member", "--config", "operator/mcomp.cfg"], args].concat());
+        let mut command =
+            self.command(&[&["member", "--config", "operator/mcomp.cfg"], args].concat());
         let notes = File::create(self.path("notes")).expect("a file");
-        let mut member = Process(command.stdout(Stdio::null()).stderr(notes).spawn().expect("it starts"));
+        let mut member = Process(
+            command
+                .stdout(Stdio::null())
+                .stderr(notes)
+                .spawn()
+                .expect("it starts"),
+        );
         let bundle = format!("operator/{host}.bundle");
         wait_until("the bundle is written", || self.path(&bundle).exists());
         let joined = self.join(&bundle, host);
         self.start(&joined);
-        wait_at_most(4 * TIMEOUT, "the change ends", || member.0.try_wait().expect("a child").is_some());
-        assert!(member.0.wait().expect("a child").success(), "{}", self.read("notes"));
+        wait_at_most(4 * TIMEOUT, "the change ends", || {
+            member.0.try_wait().expect("a child").is_some()
+        });
+        assert!(
+            member.0.wait().expect("a child").success(),
+            "{}",
+            self.read("notes")
+        );
         self.read("notes")
     }
 
     fn await_health(&self, config: &str) {
-        let is_healthy = || self.command(&["health", "--config", config]).output().expect("it runs").status.success();
+        let is_healthy = || {
+            self.command(&["health", "--config", config])
+                .output()
+                .expect("it runs")
+                .status
+                .success()
+        };
         wait_until("the cluster is healthy", is_healthy);
     }
 
     /// Names, inodes and contents of the files of a folder.
     fn files(&self, dir: &str) -> Vec<(PathBuf, u64, Vec<u8>)> {
-        let entries = fs::read_dir(self.path(dir)).into_iter().flatten().map(|entry| entry.expect("an entry").path());
-        let file = |path: PathBuf| (path.clone(), mode_and_inode(&path).1, fs::read(path).unwrap_or_default());
+        let entries = fs::read_dir(self.path(dir))
+            .into_iter()
+            .flatten()
+            .map(|entry| entry.expect("an entry").path());
+        let file = |path: PathBuf| {
+            (
+                path.clone(),
+                mode_and_inode(&path).1,
+                fs::read(path).unwrap_or_default(),
+            )
+        };
         let mut files: Vec<_> = entries.map(file).collect();
         files.sort();
         files
     }
 
-    /// Checks that a `join` into the folder `host` fails with this code and text, and changes nothing.
+    /// Checks that a `join` into the folder `host` fails with this code and text, and changes
+    /// nothing.
     fn rejects(&self, bundle: &str, code: i32, reason: &str) {
         let before = self.files("host");
         let found = self.exits(code, &["join", bundle, "--dir", "host"]);
@@ -118,7 +178,8 @@ impl Site {
 
     /// Writes the file `forged`: the bundle of the host after a change, with a valid sum.
     fn forge(&self, change: impl FnOnce(&mut Bundle)) {
-        let mut bundle = Bundle::parse(self.read(&self.bundle("operator")).as_bytes()).expect("a bundle");
+        let mut bundle =
+            Bundle::parse(self.read(&self.bundle("operator")).as_bytes()).expect("a bundle");
         change(&mut bundle);
         fs::write(self.path("forged"), bundle.to_string()).expect("a file");
     }
@@ -132,23 +193,58 @@ fn mode_and_inode(path: &Path) -> (u32, u64) {
 #[test]
 fn init_keeps_zones_apart_and_keys_where_they_belong() {
     let site = Site::new();
-    let init = ["init", "--hosts", "a,b:7001,fd00::3,d", "--zones", "x,x,y,z", "--servers", "6", "--replicas", "3"];
+    let init = [
+        "init",
+        "--hosts",
+        "a,b:7001,fd00::3,d",
+        "--zones",
+        "x,x,y,z",
+        "--servers",
+        "6",
+        "--replicas",
+        "3",
+    ];
     let printed = site.exits(0, &init);
-    assert!(printed.contains("ssh a sudo mcomp join < a.bundle") && !printed.contains("WARNING"), "{printed}");
-    let config = Config::load(&Search::of_process(Some(site.path("mcomp.cfg")))).expect("a configuration");
-    let addresses: Vec<&str> = config.servers().iter().map(|server| server.address.as_str()).collect();
-    assert_eq!(addresses, ["a:7401", "[fd00::3]:7401", "d:7401", "b:7001", "[fd00::3]:7402", "d:7402"]);
+    assert!(
+        printed.contains("ssh a sudo mcomp join < a.bundle") && !printed.contains("WARNING"),
+        "{printed}"
+    );
+    let config =
+        Config::load(&Search::of_process(Some(site.path("mcomp.cfg")))).expect("a configuration");
+    let addresses: Vec<&str> = config
+        .servers()
+        .iter()
+        .map(|server| server.address.as_str())
+        .collect();
+    assert_eq!(
+        addresses,
+        [
+            "a:7401",
+            "[fd00::3]:7401",
+            "d:7401",
+            "b:7001",
+            "[fd00::3]:7402",
+            "d:7402"
+        ]
+    );
 
-    let has_all = |bundle: &str, file: &str| site.read(file).lines().all(|line| bundle.contains(line));
+    let has_all =
+        |bundle: &str, file: &str| site.read(file).lines().all(|line| bundle.contains(line));
     let secret = site.read("mcomp.secret");
     for name in ["a", "b", "fd00::3", "d", "client"] {
         let file = format!("{name}.bundle");
         let bundle = site.read(&file);
         assert_eq!(mode_and_inode(&site.path(&file)).0, 0o600);
-        assert!(!has_all(&bundle, "certs/ca.key") && has_all(&bundle, &format!("certs/{name}/key.pem")));
+        assert!(
+            !has_all(&bundle, "certs/ca.key") && has_all(&bundle, &format!("certs/{name}/key.pem"))
+        );
         assert_eq!(bundle.matches("BEGIN PRIVATE KEY").count(), 1);
         for key in secret.lines().filter(|line| !line.starts_with('#')) {
-            assert_eq!(bundle.contains(key), name != "client" || key.starts_with("client"), "{name}");
+            assert_eq!(
+                bundle.contains(key),
+                name != "client" || key.starts_with("client"),
+                "{name}"
+            );
         }
     }
     let before = site.files("");
@@ -156,7 +252,11 @@ fn init_keeps_zones_apart_and_keys_where_they_belong() {
     assert_eq!(site.files(""), before);
 
     let uneven = "init --hosts a,b,c,d,e --zones x,x,x,y,z --servers 9 --replicas 3 --dir uneven";
-    assert!(!site.exits(0, &Vec::from_iter(uneven.split(' '))).contains("WARNING"));
+    assert!(
+        !site
+            .exits(0, &Vec::from_iter(uneven.split(' ')))
+            .contains("WARNING")
+    );
 }
 
 #[test]
@@ -173,7 +273,14 @@ fn init_with_wrong_flags_writes_no_file() {
         "ca.pem",
         "../a",
     ] {
-        site.exits(64, &[&["init", "--hosts"], &flags.split(' ').collect::<Vec<_>>()[..]].concat());
+        site.exits(
+            64,
+            &[
+                &["init", "--hosts"],
+                &flags.split(' ').collect::<Vec<_>>()[..],
+            ]
+            .concat(),
+        );
         assert_eq!(site.files(""), [], "{flags}");
     }
 }
@@ -182,26 +289,47 @@ fn init_with_wrong_flags_writes_no_file() {
 fn a_client_needs_only_its_bundle() {
     let mut site = Site::with_servers("2");
     let remedy = site.exits(69, &["health", "--config", "operator/mcomp.cfg"]);
-    assert!(remedy.contains("mcomp join") && !remedy.contains("--id 0 --config"), "{remedy}");
+    assert!(
+        remedy.contains("mcomp join") && !remedy.contains("--id 0 --config"),
+        "{remedy}"
+    );
     let joined = site.join(&site.bundle("operator"), "host");
-    assert_eq!(["host/mcomp.secret", "host/key.pem"].map(|key| mode_and_inode(&site.path(key)).0), [0o600; 2]);
+    assert_eq!(
+        ["host/mcomp.secret", "host/key.pem"].map(|key| mode_and_inode(&site.path(key)).0),
+        [0o600; 2]
+    );
     site.start(&joined);
     site.await_health("operator/mcomp.cfg");
     let files = site.files("host");
-    assert_eq!(site.join(&site.bundle("operator"), "host")["changed"], serde_json::json!([]));
+    assert_eq!(
+        site.join(&site.bundle("operator"), "host")["changed"],
+        serde_json::json!([])
+    );
     assert_eq!(site.files("host"), files);
 
     fs::rename(site.path("operator/client.bundle"), site.path("renamed")).expect("a rename");
     fs::remove_dir_all(site.path("operator")).expect("a removal");
-    site.exits(0, &["write", "0", "hello", "--remote", "--config", "renamed"]);
-    site.exits(77, &["snapshot", "create", "--remote", "--config", "renamed"]);
-    assert!(site.exits(74, &["secret", "rotate", "--config", "renamed"]).contains("it is a bundle"));
+    site.exits(
+        0,
+        &["write", "0", "hello", "--remote", "--config", "renamed"],
+    );
+    site.exits(
+        77,
+        &["snapshot", "create", "--remote", "--config", "renamed"],
+    );
+    assert!(
+        site.exits(74, &["secret", "rotate", "--config", "renamed"])
+            .contains("it is a bundle")
+    );
     site.join("renamed", "home/mcomp");
     assert_eq!(site.exits(0, &["read", "0", "5", "--remote"]), "hello");
 
     fs::set_permissions(site.path("renamed"), Permissions::from_mode(0o644)).expect("a mode");
     let exposed = site.exits(78, &["read", "0", "5", "--config", "renamed"]);
-    assert!(exposed.contains("other users have access") && !exposed.contains("secret create"), "{exposed}");
+    assert!(
+        exposed.contains("other users have access") && !exposed.contains("secret create"),
+        "{exposed}"
+    );
 }
 
 #[test]
@@ -213,7 +341,17 @@ fn a_new_host_gets_its_bundle_from_member_add_or_replace() {
     site.await_health("operator/mcomp.cfg");
     let others = [(); 2].map(|()| ScratchCluster::create().expect("an address"));
     let [added, target] = others.each_ref().map(|other| other.ip.to_string());
-    let unjoined = site.exits(69, &["member", "add", &added, "--no-wait", "--config", "operator/mcomp.cfg"]);
+    let unjoined = site.exits(
+        69,
+        &[
+            "member",
+            "add",
+            &added,
+            "--no-wait",
+            "--config",
+            "operator/mcomp.cfg",
+        ],
+    );
     assert!(unjoined.contains("mcomp join"), "{unjoined}");
     fs::remove_file(site.path(&format!("operator/{added}.bundle"))).expect("a bundle");
 
@@ -225,8 +363,14 @@ fn a_new_host_gets_its_bundle_from_member_add_or_replace() {
     site.change(&["replace", "3", &target], &target);
     site.await_health("operator/client.bundle");
     let listed = site.read("operator/mcomp.cfg");
-    assert!(listed.contains("n = 4") && listed.contains(&format!("snapshot = \"{target}:7501\"")), "{listed}");
-    assert!(site.read("operator/client.bundle").contains(&format!("{target}:7401")));
+    assert!(
+        listed.contains("n = 4") && listed.contains(&format!("snapshot = \"{target}:7501\"")),
+        "{listed}"
+    );
+    assert!(
+        site.read("operator/client.bundle")
+            .contains(&format!("{target}:7401"))
+    );
     site.processes.clear();
 }
 
@@ -242,10 +386,18 @@ fn join_believes_nothing_of_a_bundle() {
     site.rejects("forged", 65, "lists no server");
     site.forge(|bundle| bundle.ca = site.read("other/certs/ca.pem"));
     site.rejects("forged", 65, "its certificate");
-    site.forge(|bundle| bundle.secret.truncate(bundle.secret.find("admin").expect("a key")));
+    site.forge(|bundle| {
+        bundle
+            .secret
+            .truncate(bundle.secret.find("admin").expect("a key"))
+    });
     site.rejects("forged", 65, "no key for the role admin");
     site.exits(0, &["init", "--hosts", "203.0.113.1", "--dir", "far"]);
-    site.rejects("far/203.0.113.1.bundle", 78, "not an address of this machine");
+    site.rejects(
+        "far/203.0.113.1.bundle",
+        78,
+        "not an address of this machine",
+    );
 
     site.forge(|bundle| bundle.config = bundle.config.replace("\"key.pem\"", "\"../planted\""));
     site.join("forged", "host");
@@ -260,8 +412,11 @@ fn join_leaves_other_clusters_and_linked_files_alone() {
     site.rejects(&bundle, 75, "is in use");
     drop(listener);
     // A child of another test may have the socket until its exec.
-    let is_listed = |socket: mcomp_net::SocketEntry| socket.local.to_string() == site.scratch.address(0);
-    wait_until("the port is free", || !mcomp_net::tcp_sockets().expect("a table").any(is_listed));
+    let is_listed =
+        |socket: mcomp_net::SocketEntry| socket.local.to_string() == site.scratch.address(0);
+    wait_until("the port is free", || {
+        !mcomp_net::tcp_sockets().expect("a table").any(is_listed)
+    });
     symlink(site.path("victim"), site.path("host/key.pem")).expect("a link");
     site.rejects(&bundle, 74, "it is a link");
     fs::remove_file(site.path("host/key.pem")).expect("a removal");
@@ -271,7 +426,16 @@ fn join_leaves_other_clusters_and_linked_files_alone() {
     site.join(&bundle, "host");
     site.init("namesake", &[]);
     site.rejects(&site.bundle("namesake"), 78, "keys of another cluster");
-    site.exits(0, &["init", "--hosts", &site.scratch.ip.to_string(), "--dir", "other"]);
+    site.exits(
+        0,
+        &[
+            "init",
+            "--hosts",
+            &site.scratch.ip.to_string(),
+            "--dir",
+            "other",
+        ],
+    );
     site.rejects(&site.bundle("other"), 78, "belongs to cluster");
     site.rejects("operator/client.bundle", 78, "keys of a server");
 }
@@ -285,15 +449,40 @@ fn a_later_bundle_replaces_the_files_and_an_older_does_not() {
     let edited = site.read("operator/mcomp.cfg").replace("60s", "5min");
     fs::write(site.path("operator/mcomp.cfg"), edited).expect("mcomp.cfg");
     site.exits(0, &["secret", "rotate", "--config", "operator/mcomp.cfg"]);
-    site.exits(0, &["bundle", "--config", "operator/mcomp.cfg", "--timeout", "1s"]);
+    site.exits(
+        0,
+        &[
+            "bundle",
+            "--config",
+            "operator/mcomp.cfg",
+            "--timeout",
+            "1s",
+        ],
+    );
     site.join(&bundle, "host");
     let config = site.read("host/mcomp.cfg");
-    assert!(config.contains("5min") && !config.contains("timeout") && site.read("host/mcomp.cfg.old").contains("60s"));
+    assert!(
+        config.contains("5min")
+            && !config.contains("timeout")
+            && site.read("host/mcomp.cfg.old").contains("60s")
+    );
     assert_eq!(site.read("host/mcomp.secret").matches("node").count(), 2);
     site.rejects("old", 78, "newer keys");
 
-    for command in [&["secret", "retire"][..], &["secret", "rotate"], &["secret", "retire"], &["bundle"]] {
-        site.exits(0, &[command, &["--config", "operator/mcomp.cfg", "--timeout", "1s"]].concat());
+    for command in [
+        &["secret", "retire"][..],
+        &["secret", "rotate"],
+        &["secret", "retire"],
+        &["bundle"],
+    ] {
+        site.exits(
+            0,
+            &[
+                command,
+                &["--config", "operator/mcomp.cfg", "--timeout", "1s"],
+            ]
+            .concat(),
+        );
     }
     site.rejects(&bundle, 78, "move only that file away");
     fs::remove_file(site.path("host/mcomp.secret")).expect("a secret");

@@ -1,12 +1,15 @@
-//! Checks of manifests and sources: imports between crates run downward only, `unsafe` code and file operations are
-//! confined to their places, and no release enables the features of tests.
+//! Checks of manifests and sources: imports between crates run downward only, `unsafe` code and
+//! file operations are confined to their places, and no release enables the features of tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace").to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("the workspace")
+        .to_owned()
 }
 
 /// The crates of this workspace that each crate may import.
@@ -21,37 +24,93 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("crates/moves", &["mutant"]),
     ("crates/process", &[]),
     ("crates/shm", &["mutant", "moves"]),
-    ("crates/pager", &["wire", "coherence", "process", "shm", "net"]),
+    (
+        "crates/pager",
+        &["wire", "coherence", "process", "shm", "net"],
+    ),
     ("crates/net", &["wire", "process"]),
-    ("server", &["wire", "config", "moves", "quorum", "meta", "consensus", "shm", "pager", "net"]),
-    ("client", &["wire", "config", "quorum", "process", "shm", "pager", "net"]),
-    ("snapshot", &["wire", "config", "process", "shm", "net", "client"]),
-    ("monitor", &["wire", "config", "shm", "net", "client", "snapshot"]),
+    (
+        "server",
+        &[
+            "wire",
+            "config",
+            "moves",
+            "quorum",
+            "meta",
+            "consensus",
+            "shm",
+            "pager",
+            "net",
+        ],
+    ),
+    (
+        "client",
+        &["wire", "config", "quorum", "process", "shm", "pager", "net"],
+    ),
+    (
+        "snapshot",
+        &["wire", "config", "process", "shm", "net", "client"],
+    ),
+    (
+        "monitor",
+        &["wire", "config", "shm", "net", "client", "snapshot"],
+    ),
     ("gateway", &["wire", "config", "net", "client", "monitor"]),
     ("run/keeper", &["wire", "pager", "net", "client"]),
     ("run/preload", &["process", "pager", "keeper"]),
     (
         "cli",
-        &["wire", "config", "process", "shm", "net", "server", "client", "snapshot", "monitor", "gateway", "keeper"],
+        &[
+            "wire", "config", "process", "shm", "net", "server", "client", "snapshot", "monitor",
+            "gateway", "keeper",
+        ],
     ),
     ("python", &["config", "client", "snapshot", "cli"]),
     ("capi", &["config", "client"]),
     ("tests/support", &["wire", "config", "net"]),
-    ("tests/sim", &["wire", "meta", "quorum", "consensus", "coherence"]),
-    ("bench", &["wire", "config", "shm", "pager", "net", "client", "test-support"]),
+    (
+        "tests/sim",
+        &["wire", "meta", "quorum", "consensus", "coherence"],
+    ),
+    (
+        "bench",
+        &[
+            "wire",
+            "config",
+            "shm",
+            "pager",
+            "net",
+            "client",
+            "test-support",
+        ],
+    ),
     (
         "tests/fuzz",
-        &["wire", "config", "meta", "consensus", "coherence", "shm", "net", "client", "snapshot", "gateway"],
+        &[
+            "wire",
+            "config",
+            "meta",
+            "consensus",
+            "coherence",
+            "shm",
+            "net",
+            "client",
+            "snapshot",
+            "gateway",
+        ],
     ),
 ];
 
 #[test]
 fn imports_run_downward_only() {
     for (folder, allowed) in MAY_IMPORT {
-        let manifest = fs::read_to_string(root().join(folder).join("Cargo.toml")).expect("a manifest");
+        let manifest =
+            fs::read_to_string(root().join(folder).join("Cargo.toml")).expect("a manifest");
         let (_, dependencies) = manifest.split_once("[dependencies]").expect("dependencies");
         let dependencies = dependencies.split("\n[").next().expect("a section");
-        let ours = dependencies.lines().filter_map(|line| line.strip_prefix("mcomp-"));
+        let ours = dependencies
+            .lines()
+            .filter_map(|line| line.strip_prefix("mcomp-"));
         for import in ours.filter_map(|line| line.split(['.', ' ', '=']).next()) {
             assert!(allowed.contains(&import), "{folder} imports {import}");
         }
@@ -61,108 +120,142 @@ fn imports_run_downward_only() {
 #[test]
 fn every_member_is_listed_here() {
     let manifest = fs::read_to_string(root().join("Cargo.toml")).expect("a manifest");
-    let members = manifest.split_once("members = [").and_then(|(_, rest)| rest.split_once(']')).expect("members").0;
-    let members: Vec<&str> =
-        members.lines().filter_map(|line| line.trim().strip_prefix('"')?.split('"').next()).collect();
+    let members = manifest
+        .split_once("members = [")
+        .and_then(|(_, rest)| rest.split_once(']'))
+        .expect("members")
+        .0;
+    let members: Vec<&str> = members
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix('"')?.split('"').next())
+        .collect();
     let listed: Vec<&str> = MAY_IMPORT.iter().map(|(folder, _)| *folder).collect();
     assert_eq!(members, listed);
 }
 
 #[test]
 fn only_shared_memory_needs_unsafe_code() {
-    for (folder, _) in MAY_IMPORT
-        .iter()
-        .filter(|(folder, _)| !["crates/process", "crates/shm", "crates/pager", "run/preload", "capi"].contains(folder))
-    {
+    for (folder, _) in MAY_IMPORT.iter().filter(|(folder, _)| {
+        ![
+            "crates/process",
+            "crates/shm",
+            "crates/pager",
+            "run/preload",
+            "capi",
+        ]
+        .contains(folder)
+    }) {
         for source in sources(&root().join(folder).join("src")) {
-            // Python's buffers and classes belong to the interpreter, and a network device needs an ioctl.
-            let exempt = ["python/src/buffer.rs", "python/src/subclass.rs", "bench/src/lab/tun.rs"];
+            // Python's buffers and classes belong to the interpreter, and a network device needs an
+            // ioctl.
+            let exempt = [
+                "python/src/buffer.rs",
+                "python/src/subclass.rs",
+                "bench/src/lab/tun.rs",
+            ];
             if exempt.iter().any(|file| source.ends_with(file)) {
                 continue;
             }
             let text = fs::read_to_string(&source).expect("a source");
-            let found = text.lines().find(|line| line.contains("unsafe {") || line.contains("unsafe fn"));
+            let found = text
+                .lines()
+                .find(|line| line.contains("unsafe {") || line.contains("unsafe fn"));
             assert_eq!(found, None, "{}", source.display());
         }
     }
 }
 
-/// Modules in `src` of a crate, in groups from the lowest to the highest. A module may import only modules of groups to
-/// the left of its own, so no two modules depend on each other. Tests are exempt.
+/// Modules in `src` of a crate, in groups from the lowest to the highest. A module may import only
+/// modules of groups to the left of its own, so no two modules depend on each other. Tests are
+/// exempt.
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "versions | lineage members printable | remedy kind limits error_texts space status | header placement problem request | codec | chunk corrections meta moves replica zones | \
+        "versions | lineage members printable | remedy kind limits error_texts space status | \
+         header placement problem request | codec | chunk corrections meta moves replica zones | \
          mapping recover | control | changes",
     ),
     (
         "crates/config",
-        "ownership quantity search store suggest | duration keys size | origin | error | endpoint | scalar | config | draft identity raw \
-         reload | consistency file | check | load | seeds",
+        "ownership quantity search store suggest | duration keys size | origin | error | endpoint \
+         | scalar | config | draft identity raw reload | consistency file | check | load | seeds",
     ),
     (
         "crates/meta",
-        "allocator entry mutant | records | history | state | versions | leases placement query references servers size | growth invariants \
-         members removal sessions table | apply locks names reset | bootstrap image",
+        "allocator entry mutant | records | history | state | versions | leases placement query \
+         references servers size | growth invariants members removal sessions table | apply locks \
+         names reset | bootstrap image",
     ),
     (
         "crates/quorum",
-        "ballot mutant op_id | group history one_round_read | register | acceptor | rebuild | coordinator | round",
+        "ballot mutant op_id | group history one_round_read | register | acceptor | rebuild | \
+         coordinator | round",
     ),
-    ("crates/consensus", "clock voters | persist | message wal | log | node"),
+    (
+        "crates/consensus",
+        "clock voters | persist | message wal | log | node",
+    ),
     ("crates/coherence", "mutant | cache home overrun"),
     ("crates/moves", "mutant"),
     ("crates/mutant", ""),
-    ("crates/process", "per_process signals | descriptor detached thread | descriptor_table"),
+    (
+        "crates/process",
+        "per_process signals | descriptor detached thread | descriptor_table",
+    ),
     (
         "crates/shm",
         "background copy error mutant sync | layout semaphore | file map span | change export \
          reader register segment shadow slot | accumulate applied_index block cut cut_read \
-         mapping progress recovery replica send staging | client_read gate written | lifecycle \
-         | moves",
+         mapping progress recovery replica send staging | client_read gate written | lifecycle | \
+         moves",
     ),
     (
         "crates/pager",
-        "areas channel error message pins | event | userfault | program | application cache \
-         home",
+        "areas channel error message pins | event | userfault | program | application cache home",
     ),
     (
         "crates/net",
         "bundle cancel clock private | auth call_error socket | frame | tls | credentials \
-         in_effect stream | peer spinning | socket_users | connection origin socket_name | \
-         accept dialer probe | http",
+         in_effect stream | peer spinning | socket_users | connection origin socket_name | accept \
+         dialer probe | http",
     ),
     (
         "server",
         "counters error launch options outgoing_copy peers threads | memory preflight | \
-         connections move_state oplog session | replica | metadata restore | \
-         cut_participant | context | memory_report | moves | connection monitoring | accept | \
-         server",
+         connections move_state oplog session | replica | metadata restore | cut_participant | \
+         context | memory_report | moves | connection monitoring | accept | server",
     ),
     (
         "client",
-        "health | records | error handle lock | layout options | transport | cluster | \
-         dedicated members metadata ops place placement replicated status | mapping",
+        "health | records | error handle lock | layout options | transport | cluster | dedicated \
+         members metadata ops place placement replicated status | mapping",
     ),
     (
         "snapshot",
-        "s3 | file stats | allocation_table collect error newest | connect dataset deadline | cut_coordinator members \
-         peer_folder prefix_restore | backup gather requests restore | latest | master recovery | schedule | service | metrics | snapshotter",
+        "s3 | file stats | allocation_table collect error newest | connect dataset deadline | \
+         cut_coordinator members peer_folder prefix_restore | backup gather requests restore | \
+         latest | master recovery | schedule | service | metrics | snapshotter",
     ),
     (
         "monitor",
-        "age catalog history mapped process sockets units | backup installation pagers recovery topology | members | health server | present_servers | status | results | live | monitor",
+        "age catalog history mapped process sockets units | backup installation pagers recovery \
+         topology | members | health server | present_servers | status | results | live | monitor",
     ),
     (
         "gateway",
-        "error layout range request_head response route | problem | memory page register | handler | connection",
+        "error layout range request_head response route | problem | memory page register | \
+         handler | connection",
     ),
     (
         "cli",
-        "position | arguments flags hint operations repl_session | globals | output | exit | exposed report | secret_file | scratch_folder up | forward | \
-         bench commands demo doctor scratch | shell | repl",
+        "position | arguments flags hint operations repl_session | globals | output | exit | \
+         exposed report | secret_file | scratch_folder up | forward | bench commands demo doctor \
+         scratch | shell | repl",
     ),
-    ("run/keeper", "blocker report settings | message | channel memory | heap objects | descriptors | keeper"),
+    (
+        "run/keeper",
+        "blocker report settings | message | channel memory | heap objects | descriptors | keeper",
+    ),
     (
         "run/preload",
         "own_allocator refusal settings views | real | children escapes filter link threads | \
@@ -172,30 +265,63 @@ const MODULES: &[(&str, &str)] = &[
     ("capi", "arguments label | failure | array placement signal"),
     (
         "bench",
-        "buffer limits peer placement raw_request scratch target usage | measure socket | lab process raw_loops script \
-         | etcd machine memcached raw raw_server redis | case | result | bench | servers | hostile mcomp paged \
-         release replicas | memory metadata moves start stream systems | idle mapped snapshot sockets | goals table | \
-         report",
+        "buffer limits peer placement raw_request scratch target usage | measure socket | lab \
+         process raw_loops script | etcd machine memcached raw raw_server redis | case | result | \
+         bench | servers | hostile mcomp paged release replicas | memory metadata moves start \
+         stream systems | idle mapped snapshot sockets | goals table | report",
     ),
 ];
 
-/// The order of the modules inside a folder, written as in [`MODULES`]. Each entry names a crate and a folder in its `src`.
+/// The order of the modules inside a folder, written as in [`MODULES`]. Each entry names a crate
+/// and a folder in its `src`.
 const FOLDERS: &[(&str, &str, &str)] = &[
     ("crates/shm", "file", "identity preflight | object | image"),
     ("crates/shm", "lifecycle", "open purge | probe saved | name"),
     ("crates/shm", "mapping", "holders mapping_lock"),
     ("crates/shm", "moves", "move_copy move_gate"),
     ("crates/shm", "replica", "replica_layout replica_read"),
-    ("crates/pager", "application", "backing reservation | pages | part | agent | mapping | calls pinned view"),
-    ("crates/pager", "cache", "cache_file eviction lease remains write_back | uplink | machine"),
-    ("crates/pager", "home", "busy programs | timers | directory | pager"),
-    ("crates/net", "accept", "listener watchdog | connection_limit rejections waiting_room | acceptor admission"),
-    ("crates/net", "socket", "dial local no_signal socket_table unix_table"),
-    ("server", "monitoring", "activity metrics pager_health | health http"),
+    (
+        "crates/pager",
+        "application",
+        "backing reservation | pages | part | agent | mapping | calls pinned view",
+    ),
+    (
+        "crates/pager",
+        "cache",
+        "cache_file eviction lease remains write_back | uplink | machine",
+    ),
+    (
+        "crates/pager",
+        "home",
+        "busy programs | timers | directory | pager",
+    ),
+    (
+        "crates/net",
+        "accept",
+        "listener watchdog | connection_limit rejections waiting_room | acceptor admission",
+    ),
+    (
+        "crates/net",
+        "socket",
+        "dial local no_signal socket_table unix_table",
+    ),
+    (
+        "server",
+        "monitoring",
+        "activity metrics pager_health | health http",
+    ),
     ("server", "peers", "address_book patience | peer_connect"),
-    ("server", "session", "buffers deferred_reply progress_records reply_cache waiters"),
+    (
+        "server",
+        "session",
+        "buffers deferred_reply progress_records reply_cache waiters",
+    ),
     ("client", "mapping", "overlap pager release | map"),
-    ("client", "ops", "atomics barrier copy plan range_io read stream wait | accumulate batch signal vectored"),
+    (
+        "client",
+        "ops",
+        "atomics barrier copy plan range_io read stream wait | accumulate batch signal vectored",
+    ),
     (
         "client",
         "transport",
@@ -205,25 +331,42 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "snapshot",
         "file",
-        "error fault | calls format | dir source | allocation_table receipts temp | out reader \
-         | copy runs writer | chain | entry export random_access | retention | folder",
+        "error fault | calls format | dir source | allocation_table receipts temp | out reader | \
+         copy runs writer | chain | entry export random_access | retention | folder",
     ),
-    ("snapshot", "file/format", "chunker name | bytes meta order | chunk mac marks | footer header"),
-    ("run/preload", "sync", "wait | barrier condition mutex rwlock semaphore"),
+    (
+        "snapshot",
+        "file/format",
+        "chunker name | bytes meta order | chunk mac marks | footer header",
+    ),
+    (
+        "run/preload",
+        "sync",
+        "wait | barrier condition mutex rwlock semaphore",
+    ),
 ];
 
 /// The only modules that may import each other, by crate and folder.
 const CIRCLES: &[(&str, &str, &[&str])] = &[
-    // These are one type, the segment, in several files. They stay files of `crates/shm/src`, because
-    // `crates/shm/tests/schedules` compiles some of them by path.
-    ("crates/shm", "", &["change", "export", "reader", "register", "segment", "shadow", "slot"]),
+    // These are one type, the segment, in several files. They stay files of `crates/shm/src`,
+    // because `crates/shm/tests/schedules` compiles some of them by path.
+    (
+        "crates/shm",
+        "",
+        &[
+            "change", "export", "reader", "register", "segment", "shadow", "slot",
+        ],
+    ),
     ("snapshot", "file", &["dir", "source"]),
     ("snapshot", "file/format", &["meta", "order"]),
 ];
 
 #[test]
 fn every_crate_outside_of_tests_has_an_order_of_modules() {
-    let crates = MAY_IMPORT.iter().map(|(folder, _)| *folder).filter(|folder| !folder.starts_with("tests/"));
+    let crates = MAY_IMPORT
+        .iter()
+        .map(|(folder, _)| *folder)
+        .filter(|folder| !folder.starts_with("tests/"));
     let ordered = MODULES.iter().map(|(folder, _)| *folder);
     assert_eq!(BTreeSet::from_iter(crates), BTreeSet::from_iter(ordered));
 }
@@ -236,21 +379,35 @@ fn modules_import_only_modules_to_their_left() {
         let mut wrong = wrong_imports(folder, groups, &product_modules(member));
         for &(circle_member, circle_folder, circle) in CIRCLES {
             if circle_member == member && circle_folder == folder {
-                wrong.retain(|import| !import.split(" imports ").all(|module| circle.contains(&module)));
+                wrong.retain(|import| {
+                    !import
+                        .split(" imports ")
+                        .all(|module| circle.contains(&module))
+                });
             }
         }
-        all_wrong.extend(wrong.iter().map(|import| format!("{member}/src/{folder}: {import}")));
+        all_wrong.extend(
+            wrong
+                .iter()
+                .map(|import| format!("{member}/src/{folder}: {import}")),
+        );
     }
     assert_eq!(all_wrong, [""; 0]);
 }
 
 #[test]
 fn a_cycle_between_modules_is_found() {
-    let lib = ("lib", "mod high;\nmod low;\npub use high::{\n    One,\n    Top,\n};\n");
+    let lib = (
+        "lib",
+        "mod high;\nmod low;\npub use high::{\n    One,\n    Top,\n};\n",
+    );
     let high = ("high", "use crate::low::Bottom;\n");
     let wrong = |low: &str| wrong_imports("", "low | high", &modules(&[lib, high, ("low", low)]));
     assert_eq!(
-        wrong("//! See [`crate::high`].\nuse std::fs;\n#[cfg(test)]\nmod tests {\n use crate::high;\n}"),
+        wrong(
+            "//! See [`crate::high`].\nuse std::fs;\n#[cfg(test)]\nmod tests {\n use \
+             crate::high;\n}"
+        ),
         [""; 0]
     );
     assert_eq!(wrong("use crate::{\n    Foreign,\n};"), [""; 0]);
@@ -267,7 +424,11 @@ fn a_cycle_between_modules_is_found() {
     }
     assert_eq!(
         wrong_imports("", "low | top", &modules(&[high])),
-        ["high is not listed", "low does not exist", "top does not exist"]
+        [
+            "high is not listed",
+            "low does not exist",
+            "top does not exist"
+        ]
     );
 }
 
@@ -275,8 +436,14 @@ fn a_cycle_between_modules_is_found() {
 fn a_cycle_inside_a_folder_or_between_folders_is_found() {
     let with_low = |low: &str| {
         modules(&[
-            ("lib", "mod lower;\nmod upper;\npub use lower::high::Top;\npub use upper::user::User;\n"),
-            ("lower", "pub(crate) mod high;\npub(crate) mod low;\npub(crate) use high::Inner;\n"),
+            (
+                "lib",
+                "mod lower;\nmod upper;\npub use lower::high::Top;\npub use upper::user::User;\n",
+            ),
+            (
+                "lower",
+                "pub(crate) mod high;\npub(crate) mod low;\npub(crate) use high::Inner;\n",
+            ),
             ("lower/high", "use crate::lower::low::Bottom;\n"),
             ("lower/low", low),
             ("upper", "pub(crate) mod user;\n"),
@@ -295,17 +462,25 @@ fn a_cycle_inside_a_folder_or_between_folders_is_found() {
         assert_eq!(inside(import), ["low imports high"], "{import}");
         assert_eq!(between(import), [""; 0], "{import}");
     }
-    for import in ["use crate::upper::user::User;", "use crate::User;", "use super::super::upper;"] {
+    for import in [
+        "use crate::upper::user::User;",
+        "use crate::User;",
+        "use super::super::upper;",
+    ] {
         assert_eq!(inside(import), [""; 0], "{import}");
         assert_eq!(between(import), ["lower imports upper"], "{import}");
     }
-    assert_eq!(wrong_imports("lower", "low", &with_low("")), ["high is not listed"]);
+    assert_eq!(
+        wrong_imports("lower", "low", &with_low("")),
+        ["high is not listed"]
+    );
 }
 
 /// A reader should see a folder at a glance. Modules that only tests have do not count.
 const MAX_MODULES: usize = 25;
 
-/// Folders that may be larger: one has a module for each command, and the core of the other is compiled by path.
+/// Folders that may be larger: one has a module for each command, and the core of the other is
+/// compiled by path.
 const LARGE_FOLDERS: &[&str] = &["cli/src/commands", "crates/shm/src"];
 
 #[test]
@@ -315,41 +490,66 @@ fn no_folder_of_the_product_has_too_many_modules() {
         for module in product_modules(member).keys() {
             if let Some((_, parents)) = module.split_last() {
                 let folder = format!("{member}/src/{}", parents.join("/"));
-                *counts.entry(folder.trim_end_matches('/').to_owned()).or_default() += 1;
+                *counts
+                    .entry(folder.trim_end_matches('/').to_owned())
+                    .or_default() += 1;
             }
         }
     }
-    counts.retain(|folder, count| *count > MAX_MODULES && !LARGE_FOLDERS.contains(&folder.as_str()));
+    counts
+        .retain(|folder, count| *count > MAX_MODULES && !LARGE_FOLDERS.contains(&folder.as_str()));
     assert_eq!(counts, BTreeMap::new());
 }
 
-/// The code of each module of a crate, without comments and tests, by its path. The path of the root is empty.
+/// The code of each module of a crate, without comments and tests, by its path. The path of the
+/// root is empty.
 type Modules = BTreeMap<Vec<String>, String>;
 
 fn product_modules(member: &str) -> Modules {
     let src = root().join(member).join("src");
     let mut files = Vec::new();
     for source in sources(&src) {
-        let name = source.strip_prefix(&src).expect("a file in src").with_extension("");
+        let name = source
+            .strip_prefix(&src)
+            .expect("a file in src")
+            .with_extension("");
         let name = name.to_str().expect("a plain name").to_owned();
         files.push((name, fs::read_to_string(&source).expect("a source")));
     }
-    let files: Vec<_> = files.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect();
+    let files: Vec<_> = files
+        .iter()
+        .map(|(name, text)| (name.as_str(), text.as_str()))
+        .collect();
     modules(&files)
 }
 
 /// Each file is given as its path in `src` without `.rs`, and its text.
 fn modules(files: &[(&str, &str)]) -> Modules {
-    let for_tests: BTreeSet<&str> = files.iter().flat_map(|(_, text)| test_modules(text)).collect();
+    let for_tests: BTreeSet<&str> = files
+        .iter()
+        .flat_map(|(_, text)| test_modules(text))
+        .collect();
     let mut modules = Modules::new();
     for &(name, text) in files {
         if name.split('/').any(|part| for_tests.contains(part)) {
             continue;
         }
         let is_root = name == "lib" || name == "main";
-        let code = modules.entry(if is_root { Vec::new() } else { module_path(name) }).or_default();
-        let before_tests = text.split("#[cfg(test)]\nmod tests {").next().expect("a first part");
-        for line in before_tests.lines().filter(|line| !line.trim_start().starts_with("//")) {
+        let code = modules
+            .entry(if is_root {
+                Vec::new()
+            } else {
+                module_path(name)
+            })
+            .or_default();
+        let before_tests = text
+            .split("#[cfg(test)]\nmod tests {")
+            .next()
+            .expect("a first part");
+        for line in before_tests
+            .lines()
+            .filter(|line| !line.trim_start().starts_with("//"))
+        {
             code.push_str(line);
             code.push('\n');
         }
@@ -365,7 +565,10 @@ fn module_path(name: &str) -> Vec<String> {
 fn wrong_imports(folder: &str, groups: &str, modules: &Modules) -> Vec<String> {
     let folder = module_path(folder);
     let child_of_folder = |path: &[String]| path.strip_prefix(folder.as_slice())?.first().cloned();
-    let groups: Vec<Vec<&str>> = groups.split('|').map(|group| group.split_whitespace().collect()).collect();
+    let groups: Vec<Vec<&str>> = groups
+        .split('|')
+        .map(|group| group.split_whitespace().collect())
+        .collect();
     let group_of = |module: &str| groups.iter().position(|group| group.contains(&module));
     let mut missing: BTreeSet<&str> = groups.iter().flatten().copied().collect();
     let mut wrong = BTreeSet::new();
@@ -387,14 +590,21 @@ fn wrong_imports(folder: &str, groups: &str, modules: &Modules) -> Vec<String> {
             }
         }
     }
-    wrong.extend(missing.iter().map(|module| format!("{module} does not exist")));
+    wrong.extend(
+        missing
+            .iter()
+            .map(|module| format!("{module} does not exist")),
+    );
     wrong.into_iter().collect()
 }
 
 /// The paths in `code` that start with `crate` or `super`.
 fn imports(code: &str) -> Vec<Vec<&str>> {
     let mut paths = Vec::new();
-    for (at, _) in code.match_indices("crate::").chain(code.match_indices("super::")) {
+    for (at, _) in code
+        .match_indices("crate::")
+        .chain(code.match_indices("super::"))
+    {
         if !code[..at].ends_with("::") {
             expand(&code[at..], Vec::new(), &mut paths);
         }
@@ -402,7 +612,8 @@ fn imports(code: &str) -> Vec<Vec<&str>> {
     paths
 }
 
-/// Adds the paths at the start of `text` to `paths`, so `a::{b, c}` adds `a::b` and `a::c`. Returns the rest of the text.
+/// Adds the paths at the start of `text` to `paths`, so `a::{b, c}` adds `a::b` and `a::c`. Returns
+/// the rest of the text.
 fn expand<'a>(text: &'a str, mut prefix: Vec<&'a str>, paths: &mut Vec<Vec<&'a str>>) -> &'a str {
     let text = text.trim_start();
     if let Some(mut list) = text.strip_prefix('{') {
@@ -428,7 +639,8 @@ fn expand<'a>(text: &'a str, mut prefix: Vec<&'a str>, paths: &mut Vec<Vec<&'a s
     rest
 }
 
-/// The module that `path` leads to when it is written in the module `from`. Re-exports are followed.
+/// The module that `path` leads to when it is written in the module `from`. Re-exports are
+/// followed.
 fn defining_module(modules: &Modules, from: &[String], path: &[&str]) -> Vec<String> {
     let mut module = from.to_vec();
     for &name in path {
@@ -455,7 +667,9 @@ fn re_export<'a>(modules: &'a Modules, module: &[String], name: &str) -> Option<
     for (at, keyword) in code.match_indices("use ") {
         expand(&code[at + keyword.len()..], Vec::new(), &mut paths);
     }
-    paths.into_iter().find(|path| path.last() == Some(&name) && has_child(modules, module, path[0]))
+    paths
+        .into_iter()
+        .find(|path| path.last() == Some(&name) && has_child(modules, module, path[0]))
 }
 
 fn has_child(modules: &Modules, module: &[String], name: &str) -> bool {
@@ -465,12 +679,16 @@ fn has_child(modules: &Modules, module: &[String], name: &str) -> bool {
 /// Modules that only tests have.
 fn test_modules(text: &str) -> impl Iterator<Item = &str> {
     let is_for_tests = |line: &str| line == "#[cfg(test)]" || line.starts_with("#[cfg(all(test,");
-    let items = text.lines().zip(text.lines().skip(1)).filter(move |(attribute, _)| is_for_tests(attribute));
+    let items = text
+        .lines()
+        .zip(text.lines().skip(1))
+        .filter(move |(attribute, _)| is_for_tests(attribute));
     items.filter_map(|(_, item)| words(item.split_once("mod ")?.1).next())
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|letter: char| !letter.is_alphanumeric() && letter != '_').filter(|word| !word.is_empty())
+    text.split(|letter: char| !letter.is_alphanumeric() && letter != '_')
+        .filter(|word| !word.is_empty())
 }
 
 /// Code that runs inside a user's program, which may fork at any time.
@@ -485,19 +703,42 @@ const IN_PROGRAMS: &[&str] = &[
     "crates/pager/src/application/agent",
 ];
 
-/// These have a global lock, for which the child of a fork could wait for ever. `crates/process` says what to use.
-const GLOBAL_LOCKS: &[&str] =
-    &["std::thread::spawn", "std::thread::scope", "thread::Builder", "use std::thread;", "LazyLock", "Once::new"];
+/// These have a global lock, for which the child of a fork could wait for ever. `crates/process`
+/// says what to use.
+const GLOBAL_LOCKS: &[&str] = &[
+    "std::thread::spawn",
+    "std::thread::scope",
+    "thread::Builder",
+    "use std::thread;",
+    "LazyLock",
+    "Once::new",
+];
 
 #[test]
 fn code_in_programs_takes_no_global_lock() {
     let paths = IN_PROGRAMS.iter().map(|path| root().join(path));
-    let files = paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] });
+    let files = paths.flat_map(|path| {
+        if path.is_dir() {
+            sources(&path)
+        } else {
+            vec![path]
+        }
+    });
     for source in files.filter(|path| !path.ends_with("tests.rs")) {
         let text = fs::read_to_string(&source).expect("a source");
-        let code = text.split("#[cfg(test)]\nmod tests {").next().expect("a first part");
-        for line in code.lines().filter(|line| !line.trim_start().starts_with("//")) {
-            assert!(!GLOBAL_LOCKS.iter().any(|name| line.contains(name)), "{}: {line}", source.display());
+        let code = text
+            .split("#[cfg(test)]\nmod tests {")
+            .next()
+            .expect("a first part");
+        for line in code
+            .lines()
+            .filter(|line| !line.trim_start().starts_with("//"))
+        {
+            assert!(
+                !GLOBAL_LOCKS.iter().any(|name| line.contains(name)),
+                "{}: {line}",
+                source.display()
+            );
         }
     }
 }
@@ -508,20 +749,37 @@ const TEST_FEATURES: &[&str] = &["mutants", "faults"];
 #[test]
 fn no_release_enables_the_features_of_tests() {
     for (folder, _) in MAY_IMPORT {
-        let manifest = fs::read_to_string(root().join(folder).join("Cargo.toml")).expect("a manifest");
-        let sections = manifest.split("\n[").filter(|section| !section.starts_with("dev-dependencies]"));
-        for line in sections.flat_map(str::lines).filter(|line| !line.starts_with('#')) {
-            let is_declared = TEST_FEATURES.iter().any(|feature| line == format!("{feature} = []"));
-            let is_named = TEST_FEATURES.iter().any(|feature| line.contains(&format!("\"{feature}\"")));
-            assert!(is_declared || !is_named, "{folder} enables a feature of tests: {line}");
+        let manifest =
+            fs::read_to_string(root().join(folder).join("Cargo.toml")).expect("a manifest");
+        let sections = manifest
+            .split("\n[")
+            .filter(|section| !section.starts_with("dev-dependencies]"));
+        for line in sections
+            .flat_map(str::lines)
+            .filter(|line| !line.starts_with('#'))
+        {
+            let is_declared = TEST_FEATURES
+                .iter()
+                .any(|feature| line == format!("{feature} = []"));
+            let is_named = TEST_FEATURES
+                .iter()
+                .any(|feature| line.contains(&format!("\"{feature}\"")));
+            assert!(
+                is_declared || !is_named,
+                "{folder} enables a feature of tests: {line}"
+            );
         }
     }
     let manifest = fs::read_to_string(root().join("Cargo.toml")).expect("a manifest");
-    assert!(TEST_FEATURES.iter().all(|feature| !manifest.contains(&format!("\"{feature}\""))));
+    assert!(
+        TEST_FEATURES
+            .iter()
+            .all(|feature| !manifest.contains(&format!("\"{feature}\"")))
+    );
 }
 
-/// Tests inject a fault before each of these calls, so all of them must be in calls.rs. Functions that only read
-/// metadata of a file are allowed anywhere.
+/// Tests inject a fault before each of these calls, so all of them must be in calls.rs. Functions
+/// that only read metadata of a file are allowed anywhere.
 #[test]
 fn snapshot_files_are_accessed_in_one_place() {
     const CALLS: &[&str] = &[
@@ -535,19 +793,45 @@ fn snapshot_files_are_accessed_in_one_place() {
         ".write_at(",
         "_exact_at(",
     ];
-    const ALLOWED: &[&str] = &["SnapshotFile::", "TempFile::", "File::from(", "rustix::fs::fstat("];
+    const ALLOWED: &[&str] = &[
+        "SnapshotFile::",
+        "TempFile::",
+        "File::from(",
+        "rustix::fs::fstat(",
+    ];
     for source in sources(&root().join("snapshot/src/file")) {
-        let name = source.file_name().and_then(|name| name.to_str()).expect("a plain name").to_owned();
+        let name = source
+            .file_name()
+            .and_then(|name| name.to_str())
+            .expect("a plain name")
+            .to_owned();
         if name == "calls.rs" || name == "fixture.rs" || name.ends_with("_tests.rs") {
             continue;
         }
         let text = fs::read_to_string(&source).expect("a source");
-        let code = text.split("#[cfg(test)]\nmod tests").next().expect("a first part").lines().map(str::trim);
-        for line in code.filter(|line| !["//", "use ", "pub use "].iter().any(|start| line.starts_with(start))) {
-            let bare =
-                ALLOWED.iter().fold(line.replace("calls::", "calls."), |line, allowed| line.replace(allowed, ""));
-            let found = CALLS.iter().find(|call| bare.contains(**call) && !bare.contains("calls."));
-            assert!(found.is_none(), "{name} calls the disk past calls.rs: {line}");
+        let code = text
+            .split("#[cfg(test)]\nmod tests")
+            .next()
+            .expect("a first part")
+            .lines()
+            .map(str::trim);
+        for line in code.filter(|line| {
+            !["//", "use ", "pub use "]
+                .iter()
+                .any(|start| line.starts_with(start))
+        }) {
+            let bare = ALLOWED
+                .iter()
+                .fold(line.replace("calls::", "calls."), |line, allowed| {
+                    line.replace(allowed, "")
+                });
+            let found = CALLS
+                .iter()
+                .find(|call| bare.contains(**call) && !bare.contains("calls."));
+            assert!(
+                found.is_none(),
+                "{name} calls the disk past calls.rs: {line}"
+            );
         }
     }
 }
@@ -557,14 +841,26 @@ fn every_source_file_starts_with_a_description() {
     for (folder, _) in MAY_IMPORT {
         for source in sources(&root().join(folder).join("src")) {
             let text = fs::read_to_string(&source).expect("a source");
-            assert!(text.starts_with("//!"), "{} does not start with a description", source.display());
+            assert!(
+                text.starts_with("//!"),
+                "{} does not start with a description",
+                source.display()
+            );
         }
     }
 }
 
 fn sources(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry").path());
+    let entries = fs::read_dir(folder)
+        .expect("a folder")
+        .map(|entry| entry.expect("an entry").path());
     let (folders, files): (Vec<_>, Vec<_>) = entries.partition(|path| path.is_dir());
     let below = folders.iter().flat_map(|folder| sources(folder));
-    below.chain(files.into_iter().filter(|path| path.extension().is_some_and(|ext| ext == "rs"))).collect()
+    below
+        .chain(
+            files
+                .into_iter()
+                .filter(|path| path.extension().is_some_and(|ext| ext == "rs")),
+        )
+        .collect()
 }

@@ -1,7 +1,8 @@
-//! Limits on connections, times and buffers, against peers that are too many, too slow or too greedy.
+//! Limits on connections, times and buffers, against peers that are too many, too slow or too
+//! greedy.
 //!
-//! Each test also has a valid client or earlier connections, which must not be affected. The tests check replies,
-//! closed connections and counters, but no durations.
+//! Each test also has a valid client or earlier connections, which must not be affected. The tests
+//! check replies, closed connections and counters, but no durations.
 
 mod buffers;
 mod causes;
@@ -25,7 +26,14 @@ use crate::raw::{Peer, body, hello, tcp};
 /// Raises the limit of open files of this process and its future children to the maximum.
 fn raise_open_files() -> u64 {
     let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum }).expect("up to the maximum");
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: limit.maximum,
+            maximum: limit.maximum,
+        },
+    )
+    .expect("up to the maximum");
     limit.maximum.unwrap_or(u64::MAX)
 }
 
@@ -37,10 +45,19 @@ fn open_peer(cluster: &Cluster) -> Peer {
 fn check_works(peer: &mut Peer, addr: u64, number: u64) {
     let data = number.to_le_bytes();
     assert_eq!(
-        peer.call(Kind::Write as u8, 2 * number, &body(&Request::Write { addr, data: &data })).status(),
+        peer.call(
+            Kind::Write as u8,
+            2 * number,
+            &body(&Request::Write { addr, data: &data })
+        )
+        .status(),
         Status::Ok
     );
-    let reply = peer.call(Kind::Read as u8, 2 * number + 1, &body(&Request::Read { addr, len: 8 }));
+    let reply = peer.call(
+        Kind::Read as u8,
+        2 * number + 1,
+        &body(&Request::Read { addr, len: 8 }),
+    );
     assert_eq!((reply.status(), reply.body), (Status::Ok, data.to_vec()));
 }
 
@@ -57,11 +74,13 @@ fn rejections(status: &ServerStatus, cause: &str) -> u64 {
 
 /// A server with short timeouts.
 fn with_short_timeouts() -> Cluster {
-    let lines = "[limits]\nhandshake_timeout = \"1s\"\nframe_timeout = \"1s\"\nwrite_timeout = \"1s\"";
+    let lines =
+        "[limits]\nhandshake_timeout = \"1s\"\nframe_timeout = \"1s\"\nwrite_timeout = \"1s\"";
     Setup::new(1, "4MiB").with(lines).start_servers()
 }
 
-/// Runs `body` while a valid client works without an error. An idle connection must still work afterwards.
+/// Runs `body` while a valid client works without an error. An idle connection must still work
+/// afterwards.
 pub(crate) fn during_valid_requests(cluster: &Cluster, body: impl FnOnce(&Client) + Send) {
     let client = cluster.client();
     let mut idle = open_peer(cluster);
@@ -75,7 +94,8 @@ pub(crate) fn during_valid_requests(cluster: &Cluster, body: impl FnOnce(&Client
                 break;
             }
         }
-        slow.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        slow.join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     });
     // It was idle for longer than any timeout.
     check_works(&mut idle, 0, 7);

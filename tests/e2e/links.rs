@@ -1,6 +1,8 @@
-//! A server has links only where it needs them, and lazy learners write rarely without delaying a client.
+//! A server has links only where it needs them, and lazy learners write rarely without delaying a
+//! client.
 //!
-//! The clusters here have more than eight servers, so their learners are lazy. `scripts/bench-scale` measures larger ones.
+//! The clusters here have more than eight servers, so their learners are lazy.
+//! `scripts/bench-scale` measures larger ones.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -16,14 +18,19 @@ const LAZY_DELAY: Duration = Duration::from_millis(100);
 const K: u64 = 256 << 10;
 
 fn setup(n: u32, replicas: u32) -> Setup {
-    Setup::new(n, &K.to_string()).replicated(replicas).without_disk()
+    Setup::new(n, &K.to_string())
+        .replicated(replicas)
+        .without_disk()
 }
 
 /// The leader and the learners.
 fn roles(cluster: &Cluster) -> (u32, Vec<u32>) {
     let (client, mut roles) = (cluster.client(), None);
     wait_until("there is a leader", || {
-        roles = client.consensus(0).ok().and_then(|report| Some((report.leader?, report.learners)));
+        roles = client
+            .consensus(0)
+            .ok()
+            .and_then(|report| Some((report.leader?, report.learners)));
         roles.is_some()
     });
     roles.expect("there is one")
@@ -31,18 +38,23 @@ fn roles(cluster: &Cluster) -> (u32, Vec<u32>) {
 
 /// A number in a file of a server in /proc.
 fn proc_field(cluster: &Cluster, id: u32, file: &str, name: &str) -> u64 {
-    let text = fs::read_to_string(format!("/proc/{}/{file}", cluster.server_pid(id))).expect("a running server");
+    let text = fs::read_to_string(format!("/proc/{}/{file}", cluster.server_pid(id)))
+        .expect("a running server");
     let value = text.lines().find_map(|line| line.strip_prefix(name));
     value.expect("the field").trim().parse().expect("a number")
 }
 
 fn sockets(cluster: &Cluster, id: u32) -> u64 {
-    let files = fs::read_dir(format!("/proc/{}/fd", cluster.server_pid(id))).expect("a running server");
+    let files =
+        fs::read_dir(format!("/proc/{}/fd", cluster.server_pid(id))).expect("a running server");
     let targets = files.filter_map(|file| fs::read_link(file.ok()?.path()).ok());
-    targets.filter(|target| target.to_string_lossy().starts_with("socket:")).count() as u64
+    targets
+        .filter(|target| target.to_string_lossy().starts_with("socket:"))
+        .count() as u64
 }
 
-/// A link has two sockets and two threads. Beside its links, each server has the same few, whatever its role is.
+/// A link has two sockets and two threads. Beside its links, each server has the same few, whatever
+/// its role is.
 #[test]
 fn threads_and_sockets_do_not_grow_with_the_servers() {
     // With these, a voter has 35 threads and 30 sockets.
@@ -60,8 +72,11 @@ fn threads_and_sockets_do_not_grow_with_the_servers() {
         };
         let beside_links = |id| {
             let of_links = 2 * (raft_links(id) + NEIGHBOURS);
-            [proc_field(&cluster, id, "status", "Threads:"), sockets(&cluster, id)]
-                .map(|all| all.saturating_sub(of_links))
+            [
+                proc_field(&cluster, id, "status", "Threads:"),
+                sockets(&cluster, id),
+            ]
+            .map(|all| all.saturating_sub(of_links))
         };
         // Server 0 has the connection that has asked for the roles.
         let counts: Vec<[u64; 2]> = (1..cluster.n).map(beside_links).collect();
@@ -70,7 +85,9 @@ fn threads_and_sockets_do_not_grow_with_the_servers() {
             printed.clone_from(&counts);
         }
         let [threads, sockets] = counts[0];
-        counts.iter().all(|count| *count == counts[0]) && threads <= OTHER_THREADS && sockets <= OTHER_SOCKETS
+        counts.iter().all(|count| *count == counts[0])
+            && threads <= OTHER_THREADS
+            && sockets <= OTHER_SOCKETS
     });
 }
 
@@ -88,11 +105,16 @@ fn lazy_learners_share_a_disk_write_among_allocations() {
     }
     let last = client.consensus(leader).unwrap().committed;
     for (id, before) in learners.iter().zip(before) {
-        wait_until("the learner has all entries", || client.consensus(*id).unwrap().applied >= last);
+        wait_until("the learner has all entries", || {
+            client.consensus(*id).unwrap().applied >= last
+        });
         let written = writes(id) - before;
         // The write-ahead log also grows now and then.
         let allowed = 10 + began.elapsed().div_duration_f64(LAZY_DELAY) as u64;
-        assert!((1..=allowed).contains(&written), "server {id}: {written} writes, and {allowed} are allowed");
+        assert!(
+            (1..=allowed).contains(&written),
+            "server {id}: {written} writes, and {allowed} are allowed"
+        );
     }
 }
 
@@ -111,17 +133,29 @@ impl Caller {
     fn new(cluster: &Cluster, home: u32, thread: usize) -> Caller {
         let client = cluster.remote_client();
         let session = client.session_with_ttl(4 * TIMEOUT).unwrap();
-        Caller { client, session, home, name: format!("of-{thread}") }
+        Caller {
+            client,
+            session,
+            home,
+            name: format!("of-{thread}"),
+        }
     }
 }
 
 fn on(home: u32, lease_ms: Option<u64>) -> AllocationSpec {
-    AllocationSpec { size: 64, lease_ms, parts: vec![(home, 64)], ..AllocationSpec::default() }
+    AllocationSpec {
+        size: 64,
+        lease_ms,
+        parts: vec![(home, 64)],
+        ..AllocationSpec::default()
+    }
 }
 
 #[track_caller]
 fn assert_rejected<T: std::fmt::Debug>(result: Result<T, Error>, expected: Status) {
-    let (Err(Error::Rejected(status, _)) | Err(Error::Metadata { status, .. })) = &result else { panic!("{result:?}") };
+    let (Err(Error::Rejected(status, _)) | Err(Error::Metadata { status, .. })) = &result else {
+        panic!("{result:?}")
+    };
     assert_eq!(*status, expected, "{result:?}");
 }
 
@@ -131,14 +165,23 @@ fn handle(caller: &Caller) {
     assert_eq!(handle.read_vec(0, 64).unwrap(), [0; 64]);
     handle.write_at(0, &[7; 64]).unwrap();
     assert_eq!(handle.read_vec(0, 64).unwrap(), [7; 64]);
-    caller.session.free(allocation.addr, Some(allocation.generation)).unwrap();
+    caller
+        .session
+        .free(allocation.addr, Some(allocation.generation))
+        .unwrap();
     assert_rejected(handle.write_at(0, &[8]), Status::NotFound);
 }
 
 fn lease(caller: &Caller) {
-    let Allocation { addr, lease, .. } = caller.session.allocate(on(caller.home, Some(60_000))).unwrap();
+    let Allocation { addr, lease, .. } = caller
+        .session
+        .allocate(on(caller.home, Some(60_000)))
+        .unwrap();
     let lease = lease.expect("it was asked for");
-    let holder = caller.client.fenced(Fence { id: lease.id, number: lease.fence });
+    let holder = caller.client.fenced(Fence {
+        id: lease.id,
+        number: lease.fence,
+    });
     holder.write_at(addr, &[1]).unwrap();
     assert_rejected(caller.client.write_at(addr, &[2]), Status::Fenced);
     caller.session.release(lease.id).unwrap();
@@ -153,7 +196,11 @@ fn lock(caller: &Caller) {
     stale.write_at(addr, &[1]).unwrap();
     first.unlock().unwrap();
     let second = caller.session.lock(&caller.name, TIMEOUT).unwrap();
-    caller.client.fenced(second.fence()).write_at(addr, &[2]).unwrap();
+    caller
+        .client
+        .fenced(second.fence())
+        .write_at(addr, &[2])
+        .unwrap();
     assert_rejected(stale.write_at(addr, &[3]), Status::Fenced);
     second.unlock().unwrap();
 }
@@ -164,18 +211,32 @@ fn clients_do_not_notice_lazy_learners(replicas: u32) {
     let (_, learners) = roles(&cluster);
     let caller = Caller::new(&cluster, learners[0], 0);
     for (name, scenario) in SCENARIOS {
-        // If a scenario waited for the collected entries, each run after the first would take the whole delay.
-        wait_until(&format!("the scenario {name} does not wait for the leader's timer"), || {
-            let began = Instant::now();
-            (0..RUNS).for_each(|_| scenario(&caller));
-            began.elapsed() < LAZY_DELAY * (RUNS - 2)
-        });
+        // If a scenario waited for the collected entries, each run after the first would take the
+        // whole delay.
+        wait_until(
+            &format!("the scenario {name} does not wait for the leader's timer"),
+            || {
+                let began = Instant::now();
+                (0..RUNS).for_each(|_| scenario(&caller));
+                began.elapsed() < LAZY_DELAY * (RUNS - 2)
+            },
+        );
     }
-    let callers =
-        learners.iter().cycle().take(8).enumerate().map(|(thread, home)| Caller::new(&cluster, *home, thread));
+    let callers = learners
+        .iter()
+        .cycle()
+        .take(8)
+        .enumerate()
+        .map(|(thread, home)| Caller::new(&cluster, *home, thread));
     std::thread::scope(|scope| {
         for caller in callers {
-            scope.spawn(move || SCENARIOS.iter().cycle().take(30).for_each(|(_, scenario)| scenario(&caller)));
+            scope.spawn(move || {
+                SCENARIOS
+                    .iter()
+                    .cycle()
+                    .take(30)
+                    .for_each(|(_, scenario)| scenario(&caller))
+            });
         }
     });
 }
@@ -196,18 +257,38 @@ fn learners_report_gone_servers_and_a_lost_leader() {
     let mut cluster = setup(9, 1).start_servers();
     let (client, (leader, learners)) = (cluster.client(), roles(&cluster));
     let (witness, victim) = (learners[0], learners[1]);
-    let problem = |kind| client.status(witness).ok()?.problems.into_iter().find(|problem| problem.kind == kind);
+    let problem = |kind| {
+        client
+            .status(witness)
+            .ok()?
+            .problems
+            .into_iter()
+            .find(|problem| problem.kind == kind)
+    };
 
     cluster.kill_server(victim);
     let names_victim = |text: &str| text.ends_with(&format!("server {victim}"));
-    wait_until("a learner is gone", || problem(ProblemKind::PeerGone).is_some_and(|gone| names_victim(&gone.text)));
+    wait_until("a learner is gone", || {
+        problem(ProblemKind::PeerGone).is_some_and(|gone| names_victim(&gone.text))
+    });
     cluster.start_server(victim);
     cluster.wait_until_ready();
 
     cluster.kill_server(leader);
-    let has_other_leader = || client.consensus(witness).unwrap().leader.is_some_and(|next| next != leader);
+    let has_other_leader = || {
+        client
+            .consensus(witness)
+            .unwrap()
+            .leader
+            .is_some_and(|next| next != leader)
+    };
     wait_until("the learner follows the next leader", has_other_leader);
     let voters = client.consensus(witness).unwrap().voters;
-    voters.into_iter().filter(|id| *id != leader && *id != witness).for_each(|id| cluster.kill_server(id));
-    wait_until("the learner has no leader", || problem(ProblemKind::NoLeader).is_some());
+    voters
+        .into_iter()
+        .filter(|id| *id != leader && *id != witness)
+        .for_each(|id| cluster.kill_server(id));
+    wait_until("the learner has no leader", || {
+        problem(ProblemKind::NoLeader).is_some()
+    });
 }

@@ -1,4 +1,5 @@
-//! The end-to-end tests: real processes, sockets and kills, in one test binary. `harness.rs` explains how they work.
+//! The end-to-end tests: real processes, sockets and kills, in one test binary. `harness.rs`
+//! explains how they work.
 
 /// Clusters of real processes, and how to wait for them.
 mod harness;
@@ -9,7 +10,8 @@ mod raw;
 /// Snapshots are consistent cuts, also while processes are killed and frozen.
 mod cut;
 
-/// Replicated memory is linearizable while any minority of the servers is dead, frozen, disconnected or empty.
+/// Replicated memory is linearizable while any minority of the servers is dead, frozen,
+/// disconnected or empty.
 mod replicas;
 
 /// Servers without replicas move to other machines.
@@ -64,7 +66,8 @@ mod accumulate;
 /// Concurrent writes never tear a block, and no add is lost.
 mod torn_blocks;
 
-/// No paused program and no snapshot gets a byte of another array, while memory is reused and servers fail.
+/// No paused program and no snapshot gets a byte of another array, while memory is reused and
+/// servers fail.
 mod reused_memory;
 
 /// Waiting for a word, barriers in memory, and `mcomp watch`.

@@ -26,15 +26,23 @@ use mcomp_client::{Cluster as Client, Options, Outcome};
 
 use crate::harness::{Cluster, StopOnDrop, TIMEOUT, mcomp, wait_until};
 
-/// Command prefix for a process that runs on its own, as under systemd: it removes `--die-with PID`.
-const UNSUPERVISED: &[&str] = &["bash", "-c", "exec setpriv --pdeathsig KILL \"${@:1:$#-2}\"", "bash"];
+/// Command prefix for a process that runs on its own, as under systemd: it removes
+/// `--die-with PID`.
+const UNSUPERVISED: &[&str] = &[
+    "bash",
+    "-c",
+    "exec setpriv --pdeathsig KILL \"${@:1:$#-2}\"",
+    "bash",
+];
 
 fn text(bytes: Vec<u8>) -> String {
     String::from_utf8(bytes).expect("text").trim().to_owned()
 }
 
 fn wait_for_log(cluster: &Cluster, role: &str, id: u32, part: &str) {
-    wait_until(&format!("{role} {id} logs {part:?}"), || cluster.log(role, id).contains(part));
+    wait_until(&format!("{role} {id} logs {part:?}"), || {
+        cluster.log(role, id).contains(part)
+    });
 }
 
 fn random_bytes(len: u64) -> Vec<u8> {
@@ -43,17 +51,21 @@ fn random_bytes(len: u64) -> Vec<u8> {
     bytes
 }
 
-/// A reload cuts off a handshake after a second, which a busy machine may need. Only such an add is tried again.
+/// A reload cuts off a handshake after a second, which a busy machine may need. Only such an add is
+/// tried again.
 fn add_one(client: &Client, addr: u64) -> u64 {
     let began = Instant::now();
     let added = match client.fetch_add(addr, 1) {
-        Err(error) if error.outcome() == Outcome::Fail && began.elapsed().as_secs() >= 1 => client.fetch_add(addr, 1),
+        Err(error) if error.outcome() == Outcome::Fail && began.elapsed().as_secs() >= 1 => {
+            client.fetch_add(addr, 1)
+        }
         added => added,
     };
     added.expect("an add")
 }
 
-/// Runs `work` while eight threads count in the first eight blocks. Each add must succeed, and see all earlier ones.
+/// Runs `work` while eight threads count in the first eight blocks. Each add must succeed, and see
+/// all earlier ones.
 fn while_clients_write(cluster: &mut Cluster, work: impl FnOnce(&mut Cluster)) {
     let options = Options {
         timeout: TIMEOUT,
@@ -62,7 +74,10 @@ fn while_clients_write(cluster: &mut Cluster, work: impl FnOnce(&mut Cluster)) {
         segment: false,
         ..Options::from_config(&cluster.config())
     };
-    let (client, is_done) = (&Client::with_options(options).expect("a client"), &AtomicBool::new(false));
+    let (client, is_done) = (
+        &Client::with_options(options).expect("a client"),
+        &AtomicBool::new(false),
+    );
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(is_done);
         for block in 0..8 {
@@ -86,9 +101,23 @@ fn while_clients_write(cluster: &mut Cluster, work: impl FnOnce(&mut Cluster)) {
 #[test]
 fn man_pages_have_the_flags_and_examples() {
     let dir = tempfile::tempdir().expect("a folder");
-    assert!(mcomp(&["man", "man1"]).current_dir(&dir).status().expect("mcomp runs").success());
-    let page = fs::read_to_string(dir.path().join("man1/mcomp-snapshot-prune.1")).expect("a page").replace('\\', "");
-    for part in ["--backup", "--config", "Prints the names", ".SH EXAMPLES", "mcomp snapshot prune --all --keep 3"] {
+    assert!(
+        mcomp(&["man", "man1"])
+            .current_dir(&dir)
+            .status()
+            .expect("mcomp runs")
+            .success()
+    );
+    let page = fs::read_to_string(dir.path().join("man1/mcomp-snapshot-prune.1"))
+        .expect("a page")
+        .replace('\\', "");
+    for part in [
+        "--backup",
+        "--config",
+        "Prints the names",
+        ".SH EXAMPLES",
+        "mcomp snapshot prune --all --keep 3",
+    ] {
         assert!(page.contains(part), "{part} is missing: {page}");
     }
 }
@@ -97,7 +126,14 @@ fn man_pages_have_the_flags_and_examples() {
 #[cfg(feature = "tls")]
 fn cert_rejects_bad_hosts_and_a_foreign_authority() {
     let dir = tempfile::tempdir().expect("a folder");
-    let cert = |host| mcomp(&["cert", host]).current_dir(&dir).output().expect("mcomp runs").status.code();
+    let cert = |host| {
+        mcomp(&["cert", host])
+            .current_dir(&dir)
+            .output()
+            .expect("mcomp runs")
+            .status
+            .code()
+    };
     assert_eq!(["../up", "..", "", "host:7401"].map(cert), [Some(64); 4]);
     assert_eq!(["host", "::1"].map(cert), [Some(0); 2]);
     let key = dir.path().join("certs/ca.key");

@@ -1,5 +1,5 @@
-//! Commands that replace a file keep its owner, group and mode. A file that another user controls is neither obeyed nor
-//! written.
+//! Commands that replace a file keep its owner, group and mode. A file that another user controls
+//! is neither obeyed nor written.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
@@ -24,14 +24,21 @@ fn access(path: &Path) -> (u32, u32, u32) {
 
 #[test]
 fn replaced_files_keep_owner_and_mode_behind_a_link() {
-    let cluster = Setup::new(1, "64KiB").secret(&Keyring::random().expect("random numbers")).start();
+    let cluster = Setup::new(1, "64KiB")
+        .secret(&Keyring::random().expect("random numbers"))
+        .start();
     let is_root = is_root_or_skip("only root can give a file to another user");
     let snapshot = String::from_utf8(cluster.ok(&["snapshot", "create", "-q"])).expect("a path");
     cluster.ok(&["secret", "create", "other.secret"]);
     let check = |name: &str, command: &[&str]| {
-        let (link, file) = (cluster.dir.path().join(name), cluster.dir.path().join(name).with_extension("target"));
+        let (link, file) = (
+            cluster.dir.path().join(name),
+            cluster.dir.path().join(name).with_extension("target"),
+        );
         if !link.is_symlink() {
-            fs::rename(&link, &file).or_else(|_| fs::write(&file, "old")).expect("a file");
+            fs::rename(&link, &file)
+                .or_else(|_| fs::write(&file, "old"))
+                .expect("a file");
             symlink(&file, &link).expect("a link");
         }
         chmod(&file, 0o400);
@@ -40,19 +47,47 @@ fn replaced_files_keep_owner_and_mode_behind_a_link() {
         }
         let (before, contents) = (access(&file), fs::read(&file).expect("a file"));
         cluster.ok(command);
-        assert!(link.is_symlink() && fs::read(&file).expect("a file") != contents, "{command:?}");
+        assert!(
+            link.is_symlink() && fs::read(&file).expect("a file") != contents,
+            "{command:?}"
+        );
         assert_eq!(access(&file), before, "{command:?}");
     };
     check("other.secret", &["secret", "rotate", "other.secret"]);
     check("other.secret", &["secret", "retire", "other.secret"]);
-    check("client", &["secret", "export", "--role", "client", "--replace", "-o", "client"]);
+    check(
+        "client",
+        &[
+            "secret",
+            "export",
+            "--role",
+            "client",
+            "--replace",
+            "-o",
+            "client",
+        ],
+    );
     check("bytes", &["read", "0", "8", "-o", "bytes"]);
-    check("image", &["snapshot", "export", snapshot.trim(), "-o", "image"]);
+    check(
+        "image",
+        &["snapshot", "export", snapshot.trim(), "-o", "image"],
+    );
     if cfg!(feature = "tls") {
         cluster.ok(&["cert", "laptop"]);
         check("certs/laptop/cert.pem", &["cert", "laptop"]);
     }
-    cluster.exits(64, &["secret", "export", "--role", "client", "--replace", "-o", "mcomp.secret"]);
+    cluster.exits(
+        64,
+        &[
+            "secret",
+            "export",
+            "--role",
+            "client",
+            "--replace",
+            "-o",
+            "mcomp.secret",
+        ],
+    );
 }
 
 #[test]
@@ -61,28 +96,53 @@ fn an_owner_outside_of_the_group_replaces_its_private_secret() {
         return;
     }
     let folder = tempfile::tempdir().expect("a folder");
-    let (path, keyring) = (folder.path().join("mcomp.secret"), Keyring::random().expect("random numbers"));
+    let (path, keyring) = (
+        folder.path().join("mcomp.secret"),
+        Keyring::random().expect("random numbers"),
+    );
     keyring.store(&path, "", false).expect("a secret");
     chown(folder.path(), Some(stranger::STRANGER), None).expect("an owner");
     for (mode, is_replaced) in [(0o600, true), (0o640, false)] {
         chown(&path, Some(stranger::STRANGER), Some(STRANGER)).expect("an owner");
         chmod(&path, mode);
-        assert_eq!(stranger::as_stranger(|| keyring.store(&path, "", true)).is_ok(), is_replaced, "{mode:o}");
+        assert_eq!(
+            stranger::as_stranger(|| keyring.store(&path, "", true)).is_ok(),
+            is_replaced,
+            "{mode:o}"
+        );
     }
 }
 
 #[test]
 fn a_replaced_file_keeps_its_access_control_list() {
     const ACL: &str = "system.posix_acl_access";
-    // Tag, rights and id of the owner, a named user, the group, the mask and all others: see linux/posix_acl_xattr.h.
-    let entries = [(1u16, 6u16, !0), (2, 4, STRANGER), (4, 0, !0), (16, 4, !0), (32, 0, !0)];
+    // Tag, rights and id of the owner, a named user, the group, the mask and all others: see
+    // linux/posix_acl_xattr.h.
+    let entries = [
+        (1u16, 6u16, !0),
+        (2, 4, STRANGER),
+        (4, 0, !0),
+        (16, 4, !0),
+        (32, 0, !0),
+    ];
     let mut acl = 2u32.to_le_bytes().to_vec();
     for (tag, rights, id) in entries {
-        acl.extend([&tag.to_le_bytes()[..], &rights.to_le_bytes(), &id.to_le_bytes()].concat());
+        acl.extend(
+            [
+                &tag.to_le_bytes()[..],
+                &rights.to_le_bytes(),
+                &id.to_le_bytes(),
+            ]
+            .concat(),
+        );
     }
     let file = tempfile::NamedTempFile::new().expect("a file");
-    rustix::fs::setxattr(file.path(), ACL, &acl, rustix::fs::XattrFlags::empty()).expect("a file system with lists");
-    Keyring::random().expect("random numbers").store(file.path(), "", true).expect("a secret");
+    rustix::fs::setxattr(file.path(), ACL, &acl, rustix::fs::XattrFlags::empty())
+        .expect("a file system with lists");
+    Keyring::random()
+        .expect("random numbers")
+        .store(file.path(), "", true)
+        .expect("a secret");
     let mut kept = [0; 64];
     let len = rustix::fs::getxattr(file.path(), ACL, &mut kept[..]).expect("a list");
     assert_eq!(kept[..len], acl);
@@ -98,7 +158,10 @@ fn files_that_a_stranger_has_planted_are_not_used() {
     fs::create_dir_all(shared.join("certs")).expect("a folder");
     chmod(&shared, 0o1777);
     fs::write(shared.join("out"), "").expect("a file");
-    Keyring::random().expect("keys").store(&shared.join("mcomp.secret"), "", false).expect("a file");
+    Keyring::random()
+        .expect("keys")
+        .store(&shared.join("mcomp.secret"), "", false)
+        .expect("a file");
     for name in ["certs", "out", "mcomp.secret"] {
         chown(shared.join(name), Some(STRANGER), None).expect("an owner");
     }
@@ -107,8 +170,14 @@ fn files_that_a_stranger_has_planted_are_not_used() {
     if cfg!(feature = "tls") {
         cluster.exits(74, &["cert", "--dir", "tmp/certs"]);
     }
-    let init = mcomp(&["config", "init"]).current_dir(&shared).output().expect("mcomp runs");
-    assert!(init.status.code() == Some(78) && !shared.join("mcomp.cfg").exists(), "{init:?}");
+    let init = mcomp(&["config", "init"])
+        .current_dir(&shared)
+        .output()
+        .expect("mcomp runs");
+    assert!(
+        init.status.code() == Some(78) && !shared.join("mcomp.cfg").exists(),
+        "{init:?}"
+    );
 }
 
 #[test]
@@ -121,7 +190,11 @@ fn the_search_passes_over_files_that_others_control() {
     let path = shared.join("mcomp.cfg");
     let take_reason = || {
         let places = vec![path.clone(), cluster.config_path().to_owned()];
-        let config = Config::load(&Search { explicit: None, places, overrides: Overrides::default() });
+        let config = Config::load(&Search {
+            explicit: None,
+            places,
+            overrides: Overrides::default(),
+        });
         let config = config.expect("the second file is valid");
         let reason = config.distrusted().next().map(|file| file.reason);
         assert_eq!(config.path() == path, reason.is_none());
@@ -151,11 +224,20 @@ fn the_search_passes_over_files_that_others_control() {
     assert_eq!(take_reason(), Some(PassReason::Foreign(STRANGER)));
     copy(0o644);
     chown(&path, Some(STRANGER), None).expect("an owner");
-    let named = mcomp(&["config", "show", "--config", "mcomp.cfg"]).current_dir(&shared).output().expect("mcomp runs");
+    let named = mcomp(&["config", "show", "--config", "mcomp.cfg"])
+        .current_dir(&shared)
+        .output()
+        .expect("mcomp runs");
     assert!(named.status.success(), "{named:?}");
     for (caller, is_used) in [(STRANGER, true), (STRANGER + 1, false)] {
-        let shown = mcomp(&["config", "show"]).env("SUDO_UID", caller.to_string()).current_dir(&shared).output();
-        assert_eq!(String::from_utf8_lossy(&shown.expect("mcomp runs").stdout).contains(&cluster.name), is_used);
+        let shown = mcomp(&["config", "show"])
+            .env("SUDO_UID", caller.to_string())
+            .current_dir(&shared)
+            .output();
+        assert_eq!(
+            String::from_utf8_lossy(&shown.expect("mcomp runs").stdout).contains(&cluster.name),
+            is_used
+        );
     }
     assert_eq!(take_reason(), Some(PassReason::Foreign(STRANGER)));
 }
@@ -171,9 +253,18 @@ fn the_search_passes_a_closed_folder() {
         let user = rustix::process::Uid::from_raw(STRANGER);
         rustix::thread::set_thread_res_uid(user, user, user).expect("root can change its user");
         let places = vec![folder.path().join("mcomp.cfg"), "/no/mcomp.cfg".into()];
-        Config::load(&Search { explicit: None, places, overrides: Overrides::default() })
+        Config::load(&Search {
+            explicit: None,
+            places,
+            overrides: Overrides::default(),
+        })
     };
-    let error = std::thread::scope(|scope| scope.spawn(search).join()).expect("a result").expect_err("no file");
-    assert!(matches!(error, mcomp_config::ConfigError::NotFound { .. }), "{error}");
+    let error = std::thread::scope(|scope| scope.spawn(search).join())
+        .expect("a result")
+        .expect_err("no file");
+    assert!(
+        matches!(error, mcomp_config::ConfigError::NotFound { .. }),
+        "{error}"
+    );
     assert!(error.to_string().contains("may not enter"), "{error}");
 }

@@ -1,13 +1,16 @@
 //! A client of the protocol whose messages are made by hand, so that they may be invalid.
 //!
-//! It sends any bytes, and receives frames until the server closes the connection. Every wait has a timeout, so a
-//! server that neither replies nor closes fails the test. Leaves out sessions and retries.
+//! It sends any bytes, and receives frames until the server closes the connection. Every wait has a
+//! timeout, so a server that neither replies nor closes fails the test. Leaves out sessions and
+//! retries.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
 use mcomp_net::auth::{ClientProof, Keyring};
-use mcomp_net::{Endpoint, FrameEncoder, ReceiveBuffer, SocketState, Stream, begin_frame, unix_name};
+use mcomp_net::{
+    Endpoint, FrameEncoder, ReceiveBuffer, SocketState, Stream, begin_frame, unix_name,
+};
 use mcomp_wire::control::{self, Hello, Welcome};
 use mcomp_wire::meta::Fence;
 use mcomp_wire::replica::RetryId;
@@ -44,7 +47,13 @@ pub(crate) fn hello(cluster: &Cluster, id: u32, role: Role) -> Hello {
 
 /// A frame without a body checksum.
 pub(crate) fn frame(kind: u8, request_id: u64, restore_epoch: u64, body: &[u8]) -> Vec<u8> {
-    let header = Header { kind, request_id, restore_epoch, ..Header::default() }.for_body(body, false);
+    let header = Header {
+        kind,
+        request_id,
+        restore_epoch,
+        ..Header::default()
+    }
+    .for_body(body, false);
     [&header.emit(), body].concat()
 }
 
@@ -113,7 +122,9 @@ impl Peer {
     }
 
     fn over(stream: Stream) -> Peer {
-        stream.set_timeout(Some(TIMEOUT)).expect("a socket has timeouts");
+        stream
+            .set_timeout(Some(TIMEOUT))
+            .expect("a socket has timeouts");
         Peer {
             stream,
             input: ReceiveBuffer::new(limits::MAX_BODY),
@@ -125,7 +136,8 @@ impl Peer {
 
     /// Connects and does the handshake, which must succeed.
     pub(crate) fn open(endpoint: &Endpoint, hello: &Hello) -> Peer {
-        Peer::try_open(endpoint, hello).unwrap_or_else(|reply| panic!("{endpoint} refused: {reply:?}"))
+        Peer::try_open(endpoint, hello)
+            .unwrap_or_else(|reply| panic!("{endpoint} refused: {reply:?}"))
     }
 
     /// Connects and does the handshake. Fails with the server's reply, if there was one.
@@ -149,14 +161,19 @@ impl Peer {
     }
 
     /// Connects and does the handshake, with authentication if there is a keyring. Must succeed.
-    pub(crate) fn open_with_keyring(endpoint: &Endpoint, hello: &Hello, keyring: Option<&Keyring>) -> Peer {
+    pub(crate) fn open_with_keyring(
+        endpoint: &Endpoint,
+        hello: &Hello,
+        keyring: Option<&Keyring>,
+    ) -> Peer {
         match keyring {
             None => Peer::open(endpoint, hello),
             Some(keyring) => Peer::connect(endpoint).authenticated(hello, keyring),
         }
     }
 
-    /// Authenticates. Replies have a MAC afterwards, and [`Peer::sign`] adds it to frames for the server.
+    /// Authenticates. Replies have a MAC afterwards, and [`Peer::sign`] adds it to frames for the
+    /// server.
     fn authenticated(mut self, hello: &Hello, keyring: &Keyring) -> Peer {
         let mut hello = hello.clone();
         let mut proof = ClientProof::new(keyring, &mut hello).expect("random numbers");
@@ -165,14 +182,17 @@ impl Peer {
         proof.sent(&header_of(&bytes), &body);
         self.send(&bytes);
         let reply = self.next().expect("a challenge");
-        let challenge = control::decode(&reply.body).unwrap_or_else(|_| panic!("no challenge: {reply:?}"));
-        let (prove, signer, verifier) =
-            proof.prove(&reply.header, &reply.body, &challenge).expect("a key that is known");
+        let challenge =
+            control::decode(&reply.body).unwrap_or_else(|_| panic!("no challenge: {reply:?}"));
+        let (prove, signer, verifier) = proof
+            .prove(&reply.header, &reply.body, &challenge)
+            .expect("a key that is known");
         self.send(&frame(Kind::Prove as u8, 2, 0, &control::encode(&prove)));
         self.input.set_verifier(verifier);
         self.encoder.signer = Some(signer);
         let welcomed = self.next().expect("a reply");
-        let welcome: Welcome = control::decode(&welcomed.body).unwrap_or_else(|_| panic!("not welcome: {welcomed:?}"));
+        let welcome: Welcome =
+            control::decode(&welcomed.body).unwrap_or_else(|_| panic!("not welcome: {welcomed:?}"));
         self.epoch = welcome.restore_epoch;
         self
     }
@@ -202,7 +222,10 @@ impl Peer {
     /// Sends bytes. The server may have closed the connection already.
     pub(crate) fn send(&mut self, bytes: &[u8]) {
         if let Err(error) = self.stream.write_all(bytes) {
-            assert!(is_closed(error.kind()), "the far side takes no bytes and does not close: {error}");
+            assert!(
+                is_closed(error.kind()),
+                "the far side takes no bytes and does not close: {error}"
+            );
         }
     }
 
@@ -214,7 +237,13 @@ impl Peer {
     /// Sends a request with a retry id.
     pub(crate) fn request_named(&mut self, kind: u8, request_id: u64, name: RetryId, body: &[u8]) {
         let (flags, body) = (flags::RETRY_ID, [&name.emit(), body].concat());
-        let header = Header { kind, flags, request_id, restore_epoch: self.epoch, ..Header::default() };
+        let header = Header {
+            kind,
+            flags,
+            request_id,
+            restore_epoch: self.epoch,
+            ..Header::default()
+        };
         self.send(&[&header.for_body(&body, false).emit(), &body[..]].concat());
     }
 
@@ -231,7 +260,12 @@ impl Peer {
 
     /// Sends a request whose body begins with the fields of `flags`, and waits for the reply.
     pub(crate) fn call_with_flags(&mut self, kind: u8, flags: u16, body: &[u8]) -> Frame {
-        let header = Header { kind, flags, restore_epoch: self.epoch, ..Header::default() };
+        let header = Header {
+            kind,
+            flags,
+            restore_epoch: self.epoch,
+            ..Header::default()
+        };
         self.send(&[&header.for_body(body, false).emit(), body].concat());
         self.next().expect("a reply")
     }
@@ -240,7 +274,11 @@ impl Peer {
     pub(crate) fn call(&mut self, kind: u8, request_id: u64, body: &[u8]) -> Frame {
         self.request(kind, request_id, body);
         let reply = self.next().expect("a reply");
-        assert_eq!((reply.header.kind, reply.header.request_id), (kind, request_id), "{reply:?}");
+        assert_eq!(
+            (reply.header.kind, reply.header.request_id),
+            (kind, request_id),
+            "{reply:?}"
+        );
         reply
     }
 
@@ -259,20 +297,34 @@ impl Peer {
         }
     }
 
-    /// The next frame, if it has arrived completely. Otherwise reads at most 4 KiB more and returns `None`.
+    /// The next frame, if it has arrived completely. Otherwise reads at most 4 KiB more and returns
+    /// `None`.
     pub(crate) fn step(&mut self) -> Option<Frame> {
         let frame = self.take_frame();
         if frame.is_none() {
             self.input.set_most_at_once(4 << 10);
-            assert!(self.input.fill(&mut self.stream).expect("more comes") > 0, "the far side has closed");
+            assert!(
+                self.input.fill(&mut self.stream).expect("more comes") > 0,
+                "the far side has closed"
+            );
         }
         frame
     }
 
     fn take_frame(&mut self) -> Option<Frame> {
-        let received = self.input.take().expect("whatever the far side sends is a frame")?;
-        assert_ne!(received.header.flags & flags::REPLY, 0, "a request where an answer was due");
-        Some(Frame { header: received.header, body: self.input.body(&received).to_vec() })
+        let received = self
+            .input
+            .take()
+            .expect("whatever the far side sends is a frame")?;
+        assert_ne!(
+            received.header.flags & flags::REPLY,
+            0,
+            "a request where an answer was due"
+        );
+        Some(Frame {
+            header: received.header,
+            body: self.input.body(&received).to_vec(),
+        })
     }
 
     /// Ends the sending direction, and returns all frames until the server closes the connection.
@@ -288,7 +340,9 @@ impl Peer {
 
     /// Waits for any byte, and returns whether the server has closed the connection.
     pub(crate) fn is_closed_within(&mut self, timeout: std::time::Duration) -> bool {
-        self.stream.set_timeout(Some(timeout)).expect("a socket has timeouts");
+        self.stream
+            .set_timeout(Some(timeout))
+            .expect("a socket has timeouts");
         match self.stream.read(&mut [0; 4096]) {
             Ok(count) => count == 0,
             Err(error) => is_closed(error.kind()),
@@ -301,5 +355,8 @@ fn header_of(frame: &[u8]) -> Header {
 }
 
 fn is_closed(kind: ErrorKind) -> bool {
-    matches!(kind, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::NotConnected)
+    matches!(
+        kind,
+        ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::NotConnected
+    )
 }

@@ -1,5 +1,5 @@
-//! Runs what README.md, docs/guide.md and docs/operations.md show: every command of their `console` blocks, in order, in
-//! one folder, and compares the output. `…` stands for any text in a line.
+//! Runs what README.md, docs/guide.md and docs/operations.md show: every command of their `console`
+//! blocks, in order, in one folder, and compares the output. `…` stands for any text in a line.
 //! Also runs the programs of `client/examples`.
 
 use std::fs;
@@ -20,22 +20,35 @@ struct Step {
 
 /// A file of the repository.
 fn read(path: &str) -> String {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("the workspace");
     fs::read_to_string(root.join(path)).expect(path)
 }
 
 /// The contents of all blocks in this language.
 fn blocks<'a>(document: &'a str, language: &str) -> Vec<&'a str> {
     let begin = format!("```{language}\n");
-    document.split(begin.as_str()).skip(1).map(|rest| rest.split("```").next().expect("a block")).collect()
+    document
+        .split(begin.as_str())
+        .skip(1)
+        .map(|rest| rest.split("```").next().expect("a block"))
+        .collect()
 }
 
 fn steps(document: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for line in blocks(document, "console").into_iter().flat_map(str::lines) {
         match line.strip_prefix("$ ") {
-            Some(command) => steps.push(Step { command: command.to_owned(), expected: Vec::new() }),
-            None => steps.last_mut().expect("a command first").expected.push(line.to_owned()),
+            Some(command) => steps.push(Step {
+                command: command.to_owned(),
+                expected: Vec::new(),
+            }),
+            None => steps
+                .last_mut()
+                .expect("a command first")
+                .expected
+                .push(line.to_owned()),
         }
     }
     steps
@@ -45,7 +58,9 @@ fn steps(document: &str) -> Vec<Step> {
 fn matches(expected: &str, line: &str) -> bool {
     let mut parts = expected.split('…');
     let first = parts.next().expect("split gives one part");
-    let Some(mut rest) = line.strip_prefix(first) else { return false };
+    let Some(mut rest) = line.strip_prefix(first) else {
+        return false;
+    };
     let mut last = None;
     for part in parts {
         match rest.find(part) {
@@ -54,7 +69,8 @@ fn matches(expected: &str, line: &str) -> bool {
         }
         last = Some(part);
     }
-    // After a `…` at the end of the line, any text may follow. Otherwise the line must end with the last part.
+    // After a `…` at the end of the line, any text may follow. Otherwise the line must end with the
+    // last part.
     rest.is_empty() || last == Some("") || last.is_some_and(|part| line.ends_with(part))
 }
 
@@ -64,16 +80,25 @@ struct Running(Child);
 impl Running {
     fn start(folder: &Path, args: &[&str]) -> (Running, String) {
         let mut command = mcomp(args);
-        let mut child = command.current_dir(folder).stdout(Stdio::piped()).spawn().expect("mcomp starts");
+        let mut child = command
+            .current_dir(folder)
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("mcomp starts");
         let mut ready = String::new();
-        BufReader::new(child.stdout.take().expect("piped")).read_line(&mut ready).expect("a ready line");
+        BufReader::new(child.stdout.take().expect("piped"))
+            .read_line(&mut ready)
+            .expect("a ready line");
         (Running(child), ready)
     }
 
     fn stop(mut self) {
         let pid = Pid::from_raw(self.0.id().cast_signed()).expect("a pid");
         kill_process(pid, Signal::INT).expect("it runs");
-        assert!(self.0.wait().expect("it ends").success(), "Ctrl-C ends it with exit code 0");
+        assert!(
+            self.0.wait().expect("it ends").success(),
+            "Ctrl-C ends it with exit code 0"
+        );
     }
 }
 
@@ -86,24 +111,38 @@ impl Drop for Running {
 }
 
 fn run(step: &Step, folder: &Path) {
-    let bin = Path::new(MCOMP).parent().expect("a folder").display().to_string();
+    let bin = Path::new(MCOMP)
+        .parent()
+        .expect("a folder")
+        .display()
+        .to_string();
     let path = std::env::var("PATH").unwrap_or_default();
     // Some commands are loops that wait for an event.
     let mut command = Command::new("timeout");
     command.args(["300", "bash"]);
     // The group sends stderr to the same place as stdout.
-    command.args(["-c", &format!("{{ {}\n}} 2>&1", step.command)]).current_dir(folder).stdin(Stdio::null());
+    command
+        .args(["-c", &format!("{{ {}\n}} 2>&1", step.command)])
+        .current_dir(folder)
+        .stdin(Stdio::null());
     command.env("PATH", format!("{bin}:{path}"));
     remove_variables(&mut command);
     let output = command.output().expect("bash runs");
     let found = String::from_utf8(output.stdout).expect("text");
     compare(step, &found);
-    assert!(output.status.success(), "{}: {:?}\n{found}", step.command, output.status);
+    assert!(
+        output.status.success(),
+        "{}: {:?}\n{found}",
+        step.command,
+        output.status
+    );
 }
 
 /// Removes the variables that would change what mcomp does.
 fn remove_variables(command: &mut Command) {
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("MCOMP_")) {
+    for (name, _) in
+        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("MCOMP_"))
+    {
         command.env_remove(name);
     }
 }
@@ -111,22 +150,41 @@ fn remove_variables(command: &mut Command) {
 fn compare(step: &Step, found: &str) {
     let expected: Vec<&str> = step.expected.iter().map(|line| line.trim_end()).collect();
     let found: Vec<&str> = found.lines().map(str::trim_end).collect();
-    let same =
-        expected.len() == found.len() && expected.iter().zip(&found).all(|(expected, line)| matches(expected, line));
-    assert!(same, "$ {}\nexpected:\n{}\nfound:\n{}", step.command, expected.join("\n"), found.join("\n"));
+    let same = expected.len() == found.len()
+        && expected
+            .iter()
+            .zip(&found)
+            .all(|(expected, line)| matches(expected, line));
+    assert!(
+        same,
+        "$ {}\nexpected:\n{}\nfound:\n{}",
+        step.command,
+        expected.join("\n"),
+        found.join("\n")
+    );
 }
 
-/// Runs all commands of a document. The cluster has its own name and loopback address, because other tests run at the
-/// same time.
+/// Runs all commands of a document. The cluster has its own name and loopback address, because
+/// other tests run at the same time.
 fn run_document(document: &str) {
     let cluster = Setup::new(3, "64MiB").prepare();
     fs::remove_file(cluster.config_path()).expect("the document writes its own");
-    let ip = cluster.address(0).split(':').next().expect("an address").to_owned();
-    let document =
-        read(document).replace("127.0.0.1", &ip).replace("cluster demo-…", &format!("cluster {}", cluster.name));
+    let ip = cluster
+        .address(0)
+        .split(':')
+        .next()
+        .expect("an address")
+        .to_owned();
+    let document = read(document)
+        .replace("127.0.0.1", &ip)
+        .replace("cluster demo-…", &format!("cluster {}", cluster.name));
     let folder = cluster.dir.path();
 
-    let has_curl = Command::new("curl").arg("--version").stdout(Stdio::null()).status().is_ok();
+    let has_curl = Command::new("curl")
+        .arg("--version")
+        .stdout(Stdio::null())
+        .status()
+        .is_ok();
     if !has_curl {
         skip("curl is not installed");
     }
@@ -140,8 +198,12 @@ fn run_document(document: &str) {
             command => {
                 run(&step, folder);
                 if command == "mcomp config init" {
-                    let sample = fs::read_to_string(cluster.config_path()).expect("the new mcomp.cfg");
-                    let name = sample.lines().find(|line| line.starts_with("name = ")).expect("the cluster has a name");
+                    let sample =
+                        fs::read_to_string(cluster.config_path()).expect("the new mcomp.cfg");
+                    let name = sample
+                        .lines()
+                        .find(|line| line.starts_with("name = "))
+                        .expect("the cluster has a name");
                     let adapted = sample.replace(name, &format!("name = \"{}\"", cluster.name));
                     let adapted = adapted.replace("127.0.0.1", &ip);
                     fs::write(cluster.config_path(), adapted).expect("mcomp.cfg is written");
@@ -174,7 +236,9 @@ fn the_client_in_the_protocol_document_works() {
     cluster.wait_until_serving();
     let ip = cluster.address(0).replace(":7401", "");
     let program = blocks(&read("docs/protocol.md"), "python")[0].replace("127.0.0.1", &ip);
-    let program = program.replace("demo", &cluster.name).replace("64 << 20", "64 << 10");
+    let program = program
+        .replace("demo", &cluster.name)
+        .replace("64 << 20", "64 << 10");
     let Ok(output) = Command::new("python3").args(["-c", &program]).output() else {
         return skip("python3 is not installed");
     };
@@ -194,10 +258,18 @@ fn every_command_of_the_operations_page_works() {
 #[test]
 fn the_configurations_of_installations_are_valid() {
     let manifest = read("deploy/kubernetes/mcomp.yaml");
-    let in_manifest =
-        manifest.split_once("mcomp.cfg: |").and_then(|(_, rest)| rest.split_once("---")).expect("a map").0;
+    let in_manifest = manifest
+        .split_once("mcomp.cfg: |")
+        .and_then(|(_, rest)| rest.split_once("---"))
+        .expect("a map")
+        .0;
     for text in [in_manifest, &read("deploy/container/mcomp.cfg")] {
-        Config::parse(text, Path::new("/etc/mcomp/mcomp.cfg"), &Overrides::default()).expect("a valid configuration");
+        Config::parse(
+            text,
+            Path::new("/etc/mcomp/mcomp.cfg"),
+            &Overrides::default(),
+        )
+        .expect("a valid configuration");
     }
 }
 
@@ -205,28 +277,59 @@ fn the_configurations_of_installations_are_valid() {
 fn the_readme_names_the_commands_that_ci_runs() {
     let readme = read("README.md");
     assert!(blocks(&readme, "sh").contains(&"cargo run --release -- demo\nscripts/test\n"));
-    assert!(read("scripts/check").lines().any(|line| line == "scripts/test"));
-    assert!(read(".ci/run").lines().any(|line| line.ends_with("scripts/check")));
+    assert!(
+        read("scripts/check")
+            .lines()
+            .any(|line| line == "scripts/test")
+    );
+    assert!(
+        read(".ci/run")
+            .lines()
+            .any(|line| line.ends_with("scripts/check"))
+    );
 }
 
 #[test]
 fn the_program_of_the_guide_is_an_example() {
     let guide = read("docs/guide.md");
-    let [program] = blocks(&guide, "rust")[..] else { panic!("the guide has one program") };
-    assert!(read("client/examples/counter.rs").ends_with(&format!("\n\n{program}")), "counter.rs differs");
+    let [program] = blocks(&guide, "rust")[..] else {
+        panic!("the guide has one program")
+    };
+    assert!(
+        read("client/examples/counter.rs").ends_with(&format!("\n\n{program}")),
+        "counter.rs differs"
+    );
 
-    let dependencies = blocks(&guide, "toml").into_iter().find_map(|text| text.strip_prefix("[dependencies]\n"));
+    let dependencies = blocks(&guide, "toml")
+        .into_iter()
+        .find_map(|text| text.strip_prefix("[dependencies]\n"));
     for line in dependencies.expect("the guide has a Cargo.toml").lines() {
-        let (package, rest) = line.split_once(" = { path = \"../mcomp/").expect("a path beside the new project");
-        let manifest = read(&format!("{}/Cargo.toml", rest.split('"').next().expect("a path")));
-        assert!(manifest.contains(&format!("name = \"{package}\"")), "{line}");
+        let (package, rest) = line
+            .split_once(" = { path = \"../mcomp/")
+            .expect("a path beside the new project");
+        let manifest = read(&format!(
+            "{}/Cargo.toml",
+            rest.split('"').next().expect("a path")
+        ));
+        assert!(
+            manifest.contains(&format!("name = \"{package}\"")),
+            "{line}"
+        );
     }
 }
 
 #[test]
 fn the_configuration_of_the_guide_is_valid() {
-    for text in blocks(&read("docs/guide.md"), "toml").into_iter().filter(|text| !text.starts_with("[dependencies]")) {
-        Config::parse(text, Path::new("/etc/mcomp/mcomp.cfg"), &Overrides::default()).expect("a valid configuration");
+    for text in blocks(&read("docs/guide.md"), "toml")
+        .into_iter()
+        .filter(|text| !text.starts_with("[dependencies]"))
+    {
+        Config::parse(
+            text,
+            Path::new("/etc/mcomp/mcomp.cfg"),
+            &Overrides::default(),
+        )
+        .expect("a valid configuration");
     }
 }
 
@@ -247,13 +350,20 @@ pub(crate) fn has_examples() -> bool {
 pub(crate) fn example(cluster: &Cluster, name: &str, args: &[&str]) -> Command {
     let mut command = Command::new(examples().join(name));
     remove_variables(&mut command);
-    command.args(args).current_dir(cluster.dir.path()).stdin(Stdio::null()).stdout(Stdio::piped());
+    command
+        .args(args)
+        .current_dir(cluster.dir.path())
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped());
     command
 }
 
 /// Runs them at the same time, expects success, and returns what they print.
 pub(crate) fn output(commands: impl IntoIterator<Item = Command>) -> Vec<String> {
-    let children: Vec<Child> = commands.into_iter().map(|mut command| command.spawn().expect("it starts")).collect();
+    let children: Vec<Child> = commands
+        .into_iter()
+        .map(|mut command| command.spawn().expect("it starts"))
+        .collect();
     let output = children.into_iter().map(|child| {
         let output = child.wait_with_output().expect("it ends");
         assert!(output.status.success(), "{output:?}");
@@ -270,7 +380,9 @@ fn the_counter_example_counts_each_run_once() {
     let cluster = Setup::new(2, "1MiB").start_servers();
     let mut printed = output((0..8).map(|_| example(&cluster, "counter", &[])));
     printed.sort();
-    let expected: Vec<String> = (0..8).map(|run| format!("hello from Rust\nruns before this one: {run}\n")).collect();
+    let expected: Vec<String> = (0..8)
+        .map(|run| format!("hello from Rust\nruns before this one: {run}\n"))
+        .collect();
     assert_eq!(printed, expected);
 }
 
@@ -281,11 +393,21 @@ fn the_queue_example_gives_each_job_to_one_process() {
     }
     let cluster = Setup::new(2, "1MiB").start_servers();
     let jobs: Vec<String> = (0..8).map(|job| format!("job {job}")).collect();
-    output(jobs.chunks(2).map(|jobs| example(&cluster, "queue", &["put", &jobs[0], &jobs[1]])));
+    output(
+        jobs.chunks(2)
+            .map(|jobs| example(&cluster, "queue", &["put", &jobs[0], &jobs[1]])),
+    );
     let mut taken = output(jobs.iter().map(|_| example(&cluster, "queue", &["take"])));
     taken.sort();
     assert_eq!(taken.concat().lines().collect::<Vec<_>>(), jobs);
-    assert_eq!(example(&cluster, "queue", &["take"]).status().expect("it ends").code(), Some(1), "the queue is empty");
+    assert_eq!(
+        example(&cluster, "queue", &["take"])
+            .status()
+            .expect("it ends")
+            .code(),
+        Some(1),
+        "the queue is empty"
+    );
 }
 
 #[test]
@@ -298,13 +420,24 @@ fn the_life_example_resumes_from_any_snapshot() {
         example(
             &cluster,
             "life",
-            &[part, parts, last_step].map(|number| number.to_string()).each_ref().map(String::as_str),
+            &[part, parts, last_step]
+                .map(|number| number.to_string())
+                .each_ref()
+                .map(String::as_str),
         )
     };
     let client = cluster.client();
     let complete_steps = || {
-        let grid = client.allocation_named("life").expect("the servers reply")?;
-        Some(u64::from_le_bytes(client.read_vec(grid.addr, 8).expect("a read").try_into().expect("8 bytes")))
+        let grid = client
+            .allocation_named("life")
+            .expect("the servers reply")?;
+        Some(u64::from_le_bytes(
+            client
+                .read_vec(grid.addr, 8)
+                .expect("a read")
+                .try_into()
+                .expect("8 bytes"),
+        ))
     };
 
     let endless = (0..3).map(|part| Running(life(part, 3, u64::MAX).spawn().expect("it starts")));
@@ -320,5 +453,8 @@ fn the_life_example_resumes_from_any_snapshot() {
     let resumed = cluster.ok(&["read", "life"]);
     cluster.ok(&["free", "life"]);
     output([life(0, 1, last_step)]);
-    assert!(resumed == cluster.ok(&["read", "life"]), "one process without a restore computes another grid");
+    assert!(
+        resumed == cluster.ok(&["read", "life"]),
+        "one process without a restore computes another grid"
+    );
 }

@@ -9,7 +9,11 @@ use crate::harness::{Cluster, Setup, TIMEOUT, seed, wait_until};
 /// Three servers, and the allocation `grid`.
 fn with_grid(replicas: u32, bytes: usize) -> Cluster {
     let lines = "[client]\ntimeout = \"30s\"\n[snapshot]\nhold_max = \"2s\"";
-    let cluster = Setup::new(3, "1MiB").replicated(replicas).with(lines).without_disk().start_servers();
+    let cluster = Setup::new(3, "1MiB")
+        .replicated(replicas)
+        .with(lines)
+        .without_disk()
+        .start_servers();
     cluster.wait_until_serving();
     cluster.ok(&["alloc", &bytes.to_string(), "--name", "grid"]);
     cluster
@@ -31,14 +35,24 @@ fn writers_of_neighbouring_bytes_meet_at_barriers() {
     for replicas in [1, 3] {
         let cluster = with_grid(replicas, 10_000);
         in_threads(WRITERS, |writer| {
-            let client = if writer % 2 == 0 { cluster.client() } else { cluster.remote_client() };
+            let client = if writer % 2 == 0 {
+                cluster.client()
+            } else {
+                cluster.remote_client()
+            };
             let barrier = client.barrier(1 << 20, WRITERS as u32).expect("a barrier");
             let mut grid = client.map_release("grid[3:9001]").expect("a mapping");
             for round in 1..=4 {
                 // The bytes pass to the next writer in each round.
-                grid.iter_mut().skip((writer + round) % WRITERS).step_by(WRITERS).for_each(|byte| *byte += 1);
+                grid.iter_mut()
+                    .skip((writer + round) % WRITERS)
+                    .step_by(WRITERS)
+                    .for_each(|byte| *byte += 1);
                 grid.barrier(&barrier, TIMEOUT).expect("all arrive");
-                assert!(grid.iter().all(|byte| usize::from(*byte) == round), "round {round}");
+                assert!(
+                    grid.iter().all(|byte| usize::from(*byte) == round),
+                    "round {round}"
+                );
                 barrier.wait(TIMEOUT).expect("all have read");
             }
         });
@@ -57,12 +71,20 @@ fn counters_under_locks_are_exact() {
         in_threads(16, |thread| {
             let mut grid = client.map_release("grid").expect("a mapping");
             for counter in (thread..thread + 8).map(|step| step % 4) {
-                let mut locked = grid.lock(&session, &format!("lock{counter}"), TIMEOUT).expect("the lock");
+                let mut locked = grid
+                    .lock(&session, &format!("lock{counter}"), TIMEOUT)
+                    .expect("the lock");
                 locked.values_mut::<u64>()[counter] += 100;
                 locked.unlock().expect("the stores arrive");
             }
         });
-        assert_eq!(client.map_release("grid").expect("a mapping").values::<u64>(), [3200; 4]);
+        assert_eq!(
+            client
+                .map_release("grid")
+                .expect("a mapping")
+                .values::<u64>(),
+            [3200; 4]
+        );
     }
 }
 
@@ -73,21 +95,43 @@ fn exactly_the_changed_bytes_are_sent() {
     let client = cluster.client();
     let mut grid = client.map_release("grid").expect("a mapping");
     let (mut random, mut expected) = (fastrand::Rng::with_seed(seed()), vec![1; LEN]);
-    let starts = (0..200).map(|_| random.usize(..LEN - 70)).chain([0, (1 << 20) - 9, (2 << 20) - 9, LEN - 70]);
+    let starts = (0..200).map(|_| random.usize(..LEN - 70)).chain([
+        0,
+        (1 << 20) - 9,
+        (2 << 20) - 9,
+        LEN - 70,
+    ]);
     for start in starts {
         grid[start..start + 70].fill(2);
         expected[start..start + 70].fill(2);
     }
     client.fill(0, LEN as u64, 1).expect("another writer");
     grid.acquire().expect("an acquire");
-    assert!(*grid == *expected, "an acquire keeps the stores of the program");
-    let written = || client.statuses().iter().flatten().map(|status| status.counters.bytes.written).sum::<u64>();
-    let (before, changed) = (written(), expected.iter().filter(|byte| **byte == 2).count());
+    assert!(
+        *grid == *expected,
+        "an acquire keeps the stores of the program"
+    );
+    let written = || {
+        client
+            .statuses()
+            .iter()
+            .flatten()
+            .map(|status| status.counters.bytes.written)
+            .sum::<u64>()
+    };
+    let (before, changed) = (
+        written(),
+        expected.iter().filter(|byte| **byte == 2).count(),
+    );
     assert_eq!(grid.release().expect("a release"), changed);
     assert_eq!(written() - before, changed as u64);
     assert!(client.read_vec(0, LEN as u64).expect("a read") == expected);
     grid[0] = 2;
-    assert_eq!(grid.release().expect("a release"), 0, "the same value is no change");
+    assert_eq!(
+        grid.release().expect("a release"),
+        0,
+        "the same value is no change"
+    );
 }
 
 #[test]
@@ -107,7 +151,10 @@ fn stores_under_a_lost_lock_or_before_a_panic_never_arrive() {
     locked[0] = 3;
     session.abandon().expect("the session ends");
     wait_until("the server knows it", || locked.acquire().is_err());
-    assert_eq!(locked.unlock().expect_err("the lock is lost").outcome(), Outcome::Fail);
+    assert_eq!(
+        locked.unlock().expect_err("the lock is lost").outcome(),
+        Outcome::Fail
+    );
     assert_eq!(grid.release().expect("a release"), 0);
     assert_eq!(cluster.ok(&["read", "grid", "2"]), [1, 0]);
 }
@@ -121,7 +168,13 @@ fn a_mapping_survives_a_killed_server_but_not_its_memory() {
     cluster.ok(&["free", "grid"]);
     cluster.ok(&["alloc", "1", "--name", "grid"]);
     named[0] = 1;
-    assert!(matches!(named.release(), Err(Error::Metadata { status: Status::NotFound, .. })));
+    assert!(matches!(
+        named.release(),
+        Err(Error::Metadata {
+            status: Status::NotFound,
+            ..
+        })
+    ));
 
     range[0] = 2;
     cluster.kill_server(0);

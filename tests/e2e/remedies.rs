@@ -1,4 +1,5 @@
-//! Executes every command of every remedy as it is printed, from another folder, with an mcomp.cfg whose name needs quotes.
+//! Executes every command of every remedy as it is printed, from another folder, with an mcomp.cfg
+//! whose name needs quotes.
 
 /// The remedies of processes that the real systemd runs.
 mod systemd;
@@ -15,7 +16,8 @@ use serde_json::Value;
 use crate::harness::{Cluster, MCOMP, Process, Setup, freeze, is_root_or_skip, mcomp, wait_until};
 use crate::up::Up;
 
-/// Defines the situations in which the remedies are tried. The compiler rejects a list that lacks a remedy.
+/// Defines the situations in which the remedies are tried. The compiler rejects a list that lacks a
+/// remedy.
 macro_rules! situations {
     ($($remedies:pat => $situation:expr,)*) => {
         const SITUATIONS: &[(&str, fn())] = &[$((stringify!($remedies), $situation)),*];
@@ -84,7 +86,9 @@ fn saved(setup: Setup) -> Cluster {
 }
 
 fn assert_healthy_and_kept(cluster: &Cluster) {
-    wait_until("the cluster is healthy", || cluster.run(&["health"]).status.success());
+    wait_until("the cluster is healthy", || {
+        cluster.run(&["health"]).status.success()
+    });
     assert_eq!(cluster.ok(&["read", "0", "4"]), b"kept");
 }
 
@@ -97,21 +101,36 @@ fn odd_config(cluster: &Cluster) -> PathBuf {
 
 /// The commands in a remedy.
 fn commands_in(remedy: &str) -> Vec<String> {
-    remedy.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+    remedy
+        .split('`')
+        .skip(1)
+        .step_by(2)
+        .map(str::to_owned)
+        .collect()
 }
 
-/// Waits until the JSON of `health` has a problem of this kind whose remedy contains `part`, and returns its commands.
+/// Waits until the JSON of `health` has a problem of this kind whose remedy contains `part`, and
+/// returns its commands.
 fn await_remedy(health: impl Fn() -> Command, kind: &str, part: &str) -> Vec<String> {
     let mut found = None;
-    wait_until(&format!("health has a remedy for {kind} with {part:?}"), || {
-        let output = health().args(["--json", "--timeout", "1s"]).output().expect("mcomp runs");
-        let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-        let problems = report["problems"].as_array().expect("problems").iter();
-        let mut remedies =
-            problems.filter(|problem| problem["kind"] == kind).filter_map(|problem| problem["remedy"].as_str());
-        found = remedies.find(|remedy| remedy.contains(part)).map(commands_in);
-        found.is_some()
-    });
+    wait_until(
+        &format!("health has a remedy for {kind} with {part:?}"),
+        || {
+            let output = health()
+                .args(["--json", "--timeout", "1s"])
+                .output()
+                .expect("mcomp runs");
+            let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+            let problems = report["problems"].as_array().expect("problems").iter();
+            let mut remedies = problems
+                .filter(|problem| problem["kind"] == kind)
+                .filter_map(|problem| problem["remedy"].as_str());
+            found = remedies
+                .find(|remedy| remedy.contains(part))
+                .map(commands_in);
+            found.is_some()
+        },
+    );
     found.expect("it was waited for")
 }
 
@@ -128,7 +147,11 @@ fn shell(command: &str) -> Command {
     let folder = Path::new(MCOMP).parent().expect("a folder").display();
     let path = format!("{folder}:{}", std::env::var("PATH").unwrap_or_default());
     let mut shell = Command::new("bash");
-    shell.args(["-c", command]).current_dir("/").env("PATH", path).stdin(Stdio::null());
+    shell
+        .args(["-c", command])
+        .current_dir("/")
+        .env("PATH", path)
+        .stdin(Stdio::null());
     shell
 }
 
@@ -139,14 +162,21 @@ fn run(command: &str) {
 
 /// Runs a command that does not end.
 fn spawn(command: &str) -> Process {
-    Process(shell(&format!("exec {command}")).stdout(Stdio::null()).spawn().expect("bash runs"))
+    Process(
+        shell(&format!("exec {command}"))
+            .stdout(Stdio::null())
+            .spawn()
+            .expect("bash runs"),
+    )
 }
 
 /// Runs the commands of a remedy whose situation other tests provoke.
 fn harms_nothing(remedy: fn(&Cluster) -> Remedy) {
     let cluster = saved(setup(1));
-    let config = Config::load(&Search::of_process(Some(odd_config(&cluster)))).expect("a configuration");
-    let commands = commands_in(&Installation::new(&config, &[]).adapt(&remedy(&cluster).to_string(), 0));
+    let config =
+        Config::load(&Search::of_process(Some(odd_config(&cluster)))).expect("a configuration");
+    let commands =
+        commands_in(&Installation::new(&config, &[]).adapt(&remedy(&cluster).to_string(), 0));
     assert!(!commands.is_empty());
     commands.iter().for_each(|command| run(command));
     assert_healthy_and_kept(&cluster);
@@ -164,7 +194,8 @@ fn plain_remedies_have_no_command() {
     ] {
         let text = fs::read_to_string(root.join(file)).expect(file);
         let code = text.split("#[cfg(test)]").next().expect("a part").lines();
-        let with_command = code.filter(|line| !line.trim_start().starts_with("//") && line.contains('`'));
+        let with_command =
+            code.filter(|line| !line.trim_start().starts_with("//") && line.contains('`'));
         assert_eq!(with_command.collect::<Vec<_>>(), [""; 0], "{file}");
     }
 }
@@ -183,7 +214,10 @@ fn dead_and_frozen_processes() {
     drop((server, snapshotter));
 
     let _up = Up::start(&cluster);
-    for (kind, process) in [("unreachable", &["0"][..]), ("snapshots", &["0", "--snapshotter"])] {
+    for (kind, process) in [
+        ("unreachable", &["0"][..]),
+        ("snapshots", &["0", "--snapshotter"]),
+    ] {
         for (fault, command) in [("kill", "`mcomp start"), ("freeze", "`mcomp thaw")] {
             cluster.ok(&[&[fault], process].concat());
             run(&remedy(&cluster, kind, command)[0]);
@@ -195,12 +229,18 @@ fn dead_and_frozen_processes() {
 fn a_stopped_cluster() {
     let mut cluster = saved(setup(1));
     cluster.kill_server(0);
-    assert_eq!(remedy(&cluster, "unreachable", "").len(), 1, "`mcomp up` is no advice while a process runs");
+    assert_eq!(
+        remedy(&cluster, "unreachable", "").len(),
+        1,
+        "`mcomp up` is no advice while a process runs"
+    );
     cluster.kill_snapshotter(0);
     let mut up = spawn(&remedy(&cluster, "unreachable", "`mcomp up")[1]);
     assert_healthy_and_kept(&cluster);
     run(&format!("kill {}", up.0.id()));
-    wait_until("the cluster has stopped", || up.0.try_wait().expect("a child").is_some());
+    wait_until("the cluster has stopped", || {
+        up.0.try_wait().expect("a child").is_some()
+    });
 }
 
 fn a_removed_segment() {
@@ -224,7 +264,9 @@ fn reboot(cluster: &mut Cluster) {
 fn lost_memory() {
     let mut cluster = saved(setup(1));
     reboot(&mut cluster);
-    let [restore, accept] = &remedy(&cluster, "memory_lost", "")[..] else { panic!("two commands") };
+    let [restore, accept] = &remedy(&cluster, "memory_lost", "")[..] else {
+        panic!("two commands")
+    };
     run(restore);
     assert_healthy_and_kept(&cluster);
     reboot(&mut cluster);
@@ -237,7 +279,11 @@ fn lost_replicas() {
     let mut cluster = saved(setup(3).replicated(3));
     reboot(&mut cluster);
     let client = cluster.client();
-    let is_lost = |id| client.status(id).is_ok_and(|status| status.state == mcomp_client::ServerStatus::MEMORY_LOST);
+    let is_lost = |id| {
+        client
+            .status(id)
+            .is_ok_and(|status| status.state == mcomp_client::ServerStatus::MEMORY_LOST)
+    };
     wait_until("all servers know of the loss", || (0..3).all(is_lost));
     run(&remedy(&cluster, "memory_lost", "")[0]);
     assert_healthy_and_kept(&cluster);
@@ -248,7 +294,9 @@ fn lost_metadata() {
     cluster.kill_server(0);
     fs::remove_dir_all(cluster.metadata_dir()).expect("a folder");
     cluster.start_server(0);
-    remedy(&cluster, "log_failed", "").iter().for_each(|command| run(command));
+    remedy(&cluster, "log_failed", "")
+        .iter()
+        .for_each(|command| run(command));
     assert_healthy_and_kept(&cluster);
 }
 
@@ -257,7 +305,11 @@ fn a_full_cluster() {
     cluster.ok(&["alloc", "56KiB", "--name", "most"]);
     cluster.ok(&["health"]);
     cluster.ok(&["alloc", "4KiB", "--name", "more"]);
-    remedy(&cluster, "nearly_full", "").iter().for_each(|command| run(command));
+    remedy(&cluster, "nearly_full", "")
+        .iter()
+        .for_each(|command| run(command));
     cluster.ok(&["free", "more"]);
-    wait_until("the cluster is healthy", || cluster.run(&["health"]).status.success());
+    wait_until("the cluster is healthy", || {
+        cluster.run(&["health"]).status.success()
+    });
 }

@@ -15,7 +15,8 @@ const K: u64 = 128 << 10;
 
 /// Servers with timeouts that a loaded machine does not reach.
 fn setup(n: u32, replicas: u32) -> Setup {
-    let lines = "[client]\ntimeout = \"30s\"\n[mapping]\nlease = \"60s\"\n[snapshot]\nhold_max = \"5s\"";
+    let lines =
+        "[client]\ntimeout = \"30s\"\n[mapping]\nlease = \"60s\"\n[snapshot]\nhold_max = \"5s\"";
     Setup::new(n, "128KiB").replicated(replicas).with(lines)
 }
 
@@ -26,22 +27,39 @@ fn member(cluster: &Cluster, args: &[&str]) -> Value {
 /// Removes the last server, which runs. Its process must end by itself, and leave no file.
 fn remove(cluster: &mut Cluster, id: u32, more: &[&str]) {
     let reply = member(cluster, &[&["remove"], more].concat());
-    assert_eq!([&reply["server"], &reply["n"], &reply["done"]], [&json!(id), &json!(id), &json!(true)], "{reply}");
+    assert_eq!(
+        [&reply["server"], &reply["n"], &reply["done"]],
+        [&json!(id), &json!(id), &json!(true)],
+        "{reply}"
+    );
     cluster.await_end_of_server(id);
-    let log = cluster.metadata_dir().join(format!("{}.{id}.redb", cluster.name));
-    assert!(!cluster.segment_path(id).exists() && !log.exists(), "the files of server {id} remain");
+    let log = cluster
+        .metadata_dir()
+        .join(format!("{}.{id}.redb", cluster.name));
+    assert!(
+        !cluster.segment_path(id).exists() && !log.exists(),
+        "the files of server {id} remain"
+    );
 }
 
 /// Expects that a removal is rejected with this exit code and this reason.
 #[track_caller]
 fn is_rejected(cluster: &Cluster, args: &[&str], code: i32, reason: &str) {
     let output = cluster.exits(code, &[&["member", "remove"], args].concat());
-    assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains(reason),
+        "{output:?}"
+    );
 }
 
 fn on_servers(name: &str, servers: &[u32]) -> AllocationSpec {
     let parts: Vec<_> = servers.iter().map(|server| (*server, BLOCK)).collect();
-    AllocationSpec { size: parts.len() as u64 * BLOCK, name: Some(name.to_owned()), parts, ..AllocationSpec::default() }
+    AllocationSpec {
+        size: parts.len() as u64 * BLOCK,
+        name: Some(name.to_owned()),
+        parts,
+        ..AllocationSpec::default()
+    }
 }
 
 /// Contents that depend on the address.
@@ -51,7 +69,10 @@ fn contents(len: u64) -> Vec<u8> {
 
 #[track_caller]
 fn is_beyond_the_end(client: &Client, addr: u64) {
-    for error in [client.read_vec(addr, 8).err(), client.write_at(addr, b"lost").err()] {
+    for error in [
+        client.read_vec(addr, 8).err(),
+        client.write_at(addr, b"lost").err(),
+    ] {
         assert!(matches!(error, Some(Error::OutOfRange { .. })), "{error:?}");
     }
 }
@@ -62,9 +83,16 @@ fn a_server_stays_while_its_memory_is_in_use() {
         let mut cluster = setup(4, replicas).start_servers();
         let client = cluster.client();
         let session = client.session_with_ttl(TIMEOUT).expect("a session");
-        is_rejected(&cluster, &["1"], 64, "remove server 3, and move server 1 to its place");
+        is_rejected(
+            &cluster,
+            &["1"],
+            64,
+            "remove server 3, and move server 1 to its place",
+        );
         is_rejected(&cluster, &["4"], 64, "there is no server 4");
-        let split = session.allocate(on_servers("grid", &[0, 3])).expect("memory");
+        let split = session
+            .allocate(on_servers("grid", &[0, 3]))
+            .expect("memory");
         let grid = client.open_allocation(&split).expect("a handle");
         grid.fill(0, 2 * BLOCK, 7).expect("a write");
         is_rejected(&cluster, &["--discard"], 1, "\"grid\"");
@@ -75,17 +103,36 @@ fn a_server_stays_while_its_memory_is_in_use() {
         }
         drop(mapping);
         // The reply to this free shows that the server has applied the earlier entries.
-        session.allocate(on_servers("next", &[3])).and_then(|_| session.free_named("next")).expect("a free");
+        session
+            .allocate(on_servers("next", &[3]))
+            .and_then(|_| session.free_named("next"))
+            .expect("a free");
         // The same block as the freed extent.
         client.write_at(3 * K + 9, b"plain").expect("a write");
-        is_rejected(&cluster, &[], 1, &format!("written block at address {}", 3 * K));
-        assert_eq!(client.read_vec(3 * K + 9, 5).expect("the memory is open"), b"plain");
-        let again = session.allocate(on_servers("again", &[3])).expect("allocations continue");
-        client.fill(again.addr, BLOCK, 8).expect("a write by its address");
+        is_rejected(
+            &cluster,
+            &[],
+            1,
+            &format!("written block at address {}", 3 * K),
+        );
+        assert_eq!(
+            client.read_vec(3 * K + 9, 5).expect("the memory is open"),
+            b"plain"
+        );
+        let again = session
+            .allocate(on_servers("again", &[3]))
+            .expect("allocations continue");
+        client
+            .fill(again.addr, BLOCK, 8)
+            .expect("a write by its address");
         session.free_named("again").expect("a free");
         remove(&mut cluster, 3, &[]);
         is_beyond_the_end(&client, 3 * K);
-        assert_eq!(member(&cluster, &["remove", "3"])["done"], json!(true), "a repetition changes nothing");
+        assert_eq!(
+            member(&cluster, &["remove", "3"])["done"],
+            json!(true),
+            "a repetition changes nothing"
+        );
         assert_eq!(client.present_size().expect("a size"), 3 * K);
         if replicas == 3 {
             is_rejected(&cluster, &[], 64, "each block needs 3");
@@ -112,12 +159,17 @@ fn no_acknowledged_write_leaves_with_a_server() {
                 }
                 None
             });
-            wait_until("a check finds the word at 0", || cluster.run(&["member", "remove", "3"]).status.success());
+            wait_until("a check finds the word at 0", || {
+                cluster.run(&["member", "remove", "3"]).status.success()
+            });
             wait_until("the writer gets an error", || writer.is_finished());
             let (value, error) = writer.join().expect("no panic").expect("an error");
             // With replicas, a write may be on its way when the memory closes.
             let is_open = replicas > 1 && error.outcome() == Outcome::Unknown;
-            assert!(is_open || value == 0 && matches!(error, Error::OutOfRange { .. }), "{value} is lost: {error:?}");
+            assert!(
+                is_open || value == 0 && matches!(error, Error::OutOfRange { .. }),
+                "{value} is lost: {error:?}"
+            );
         });
         cluster.await_end_of_server(3);
     }
@@ -134,16 +186,25 @@ fn a_dead_server_is_removed_and_returns_without_its_bytes() {
             1 => is_rejected(&cluster, &[], 69, "--discard"),
             _ => is_rejected(&cluster, &[], 1, "--discard"),
         }
-        assert_eq!(member(&cluster, &["remove", "--discard"])["done"], json!(true));
+        assert_eq!(
+            member(&cluster, &["remove", "--discard"])["done"],
+            json!(true)
+        );
         is_beyond_the_end(&client, 3 * K);
         // It still has its segment and its log.
         cluster.start_server(3);
-        assert_eq!(member(&cluster, &["add", &cluster.address(3)])["done"], json!(true));
+        assert_eq!(
+            member(&cluster, &["add", &cluster.address(3)])["done"],
+            json!(true)
+        );
         let expected = [&data[..3 * K as usize], &[0; K as usize]].concat();
         assert!(client.read_vec(0, 4 * K).expect("a read") == expected);
         for victim in (0..4).filter(|_| replicas > 1) {
             cluster.kill_server(victim);
-            assert!(client.read_vec(0, 4 * K).expect("two of three") == expected, "without server {victim}");
+            assert!(
+                client.read_vec(0, 4 * K).expect("two of three") == expected,
+                "without server {victim}"
+            );
             cluster.start_server(victim);
         }
     }
@@ -154,7 +215,10 @@ fn a_removal_ends_while_another_server_is_down() {
     let mut cluster = setup(5, 1).start_servers();
     cluster.kill_server(2);
     let output = cluster.exits(0, &["member", "remove", "4", "--timeout", "30s"]);
-    assert!(String::from_utf8_lossy(&output.stderr).contains("keep the process"), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("keep the process"),
+        "{output:?}"
+    );
     cluster.start_server(2);
     cluster.await_end_of_server(4);
 }
@@ -164,17 +228,23 @@ fn a_removal_ends_while_another_server_is_down() {
 fn idle_programs_follow_a_removal() {
     let mut cluster = setup(4, 1).start_servers();
     let (first, second) = (cluster.client(), cluster.remote_client());
-    [&first, &second].into_iter().for_each(|client| client.write_at(3 * K, b"old").expect("a write"));
+    [&first, &second]
+        .into_iter()
+        .for_each(|client| client.write_at(3 * K, b"old").expect("a write"));
     cluster.kill_server(3);
     let output = cluster.exits(0, &["member", "remove", "--discard"]);
-    assert!(String::from_utf8_lossy(&output.stderr).contains("mcomp purge"), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("mcomp purge"),
+        "{output:?}"
+    );
     cluster.start_server(3);
     is_beyond_the_end(&first, 3 * K);
     member(&cluster, &["add", &cluster.address(3)]);
     assert_eq!(second.read_vec(3 * K, 3).expect("a read"), [0; 3]);
 }
 
-/// The servers with copies that move are killed, and so is the one that leaves. Afterwards a snapshot needs those copies.
+/// The servers with copies that move are killed, and so is the one that leaves. Afterwards a
+/// snapshot needs those copies.
 #[test]
 fn a_removal_continues_after_kills() {
     let mut cluster = setup(4, 3).start_servers();
@@ -208,7 +278,10 @@ fn a_cluster_shrinks_to_one_server_and_restores_what_fits() {
     client.write_at(5, b"first").expect("a write");
     let fitting = create(&cluster, &[]);
     client.write_at(2 * K, b"far").expect("a write");
-    assert_eq!(client.read_vec(2 * K, 3).expect("a read from the segment"), b"far");
+    assert_eq!(
+        client.read_vec(2 * K, 3).expect("a read from the segment"),
+        b"far"
+    );
     let larger = create(&cluster, &["--incremental"]);
     remove(&mut cluster, 2, &["--discard"]);
     is_beyond_the_end(&client, 2 * K);
@@ -217,12 +290,18 @@ fn a_cluster_shrinks_to_one_server_and_restores_what_fits() {
     create(&cluster, &["--incremental"]);
     assert!(!cluster.log("snapshotter", 0).contains("memory was lost"));
     let advice = String::from_utf8(cluster.run(&["doctor"]).stdout).expect("text");
-    assert!(advice.contains("server 1 was removed") && !advice.contains("member add"), "{advice}");
+    assert!(
+        advice.contains("server 1 was removed") && !advice.contains("member add"),
+        "{advice}"
+    );
     (1..3).for_each(|id| cluster.await_end_of_snapshotter(id));
     client.write_at(5, b"later").expect("a write");
     let later = create(&cluster, &["--incremental"]);
     let output = cluster.run(&["restore", &larger]);
-    assert!(String::from_utf8_lossy(&output.stderr).contains("this cluster has only"), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("this cluster has only"),
+        "{output:?}"
+    );
     for (path, text) in [(fitting, b"first"), (later, b"later")] {
         cluster.ok(&["restore", &path]);
         assert_eq!(cluster.client().read_vec(5, 5).expect("a read"), text);
@@ -234,6 +313,10 @@ fn a_cluster_shrinks_to_one_server_and_restores_what_fits() {
         fs::read_dir(cluster.metadata_dir())
             .expect("a folder")
             .flatten()
-            .all(|file| { file.file_name().to_string_lossy().starts_with(&format!("{}.0.", cluster.name)) })
+            .all(|file| {
+                file.file_name()
+                    .to_string_lossy()
+                    .starts_with(&format!("{}.0.", cluster.name))
+            })
     );
 }

@@ -1,4 +1,5 @@
-//! `mcomp repl` at a real terminal and with a script from a pipe: every command, invalid lines, and all ways to end it.
+//! `mcomp repl` at a real terminal and with a script from a pipe: every command, invalid lines, and
+//! all ways to end it.
 //!
 //! Leaves out the effects of the long commands, which have their own tests.
 
@@ -28,14 +29,22 @@ fn setup() -> Setup {
 /// The command that starts the REPL, with its history in the folder of the cluster.
 fn repl(cluster: &Cluster) -> Command {
     let mut command = cluster.command(&["repl"]);
-    command.env("XDG_STATE_HOME", cluster.dir.path().join("state")).env("NO_COLOR", "1").env("TERM", "xterm");
+    command
+        .env("XDG_STATE_HOME", cluster.dir.path().join("state"))
+        .env("NO_COLOR", "1")
+        .env("TERM", "xterm");
     command
 }
 
 /// The owners of all allocations.
 fn owners(ls: &[u8]) -> Vec<Value> {
     let ls: Value = serde_json::from_slice(ls).expect("one line of JSON");
-    ls["allocations"].as_array().expect("allocations").iter().map(|allocation| allocation["owner"].clone()).collect()
+    ls["allocations"]
+        .as_array()
+        .expect("allocations")
+        .iter()
+        .map(|allocation| allocation["owner"].clone())
+        .collect()
 }
 
 #[test]
@@ -43,21 +52,34 @@ fn a_session_at_a_terminal_with_every_command() {
     let cluster = setup().prepare();
     let (up, _) = Up::start(&cluster);
     let mut repl = Terminal::start(repl(&cluster));
-    assert!(repl.handshake().contains("128 KiB on 2 servers"), "{}", repl.handshake());
+    assert!(
+        repl.handshake().contains("128 KiB on 2 servers"),
+        "{}",
+        repl.handshake()
+    );
     assert!(repl.run("h").contains("list all allocations"));
     assert_eq!(repl.run("t"), "there are no allocations");
     allocations(&mut repl);
     read_and_write(&mut repl);
     files(&mut repl, &cluster);
     dumps(&mut repl);
-    assert_eq!(repl.run("f results"), "freed 5000 bytes at address ".to_owned() + &repl.addr("results"));
-    assert!(repl.run("f results").contains("nothing is named \"results\""));
+    assert_eq!(
+        repl.run("f results"),
+        "freed 5000 bytes at address ".to_owned() + &repl.addr("results")
+    );
+    assert!(
+        repl.run("f results")
+            .contains("nothing is named \"results\"")
+    );
     long_commands(&mut repl);
     check_invalid_lines(&mut repl);
     servers(&mut repl);
     assert_eq!(repl.end_with("exit\r"), Some(0));
     let left = owners(&cluster.ok(&["ls", "--json"]));
-    assert!(!left.is_empty() && left.iter().all(Value::is_null), "it has closed its session: {left:?}");
+    assert!(
+        !left.is_empty() && left.iter().all(Value::is_null),
+        "it has closed its session: {left:?}"
+    );
     up.signal(Signal::INT);
     assert_eq!(up.ended().code(), Some(0));
 }
@@ -69,20 +91,42 @@ fn allocations(repl: &mut Terminal) {
         repl.set_addr(name, &addr);
     }
     let table = repl.run("t");
-    let rows: Vec<Vec<&str>> = table.lines().map(|row| row.split_whitespace().collect()).collect();
+    let rows: Vec<Vec<&str>> = table
+        .lines()
+        .map(|row| row.split_whitespace().collect())
+        .collect();
     assert_eq!(rows.len(), 3, "{table}");
-    assert_eq!(rows[0][..5], ["ADDR", "SIZE", "CAPACITY", "NAME", "OWNER"], "{table}");
-    assert!(rows[1..].iter().any(|row| row[1] == "5000" && row[3] == "results"), "{table}");
+    assert_eq!(
+        rows[0][..5],
+        ["ADDR", "SIZE", "CAPACITY", "NAME", "OWNER"],
+        "{table}"
+    );
+    assert!(
+        rows[1..]
+            .iter()
+            .any(|row| row[1] == "5000" && row[3] == "results"),
+        "{table}"
+    );
     assert_eq!(rows[1][4], rows[2][4], "one session for all lines: {table}");
     assert_eq!(rows[1][4].len(), 8, "which lives: {table}");
 }
 
 fn read_and_write(repl: &mut Terminal) {
     let results = repl.addr("results");
-    assert_eq!(repl.run("w results 5 hello"), format!("wrote 5 bytes at address {results}"));
+    assert_eq!(
+        repl.run("w results 5 hello"),
+        format!("wrote 5 bytes at address {results}")
+    );
     assert_eq!(repl.run(&format!("r {results} 5")), "hello");
-    assert!(repl.run("w results 4 hello").contains("5 bytes, but SIZE is 4"));
-    assert_eq!(repl.run("r results 5"), "hello", "what is refused changes nothing");
+    assert!(
+        repl.run("w results 4 hello")
+            .contains("5 bytes, but SIZE is 4")
+    );
+    assert_eq!(
+        repl.run("r results 5"),
+        "hello",
+        "what is refused changes nothing"
+    );
     repl.run("w results 8 'two w'");
     assert_eq!(repl.run("r results 8"), r"two w\x00\x00\x00");
     assert!(repl.run("w results 5001 x").contains("do not fit"));
@@ -98,11 +142,21 @@ fn files(repl: &mut Terminal, cluster: &Cluster) {
     repl.run("r results out.bin");
     let read = fs::read(path("out.bin")).expect("the file is there");
     assert_eq!((read.len(), &read[..3000]), (5000, &bytes[..]));
-    assert!(repl.run("w results+4000 in.bin 10").contains("wrote 10 bytes"));
+    assert!(
+        repl.run("w results+4000 in.bin 10")
+            .contains("wrote 10 bytes")
+    );
     repl.run("r results+4000 part.bin 12");
-    assert_eq!(fs::read(path("part.bin")).expect("the file is there"), [&bytes[..10], &[0, 0]].concat());
+    assert_eq!(
+        fs::read(path("part.bin")).expect("the file is there"),
+        [&bytes[..10], &[0, 0]].concat()
+    );
     repl.run(&format!("r {} rest.bin", repl.addr("hundred")));
-    assert_eq!(fs::read(path("rest.bin")).expect("the file is there").len(), 100, "to the end of the allocation");
+    assert_eq!(
+        fs::read(path("rest.bin")).expect("the file is there").len(),
+        100,
+        "to the end of the allocation"
+    );
     assert!(repl.run("w results ./64").contains("wrote 17 bytes"));
     for (line, part) in [
         ("w results 64", "./64"),
@@ -120,11 +174,20 @@ fn dumps(repl: &mut Terminal) {
     repl.run(&format!("w {addr} 6 dumped"));
     // An address within the allocation also shows it from its beginning.
     let dump = repl.run(&format!("d {}", addr + 50));
-    assert!(dump.starts_with(&format!("{addr:08x}  64 75 6d 70 65 64 00")), "{dump}");
-    assert!(dump.contains("|dumped.") && dump.ends_with(&format!("{:08x}", addr + 100)), "{dump}");
+    assert!(
+        dump.starts_with(&format!("{addr:08x}  64 75 6d 70 65 64 00")),
+        "{dump}"
+    );
+    assert!(
+        dump.contains("|dumped.") && dump.ends_with(&format!("{:08x}", addr + 100)),
+        "{dump}"
+    );
     assert!(repl.run("d results[0:5]").contains("|named|"));
     let free = repl.run("d 131056");
-    assert!(free.starts_with("0001fff0") && free.ends_with("00020000"), "to the end of the memory: {free}");
+    assert!(
+        free.starts_with("0001fff0") && free.ends_with("00020000"),
+        "to the end of the memory: {free}"
+    );
     assert!(repl.run("d 131072").contains("outside the address space"));
 }
 
@@ -166,16 +229,26 @@ fn check_invalid_lines(repl: &mut Terminal) {
 
 fn servers(repl: &mut Terminal) {
     let net = repl.run("d net");
-    assert!(net.starts_with("SERVER  ADDRESS") && net.contains("serving"), "{net}");
+    assert!(
+        net.starts_with("SERVER  ADDRESS") && net.contains("serving"),
+        "{net}"
+    );
     assert_eq!(net.matches("itself").count(), 1, "{net}");
     assert!(repl.run("kill 1").contains("was killed"));
     let net = repl.run("d net");
-    assert!(net.contains("unreachable") && net.contains("server 1 at"), "{net}");
+    assert!(
+        net.contains("unreachable") && net.contains("server 1 at"),
+        "{net}"
+    );
     // A client that reads the segment checks every few milliseconds whether the server is alive.
-    wait_until("its memory is unavailable", || repl.run("r 65536 1").contains("server 1 at"));
+    wait_until("its memory is unavailable", || {
+        repl.run("r 65536 1").contains("server 1 at")
+    });
     assert!(repl.run("revive 1").contains("is running again"));
     assert_eq!(repl.run("r 65536 1"), r"\x00");
     // With two servers, a majority needs both.
-    wait_until("there is a leader again", || repl.run("t").starts_with("ADDR"));
+    wait_until("there is a leader again", || {
+        repl.run("t").starts_with("ADDR")
+    });
     assert_eq!(repl.run("d net").matches("serving").count(), 2);
 }

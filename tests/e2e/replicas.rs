@@ -1,5 +1,5 @@
-//! Replicated memory is linearizable, whichever minority of servers is dead, frozen, disconnected or restarted without
-//! memory.
+//! Replicated memory is linearizable, whichever minority of servers is dead, frozen, disconnected
+//! or restarted without memory.
 
 use std::process::Stdio;
 use std::sync::Mutex;
@@ -69,51 +69,87 @@ fn reads_and_writes_succeed_with_any_server_down() {
     client.write_at(0, &data).expect("three of three");
     for victim in 0..SERVERS {
         cluster.kill_server(victim);
-        assert_eq!(client.read_vec(0, end).expect("two of three"), data, "without server {victim}");
+        assert_eq!(
+            client.read_vec(0, end).expect("two of three"),
+            data,
+            "without server {victim}"
+        );
         let addr = u64::from(victim) * (end / 3);
-        client.write_at(addr + 5, b"while it was dead").expect("two of three");
+        client
+            .write_at(addr + 5, b"while it was dead")
+            .expect("two of three");
         cluster.start_server(victim);
         cluster.wait_until_serving();
-        assert_eq!(client.read_vec(addr + 5, 17).expect("three of three"), b"while it was dead");
+        assert_eq!(
+            client.read_vec(addr + 5, 17).expect("three of three"),
+            b"while it was dead"
+        );
         cluster.freeze_server(victim);
-        client.write_at(addr + 5, b"while it was cold").expect("two of three");
+        client
+            .write_at(addr + 5, b"while it was cold")
+            .expect("two of three");
         assert_eq!(
             client.fetch_add(addr + BLOCK, 0).expect("two of three") & 0xff,
             u64::from(data[(addr + BLOCK) as usize])
         );
         cluster.signal_server(victim, Signal::CONT);
-        assert_eq!(client.read_vec(addr + 5, 17).expect("three of three"), b"while it was cold");
+        assert_eq!(
+            client.read_vec(addr + 5, 17).expect("three of three"),
+            b"while it was cold"
+        );
         lose_memory(&mut cluster, victim);
         cluster.wait_until_serving();
         // The cluster began with incarnations 1 to 3, and each loss of memory adds another.
         let listed = cluster.ok(&["member", "ls", "--json"]);
         let listed: serde_json::Value = serde_json::from_slice(&listed).expect("JSON");
         let member = &listed["members"][victim as usize];
-        assert_eq!((&member["incarnation"], &member["state"]), (&json!(4 + victim), &json!("serving")), "{listed}");
-        assert_eq!((&member["lost_memory"], &listed["epoch"]), (&json!(true), &json!(4 + victim)), "{listed}");
-        client.write_at(addr + 5, &data[addr as usize + 5..][..17]).expect("three of three");
+        assert_eq!(
+            (&member["incarnation"], &member["state"]),
+            (&json!(4 + victim), &json!("serving")),
+            "{listed}"
+        );
+        assert_eq!(
+            (&member["lost_memory"], &listed["epoch"]),
+            (&json!(true), &json!(4 + victim)),
+            "{listed}"
+        );
+        client
+            .write_at(addr + 5, &data[addr as usize + 5..][..17])
+            .expect("three of three");
     }
     assert_eq!(client.read_vec(0, end).expect("three of three"), data);
 }
 
-/// Two replicas with equal contents are a majority. A client that gets equal replies from two replicas needs neither a
-/// coordinator nor the third replica.
+/// Two replicas with equal contents are a majority. A client that gets equal replies from two
+/// replicas needs neither a coordinator nor the third replica.
 #[test]
 fn a_read_takes_one_round_without_concurrent_writes() {
     let mut cluster = setup().start_servers();
     cluster.wait_until_serving();
     let client = cluster.client();
     let count_ops = |kind: &str| -> u64 {
-        let ops = client.statuses().into_iter().flatten().map(|status| status.counters.ops.get(kind).copied());
+        let ops = client
+            .statuses()
+            .into_iter()
+            .flatten()
+            .map(|status| status.counters.ops.get(kind).copied());
         ops.map(Option::unwrap_or_default).sum()
     };
-    client.write_at(BLOCK - 3, b"agreed").expect("three of three");
+    client
+        .write_at(BLOCK - 3, b"agreed")
+        .expect("three of three");
     for victim in [None, Some(1), Some(0)] {
         if let Some(victim) = victim {
             cluster.kill_server(victim);
         }
-        let read = || assert_eq!(client.read_vec(BLOCK - 3, 6).expect("a majority"), b"agreed");
-        // The last write may not have reached all replicas yet, and clients must notice that a server is dead.
+        let read = || {
+            assert_eq!(
+                client.read_vec(BLOCK - 3, 6).expect("a majority"),
+                b"agreed"
+            )
+        };
+        // The last write may not have reached all replicas yet, and clients must notice that a
+        // server is dead.
         loop {
             let before = count_ops("read");
             read();
@@ -123,7 +159,11 @@ fn a_read_takes_one_round_without_concurrent_writes() {
         }
         let before = (count_ops("read_replica"), count_ops("read"));
         (0..10).for_each(|_| read());
-        assert_eq!((count_ops("read_replica"), count_ops("read")), (before.0 + 20, before.1), "without {victim:?}");
+        assert_eq!(
+            (count_ops("read_replica"), count_ops("read")),
+            (before.0 + 20, before.1),
+            "without {victim:?}"
+        );
         if let Some(victim) = victim {
             cluster.start_server(victim);
             cluster.wait_until_serving();
@@ -138,7 +178,8 @@ fn lose_memory(cluster: &mut Cluster, victim: u32) {
     cluster.start_server(victim);
 }
 
-/// A new process takes over each server with its segment, which contains replicas of blocks of other servers too.
+/// A new process takes over each server with its segment, which contains replicas of blocks of
+/// other servers too.
 #[test]
 fn restarted_servers_keep_all_replicas() {
     let mut cluster = setup().start_servers();
@@ -150,16 +191,23 @@ fn restarted_servers_keep_all_replicas() {
         let message = cluster.restart_server(id);
         assert!(message.contains("taken over"), "{message}");
         cluster.wait_until_serving();
-        assert_eq!(client.read_vec(0, client.size()).expect("three of three"), data);
+        assert_eq!(
+            client.read_vec(0, client.size()).expect("three of three"),
+            data
+        );
     }
 }
 
-/// Requests contain the restore epoch. A server that has lost its memory must learn it from the others.
+/// Requests contain the restore epoch. A server that has lost its memory must learn it from the
+/// others.
 #[test]
 fn a_rebuilt_server_accepts_requests_after_a_restore() {
     let mut cluster = setup().start();
     cluster.wait_until_serving();
-    cluster.client().write_at(0, b"kept").expect("three of three");
+    cluster
+        .client()
+        .write_at(0, b"kept")
+        .expect("three of three");
     let path = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path");
     cluster.ok(&["restore", path.trim()]);
     let before = cluster.client();
@@ -172,8 +220,13 @@ fn a_rebuilt_server_accepts_requests_after_a_restore() {
         for client in [&before, &since] {
             for home in 0..SERVERS {
                 let addr = u64::from(home) * (client.size() / 3);
-                client.write_at(addr + 8, &[victim as u8; 8]).expect("two of three");
-                assert_eq!(client.read_vec(addr + 8, 8).expect("two of three"), [victim as u8; 8]);
+                client
+                    .write_at(addr + 8, &[victim as u8; 8])
+                    .expect("two of three");
+                assert_eq!(
+                    client.read_vec(addr + 8, 8).expect("two of three"),
+                    [victim as u8; 8]
+                );
             }
             assert_eq!(client.read_vec(0, 4).expect("two of three"), b"kept");
         }
@@ -182,8 +235,9 @@ fn a_rebuilt_server_accepts_requests_after_a_restore() {
     }
 }
 
-/// Data that a restore sends to one server also goes to replicas, to which the restore does not connect. When that
-/// server dies, none of them may treat the memory as complete, nor may a server that is rebuilt from them.
+/// Data that a restore sends to one server also goes to replicas, to which the restore does not
+/// connect. When that server dies, none of them may treat the memory as complete, nor may a server
+/// that is rebuilt from them.
 #[test]
 fn an_interrupted_restore_stays_closed_on_all_replicas() {
     let mut cluster = Setup::new(SERVERS, "8MiB").replicated(3).start();
@@ -194,27 +248,53 @@ fn an_interrupted_restore_stays_closed_on_all_replicas() {
     client.write_at(0, &saved).expect("three of three");
     let path = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path");
     client.fill(0, client.size(), 7).expect("three of three");
-    let written = |client: &Client| client.statuses()[0].as_ref().map_or(0, |status| status.counters.bytes.written);
+    let written = |client: &Client| {
+        client.statuses()[0]
+            .as_ref()
+            .map_or(0, |status| status.counters.bytes.written)
+    };
     let before = written(&client);
-    let restoring = cluster.command(&["restore", path.trim()]).stderr(Stdio::piped()).spawn().expect("a process");
+    let restoring = cluster
+        .command(&["restore", path.trim()])
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("a process");
     wait_until("it writes", || written(&client) > before);
     cluster.kill_server(0);
     let restored = restoring.wait_with_output().expect("it ends");
-    assert!(!restored.status.success(), "without the server that it writes to: {restored:?}");
-    let is_closed = |id: u32| client.statuses()[id as usize].as_ref().is_ok_and(|status| status.state == "restoring");
+    assert!(
+        !restored.status.success(),
+        "without the server that it writes to: {restored:?}"
+    );
+    let is_closed = |id: u32| {
+        client.statuses()[id as usize]
+            .as_ref()
+            .is_ok_and(|status| status.state == "restoring")
+    };
     assert!(is_closed(1) && is_closed(2), "{:?}", client.statuses());
     lose_memory(&mut cluster, 2);
-    wait_until("new memory is closed like that of the others", || is_closed(2));
+    wait_until("new memory is closed like that of the others", || {
+        is_closed(2)
+    });
     cluster.start_server(0);
     assert!(is_closed(0), "{:?}", client.statuses());
-    // One server has just restarted and another is being rebuilt, so the majority may take a moment.
-    wait_until("the next restore goes through", || cluster.run(&["restore", path.trim()]).status.success());
+    // One server has just restarted and another is being rebuilt, so the majority may take a
+    // moment.
+    wait_until("the next restore goes through", || {
+        cluster.run(&["restore", path.trim()]).status.success()
+    });
     cluster.wait_until_serving();
-    assert!(cluster.client().read_vec(0, client.size()).expect("three of three") == saved);
+    assert!(
+        cluster
+            .client()
+            .read_vec(0, client.size())
+            .expect("three of three")
+            == saved
+    );
 }
 
-/// The server misses more data than can be copied while a cut holds all writers. Other load on the machine may exceed
-/// that time too, so the test repeats.
+/// The server misses more data than can be copied while a cut holds all writers. Other load on the
+/// machine may exceed that time too, so the test repeats.
 #[test]
 fn a_snapshot_succeeds_after_a_server_missed_all_writes() {
     let mut cluster = Setup::new(SERVERS, "32MiB").replicated(3).start();
@@ -222,7 +302,17 @@ fn a_snapshot_succeeds_after_a_server_missed_all_writes() {
     let client = cluster.client();
     let aborted = || -> u64 {
         let statuses = client.statuses();
-        statuses.iter().map(|status| status.as_ref().expect("it answers").counters.snapshot.aborted).sum()
+        statuses
+            .iter()
+            .map(|status| {
+                status
+                    .as_ref()
+                    .expect("it answers")
+                    .counters
+                    .snapshot
+                    .aborted
+            })
+            .sum()
     };
     let data = vec![3; client.size() as usize];
     wait_at_most(4 * TIMEOUT, "it is copied at the first try", || {
@@ -244,11 +334,16 @@ fn operations_fail_without_a_majority_and_recover() {
     client.write_at(0, b"before").expect("three of three");
     cluster.kill_server(1);
     cluster.freeze_server(2);
-    for outcome in
-        [client.write_at(0, b"lonely"), client.read_vec(0, 6).map(drop), client.fetch_add(BLOCK, 1).map(drop)]
-    {
+    for outcome in [
+        client.write_at(0, b"lonely"),
+        client.read_vec(0, 6).map(drop),
+        client.fetch_add(BLOCK, 1).map(drop),
+    ] {
         let error = outcome.expect_err("one of three is no majority");
-        assert!(matches!(error.outcome(), Outcome::Fail | Outcome::Unknown), "{error}");
+        assert!(
+            matches!(error.outcome(), Outcome::Fail | Outcome::Unknown),
+            "{error}"
+        );
     }
     cluster.exits(69, &["--timeout", "1s", "read", "0", "6"]);
     cluster.signal_server(2, Signal::CONT);
@@ -265,25 +360,44 @@ fn operations_fail_without_a_majority_and_recover() {
 fn writes_without_a_majority_report_what_is_known() {
     let cluster = setup().start_servers();
     cluster.wait_until_serving();
-    cluster.client().write_at(0, b"one").expect("three of three");
+    cluster
+        .client()
+        .write_at(0, b"one")
+        .expect("three of three");
     [1, 2].into_iter().for_each(|id| cluster.freeze_server(id));
     let hello = raw::hello(&cluster, 0, Role::Client);
     let write = |addr| raw::body(&Request::Write { addr, data: b"two" });
-    // The server has a ballot for the first block. For the second it must ask the others first, so that write certainly
-    // has no effect.
+    // The server has a ballot for the first block. For the second it must ask the others first, so
+    // that write certainly has no effect.
     let attempts = [(0, Status::Unknown), (BLOCK, Status::Unavailable)].map(|(addr, status)| {
         let mut peer = Peer::open(&raw::tcp(&cluster, 0), &hello);
-        peer.request_named(Kind::Write as u8, addr, RetryId { session: 1, number: addr + 1 }, &write(addr));
+        peer.request_named(
+            Kind::Write as u8,
+            addr,
+            RetryId {
+                session: 1,
+                number: addr + 1,
+            },
+            &write(addr),
+        );
         (peer, addr, status)
     });
     let peers = attempts.map(|(mut peer, addr, status)| {
         let reply = peer.next().expect("a reply");
-        assert_eq!((reply.header.request_id, reply.status()), (addr, status), "{reply:?}");
+        assert_eq!(
+            (reply.header.request_id, reply.status()),
+            (addr, status),
+            "{reply:?}"
+        );
         peer
     });
-    [1, 2].into_iter().for_each(|id| cluster.signal_server(id, Signal::CONT));
+    [1, 2]
+        .into_iter()
+        .for_each(|id| cluster.signal_server(id, Signal::CONT));
     for mut peer in peers {
-        wait_until("a majority answers again", || peer.call(Kind::Write as u8, 9, &write(0)).status() == Status::Ok);
+        wait_until("a majority answers again", || {
+            peer.call(Kind::Write as u8, 9, &write(0)).status() == Status::Ok
+        });
     }
 }
 
@@ -293,16 +407,32 @@ fn a_client_that_reads_late_gets_all_replies() {
     let cluster = Setup::new(SERVERS, "512KiB").replicated(3).start_servers();
     cluster.wait_until_serving();
     let client = cluster.client();
-    let mut peer = Peer::open(&raw::unix(&cluster, 0), &raw::hello(&cluster, 0, Role::Client));
+    let mut peer = Peer::open(
+        &raw::unix(&cluster, 0),
+        &raw::hello(&cluster, 0, Role::Client),
+    );
     // How full the socket is at the end depends on the length.
     for (id, len) in (1..).zip((160 << 10..400 << 10).step_by(16 << 10)) {
         let new = [id as u8; 8];
-        peer.request(Kind::Read as u8, 2 * id, &raw::body(&Request::Read { addr: BLOCK, len }));
-        let (name, write) = (RetryId { session: 1, number: id }, Request::Write { addr: 0, data: &new });
+        peer.request(
+            Kind::Read as u8,
+            2 * id,
+            &raw::body(&Request::Read { addr: BLOCK, len }),
+        );
+        let (name, write) = (
+            RetryId {
+                session: 1,
+                number: id,
+            },
+            Request::Write {
+                addr: 0,
+                data: &new,
+            },
+        );
         peer.request_named(Kind::Write as u8, 2 * id + 1, name, &raw::body(&write));
         let mut replies = Vec::new();
-        // Checks often between two steps, because the write must complete before the peer reads much of the first
-        // reply.
+        // Checks often between two steps, because the write must complete before the peer reads
+        // much of the first reply.
         let is_done = |_| client.read_vec(0, 8).expect("three of three") == new;
         while !(0..10).any(is_done) {
             replies.extend(peer.step());
@@ -310,7 +440,14 @@ fn a_client_that_reads_late_gets_all_replies() {
         replies.extend(std::iter::from_fn(|| peer.next()).take(2 - replies.len()));
         let found = |reply: &Frame| (reply.header.request_id, reply.status(), reply.body.len());
         let found: Vec<_> = replies.iter().map(found).collect();
-        assert_eq!(found, [(2 * id, Status::Ok, len as usize), (2 * id + 1, Status::Ok, 0)], "{len} bytes");
+        assert_eq!(
+            found,
+            [
+                (2 * id, Status::Ok, len as usize),
+                (2 * id + 1, Status::Ok, 0)
+            ],
+            "{len} bytes"
+        );
     }
 }
 
@@ -318,7 +455,10 @@ fn a_client_that_reads_late_gets_all_replies() {
 fn a_majority_without_memory_rejects_reads() {
     let mut cluster = setup().start_servers();
     cluster.wait_until_serving();
-    cluster.client().write_at(0, b"gone").expect("three of three");
+    cluster
+        .client()
+        .write_at(0, b"gone")
+        .expect("three of three");
     lose_memory(&mut cluster, 0);
     // The others rebuild this server. Two lost servers at once would be too many.
     cluster.wait_until_serving();
@@ -329,15 +469,23 @@ fn a_majority_without_memory_rejects_reads() {
     cluster.start_server(1);
     cluster.start_server(2);
     let read = cluster.run(&["--timeout", "1s", "read", "0", "4"]);
-    assert_ne!(read.status.code(), Some(0), "two of three lost it: {read:?}");
+    assert_ne!(
+        read.status.code(),
+        Some(0),
+        "two of three lost it: {read:?}"
+    );
 }
 
-/// A reboot does this to all servers of a machine. A server cannot distinguish it from others that start late.
+/// A reboot does this to all servers of a machine. A server cannot distinguish it from others that
+/// start late.
 #[test]
 fn after_the_loss_of_all_replicas_errors_explain_recovery() {
     let mut cluster = setup().start();
     cluster.wait_until_serving();
-    cluster.client().write_at(0, b"kept").expect("three of three");
+    cluster
+        .client()
+        .write_at(0, b"kept")
+        .expect("three of three");
     let path = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path");
     for id in 0..SERVERS {
         cluster.kill_server(id);
@@ -345,18 +493,34 @@ fn after_the_loss_of_all_replicas_errors_explain_recovery() {
     }
     (0..SERVERS).for_each(|id| cluster.start_server(id));
     let is_lost = |status: &Result<mcomp_client::ServerStatus, _>| {
-        status.as_ref().is_ok_and(|status| status.state == mcomp_client::ServerStatus::MEMORY_LOST)
+        status
+            .as_ref()
+            .is_ok_and(|status| status.state == mcomp_client::ServerStatus::MEMORY_LOST)
     };
-    wait_until("all know that their memory is lost", || cluster.client().statuses().iter().all(is_lost));
-    let cases = [(69, vec!["read", "0", "4"]), (1, vec!["doctor"]), (69, vec!["status"])];
+    wait_until("all know that their memory is lost", || {
+        cluster.client().statuses().iter().all(is_lost)
+    });
+    let cases = [
+        (69, vec!["read", "0", "4"]),
+        (1, vec!["doctor"]),
+        (69, vec!["status"]),
+    ];
     for (code, args) in cases {
         let message = cluster.exits(code, &[&["--timeout", "1s"], &args[..]].concat());
-        let message = String::from_utf8_lossy(&[message.stdout, message.stderr].concat()).into_owned();
-        let remedy = if args[0] == "read" { "`mcomp health --config /" } else { "`mcomp restore latest --config /" };
+        let message =
+            String::from_utf8_lossy(&[message.stdout, message.stderr].concat()).into_owned();
+        let remedy = if args[0] == "read" {
+            "`mcomp health --config /"
+        } else {
+            "`mcomp restore latest --config /"
+        };
         assert!(message.contains(remedy), "{args:?}: {message}");
     }
     cluster.ok(&["restore", path.trim()]);
-    assert_eq!(cluster.client().read_vec(0, 4).expect("three of three"), b"kept");
+    assert_eq!(
+        cluster.client().read_vec(0, 4).expect("three of three"),
+        b"kept"
+    );
 }
 
 #[test]
@@ -367,11 +531,14 @@ fn operations_are_linearizable_under_random_faults() {
     cluster.wait_until_serving();
     let histories = history::record(&mut cluster, max, seed);
     for (block, history) in histories.iter().enumerate() {
-        history.check().unwrap_or_else(|error| panic!("block {block}, seed {seed}: {error}"));
+        history
+            .check()
+            .unwrap_or_else(|error| panic!("block {block}, seed {seed}: {error}"));
     }
 }
 
-/// A frozen server does not know yet that the lock has another holder. In its socket is a write of the earlier holder.
+/// A frozen server does not know yet that the lock has another holder. In its socket is a write of
+/// the earlier holder.
 #[test]
 fn a_late_write_under_a_lost_lock_has_no_effect() {
     let cluster = setup().start_servers();
@@ -386,25 +553,34 @@ fn a_late_write_under_a_lost_lock_has_no_effect() {
         let session = client.session().expect("a session");
         let lock = session.lock("late", TIMEOUT).expect("it is free");
         let late = impatient.fenced(lock.fence());
-        wait_until("the first holder writes", || late.write_at(addr, b"first holder").is_ok());
+        wait_until("the first holder writes", || {
+            late.write_at(addr, b"first holder").is_ok()
+        });
         cluster.freeze_server(home);
-        let error = late.write_at(addr, b"too late....").expect_err("its home does not answer");
+        let error = late
+            .write_at(addr, b"too late....")
+            .expect_err("its home does not answer");
         assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
         lock.unlock().expect("two of three");
         let next = client.session().expect("two of three");
         let lock = next.lock("late", TIMEOUT).expect("it is free again");
         let holder = client.fenced(lock.fence());
-        holder.write_at(addr, b"next holder.").expect("two of three");
+        holder
+            .write_at(addr, b"next holder.")
+            .expect("two of three");
         cluster.signal_server(home, Signal::CONT);
         for _ in 0..100 {
-            assert_eq!(holder.read_vec(addr, 12).expect("three of three"), b"next holder.");
+            assert_eq!(
+                holder.read_vec(addr, 12).expect("three of three"),
+                b"next holder."
+            );
         }
         lock.unlock().expect("three of three");
     }
 }
 
-/// The count is between the acknowledged adds and those plus the ones of unknown outcome. No two adds return the same
-/// previous value.
+/// The count is between the acknowledged adds and those plus the ones of unknown outcome. No two
+/// adds return the same previous value.
 #[test]
 fn every_add_is_executed_once_while_servers_are_killed() {
     let max = scaled(3_000).max(400);
@@ -420,21 +596,39 @@ fn every_add_is_executed_once_while_servers_are_killed() {
         while !stop.load(Relaxed) {
             match clients[adder % clients.len()].fetch_add(8, 1) {
                 Ok(before) => own.push(before),
-                Err(error) if error.outcome() == Outcome::Unknown => drop(unknown.fetch_add(1, Relaxed)),
+                Err(error) if error.outcome() == Outcome::Unknown => {
+                    drop(unknown.fetch_add(1, Relaxed))
+                }
                 Err(_) => {}
             }
             done.fetch_add(1, Relaxed);
         }
         ok.fetch_add(own.len() as u64, Relaxed);
-        previous_values.lock().expect("no thread has panicked").extend(own);
+        previous_values
+            .lock()
+            .expect("no thread has panicked")
+            .extend(own);
     };
-    let faults = run_with_faults(&mut cluster, 32, &work, &|| done.load(Relaxed), max, seed, &[Fault::Kill]);
+    let faults = run_with_faults(
+        &mut cluster,
+        32,
+        &work,
+        &|| done.load(Relaxed),
+        max,
+        seed,
+        &[Fault::Kill],
+    );
     let client = cluster.client();
     let found = client.fetch_add(8, 0).expect("all is well again");
     let (ok, unknown) = (ok.load(Relaxed), unknown.load(Relaxed));
     eprintln!("{ok} adds, {unknown} of unknown outcome, {faults:?}");
-    assert!((ok..=ok + unknown).contains(&found), "{ok} done, {unknown} unknown, {found} there");
-    let mut previous_values = previous_values.into_inner().expect("no thread has panicked");
+    assert!(
+        (ok..=ok + unknown).contains(&found),
+        "{ok} done, {unknown} unknown, {found} there"
+    );
+    let mut previous_values = previous_values
+        .into_inner()
+        .expect("no thread has panicked");
     previous_values.sort_unstable();
     let twice = previous_values.windows(2).find(|pair| pair[0] == pair[1]);
     assert_eq!(twice, None, "two adds returned the same value");
@@ -449,9 +643,12 @@ fn writes_to_parts_of_a_block_do_not_conflict() {
     let mut cluster = setup().breakable().start_servers();
     cluster.wait_until_serving();
     let clients: Vec<Client> = (0..8).map(|_| cluster.client()).collect();
-    // Written before any fault, because a first write of unknown outcome might leave the field unset.
+    // Written before any fault, because a first write of unknown outcome might leave the field
+    // unset.
     let field = |count: u64| [count, !count].map(u64::to_le_bytes).concat();
-    clients[0].write_at(2 * BLOCK, &field(0).repeat(8)).expect("all are there");
+    clients[0]
+        .write_at(2 * BLOCK, &field(0).repeat(8))
+        .expect("all are there");
     let done = AtomicU64::new(0);
     let work = |writer: usize, stop: &AtomicBool| {
         let addr = 2 * BLOCK + writer as u64 * 16;
@@ -467,8 +664,14 @@ fn writes_to_parts_of_a_block_do_not_conflict() {
                 Err(_) => continue,
             }
             if let Ok(found) = client.read_vec(addr, 16) {
-                let word = |at: usize| u64::from_le_bytes(found[at..at + 8].try_into().expect("eight bytes"));
-                assert_eq!(word(0), !word(8), "half of a write after {last}, seed {seed}");
+                let word = |at: usize| {
+                    u64::from_le_bytes(found[at..at + 8].try_into().expect("eight bytes"))
+                };
+                assert_eq!(
+                    word(0),
+                    !word(8),
+                    "half of a write after {last}, seed {seed}"
+                );
                 assert!(
                     (last..=count).contains(&word(0)),
                     "{} where {last}..={count} was written, seed {seed}",
@@ -478,12 +681,26 @@ fn writes_to_parts_of_a_block_do_not_conflict() {
             done.fetch_add(1, Relaxed);
         }
     };
-    let all = [Fault::Kill, Fault::Freeze, Fault::Disconnect, Fault::LoseMemory];
-    let faults = run_with_faults(&mut cluster, 8, &work, &|| done.load(Relaxed), max, seed, &all);
+    let all = [
+        Fault::Kill,
+        Fault::Freeze,
+        Fault::Disconnect,
+        Fault::LoseMemory,
+    ];
+    let faults = run_with_faults(
+        &mut cluster,
+        8,
+        &work,
+        &|| done.load(Relaxed),
+        max,
+        seed,
+        &all,
+    );
     eprintln!("{faults:?}");
 }
 
-/// Servers are killed at random, often within a copy. After a restart each accepted value is complete, with its ballot.
+/// Servers are killed at random, often within a copy. After a restart each accepted value is
+/// complete, with its ballot.
 #[test]
 fn a_replica_killed_in_a_copy_has_no_torn_block() {
     let max = scaled(400).max(100);
@@ -501,7 +718,10 @@ fn a_replica_killed_in_a_copy_has_no_torn_block() {
             let addr = (u64::from(count) % 3) * BLOCK;
             let _ = client.write_at(addr, &[count; BLOCK as usize]);
             if let Ok(found) = client.read_vec(addr, BLOCK) {
-                assert!(found.iter().all(|byte| *byte == found[0]), "a mixed block, seed {seed}");
+                assert!(
+                    found.iter().all(|byte| *byte == found[0]),
+                    "a mixed block, seed {seed}"
+                );
             }
             done.fetch_add(1, Relaxed);
         }
@@ -510,9 +730,22 @@ fn a_replica_killed_in_a_copy_has_no_torn_block() {
             done.fetch_add(1, Relaxed);
         }
     };
-    let faults = run_with_faults(&mut cluster, 4, &work, &|| done.load(Relaxed), max, seed, &[Fault::Kill]);
-    let repaired: u64 =
-        cluster.client().statuses().into_iter().flatten().map(|status| status.counters.repaired_blocks).sum();
+    let faults = run_with_faults(
+        &mut cluster,
+        4,
+        &work,
+        &|| done.load(Relaxed),
+        max,
+        seed,
+        &[Fault::Kill],
+    );
+    let repaired: u64 = cluster
+        .client()
+        .statuses()
+        .into_iter()
+        .flatten()
+        .map(|status| status.counters.repaired_blocks)
+        .sum();
     eprintln!("{faults:?}, {repaired} blocks finished by the last servers");
     assert!(faults.kills > 0);
 }

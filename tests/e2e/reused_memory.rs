@@ -1,14 +1,18 @@
-//! No program and no snapshot gets a byte of another array, while the memory of a nearly full cluster is reused.
+//! No program and no snapshot gets a byte of another array, while the memory of a nearly full
+//! cluster is reused.
 //!
-//! Eight processes create, check, rewrite, resize, replace and remove arrays. They keep using the handles of arrays that
-//! have ended. Each process is paused again and again, usually inside a call. Meanwhile servers are frozen and killed,
-//! and snapshots are taken. The bytes of an array follow from its labels, so each read and each name in a snapshot is
-//! compared. A stray write is found by the next reader of the array that it has hit.
+//! Eight processes create, check, rewrite, resize, replace and remove arrays. They keep using the
+//! handles of arrays that have ended. Each process is paused again and again, usually inside a
+//! call. Meanwhile servers are frozen and killed, and snapshots are taken. The bytes of an array
+//! follow from its labels, so each read and each name in a snapshot is compared. A stray write is
+//! found by the next reader of the array that it has hit.
 //!
-//! A run takes 6 s, with pauses of up to 1 s. It continues until each event of [`ENOUGH`] has happened. This command runs
-//! for 10 minutes, with pauses of up to 15 s: `MCOMP_TEST_SCALE=100 scripts/test reused_memory::`.
+//! A run takes 6 s, with pauses of up to 1 s. It continues until each event of [`ENOUGH`] has
+//! happened. This command runs for 10 minutes, with pauses of up to 15 s:
+//! `MCOMP_TEST_SCALE=100 scripts/test reused_memory::`.
 //!
-//! Leaves out: mappings, restores and lost memory. The seed repeats the choices of each process, but not their order.
+//! Leaves out: mappings, restores and lost memory. The seed repeats the choices of each process,
+//! but not their order.
 
 /// The bytes of an array.
 mod contents;
@@ -76,8 +80,15 @@ fn arrays_keep_their_bytes_with_three_replicas() {
 #[test]
 fn servers_that_ignore_generations_are_detected() {
     for replicas in [1, 3] {
-        let found = torture(setup().replicated(replicas).env("MCOMP_MUTANT", "unchecked-generation"));
-        assert!(matches!(found, Err(Violation::WrongBytes(_))), "{replicas} replicas: {found:?}");
+        let found = torture(
+            setup()
+                .replicated(replicas)
+                .env("MCOMP_MUTANT", "unchecked-generation"),
+        );
+        assert!(
+            matches!(found, Err(Violation::WrongBytes(_))),
+            "{replicas} replicas: {found:?}"
+        );
     }
 }
 
@@ -100,7 +111,8 @@ fn torture(setup: Setup) -> Result<(), Violation> {
     tally.violation().map_or(Ok(()), Err)
 }
 
-/// Starts the workers, and disturbs them and the servers until the run is complete or has found a violation.
+/// Starts the workers, and disturbs them and the servers until the run is complete or has found a
+/// violation.
 fn inject_faults(cluster: &mut Cluster, tally: &Tally, random: &mut Rng) {
     let duration = Duration::from_millis(scaled(6_000));
     let max_pause = (duration / 6).clamp(Duration::from_secs(1), MAX_PAUSE);
@@ -108,9 +120,17 @@ fn inject_faults(cluster: &mut Cluster, tally: &Tally, random: &mut Rng) {
     let mut workers: Vec<WorkerProcess> = (0..WORKERS).map(start).collect();
     let mut servers = ServerFaults::new(max_pause, random.fork());
     let end = Instant::now() + duration;
-    let is_complete = || Instant::now() >= end && ENOUGH.iter().all(|(event, min)| tally.count(*event) >= *min);
+    let is_complete = || {
+        Instant::now() >= end
+            && ENOUGH
+                .iter()
+                .all(|(event, min)| tally.count(*event) >= *min)
+    };
     while !is_complete() && tally.violation().is_none() {
-        assert!(Instant::now() < end + MAX_OVERTIME, "too little has happened: {tally:?}");
+        assert!(
+            Instant::now() < end + MAX_OVERTIME,
+            "too little has happened: {tally:?}"
+        );
         workers.iter_mut().for_each(|worker| worker.tick(tally));
         servers.tick(cluster, tally);
         std::thread::sleep(TICK);

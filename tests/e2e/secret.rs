@@ -1,5 +1,5 @@
-//! `mcomp secret`, and clusters with a secret: keys are created, used by every command, replaced while the cluster
-//! runs, and removed.
+//! `mcomp secret`, and clusters with a secret: keys are created, used by every command, replaced
+//! while the cluster runs, and removed.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
@@ -14,7 +14,10 @@ use crate::harness::{Cluster, Setup, is_root_or_skip, mcomp};
 /// Runs a command that must exit with `code`, and returns stdout, and for errors also stderr.
 fn run(cluster: &Cluster, args: &[&str], code: i32) -> String {
     let output = cluster.run(args);
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let (out, err) = (
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr),
+    );
     assert_eq!(output.status.code(), Some(code), "{args:?}: {out}{err}");
     format!("{out}{}", if code == 0 { "" } else { &*err })
 }
@@ -23,33 +26,70 @@ fn run(cluster: &Cluster, args: &[&str], code: i32) -> String {
 fn a_secret_is_created_once_and_readable_by_its_owner() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("s");
-    let make = || mcomp(&["secret", "create", "s"]).current_dir(folder.path()).output().unwrap();
+    let make = || {
+        mcomp(&["secret", "create", "s"])
+            .current_dir(folder.path())
+            .output()
+            .unwrap()
+    };
     let made = make();
-    assert_eq!((made.status.code(), &made.stdout[..]), (Some(0), &b"s\n"[..]), "{made:?}");
-    assert!(String::from_utf8_lossy(&made.stderr).contains("secret_file = "), "{made:?}");
+    assert_eq!(
+        (made.status.code(), &made.stdout[..]),
+        (Some(0), &b"s\n"[..]),
+        "{made:?}"
+    );
+    assert!(
+        String::from_utf8_lossy(&made.stderr).contains("secret_file = "),
+        "{made:?}"
+    );
     assert_eq!(path.metadata().unwrap().mode() & 0o7777, 0o600);
     let keys = Keyring::load(&path).unwrap();
     let again = make();
     assert_eq!(again.status.code(), Some(64), "{again:?}");
-    assert_eq!(Keyring::load(&path).unwrap(), keys, "a second start has changed the keys");
+    assert_eq!(
+        Keyring::load(&path).unwrap(),
+        keys,
+        "a second start has changed the keys"
+    );
 }
 
 #[test]
 fn keys_are_exported_by_role_and_never_printed() {
-    let cluster = Setup::new(1, "64KiB").secret(&Keyring::random().unwrap()).prepare();
+    let cluster = Setup::new(1, "64KiB")
+        .secret(&Keyring::random().unwrap())
+        .prepare();
     let keys = Keyring::load(&cluster.secret_path()).unwrap();
     let out = cluster.dir.path().join("client.secret");
     let out = out.to_str().unwrap();
-    run(&cluster, &["secret", "export", "--role", "client", "-o", out], 0);
-    assert_eq!(Keyring::load(Path::new(out)).unwrap(), keys.only(&[Role::Client]).unwrap());
-    run(&cluster, &["secret", "export", "--role", "client", "-o", out], 64);
-    run(&cluster, &["secret", "export", "--role", "admin", "-o", "/nowhere", out], 1);
+    run(
+        &cluster,
+        &["secret", "export", "--role", "client", "-o", out],
+        0,
+    );
+    assert_eq!(
+        Keyring::load(Path::new(out)).unwrap(),
+        keys.only(&[Role::Client]).unwrap()
+    );
+    run(
+        &cluster,
+        &["secret", "export", "--role", "client", "-o", out],
+        64,
+    );
+    run(
+        &cluster,
+        &["secret", "export", "--role", "admin", "-o", "/nowhere", out],
+        1,
+    );
     run(&cluster, &["secret", "export", "-o", "/nowhere"], 64);
     let shown = run(&cluster, &["secret", "show"], 0);
-    let json: Value = serde_json::from_str(&run(&cluster, &["secret", "show", "--json"], 0)).unwrap();
+    let json: Value =
+        serde_json::from_str(&run(&cluster, &["secret", "show", "--json"], 0)).unwrap();
     for &role in Role::ALL {
         let key = keys.of(role).next().unwrap();
-        assert!(shown.contains(&key.fingerprint()) && !shown.contains(&key.to_hex()), "{shown}");
+        assert!(
+            shown.contains(&key.fingerprint()) && !shown.contains(&key.to_hex()),
+            "{shown}"
+        );
         assert_eq!(json["keys"][role.word()], json!([key.fingerprint()]));
     }
     run(&cluster, &["secret", "show", "/nowhere"], 74);
@@ -57,10 +97,13 @@ fn keys_are_exported_by_role_and_never_printed() {
     run(&cluster, &["secret", "show", out], 78);
 }
 
-/// All commands work with the secret. With only the client key, a program can read and write, but do nothing else.
+/// All commands work with the secret. With only the client key, a program can read and write, but
+/// do nothing else.
 #[test]
 fn all_commands_work_with_a_secret() {
-    let cluster = Setup::new(2, "64KiB").secret(&Keyring::random().unwrap()).start();
+    let cluster = Setup::new(2, "64KiB")
+        .secret(&Keyring::random().unwrap())
+        .start();
     run(&cluster, &["write", "100", "hello"], 0);
     assert_eq!(run(&cluster, &["read", "100", "5"], 0), "hello");
     assert_eq!(run(&cluster, &["--remote", "read", "100", "5"], 0), "hello");
@@ -73,14 +116,25 @@ fn all_commands_work_with_a_secret() {
 
     let client = cluster.dir.path().join("client.secret");
     let client = client.to_str().unwrap();
-    run(&cluster, &["secret", "export", "--role", "client", "-o", client], 0);
+    run(
+        &cluster,
+        &["secret", "export", "--role", "client", "-o", client],
+        0,
+    );
     let with = |args: &[&str]| {
-        let output = cluster.command(args).env("MCOMP_SECURITY_SECRET_FILE", client).output().unwrap();
-        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+        let output = cluster
+            .command(args)
+            .env("MCOMP_SECURITY_SECRET_FILE", client)
+            .output()
+            .unwrap();
+        (
+            output.status.code(),
+            String::from_utf8_lossy(&output.stderr).into_owned(),
+        )
     };
     assert_eq!(with(&["write", "100", "jello"]).0, Some(0));
-    // A snapshot file is signed with a node key, which is missing as well. With `--unsigned`, the admin key is the
-    // first missing one.
+    // A snapshot file is signed with a node key, which is missing as well. With `--unsigned`, the
+    // admin key is the first missing one.
     for (args, missing) in [
         (&["restore", file.trim()][..], "node"),
         (&["restore", "--unsigned", file.trim()], "admin"),
@@ -96,7 +150,9 @@ fn all_commands_work_with_a_secret() {
 /// Servers get new keys one after the other, while clients with old and with new keys work.
 #[test]
 fn a_secret_is_rotated_while_clients_work() {
-    let mut cluster = Setup::new(2, "64KiB").secret(&Keyring::random().unwrap()).start();
+    let mut cluster = Setup::new(2, "64KiB")
+        .secret(&Keyring::random().unwrap())
+        .start();
     let old = cluster.dir.path().join("old.secret");
     std::fs::copy(cluster.secret_path(), &old).unwrap();
     let add = |cluster: &Cluster, keys: Option<&Path>, addr: &str| {
@@ -108,7 +164,11 @@ fn a_secret_is_rotated_while_clients_work() {
     };
     let check_clients = |cluster: &Cluster| {
         for addr in ["0", "65536"] {
-            assert_eq!((add(cluster, None, addr), add(cluster, Some(&old), addr)), (Some(0), Some(0)), "{addr}");
+            assert_eq!(
+                (add(cluster, None, addr), add(cluster, Some(&old), addr)),
+                (Some(0), Some(0)),
+                "{addr}"
+            );
         }
     };
     run(&cluster, &["secret", "rotate"], 0);
@@ -127,29 +187,46 @@ fn a_secret_is_rotated_while_clients_work() {
         cluster.stop_server(id);
         cluster.start_server(id);
     }
-    assert_eq!((add(&cluster, None, "0"), add(&cluster, Some(&old), "0")), (Some(0), Some(77)));
+    assert_eq!(
+        (add(&cluster, None, "0"), add(&cluster, Some(&old), "0")),
+        (Some(0), Some(77))
+    );
     run(&cluster, &["secret", "retire"], 0);
 }
 
-/// On addresses that others can reach, no process starts without a secret, and no segment is created. The address is
-/// reserved for documentation.
+/// On addresses that others can reach, no process starts without a secret, and no segment is
+/// created. The address is reserved for documentation.
 #[test]
 fn public_addresses_need_a_secret() {
     let cluster = Setup::new(1, "64KiB").prepare();
     let text = std::fs::read_to_string(cluster.config_path()).unwrap();
-    std::fs::write(cluster.config_path(), text.replace(cluster.address(0).split(':').next().unwrap(), "192.0.2.1"))
-        .unwrap();
+    std::fs::write(
+        cluster.config_path(),
+        text.replace(cluster.address(0).split(':').next().unwrap(), "192.0.2.1"),
+    )
+    .unwrap();
     for command in ["server", "snapshotter"] {
         let message = run(&cluster, &[command, "--id", "0"], 78);
-        assert!(message.contains("192.0.2.1:") && message.contains("mcomp secret create"), "{message}");
+        assert!(
+            message.contains("192.0.2.1:") && message.contains("mcomp secret create"),
+            "{message}"
+        );
     }
     assert!(!Path::new(&format!("/dev/shm/mcomp.{}.0", cluster.name)).exists());
     // The file is valid, but `config check` prints a warning.
     let check = || cluster.exits(0, &["config", "check"]);
     let message = String::from_utf8_lossy(&check().stderr).into_owned();
-    assert!(message.contains("server.0.address = 192.0.2.1:") && message.contains("mcomp secret create"), "{message}");
+    assert!(
+        message.contains("server.0.address = 192.0.2.1:")
+            && message.contains("mcomp secret create"),
+        "{message}"
+    );
     let text = std::fs::read_to_string(cluster.config_path()).unwrap();
-    std::fs::write(cluster.config_path(), text + "[security]\nsecret_file = \"mcomp.secret\"\n").unwrap();
+    std::fs::write(
+        cluster.config_path(),
+        text + "[security]\nsecret_file = \"mcomp.secret\"\n",
+    )
+    .unwrap();
     run(&cluster, &["secret", "create"], 0);
     assert!(check().stderr.is_empty(), "{:?}", check());
 }
@@ -163,30 +240,47 @@ fn without_a_secret_another_user_is_told_the_owner() {
     for path in [cluster.dir.path(), cluster.config_path()] {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
-    let output = cluster.command(&["snapshot", "create"]).uid(54321).gid(54321).output().expect("mcomp runs");
+    let output = cluster
+        .command(&["snapshot", "create"])
+        .uid(54321)
+        .gid(54321)
+        .output()
+        .expect("mcomp runs");
     let message = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(77), "{message}");
-    assert!(message.contains("the role admin is for user 0") && message.contains("user 54321"), "{message}");
+    assert!(
+        message.contains("the role admin is for user 0") && message.contains("user 54321"),
+        "{message}"
+    );
 }
 
-/// Large reads from the segment have a MAC over all blocks, although the blocks are sent separately.
+/// Large reads from the segment have a MAC over all blocks, although the blocks are sent
+/// separately.
 #[test]
 fn servers_authenticate_large_replica_reads() {
-    let mut cluster = Setup::new(3, "256KiB").replicated(3).secret(&Keyring::random().unwrap()).start_servers();
+    let mut cluster = Setup::new(3, "256KiB")
+        .replicated(3)
+        .secret(&Keyring::random().unwrap())
+        .start_servers();
     cluster.wait_until_serving();
     let client = cluster.client();
     let data: Vec<u8> = (0..client.size()).map(|at| (at / 251) as u8).collect();
     client.write_at(0, &data).expect("three of three");
     for victim in 0..2 {
         cluster.kill_server(victim);
-        assert!(client.read_vec(0, client.size()).expect("two of three") == data, "without server {victim}");
+        assert!(
+            client.read_vec(0, client.size()).expect("two of three") == data,
+            "without server {victim}"
+        );
         cluster.start_server(victim);
         cluster.wait_until_serving();
     }
     for status in client.statuses() {
         let mut rejected = status.expect("a status").counters.rejected;
-        // A server that is killed during a handshake has sent no proof, or cannot confirm its identity.
-        rejected.retain(|cause, count| !["no_proof", "denied"].contains(&cause.as_str()) && *count > 0);
+        // A server that is killed during a handshake has sent no proof, or cannot confirm its
+        // identity.
+        rejected
+            .retain(|cause, count| !["no_proof", "denied"].contains(&cause.as_str()) && *count > 0);
         assert!(rejected.is_empty(), "{rejected:?}");
     }
 }

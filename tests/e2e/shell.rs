@@ -1,8 +1,9 @@
-//! `mcomp shell`: each input line gets one reply with the id of the request, in order, whatever the line contains and
-//! whatever happens to the servers.
+//! `mcomp shell`: each input line gets one reply with the id of the request, in order, whatever the
+//! line contains and whatever happens to the servers.
 //!
-//! Every reply in these tests is checked: one line with a JSON object that has an id and an outcome, and for errors
-//! also a kind and a message. Leaves out the contents of the memory, which other tests check.
+//! Every reply in these tests is checked: one line with a JSON object that has an id and an
+//! outcome, and for errors also a kind and a message. Leaves out the contents of the memory, which
+//! other tests check.
 
 /// Servers that are killed, restored, frozen, or reply with errors.
 mod faults;
@@ -29,7 +30,8 @@ fn setup() -> Setup {
     Setup::new(2, "64KiB")
 }
 
-/// A shell process, which is killed when dropped. It also ends when this process dies, because its input is closed.
+/// A shell process, which is killed when dropped. It also ends when this process dies, because its
+/// input is closed.
 #[derive(Debug)]
 pub(crate) struct Shell {
     child: Child,
@@ -46,11 +48,18 @@ impl Shell {
     pub(crate) fn start_with(cluster: &Cluster, flags: &[&str]) -> Shell {
         let mut command = cluster.command(&[&["shell"], flags].concat());
         let log = File::create(cluster.dir.path().join("shell.log")).expect("a log");
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(log);
         let mut child = command.spawn().expect("mcomp starts");
         let lines = lines_of(child.stdout.take().expect("piped"));
         let stdin = child.stdin.take();
-        Shell { child, stdin, lines }
+        Shell {
+            child,
+            stdin,
+            lines,
+        }
     }
 
     /// The process id.
@@ -61,13 +70,18 @@ impl Shell {
     /// Sends raw bytes.
     pub(crate) fn send(&mut self, bytes: &[u8]) {
         let stdin = self.stdin.as_mut().expect("the input has not ended");
-        stdin.write_all(bytes).and_then(|()| stdin.flush()).expect("the shell reads on");
+        stdin
+            .write_all(bytes)
+            .and_then(|()| stdin.flush())
+            .expect("the shell reads on");
     }
 
     /// The next line of output, without its newline.
     fn line(&self) -> String {
         let line = self.lines.recv_timeout(TIMEOUT).expect("a reply");
-        line.strip_suffix('\n').expect("an answer ends its line").to_owned()
+        line.strip_suffix('\n')
+            .expect("an answer ends its line")
+            .to_owned()
     }
 
     /// The next reply.
@@ -94,7 +108,11 @@ impl Shell {
     /// Sends a request that must fail with this kind, and returns the error message.
     pub(crate) fn rejection(&mut self, kind: &str, request: Value) -> String {
         let reply = self.call(request.clone());
-        assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("fail"), &json!(kind)), "{request} got {reply}");
+        assert_eq!(
+            (&reply["outcome"], &reply["kind"]),
+            (&json!("fail"), &json!(kind)),
+            "{request} got {reply}"
+        );
         reply["error"].as_str().expect("checked").to_owned()
     }
 
@@ -115,7 +133,11 @@ impl Shell {
             status = self.child.try_wait().expect("a child can be waited for");
             status.is_some()
         });
-        assert_eq!(status.and_then(|status| status.code()), Some(0), "the shell ends well");
+        assert_eq!(
+            status.and_then(|status| status.code()),
+            Some(0),
+            "the shell ends well"
+        );
     }
 }
 
@@ -128,19 +150,30 @@ impl Drop for Shell {
 
 /// Parses a reply, and checks the fields that all replies have.
 fn parse_reply(line: &str) -> Value {
-    let reply: Map<String, Value> = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
+    let reply: Map<String, Value> =
+        serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
     assert!(reply.contains_key("id"), "no id: {line}");
     let is_error = match reply["outcome"].as_str() {
         Some("ok") => false,
         Some("fail" | "unknown") => true,
         _ => panic!("no outcome: {line}"),
     };
-    assert_eq!((reply.contains_key("kind"), reply.contains_key("error")), (is_error, is_error), "{line}");
+    assert_eq!(
+        (reply.contains_key("kind"), reply.contains_key("error")),
+        (is_error, is_error),
+        "{line}"
+    );
     if is_error {
         let kind = reply["kind"].as_str().expect("a word");
-        assert!(!kind.is_empty() && kind.chars().all(|c| c.is_ascii_lowercase() || c == '_'), "{line}");
+        assert!(
+            !kind.is_empty() && kind.chars().all(|c| c.is_ascii_lowercase() || c == '_'),
+            "{line}"
+        );
         let sentence = reply["error"].as_str().expect("a sentence");
-        assert!(sentence.len() > 10 && sentence.len() < 1000 && !sentence.contains('\n'), "{line}");
+        assert!(
+            sentence.len() > 10 && sentence.len() < 1000 && !sentence.contains('\n'),
+            "{line}"
+        );
         assert_eq!(reply.len(), 4, "an error has no other fields: {line}");
     }
     Value::Object(reply)

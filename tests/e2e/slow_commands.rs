@@ -1,8 +1,9 @@
 //! A command, a shell or a gateway that is given a name stays in that allocation.
 //!
-//! Each case blocks a process after it has looked the name up: on a pipe, or in a network that holds its request. The test
-//! then replaces the name, lets another allocation take the memory, and continues the process. The process must fail, and
-//! must neither change nor return the other allocation's bytes.
+//! Each case blocks a process after it has looked the name up: on a pipe, or in a network that
+//! holds its request. The test then replaces the name, lets another allocation take the memory, and
+//! continues the process. The process must fail, and must neither change nor return the other
+//! allocation's bytes.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -24,7 +25,8 @@ const FOREIGN: u8 = 0xbb;
 const SMALL: u64 = 64;
 /// Bytes that a command transfers at once.
 const BUFFER: u64 = 4 << 20;
-/// Flags of a process whose requests pass the network. Its time limit is longer than that of the test.
+/// Flags of a process whose requests pass the network. Its time limit is longer than that of the
+/// test.
 const REMOTE: [&str; 3] = ["--remote", "--timeout", "60s"];
 
 #[test]
@@ -55,14 +57,16 @@ fn run_all_cases(setup: Setup) {
     a_transfer_in_parts_keeps_its_generation(&stage, &gateway);
 }
 
-/// A cluster whose commands reach the servers through a network. The client of the test connects directly.
+/// A cluster whose commands reach the servers through a network. The client of the test connects
+/// directly.
 struct Stage {
     session: Session,
     network: Network,
     cluster: Cluster,
 }
 
-/// The allocations after [`Stage::replace`]. Dropping them checks that the foreign bytes are unchanged.
+/// The allocations after [`Stage::replace`]. Dropping them checks that the foreign bytes are
+/// unchanged.
 struct Replaced<'a> {
     stage: &'a Stage,
     /// The allocation at the old address.
@@ -80,39 +84,61 @@ impl Stage {
         // The servers have read the file already.
         let mut config = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
         for id in 0..cluster.n {
-            config =
-                config.replace(&format!("\"{}\"", cluster.address(id)), &format!("\"{}\"", network.address(0, id)));
+            config = config.replace(
+                &format!("\"{}\"", cluster.address(id)),
+                &format!("\"{}\"", network.address(0, id)),
+            );
         }
         fs::write(cluster.config_path(), config).expect("mcomp.cfg is written");
-        let stage = Stage { session, network, cluster };
+        let stage = Stage {
+            session,
+            network,
+            cluster,
+        };
         stage.allocate(SMALL, Some("steady"));
         stage
     }
 
     fn allocate(&self, size: u64, name: Option<&str>) -> Allocation {
-        self.allocate_with(AllocationSpec { size, name: name.map(str::to_owned), ..AllocationSpec::default() })
+        self.allocate_with(AllocationSpec {
+            size,
+            name: name.map(str::to_owned),
+            ..AllocationSpec::default()
+        })
     }
 
-    /// Allocates on server 0, also if it is slow. So the next allocation of the same size takes freed memory.
+    /// Allocates on server 0, also if it is slow. So the next allocation of the same size takes
+    /// freed memory.
     fn allocate_with(&self, spec: AllocationSpec) -> Allocation {
         let avoid = (1..self.cluster.n).collect();
-        self.session.allocate(AllocationSpec { avoid, ..spec }).expect("an allocation")
+        self.session
+            .allocate(AllocationSpec { avoid, ..spec })
+            .expect("an allocation")
     }
 
     /// Returns a leased allocation, and the id of its lease.
     fn lease(&self) -> (Allocation, String) {
-        let spec = AllocationSpec { size: SMALL, lease_ms: Some(3_600_000), ..AllocationSpec::default() };
+        let spec = AllocationSpec {
+            size: SMALL,
+            lease_ms: Some(3_600_000),
+            ..AllocationSpec::default()
+        };
         let leased = self.allocate_with(spec);
         let id = leased.lease.as_ref().expect("a lease").id.to_string();
         (leased, id)
     }
 
     fn free(&self, allocation: &Allocation) {
-        self.session.free(allocation.addr, Some(allocation.generation)).expect("it is allocated");
+        self.session
+            .free(allocation.addr, Some(allocation.generation))
+            .expect("it is allocated");
     }
 
     fn open(&self, allocation: &Allocation) -> Client {
-        self.session.cluster().open_allocation(allocation).expect("a handle")
+        self.session
+            .cluster()
+            .open_allocation(allocation)
+            .expect("a handle")
     }
 
     /// Ends an allocation. An unnamed one takes its memory, and a small one its name.
@@ -123,16 +149,27 @@ impl Stage {
         }
         let foreign = self.allocate(old.size, None);
         assert_eq!(foreign.addr, old.addr, "the memory is not reused");
-        self.open(&foreign).fill(old.size - SMALL, SMALL, FOREIGN).expect("a fill");
-        Replaced { stage: self, foreign, named: self.allocate(SMALL, Some(NAME)) }
+        self.open(&foreign)
+            .fill(old.size - SMALL, SMALL, FOREIGN)
+            .expect("a fill");
+        Replaced {
+            stage: self,
+            foreign,
+            named: self.allocate(SMALL, Some(NAME)),
+        }
     }
 
-    /// Calls `start`, which lets a process use the name. Replaces the name while the network holds the first data request.
+    /// Calls `start`, which lets a process use the name. Replaces the name while the network holds
+    /// the first data request.
     fn replace_during_request<T>(&self, start: impl FnOnce() -> T) -> (T, Replaced<'_>) {
         self.replace_during_request_for(&self.allocate(SMALL, Some(NAME)), start)
     }
 
-    fn replace_during_request_for<T>(&self, old: &Allocation, start: impl FnOnce() -> T) -> (T, Replaced<'_>) {
+    fn replace_during_request_for<T>(
+        &self,
+        old: &Allocation,
+        start: impl FnOnce() -> T,
+    ) -> (T, Replaced<'_>) {
         (0..self.cluster.n).for_each(|id| self.network.set_rule(0, id, Rule::HoldData));
         let started = start();
         wait_until("the process has sent a request", || self.network.held() > 0);
@@ -143,14 +180,21 @@ impl Stage {
 
     /// Checks the kind of the error of a request that the network has held.
     fn assert_late(&self, error: &Value) {
-        // With replicas the client gives up a silent server after a moment, and cannot know what it did with a write.
+        // With replicas the client gives up a silent server after a moment, and cannot know what it
+        // did with a write.
         let may_be_unknown = self.session.cluster().replicas() > 1;
-        assert!(error["kind"] == "not_found" || may_be_unknown && error["kind"] == "unknown", "{error}");
+        assert!(
+            error["kind"] == "not_found" || may_be_unknown && error["kind"] == "unknown",
+            "{error}"
+        );
     }
 
     fn spawn(&self, args: &[&str]) -> Running {
         let mut command = self.cluster.command(args);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         Running(command.spawn().expect("mcomp starts"))
     }
 }
@@ -160,9 +204,19 @@ impl Drop for Replaced<'_> {
         if std::thread::panicking() {
             return;
         }
-        let Replaced { stage, foreign, named } = self;
-        let mark = stage.open(foreign).read_vec(foreign.size - SMALL, SMALL).expect("a read");
-        assert_eq!(mark, [FOREIGN; SMALL as usize], "another allocation was changed");
+        let Replaced {
+            stage,
+            foreign,
+            named,
+        } = self;
+        let mark = stage
+            .open(foreign)
+            .read_vec(foreign.size - SMALL, SMALL)
+            .expect("a read");
+        assert_eq!(
+            mark, [FOREIGN; SMALL as usize],
+            "another allocation was changed"
+        );
         stage.free(named);
         stage.free(foreign);
     }
@@ -176,13 +230,18 @@ impl Running {
     fn feed(&mut self, bytes: &[u8]) {
         let stdin = self.0.stdin.as_mut().expect("piped");
         stdin.write_all(bytes).expect("the command reads");
-        wait_until("the pipe is empty", || rustix::io::ioctl_fionread(&stdin).expect("a pipe") == 0);
+        wait_until("the pipe is empty", || {
+            rustix::io::ioctl_fionread(&stdin).expect("a pipe") == 0
+        });
     }
 
     /// Closes stdin, and returns the rest of the output.
     fn finish(mut self) -> Output {
         self.0.stdin = None;
-        let (stdout, stderr) = (self.0.stdout.take().expect("piped"), self.0.stderr.take().expect("piped"));
+        let (stdout, stderr) = (
+            self.0.stdout.take().expect("piped"),
+            self.0.stderr.take().expect("piped"),
+        );
         std::thread::scope(|scope| {
             let stdout = scope.spawn(|| read_all(stdout));
             let status = wait_for_exit(&mut self.0);
@@ -196,7 +255,8 @@ impl Running {
         })
     }
 
-    /// Like [`Running::finish`], for a command with `--json` that must exit with `code`. Returns its error.
+    /// Like [`Running::finish`], for a command with `--json` that must exit with `code`. Returns
+    /// its error.
     fn error(self, code: i32) -> Value {
         let output = self.finish();
         assert_eq!(output.status.code(), Some(code), "{output:?}");
@@ -236,7 +296,9 @@ fn a_write_that_has_begun_is_unknown(stage: &Stage) {
     let mut running = stage.spawn(&["write", NAME, "-", "--json"]);
     running.feed(&vec![1; old.size as usize - 1]);
     let memory = stage.open(&old);
-    wait_until("the first part is written", || memory.read_vec(BUFFER - 1, 1).expect("a read") == [1]);
+    wait_until("the first part is written", || {
+        memory.read_vec(BUFFER - 1, 1).expect("a read") == [1]
+    });
     let _replaced = stage.replace(&old);
     assert_eq!(running.error(2)["outcome"], "unknown");
 }
@@ -245,11 +307,24 @@ fn a_read_into_a_full_pipe_fails(stage: &Stage) {
     // The command reads at most three buffers while its first one is not written.
     let old = stage.allocate(3 * BUFFER + SMALL, Some(NAME));
     let mut running = stage.spawn(&["read", NAME]);
-    running.0.stdout.as_mut().expect("piped").read_exact(&mut [0]).expect("the first byte");
+    running
+        .0
+        .stdout
+        .as_mut()
+        .expect("piped")
+        .read_exact(&mut [0])
+        .expect("the first byte");
     let _replaced = stage.replace(&old);
-    let Output { status, stdout, stderr } = running.finish();
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = running.finish();
     let message = String::from_utf8_lossy(&stderr);
-    assert!(!stdout.contains(&FOREIGN), "the command has printed another allocation");
+    assert!(
+        !stdout.contains(&FOREIGN),
+        "the command has printed another allocation"
+    );
     assert_eq!(status.code(), Some(1), "{message}");
     assert!(message.contains("freed"), "{message}");
 }
@@ -258,7 +333,9 @@ fn a_watch_ends_with_its_allocation(stage: &Stage) {
     let old = stage.allocate(SMALL, Some(NAME));
     let mut running = stage.spawn(&["watch", NAME, "--count", "1", "--json"]);
     let mut note = String::new();
-    BufReader::new(running.0.stderr.as_mut().expect("piped")).read_line(&mut note).expect("a line");
+    BufReader::new(running.0.stderr.as_mut().expect("piped"))
+        .read_line(&mut note)
+        .expect("a line");
     assert_eq!(note, format!("watching {SMALL} bytes at {}\n", old.addr));
     let _replaced = stage.replace(&old);
     assert_eq!(running.error(1)["kind"], "not_found");
@@ -277,7 +354,11 @@ fn a_late_read_of_a_lease_fails(stage: &Stage) {
     let args = [&["lease", "get", &id][..], &REMOTE].concat();
     let (running, _replaced) = stage.replace_during_request_for(&old, || stage.spawn(&args));
     let output = running.finish();
-    assert_eq!((output.status.code(), output.stdout.len()), (Some(75), 0), "{output:?}");
+    assert_eq!(
+        (output.status.code(), output.stdout.len()),
+        (Some(75), 0),
+        "{output:?}"
+    );
 }
 
 fn commands_with_a_late_request_fail(stage: &Stage) {
@@ -295,7 +376,8 @@ fn commands_with_a_late_request_fail(stage: &Stage) {
         &["swap", NAME, "1"],
         &["cas", NAME, "0xbbbbbbbbbbbbbbbb", "1"],
     ] {
-        let (running, _replaced) = stage.replace_during_request(|| stage.spawn(&[args, &REMOTE, &["--json"]].concat()));
+        let (running, _replaced) =
+            stage.replace_during_request(|| stage.spawn(&[args, &REMOTE, &["--json"]].concat()));
         let output = running.finish();
         stage.assert_late(&parsed(&output));
         assert!(!output.status.success(), "{args:?}: {output:?}");
@@ -305,7 +387,12 @@ fn commands_with_a_late_request_fail(stage: &Stage) {
 }
 
 fn lines_of_the_repl_with_a_late_request_fail(stage: &Stage) {
-    for line in ["r slow 8\n", "r slow dump.bin\n", "d slow\n", "w slow 4 late\n"] {
+    for line in [
+        "r slow 8\n",
+        "r slow dump.bin\n",
+        "d slow\n",
+        "w slow 4 late\n",
+    ] {
         let (running, _replaced) = stage.replace_during_request(|| {
             let mut running = stage.spawn(&[&["repl", "--json"][..], &REMOTE].concat());
             running.feed(line.as_bytes());
@@ -317,7 +404,10 @@ fn lines_of_the_repl_with_a_late_request_fail(stage: &Stage) {
 
 fn late_requests_of_the_shell_fail(stage: &Stage) {
     let mut shell = Shell::start_with(&stage.cluster, &REMOTE);
-    let lock = stage.session.lock("door", std::time::Duration::ZERO).expect("it is free");
+    let lock = stage
+        .session
+        .lock("door", std::time::Duration::ZERO)
+        .expect("it is free");
     let fence = json!({"id": lock.fence().id, "number": lock.fence().number});
     for request in [
         json!({"op": "read", "addr": NAME}),
@@ -329,7 +419,8 @@ fn late_requests_of_the_shell_fail(stage: &Stage) {
         json!({"op": "copy", "from": NAME, "to": "steady", "len": 8}),
         json!({"op": "add", "addr": NAME, "delta": 1}),
     ] {
-        let ((), _replaced) = stage.replace_during_request(|| shell.send(format!("{request}\n").as_bytes()));
+        let ((), _replaced) =
+            stage.replace_during_request(|| shell.send(format!("{request}\n").as_bytes()));
         stage.assert_late(&shell.reply());
     }
     shell.end();
@@ -346,18 +437,31 @@ fn late_requests_of_the_gateway_fail(stage: &Stage, gateway: &Gateway) {
         head("GET", ""),
         head("PUT", "Content-Length: 4\r\n") + "late",
         head("PUT", "Content-Length: 4\r\nIf-Match: *\r\n") + "late",
-        head("PATCH", "Content-Length: 4\r\nIf-Match: *\r\nContent-Range: bytes 14-17/*\r\n") + "late",
+        head(
+            "PATCH",
+            "Content-Length: 4\r\nIf-Match: *\r\nContent-Range: bytes 14-17/*\r\n",
+        ) + "late",
     ] {
         let ((), _replaced) = stage.replace_during_request(|| connection.send(request.as_bytes()));
         let response = connection.read_response(false);
         stage.assert_late(&response.json());
-        assert_eq!(response.status, if response.json()["kind"] == "unknown" { 504 } else { 404 });
+        assert_eq!(
+            response.status,
+            if response.json()["kind"] == "unknown" {
+                504
+            } else {
+                404
+            }
+        );
     }
 }
 
 fn the_page_shows_only_the_listed_allocation(stage: &Stage, gateway: &Gateway) {
-    let spec =
-        AllocationSpec { size: SMALL, labels: vec![("shown".into(), "yes".into())], ..AllocationSpec::default() };
+    let spec = AllocationSpec {
+        size: SMALL,
+        labels: vec![("shown".into(), "yes".into())],
+        ..AllocationSpec::default()
+    };
     let old = stage.allocate_with(spec);
     let path = format!("/v1/allocations/{}", old.addr);
     wait_until("the page lists the allocation", || {
@@ -366,9 +470,13 @@ fn the_page_shows_only_the_listed_allocation(stage: &Stage, gateway: &Gateway) {
     });
     let mut connection = gateway.connection();
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
-    let ((), _replaced) = stage.replace_during_request_for(&old, || connection.send(request.as_bytes()));
+    let ((), _replaced) =
+        stage.replace_during_request_for(&old, || connection.send(request.as_bytes()));
     let shown = connection.read_response(false).json();
-    assert!(shown["bytes"].is_null() && shown["error"].is_string(), "{shown}");
+    assert!(
+        shown["bytes"].is_null() && shown["error"].is_string(),
+        "{shown}"
+    );
 }
 
 fn a_slow_upload_goes_to_the_new_allocation(stage: &Stage, gateway: &Gateway) {
@@ -380,21 +488,41 @@ fn a_slow_upload_goes_to_the_new_allocation(stage: &Stage, gateway: &Gateway) {
     let replaced = stage.replace(&old);
     connection.send(b"te");
     assert_eq!(connection.read_response(false).status, 204);
-    assert_eq!(stage.open(&replaced.named).read_vec(0, 4).expect("a read"), b"late");
+    assert_eq!(
+        stage.open(&replaced.named).read_vec(0, 4).expect("a read"),
+        b"late"
+    );
 }
 
 fn a_transfer_in_parts_keeps_its_generation(stage: &Stage, gateway: &Gateway) {
     let old = stage.allocate(SMALL, Some(NAME));
     let path = format!("/v1/memory/{NAME}");
     let first = gateway.call("GET", &path, "Range: bytes=0-7\r\n", b"");
-    assert_eq!(first.field("mcomp-generation"), Some(old.generation.to_string().as_str()));
+    assert_eq!(
+        first.field("mcomp-generation"),
+        Some(old.generation.to_string().as_str())
+    );
     let same = format!("Mcomp-Generation: {}\r\n", old.generation);
-    assert_eq!(gateway.call("GET", &path, &format!("{same}Range: bytes=8-\r\n"), b"").status, 206);
-    gateway.call("PUT", "/v1/memory/0", &same, b"raw").assert_problem(400, "usage");
+    assert_eq!(
+        gateway
+            .call("GET", &path, &format!("{same}Range: bytes=8-\r\n"), b"")
+            .status,
+        206
+    );
+    gateway
+        .call("PUT", "/v1/memory/0", &same, b"raw")
+        .assert_problem(400, "usage");
     let replaced = stage.replace(&old);
-    gateway.call("GET", &path, &format!("{same}Range: bytes=8-\r\n"), b"").assert_problem(404, "not_found");
-    gateway.call("PUT", &path, &same, b"late").assert_problem(404, "not_found");
-    assert_eq!(stage.open(&replaced.named).read_vec(0, 4).expect("a read"), [0; 4]);
+    gateway
+        .call("GET", &path, &format!("{same}Range: bytes=8-\r\n"), b"")
+        .assert_problem(404, "not_found");
+    gateway
+        .call("PUT", &path, &same, b"late")
+        .assert_problem(404, "not_found");
+    assert_eq!(
+        stage.open(&replaced.named).read_vec(0, 4).expect("a read"),
+        [0; 4]
+    );
 }
 
 /// The size of this allocation is not a multiple of a word, and its address is not 0.
@@ -404,9 +532,19 @@ fn a_name_keeps_its_bounds_and_shows_its_address() {
     let (cluster, odd) = (&stage.cluster, stage.allocate(5, Some(NAME)));
     assert_ne!(odd.addr, 0);
     let mut watch = stage.spawn(&["watch", NAME, "--count", "1", "--json"]);
-    watch.0.stderr.as_mut().expect("piped").read_exact(&mut [0]).expect("the note");
-    let written = Gateway::start(cluster, &[]).call("PUT", "/v1/memory/slow+1", "If-Match: *\r\n", b"word");
-    assert_eq!((written.status, written.field("mcomp-if-match")), (204, Some("atomic")));
+    watch
+        .0
+        .stderr
+        .as_mut()
+        .expect("piped")
+        .read_exact(&mut [0])
+        .expect("the note");
+    let written =
+        Gateway::start(cluster, &[]).call("PUT", "/v1/memory/slow+1", "If-Match: *\r\n", b"word");
+    assert_eq!(
+        (written.status, written.field("mcomp-if-match")),
+        (204, Some("atomic"))
+    );
     assert_eq!(parsed(&watch.finish())["addr"], odd.addr);
 
     let compare = |bytes: &[u8]| {
@@ -417,7 +555,13 @@ fn a_name_keeps_its_bounds_and_shows_its_address() {
     assert_eq!(compare(b"worm")["first_difference"], odd.addr + 4);
     assert_eq!(compare(b"word\0")["kind"], "out_of_range");
     let copied = parsed(&cluster.run(&["copy", "slow+1", NAME, "4", "--json"]));
-    assert_eq!((&copied["from"], &copied["to"]), (&json!(odd.addr + 1), &json!(odd.addr)));
+    assert_eq!(
+        (&copied["from"], &copied["to"]),
+        (&json!(odd.addr + 1), &json!(odd.addr))
+    );
     let dump = String::from_utf8(cluster.ok(&["read", NAME, "--format", "hex"])).expect("text");
-    assert!(dump.starts_with(&format!("{:08x}", odd.addr)) && dump.contains("|wordd|"), "{dump}");
+    assert!(
+        dump.starts_with(&format!("{:08x}", odd.addr)) && dump.contains("|wordd|"),
+        "{dump}"
+    );
 }

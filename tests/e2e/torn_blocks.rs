@@ -1,7 +1,7 @@
 //! Many writers on a few blocks: no block is ever torn, and no add is lost.
 //!
-//! Half of the threads use TCP and half the Unix socket, and both must lock the same blocks. Every write fills a whole
-//! block with one value, so every read must find one value in each block.
+//! Half of the threads use TCP and half the Unix socket, and both must lock the same blocks. Every
+//! write fills a whole block with one value, so every read must find one value in each block.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -17,7 +17,10 @@ const READERS: usize = 6;
 
 /// A client that connects over the Unix socket or TCP.
 fn client(cluster: &Cluster, unix: bool) -> Client {
-    let options = Options { unix, ..Options::from_config(&cluster.config()) };
+    let options = Options {
+        unix,
+        ..Options::from_config(&cluster.config())
+    };
     Client::with_options(options).expect("a client")
 }
 
@@ -32,7 +35,10 @@ fn write_block(client: &Client, random: &mut fastrand::Rng) -> Result<(), Error>
         _ => {
             let mut batch = client.batch();
             batch.write(addr, &bytes[..]);
-            batch.run().into_iter().try_for_each(|outcome| outcome.map(drop))
+            batch
+                .run()
+                .into_iter()
+                .try_for_each(|outcome| outcome.map(drop))
         }
     }
 }
@@ -43,24 +49,35 @@ fn check_blocks(client: &Client, random: &mut fastrand::Rng, sums: &[u32]) {
     match random.u32(..4) {
         0 => {
             let sum = client.checksum(block, BLOCK as u64).expect("a checksum");
-            assert!(sums.contains(&sum), "checksum {sum:#x} is not that of a uniform block");
+            assert!(
+                sums.contains(&sum),
+                "checksum {sum:#x} is not that of a uniform block"
+            );
         }
         1 => {
             let (mut first, mut second) = (vec![0; BLOCK], vec![0; BLOCK]);
-            let mut ranges = [(block, &mut first[..]), ((BLOCKS - 1) * BLOCK as u64, &mut second[..])];
+            let mut ranges = [
+                (block, &mut first[..]),
+                ((BLOCKS - 1) * BLOCK as u64, &mut second[..]),
+            ];
             client.read_vectored(&mut ranges).expect("a vectored read");
             check_uniform(&first);
             check_uniform(&second);
         }
         2 => check_uniform(&client.read_vec(block, BLOCK as u64).expect("a read")),
-        _ => check_uniform(&client.read_vec(0, BLOCKS * BLOCK as u64).expect("a read of all")),
+        _ => check_uniform(
+            &client
+                .read_vec(0, BLOCKS * BLOCK as u64)
+                .expect("a read of all"),
+        ),
     }
 }
 
 fn check_uniform(bytes: &[u8]) {
     for block in bytes.chunks(BLOCK) {
         let other = block.iter().position(|byte| *byte != block[0]);
-        let mixed = other.map(|at| format!("{:#x} up to byte {at}, then {:#x}", block[0], block[at]));
+        let mixed =
+            other.map(|at| format!("{:#x} up to byte {at}, then {:#x}", block[0], block[at]));
         assert_eq!(mixed, None, "a block is mixed");
     }
 }
@@ -71,7 +88,9 @@ fn concurrent_writes_never_tear_a_block() {
     let seed = seed();
     let cluster = Setup::new(2, "64KiB").start_servers();
     let clients = [client(&cluster, true), client(&cluster, false)];
-    let sums: Vec<u32> = (0..=u8::MAX).map(|byte| crc32fast::hash(&[byte; BLOCK])).collect();
+    let sums: Vec<u32> = (0..=u8::MAX)
+        .map(|byte| crc32fast::hash(&[byte; BLOCK]))
+        .collect();
     let (stop, checks) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
         let _stop_readers = StopOnDrop(&stop);
@@ -81,7 +100,9 @@ fn concurrent_writes_never_tear_a_block() {
             let mut random = fastrand::Rng::with_seed(seed.wrapping_add(thread as u64));
             if thread < WRITERS {
                 writers.push(scope.spawn(move || {
-                    (0..writes).for_each(|_| write_block(client, &mut random).expect("a block is written"));
+                    (0..writes).for_each(|_| {
+                        write_block(client, &mut random).expect("a block is written")
+                    });
                 }));
             } else {
                 scope.spawn(move || {
@@ -92,11 +113,18 @@ fn concurrent_writes_never_tear_a_block() {
                 });
             }
         }
-        writers.into_iter().for_each(|writer| writer.join().expect("a writer"));
+        writers
+            .into_iter()
+            .for_each(|writer| writer.join().expect("a writer"));
     });
     let checks = checks.load(Ordering::Relaxed);
-    assert!(checks > 100, "only {checks} checks during {writes} writes by each of {WRITERS} threads");
-    let end = clients[0].read_vec(0, BLOCKS * BLOCK as u64).expect("the end is read");
+    assert!(
+        checks > 100,
+        "only {checks} checks during {writes} writes by each of {WRITERS} threads"
+    );
+    let end = clients[0]
+        .read_vec(0, BLOCKS * BLOCK as u64)
+        .expect("the end is read");
     check_uniform(&end);
 }
 
@@ -109,14 +137,30 @@ fn concurrent_adds_are_never_lost() {
     let mut previous_values: Vec<u64> = std::thread::scope(|scope| {
         let count = |thread: usize| {
             let client = &clients[thread % 2];
-            scope.spawn(move || (0..adds).map(|_| client.fetch_add(addr, 1).expect("an add")).collect::<Vec<u64>>())
+            scope.spawn(move || {
+                (0..adds)
+                    .map(|_| client.fetch_add(addr, 1).expect("an add"))
+                    .collect::<Vec<u64>>()
+            })
         };
         let threads: Vec<_> = (0..WRITERS).map(count).collect();
-        threads.into_iter().flat_map(|thread| thread.join().expect("a thread that counts")).collect()
+        threads
+            .into_iter()
+            .flat_map(|thread| thread.join().expect("a thread that counts"))
+            .collect()
     });
     previous_values.sort_unstable();
     let total = adds * WRITERS as u64;
-    assert!(previous_values.into_iter().eq(0..total), "every value was there before exactly one add");
-    assert_eq!(clients[1].fetch_add(addr, 0).expect("the counter is read"), total);
-    assert_eq!(clients[0].read_vec(addr, 8).expect("a read"), total.to_le_bytes());
+    assert!(
+        previous_values.into_iter().eq(0..total),
+        "every value was there before exactly one add"
+    );
+    assert_eq!(
+        clients[1].fetch_add(addr, 0).expect("the counter is read"),
+        total
+    );
+    assert_eq!(
+        clients[0].read_vec(addr, 8).expect("a read"),
+        total.to_le_bytes()
+    );
 }

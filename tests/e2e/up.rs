@@ -1,8 +1,8 @@
-//! `mcomp up`, `mcomp demo` and `mcomp purge`: processes start together and end together. The memory remains after
-//! `up`, and nothing remains after a demo or a purge.
+//! `mcomp up`, `mcomp demo` and `mcomp purge`: processes start together and end together. The
+//! memory remains after `up`, and nothing remains after a demo or a purge.
 //!
-//! The tests find the processes in /proc by the name of the scratch folder in their command lines. Leaves out the
-//! memory of killed servers, which `crash` tests.
+//! The tests find the processes in /proc by the name of the scratch folder in their command lines.
+//! Leaves out the memory of killed servers, which `crash` tests.
 
 /// Children that die, and children that fail to start.
 mod deaths;
@@ -52,8 +52,16 @@ impl Up {
 
     fn run(cluster: &Cluster, mut command: Command) -> Up {
         let log = cluster.dir.path().join("up.log");
-        let stderr = File::options().create(true).append(true).open(&log).expect("a log");
-        let mut child = command.stdout(Stdio::piped()).stderr(stderr).spawn().expect("up starts");
+        let stderr = File::options()
+            .create(true)
+            .append(true)
+            .open(&log)
+            .expect("a log");
+        let mut child = command
+            .stdout(Stdio::piped())
+            .stderr(stderr)
+            .spawn()
+            .expect("up starts");
         let lines = lines_of(child.stdout.take().expect("piped"));
         Up { child, lines, log }
     }
@@ -67,7 +75,9 @@ impl Up {
 
     /// The next line of stdout.
     fn line(&self) -> String {
-        self.lines.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("no line\n{}", self.log()))
+        self.lines
+            .recv_timeout(TIMEOUT)
+            .unwrap_or_else(|_| panic!("no line\n{}", self.log()))
     }
 
     /// The messages on stderr so far.
@@ -122,7 +132,9 @@ fn wait_for_no_process(folder: &Path) {
 
 /// Files in /dev/shm whose name starts with `prefix`.
 fn segments(prefix: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir("/dev/shm").expect("every Linux has it").flatten();
+    let entries = fs::read_dir("/dev/shm")
+        .expect("every Linux has it")
+        .flatten();
     let ours = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
     ours.map(|entry| entry.path()).collect()
 }
@@ -134,16 +146,27 @@ fn segments_of(cluster: &Cluster) -> usize {
 /// The process ids in a ready line.
 fn pids(ready: &Value, role: &str) -> Vec<u32> {
     let processes = ready[role].as_array().expect("a list").iter();
-    processes.map(|process| process["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).expect("a pid")).collect()
+    processes
+        .map(|process| {
+            process["pid"]
+                .as_u64()
+                .and_then(|pid| u32::try_from(pid).ok())
+                .expect("a pid")
+        })
+        .collect()
 }
 
 #[test]
 fn only_a_new_cluster_gets_its_missing_secret() {
-    let cluster = Setup::new(1, "64KiB").with("[security]\nsecret_file = 'mcomp.secret'").prepare();
+    let cluster = Setup::new(1, "64KiB")
+        .with("[security]\nsecret_file = 'mcomp.secret'")
+        .prepare();
     cluster.ok(&["config", "check"]);
     assert!(!cluster.secret_path().exists(), "a check changes nothing");
     let up = Up::spawn(&cluster, &[]);
-    wait_until("a client with the new secret is served", || cluster.run(&["write", "0", "x"]).status.success());
+    wait_until("a client with the new secret is served", || {
+        cluster.run(&["write", "0", "x"]).status.success()
+    });
     drop(up);
     fs::remove_file(cluster.secret_path()).expect("a secret");
     for command in [&["up"][..], &["server", "--id", "0"], &["config", "check"]] {
@@ -154,14 +177,23 @@ fn only_a_new_cluster_gets_its_missing_secret() {
 
 #[test]
 fn processes_that_start_together_create_one_secret() {
-    let cluster = setup().with("[security]\nsecret_file = 'mcomp.secret'").prepare();
+    let cluster = setup()
+        .with("[security]\nsecret_file = 'mcomp.secret'")
+        .prepare();
     let parent = std::process::id().to_string();
-    let start = |role, id| Up::run(&cluster, cluster.command(&[role, "--id", id, "--die-with", &parent]));
+    let start = |role, id| {
+        Up::run(
+            &cluster,
+            cluster.command(&[role, "--id", id, "--die-with", &parent]),
+        )
+    };
     let processes = ["0", "1"].map(|id| [start("server", id), start("snapshotter", id)]);
     for process in processes.as_flattened() {
         process.line();
     }
-    wait_until("all processes accept each other", || cluster.run(&["snapshot", "create"]).status.success());
+    wait_until("all processes accept each other", || {
+        cluster.run(&["snapshot", "create"]).status.success()
+    });
 }
 
 #[test]
@@ -171,30 +203,69 @@ fn the_ready_line_is_printed_when_all_processes_serve() {
     cluster.ok(&["write", "65533", "hello"]);
     assert_eq!(cluster.ok(&["read", "65533", "5"]), b"hello");
     cluster.ok(&["snapshot", "create"]);
-    let expected: Vec<&str> = "cluster k n outcome servers snapshotters".split(' ').collect();
-    assert_eq!(ready.as_object().expect("an object").keys().collect::<Vec<_>>(), expected);
-    assert_eq!((&ready["outcome"], &ready["cluster"]), (&json!("ok"), &json!(cluster.name)), "{ready}");
-    assert_eq!((&ready["n"], &ready["k"]), (&json!(2), &json!(65_536)), "{ready}");
+    let expected: Vec<&str> = "cluster k n outcome servers snapshotters"
+        .split(' ')
+        .collect();
+    assert_eq!(
+        ready
+            .as_object()
+            .expect("an object")
+            .keys()
+            .collect::<Vec<_>>(),
+        expected
+    );
+    assert_eq!(
+        (&ready["outcome"], &ready["cluster"]),
+        (&json!("ok"), &json!(cluster.name)),
+        "{ready}"
+    );
+    assert_eq!(
+        (&ready["n"], &ready["k"]),
+        (&json!(2), &json!(65_536)),
+        "{ready}"
+    );
     for id in 0..2 {
-        let (server, snapshotter) = (&ready["servers"][id as usize], &ready["snapshotters"][id as usize]);
-        assert_eq!((&server["id"], &server["address"]), (&json!(id), &json!(cluster.address(id))), "{ready}");
-        assert_eq!(snapshotter["address"], json!(cluster.snapshot_address(id)), "{ready}");
+        let (server, snapshotter) = (
+            &ready["servers"][id as usize],
+            &ready["snapshotters"][id as usize],
+        );
+        assert_eq!(
+            (&server["id"], &server["address"]),
+            (&json!(id), &json!(cluster.address(id))),
+            "{ready}"
+        );
+        assert_eq!(
+            snapshotter["address"],
+            json!(cluster.snapshot_address(id)),
+            "{ready}"
+        );
     }
     let status: Value = serde_json::from_slice(&cluster.ok(&["status", "--json"])).expect("JSON");
     for role in ["servers", "snapshotters"] {
-        assert_eq!(pids(&status, role), pids(&ready, role), "the pids are those that serve");
+        assert_eq!(
+            pids(&status, role),
+            pids(&ready, role),
+            "the pids are those that serve"
+        );
     }
     up.signal(Signal::INT);
     assert_eq!(up.ended().code(), Some(0));
 
     let up = Up::spawn(&cluster, &["--quiet"]);
-    let line = format!("mcomp up: ready: 2 servers (128 KiB) and 2 snapshot processes of cluster {}\n", cluster.name);
+    let line = format!(
+        "mcomp up: ready: 2 servers (128 KiB) and 2 snapshot processes of cluster {}\n",
+        cluster.name
+    );
     assert_eq!(up.line(), line);
     fs::write(&up.log, "").expect("the log is cleared");
     up.signal(Signal::INT);
     let log = up.log.clone();
     assert_eq!(up.ended().code(), Some(0));
-    assert_eq!(fs::read_to_string(log).expect("a log"), "", "--quiet says errors only");
+    assert_eq!(
+        fs::read_to_string(log).expect("a log"),
+        "",
+        "--quiet says errors only"
+    );
 }
 
 #[test]
@@ -204,7 +275,12 @@ fn the_ready_line_waits_for_a_leader() {
         for _ in 0..2 {
             let (up, _) = Up::start(&cluster);
             // Electing a leader takes more than a second.
-            for args in [&["read", "0", "8"][..], &["read", "131000", "8"], &["write", "8", "x"], &["alloc", "64"]] {
+            for args in [
+                &["read", "0", "8"][..],
+                &["read", "131000", "8"],
+                &["write", "8", "x"],
+                &["alloc", "64"],
+            ] {
                 cluster.ok(&[args, &["--timeout", "1s"]].concat());
             }
             assert_eq!(up.log(), "");
@@ -226,12 +302,16 @@ fn up_names_servers_that_must_still_be_added() {
 
     cluster.add_server_to_config(Setup::new(1, "64KiB"));
     let up = Up::spawn(&cluster, &[]);
-    let line = format!("mcomp up: ready: 1 server (64 KiB) and 2 snapshot processes of cluster {}\n", cluster.name);
+    let line = format!(
+        "mcomp up: ready: 1 server (64 KiB) and 2 snapshot processes of cluster {}\n",
+        cluster.name
+    );
     assert_eq!(up.line(), line);
     let add = format!("`mcomp member add {} --config ", cluster.address(1));
     let message = up.log();
     assert!(
-        message.contains("lists 2 servers, but the cluster has only the first 1") && message.contains(&add),
+        message.contains("lists 2 servers, but the cluster has only the first 1")
+            && message.contains(&add),
         "{message}"
     );
     cluster.ok(&["member", "add", &cluster.address(1)]);
@@ -246,13 +326,19 @@ fn up_does_not_advise_to_undo_a_removal() {
     let cluster = Setup::new(2, "64KiB").prepare();
     let (up, _) = Up::start(&cluster);
     cluster.ok(&["member", "remove", "1"]);
-    wait_until("the snapshot process follows its server", || up.log().contains("has ended with its server"));
+    wait_until("the snapshot process follows its server", || {
+        up.log().contains("has ended with its server")
+    });
     up.signal(Signal::TERM);
     assert_eq!(up.ended().code(), Some(0));
 
     let up = Up::spawn(&cluster, &[]);
     assert!(up.line().contains("ready: 1 server"));
-    assert!(up.log().contains("server 1 was removed, so delete"), "{}", up.log());
+    assert!(
+        up.log().contains("server 1 was removed, so delete"),
+        "{}",
+        up.log()
+    );
     up.signal(Signal::TERM);
     assert_eq!(up.ended().code(), Some(0));
 }
@@ -270,13 +356,21 @@ fn up_reports_memory_without_metadata() {
     fs::remove_dir_all(cluster.metadata_dir()).expect("it is there");
     let up = Up::spawn(&cluster, &[]);
     let line = up.line();
-    assert!(line.contains("not ready yet") && line.contains("member recover") && !line.contains("purge"), "{line}");
+    assert!(
+        line.contains("not ready yet")
+            && line.contains("member recover")
+            && !line.contains("purge"),
+        "{line}"
+    );
     assert_eq!(cluster.ok(&["read", "0", "4"]), b"kept");
     stop(up);
     cluster.ok(&["purge"]);
     let up = Up::spawn(&cluster, &[]);
     let line = up.line();
-    assert!(line.starts_with("mcomp up: ready: "), "the cluster is new again: {line}");
+    assert!(
+        line.starts_with("mcomp up: ready: "),
+        "the cluster is new again: {line}"
+    );
     stop(up);
 }
 
@@ -284,11 +378,22 @@ fn up_reports_memory_without_metadata() {
 fn memory_survives_ctrl_c_and_sigterm_until_a_purge() {
     let cluster = setup().prepare();
     let folder = cluster.dir.path();
-    for (round, signal) in [Signal::INT, Signal::TERM, Signal::INT].into_iter().enumerate() {
+    for (round, signal) in [Signal::INT, Signal::TERM, Signal::INT]
+        .into_iter()
+        .enumerate()
+    {
         let (up, ready) = Up::start(&cluster);
-        assert_eq!(processes(folder).len(), 5, "two servers, two snapshot processes, and their parent");
+        assert_eq!(
+            processes(folder).len(),
+            5,
+            "two servers, two snapshot processes, and their parent"
+        );
         if round > 0 {
-            assert_eq!(cluster.ok(&["read", "65534", "4"]), b"kept", "after {round} rounds");
+            assert_eq!(
+                cluster.ok(&["read", "65534", "4"]),
+                b"kept",
+                "after {round} rounds"
+            );
         }
         cluster.ok(&["write", "65534", "kept"]);
         up.signal(signal);
@@ -297,26 +402,56 @@ fn memory_survives_ctrl_c_and_sigterm_until_a_purge() {
         assert_eq!(processes(folder), NO_PROCESSES, "{signal:?}: {ready}");
         assert_eq!(segments_of(&cluster), 2, "the memory stays");
         let log = fs::read_to_string(log).expect("a log");
-        let name = if signal == Signal::INT { "SIGINT (2)" } else { "SIGTERM (15)" };
-        assert!(log.contains(&format!("stopped by {name}")) && log.contains("`mcomp purge --config /"), "{log}");
+        let name = if signal == Signal::INT {
+            "SIGINT (2)"
+        } else {
+            "SIGTERM (15)"
+        };
+        assert!(
+            log.contains(&format!("stopped by {name}")) && log.contains("`mcomp purge --config /"),
+            "{log}"
+        );
     }
     let purged: Value = serde_json::from_slice(&cluster.ok(&["purge", "--json"])).expect("JSON");
     let removed = purged["removed"].as_array().expect("a list");
     for (id, segment) in (0..).zip(removed) {
         let path = format!("/dev/shm/mcomp.{}.{id}", cluster.name);
-        assert_eq!((&segment["id"], &segment["path"]), (&json!(id), &json!(path)), "{purged}");
+        assert_eq!(
+            (&segment["id"], &segment["path"]),
+            (&json!(id), &json!(path)),
+            "{purged}"
+        );
         assert!(segment["bytes"].as_u64().expect("a size") > 0, "{purged}");
     }
     assert_eq!((removed.len(), segments_of(&cluster)), (2, 0), "{purged}");
-    let metadata: Vec<_> = purged["metadata"].as_array().expect("a list").iter().map(|log| &log["path"]).collect();
+    let metadata: Vec<_> = purged["metadata"]
+        .as_array()
+        .expect("a list")
+        .iter()
+        .map(|log| &log["path"])
+        .collect();
     let config = cluster.config();
-    assert_eq!(metadata, [0, 1].map(|id| json!(config.metadata_file(id))).iter().collect::<Vec<_>>(), "{purged}");
+    assert_eq!(
+        metadata,
+        [0, 1]
+            .map(|id| json!(config.metadata_file(id)))
+            .iter()
+            .collect::<Vec<_>>(),
+        "{purged}"
+    );
     assert!((0..2).all(|id| !config.metadata_file(id).exists()));
     let again = cluster.exits(0, &["purge"]);
     let message = String::from_utf8_lossy(&again.stderr);
-    assert!(again.stdout.is_empty() && message.contains("no segment"), "{again:?}");
+    assert!(
+        again.stdout.is_empty() && message.contains("no segment"),
+        "{again:?}"
+    );
     let (up, _) = Up::start(&cluster);
-    assert_eq!(cluster.ok(&["read", "65534", "4"]), [0; 4], "a purge is the end of the memory");
+    assert_eq!(
+        cluster.ok(&["read", "65534", "4"]),
+        [0; 4],
+        "a purge is the end of the memory"
+    );
     drop(up);
     wait_for_no_process(folder);
 }
@@ -346,13 +481,29 @@ fn a_second_up_fails_and_the_first_continues() {
     for _ in 0..2 {
         let second = cluster.exits(75, &["up", "--json"]);
         let reply: Value = serde_json::from_slice(&second.stdout).expect("JSON");
-        assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("fail"), &json!("start")), "{reply}");
+        assert_eq!(
+            (&reply["outcome"], &reply["kind"]),
+            (&json!("fail"), &json!("start")),
+            "{reply}"
+        );
         let message = String::from_utf8_lossy(&second.stderr);
-        let holder = pids(&ready, "servers").into_iter().any(|pid| message.contains(&pid.to_string()));
-        assert!(holder, "the process with the memory is not named: {message}");
-        assert!(cluster.exits(75, &["up"]).stdout.is_empty(), "it was never ready");
+        let holder = pids(&ready, "servers")
+            .into_iter()
+            .any(|pid| message.contains(&pid.to_string()));
+        assert!(
+            holder,
+            "the process with the memory is not named: {message}"
+        );
+        assert!(
+            cluster.exits(75, &["up"]).stdout.is_empty(),
+            "it was never ready"
+        );
     }
-    assert_eq!(processes(cluster.dir.path()).len(), 5, "the second one has left a process");
+    assert_eq!(
+        processes(cluster.dir.path()).len(),
+        5,
+        "the second one has left a process"
+    );
     let status: Value = serde_json::from_slice(&cluster.ok(&["status", "--json"])).expect("JSON");
     assert_eq!(pids(&status, "servers"), pids(&ready, "servers"));
     assert_eq!(cluster.ok(&["read", "0", "4"]), b"mine");
@@ -365,10 +516,23 @@ fn a_second_up_fails_and_the_first_continues() {
 fn the_base_folder_is_created() {
     let cluster = setup().prepare();
     let folder = cluster.dir.path().join("new/data");
-    let up = Up::spawn(&cluster, &["--base-dir", folder.to_str().expect("a plain path")]);
+    let up = Up::spawn(
+        &cluster,
+        &["--base-dir", folder.to_str().expect("a plain path")],
+    );
     up.line();
-    cluster.ok(&["--base-dir", folder.to_str().expect("a plain path"), "snapshot", "create"]);
-    assert_eq!(fs::read_dir(folder.join("snapshots")).expect("snapshots").count(), 1);
+    cluster.ok(&[
+        "--base-dir",
+        folder.to_str().expect("a plain path"),
+        "snapshot",
+        "create",
+    ]);
+    assert_eq!(
+        fs::read_dir(folder.join("snapshots"))
+            .expect("snapshots")
+            .count(),
+        1
+    );
     up.signal(Signal::TERM);
     assert_eq!(up.ended().code(), Some(0));
 }

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{
-    AccumulateOp, AtomicOp, Cancellation, Cluster as Client, ElementType, Error, Options, Outcome, Signal,
+    AccumulateOp, AtomicOp, Cancellation, Cluster as Client, ElementType, Error, Options, Outcome,
+    Signal,
 };
 use mcomp_wire::control::{Until, Wait, encode};
 use mcomp_wire::{BatchItems, Kind, Request, Role, Status, emit_item, set_batch_stops};
@@ -19,14 +20,21 @@ use crate::raw::{Peer, hello, tcp};
 const WORD: u64 = 4096;
 
 fn servers(replicas: u32) -> Cluster {
-    let cluster = Setup::new(replicas, "64KiB").replicated(replicas).start_servers();
+    let cluster = Setup::new(replicas, "64KiB")
+        .replicated(replicas)
+        .start_servers();
     cluster.wait_until_serving();
     cluster
 }
 
 /// A client on another machine that outlasts a loaded machine.
 fn patient_client(cluster: &Cluster) -> Client {
-    let options = Options { timeout: TIMEOUT, unix: false, segment: false, ..Options::from_config(&cluster.config()) };
+    let options = Options {
+        timeout: TIMEOUT,
+        unix: false,
+        segment: false,
+        ..Options::from_config(&cluster.config())
+    };
     Client::with_options(options).expect("valid options")
 }
 
@@ -34,14 +42,23 @@ fn patient_client(cluster: &Cluster) -> Client {
 fn waiter(cluster: &Cluster) -> JoinHandle<Result<Option<u64>, Error>> {
     let (waiting, client) = (patient_client(cluster), patient_client(cluster));
     let thread = thread::spawn(move || waiting.wait(WORD, 0, 2 * TIMEOUT));
-    wait_until("the thread sleeps", || client.notify(WORD).expect("a notification"));
+    wait_until("the thread sleeps", || {
+        client.notify(WORD).expect("a notification")
+    });
     thread
 }
 
 /// A handle of a new allocation.
 fn allocate(client: &Client, name: &str, size: u64) -> Client {
-    let spec = AllocationSpec { size, name: Some(name.to_owned()), ..AllocationSpec::default() };
-    client.session().and_then(|session| session.allocate(spec)).expect("an allocation");
+    let spec = AllocationSpec {
+        size,
+        name: Some(name.to_owned()),
+        ..AllocationSpec::default()
+    };
+    client
+        .session()
+        .and_then(|session| session.allocate(spec))
+        .expect("an allocation");
     client.open(name).expect("a handle")
 }
 
@@ -52,10 +69,29 @@ const INCREMENTS: [Increment; 8] = [
     |client, _| client.fetch_add(WORD, 1).map(drop),
     |client, value| client.swap(WORD, value + 1).map(drop),
     |client, value| client.compare_exchange(WORD, value, value + 1).map(drop),
-    |client, value| client.compare_exchange_16(WORD, value.into(), u128::from(value) + 1).map(drop),
+    |client, value| {
+        client
+            .compare_exchange_16(WORD, value.into(), u128::from(value) + 1)
+            .map(drop)
+    },
     |client, value| client.write_at(WORD, &(value + 1).to_le_bytes()),
-    |client, _| client.accumulate(AccumulateOp::Add, ElementType::U64, &[(WORD, &1u64.to_le_bytes())]),
-    |client, _| client.write_and_signal(0, b"data", Signal { counters: client, addr: WORD }),
+    |client, _| {
+        client.accumulate(
+            AccumulateOp::Add,
+            ElementType::U64,
+            &[(WORD, &1u64.to_le_bytes())],
+        )
+    },
+    |client, _| {
+        client.write_and_signal(
+            0,
+            b"data",
+            Signal {
+                counters: client,
+                addr: WORD,
+            },
+        )
+    },
     |client, _| {
         let mut batch = client.batch();
         batch.atomic(WORD, AtomicOp::Add, 1);
@@ -70,30 +106,49 @@ fn each_change_wakes_its_waiters() {
     const LIMIT: Duration = Duration::from_secs(10);
     for replicas in [1, 3] {
         let cluster = servers(replicas);
-        let on_the_machine = Options { timeout: TIMEOUT, ..Options::from_config(&cluster.config()) };
-        let clients = [patient_client(&cluster), Client::with_options(on_the_machine).expect("valid options")];
+        let on_the_machine = Options {
+            timeout: TIMEOUT,
+            ..Options::from_config(&cluster.config())
+        };
+        let clients = [
+            patient_client(&cluster),
+            Client::with_options(on_the_machine).expect("valid options"),
+        ];
         for (number, increment) in (0..).zip(INCREMENTS) {
             let play = |player: u64| {
                 let client = &clients[player as usize];
                 for turn in (number * TURNS + player..(number + 1) * TURNS).step_by(2) {
-                    assert_eq!(client.wait_at_least(WORD, turn, TIMEOUT).expect("a wait"), Some(turn));
+                    assert_eq!(
+                        client.wait_at_least(WORD, turn, TIMEOUT).expect("a wait"),
+                        Some(turn)
+                    );
                     increment(client, turn).expect("an increment");
                 }
             };
             let began = Instant::now();
-            thread::scope(|scope| (0..2).for_each(|player| drop(scope.spawn(move || play(player)))));
-            assert!(began.elapsed() < LIMIT, "call {number} does not wake, with {replicas} replicas");
+            thread::scope(|scope| {
+                (0..2).for_each(|player| drop(scope.spawn(move || play(player))))
+            });
+            assert!(
+                began.elapsed() < LIMIT,
+                "call {number} does not wake, with {replicas} replicas"
+            );
         }
     }
 }
 
 #[test]
 fn a_signal_follows_its_whole_write() {
-    // Each thread sends to the next one in a ring. Slots span blocks, and with three servers some lie beside their counter.
+    // Each thread sends to the next one in a ring. Slots span blocks, and with three servers some
+    // lie beside their counter.
     const SLOT: u64 = 5000;
     for (n, replicas, threads) in [(1, 1, 200), (3, 1, 8), (3, 3, 8)] {
-        let k = (WORD + 3 * threads * SLOT).div_ceil(n.into()).next_multiple_of(4096);
-        let cluster = Setup::new(n, &k.to_string()).replicated(replicas).start_servers();
+        let k = (WORD + 3 * threads * SLOT)
+            .div_ceil(n.into())
+            .next_multiple_of(4096);
+        let cluster = Setup::new(n, &k.to_string())
+            .replicated(replicas)
+            .start_servers();
         cluster.wait_until_serving();
         let client = patient_client(&cluster);
         let barrier = client.barrier(WORD - 8, threads as u32).expect("a barrier");
@@ -101,9 +156,22 @@ fn a_signal_follows_its_whole_write() {
         let run = |own: u64| {
             let next = (own + 1) % threads;
             for round in 1..=4 {
-                let (data, signal) = ([round as u8; SLOT as usize], Signal { counters: &client, addr: 8 * next });
-                client.write_and_signal(slot(next, round), &data, signal).expect("a write");
-                assert_eq!(client.wait(8 * own, round - 1, 2 * TIMEOUT).expect("a wait"), Some(round));
+                let (data, signal) = (
+                    [round as u8; SLOT as usize],
+                    Signal {
+                        counters: &client,
+                        addr: 8 * next,
+                    },
+                );
+                client
+                    .write_and_signal(slot(next, round), &data, signal)
+                    .expect("a write");
+                assert_eq!(
+                    client
+                        .wait(8 * own, round - 1, 2 * TIMEOUT)
+                        .expect("a wait"),
+                    Some(round)
+                );
                 assert!(client.read_vec(slot(own, round), SLOT).expect("a read") == data);
                 barrier.wait(2 * TIMEOUT).expect("all arrive");
             }
@@ -117,52 +185,115 @@ fn a_failed_write_gives_no_signal() {
     for replicas in [1, 3] {
         let cluster = servers(replicas);
         let client = patient_client(&cluster);
-        let (data, counters) = (allocate(&client, "data", 64), allocate(&client, "counters", 8));
-        let signal = Signal { counters: &counters, addr: 0 };
-        let free = |name| client.session().and_then(|session| session.free_named(name)).expect("a free");
-        let fails = |result: Result<(), Error>, kind| {
-            assert_eq!(result.map_err(|error| (error.kind(), error.outcome())), Err((kind, Outcome::Fail)));
+        let (data, counters) = (
+            allocate(&client, "data", 64),
+            allocate(&client, "counters", 8),
+        );
+        let signal = Signal {
+            counters: &counters,
+            addr: 0,
         };
-        fails(data.scatter_and_signal(&[0, 63], 2, b"aabb", signal), "out_of_range");
-        fails(data.write_and_signal(0, b"aa", Signal { addr: 8, ..signal }), "out_of_range");
-        data.scatter_and_signal(&[4, 2], 1, b"ab", signal).expect("a write");
-        data.write_and_signal(0, b"", signal).expect("only a signal");
+        let free = |name| {
+            client
+                .session()
+                .and_then(|session| session.free_named(name))
+                .expect("a free")
+        };
+        let fails = |result: Result<(), Error>, kind| {
+            assert_eq!(
+                result.map_err(|error| (error.kind(), error.outcome())),
+                Err((kind, Outcome::Fail))
+            );
+        };
+        fails(
+            data.scatter_and_signal(&[0, 63], 2, b"aabb", signal),
+            "out_of_range",
+        );
+        fails(
+            data.write_and_signal(0, b"aa", Signal { addr: 8, ..signal }),
+            "out_of_range",
+        );
+        data.scatter_and_signal(&[4, 2], 1, b"ab", signal)
+            .expect("a write");
+        data.write_and_signal(0, b"", signal)
+            .expect("only a signal");
         assert_eq!(data.read_vec(0, 5).expect("a read"), b"\0\0b\0a");
         free("data");
         fails(data.write_and_signal(0, b"aa", signal), "not_found");
-        assert_eq!(counters.wait_at_least(0, 3, Duration::from_millis(1)).expect("a wait"), None);
-        assert_eq!(counters.wait_at_least(0, 2, TIMEOUT).expect("a wait"), Some(2));
+        assert_eq!(
+            counters
+                .wait_at_least(0, 3, Duration::from_millis(1))
+                .expect("a wait"),
+            None
+        );
+        assert_eq!(
+            counters.wait_at_least(0, 2, TIMEOUT).expect("a wait"),
+            Some(2)
+        );
 
         let data = allocate(&client, "data", 64);
         free("counters");
-        let error = data.write_and_signal(0, b"aa", signal).expect_err("no counter");
-        let expected = if replicas == 1 { (Outcome::Fail, [0; 2]) } else { (Outcome::Unknown, *b"aa") };
-        assert_eq!((error.outcome(), data.read_vec(0, 2).expect("a read")), (expected.0, expected.1.to_vec()));
+        let error = data
+            .write_and_signal(0, b"aa", signal)
+            .expect_err("no counter");
+        let expected = if replicas == 1 {
+            (Outcome::Fail, [0; 2])
+        } else {
+            (Outcome::Unknown, *b"aa")
+        };
+        assert_eq!(
+            (error.outcome(), data.read_vec(0, 2).expect("a read")),
+            (expected.0, expected.1.to_vec())
+        );
         fails(counters.wait(0, 7, TIMEOUT).map(drop), "not_found");
     }
 }
 
 #[test]
 fn a_batch_can_stop_at_its_first_failure() {
-    let add = Request::Atomic { addr: WORD, op: AtomicOp::Add, operand: 1, expected: 0 };
+    let add = Request::Atomic {
+        addr: WORD,
+        op: AtomicOp::Add,
+        operand: 1,
+        expected: 0,
+    };
     let mut items = Vec::new();
-    for request in [add, Request::Write { addr: 1 << 40, data: b"outside" }, add] {
+    for request in [
+        add,
+        Request::Write {
+            addr: 1 << 40,
+            data: b"outside",
+        },
+        add,
+    ] {
         emit_item(&request, &mut items);
     }
     set_batch_stops(&mut items);
     for (replicas, status, count) in [(1, Status::Ok, 1u64), (3, Status::Malformed, 0)] {
         let cluster = servers(replicas);
-        let reply = Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client)).call(Kind::Batch as u8, 2, &items);
+        let reply = Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client)).call(
+            Kind::Batch as u8,
+            2,
+            &items,
+        );
         assert_eq!(reply.status(), status);
-        assert!(status != Status::Ok || BatchItems::parse_reply(&reply.body).expect("items").len() == 2);
-        assert_eq!(patient_client(&cluster).read_vec(WORD, 8).expect("a read"), count.to_le_bytes());
+        assert!(
+            status != Status::Ok || BatchItems::parse_reply(&reply.body).expect("items").len() == 2
+        );
+        assert_eq!(
+            patient_client(&cluster).read_vec(WORD, 8).expect("a read"),
+            count.to_le_bytes()
+        );
     }
 }
 
 #[test]
 fn a_plain_store_without_a_notification_ends_a_wait() {
     let cluster = servers(1);
-    let (waiter, mapping) = (waiter(&cluster), cluster.client().map_range(WORD, 8).expect("a mapping"));
+    let (waiter, mapping) = (
+        waiter(&cluster),
+        cluster.client().map_range(WORD, 8).expect("a mapping"),
+    );
     assert!(!cluster.client().notify(WORD + 8).expect("a notification"));
     mapping.atomic_u64(0).expect("a word").store(7, SeqCst);
     assert_eq!(waiter.join().expect("no panic").expect("a wait"), Some(7));
@@ -179,7 +310,9 @@ fn a_wait_outlasts_its_server() {
             cluster.wait_until_serving();
         }
         let client = patient_client(&cluster);
-        wait_until("the thread sleeps again", || client.notify(WORD).expect("a notification"));
+        wait_until("the thread sleeps again", || {
+            client.notify(WORD).expect("a notification")
+        });
         client.swap(WORD, 7).expect("a change");
         assert_eq!(waiter.join().expect("no panic").expect("a wait"), Some(7));
     }
@@ -192,7 +325,10 @@ fn a_restore_ends_a_wait() {
     let waiter = waiter(&cluster);
     cluster.ok(&["restore", path.trim()]);
     let result = waiter.join().expect("no panic");
-    assert!(matches!(result, Err(Error::StaleEpoch(_) | Error::Restoring(_))), "{result:?}");
+    assert!(
+        matches!(result, Err(Error::StaleEpoch(_) | Error::Restoring(_))),
+        "{result:?}"
+    );
 }
 
 #[test]
@@ -201,7 +337,8 @@ fn a_wait_never_returns_a_value_of_restored_memory() {
     let client = patient_client(&cluster);
     client.swap(WORD, 7).expect("a change");
     let path = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a plain path");
-    // The first wait opens its connection after the restore, and the second one has a connection from before.
+    // The first wait opens its connection after the restore, and the second one has a connection
+    // from before.
     for _ in 0..2 {
         cluster.ok(&["restore", path.trim()]);
         let result = client.wait(WORD, 0, TIMEOUT);
@@ -217,11 +354,23 @@ fn a_wait_never_returns_a_value_of_restored_memory() {
 fn the_server_checks_the_address_and_limits_the_sleep() {
     let cluster = servers(1);
     let mut peer = Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client));
-    for (addr, status) in [(4, Status::Unaligned), (u64::MAX - 7, Status::OutOfRange), (WORD, Status::Ok)] {
-        let body =
-            encode(&Wait { addr, until: Until::Differs(0), timeout_ms: u64::MAX, generation: None, fence: None });
+    for (addr, status) in [
+        (4, Status::Unaligned),
+        (u64::MAX - 7, Status::OutOfRange),
+        (WORD, Status::Ok),
+    ] {
+        let body = encode(&Wait {
+            addr,
+            until: Until::Differs(0),
+            timeout_ms: u64::MAX,
+            generation: None,
+            fence: None,
+        });
         assert_eq!(peer.call(Kind::Wait as u8, 2, &body).status(), status);
-        assert!(!cluster.client().notify(WORD).expect("a notification"), "no waiter remains");
+        assert!(
+            !cluster.client().notify(WORD).expect("a notification"),
+            "no waiter remains"
+        );
     }
     for kind in [Kind::Wait, Kind::Notify] {
         assert_eq!(peer.call(kind as u8, 2, &[]).status(), Status::Malformed);
@@ -253,15 +402,25 @@ fn no_party_passes_a_barrier_early() {
 fn a_party_that_gives_up_leaves_the_barrier() {
     let cluster = servers(1);
     let client = patient_client(&cluster);
-    let error = client.barrier(WORD, 3).and_then(|barrier| barrier.wait(Duration::from_millis(20))).expect_err("alone");
-    assert!(matches!(error, Error::Timeout(_)) && error.to_string().contains("2 of 3 parties"), "{error}");
+    let error = client
+        .barrier(WORD, 3)
+        .and_then(|barrier| barrier.wait(Duration::from_millis(20)))
+        .expect_err("alone");
+    assert!(
+        matches!(error, Error::Timeout(_)) && error.to_string().contains("2 of 3 parties"),
+        "{error}"
+    );
     assert_eq!(client.read_vec(WORD, 8).expect("a read"), [0; 8]);
 
     let observer = client.clone();
     let cancellation = Cancellation::when(move || observer.notify(WORD).expect("a notification"));
-    let cancelled = Client::with_options(Options { cancellation, ..Options::from_config(&cluster.config()) });
-    let error =
-        cancelled.and_then(|client| client.barrier(WORD, 3)?.wait(TIMEOUT)).expect_err("cancelled while asleep");
+    let cancelled = Client::with_options(Options {
+        cancellation,
+        ..Options::from_config(&cluster.config())
+    });
+    let error = cancelled
+        .and_then(|client| client.barrier(WORD, 3)?.wait(TIMEOUT))
+        .expect_err("cancelled while asleep");
     assert!(matches!(error, Error::Cancelled(Outcome::Fail)), "{error}");
     assert_eq!(client.read_vec(WORD, 8).expect("a read"), [0; 8]);
 }
@@ -270,9 +429,17 @@ fn a_party_that_gives_up_leaves_the_barrier() {
 fn watch_prints_the_words_that_change() {
     let cluster = servers(1);
     let mut command = cluster.command(&["watch", "4096", "64", "--count", "2"]);
-    let mut watch = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("mcomp runs");
+    let mut watch = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("mcomp runs");
     let lines = lines_of(watch.stdout.take().expect("a pipe"));
-    let note = BufReader::new(watch.stderr.take().expect("a pipe")).lines().next().expect("a line").expect("text");
+    let note = BufReader::new(watch.stderr.take().expect("a pipe"))
+        .lines()
+        .next()
+        .expect("a line")
+        .expect("text");
     assert!(note.contains("watching 64 bytes at 4096"), "{note}");
     for (addr, line) in [("4104", "4104: 0 -> 5\n"), ("4096", "4096: 0 -> 5\n")] {
         cluster.ok(&["add", addr, "5"]);

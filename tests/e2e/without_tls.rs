@@ -16,7 +16,10 @@ fn certificates_are_rejected_before_anything_is_sent() {
     ];
     let check_message = |output: &[u8]| {
         let output = String::from_utf8_lossy(output);
-        assert!(output.contains("this build has no TLS") && output.contains("the feature `tls`"), "{output}");
+        assert!(
+            output.contains("this build has no TLS") && output.contains("the feature `tls`"),
+            "{output}"
+        );
     };
     for command in commands {
         check_message(&cluster.exits(78, command).stderr);

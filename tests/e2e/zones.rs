@@ -7,7 +7,9 @@ use std::process::Output;
 use crate::harness::{Cluster, Setup, mcomp, wait_until};
 
 fn setup(n: u32, replicas: u32) -> Setup {
-    Setup::new(n, "64KiB").replicated(replicas).with("[snapshot]\nevery = \"off\"")
+    Setup::new(n, "64KiB")
+        .replicated(replicas)
+        .with("[snapshot]\nevery = \"off\"")
 }
 
 /// Gives each server the zone of one letter. Returns a copy of mcomp.cfg without zones.
@@ -43,7 +45,10 @@ fn config_check_prints_the_order_that_keeps_zones_apart() {
         text(&cluster.exits(0, &["config", "check"]))
     };
     let found = checked("aabbcc");
-    assert!(found.contains("WARNING: ") && found.contains("order of zones a, b, c, a, b, c"), "{found}");
+    assert!(
+        found.contains("WARNING: ") && found.contains("order of zones a, b, c, a, b, c"),
+        "{found}"
+    );
     for letters in ["abcabc", "aaaaaa", ""] {
         assert!(!checked(letters).contains("WARNING"), "{letters}");
     }
@@ -52,21 +57,47 @@ fn config_check_prints_the_order_that_keeps_zones_apart() {
 #[test]
 fn health_and_ok_to_stop_use_the_zones_of_the_records() {
     let (cluster, plain) = start("abca", 3);
-    let run = |args: &[&str]| mcomp(args).arg("--config").arg(&plain).output().expect("it runs");
+    let run = |args: &[&str]| {
+        mcomp(args)
+            .arg("--config")
+            .arg(&plain)
+            .output()
+            .expect("it runs")
+    };
     let health = run(&["health"]);
     assert_eq!(health.status.code(), Some(1), "{health:?}");
-    assert!(text(&health).contains("server 0, zones: the cluster does not survive the loss of zone a"), "{health:?}");
+    assert!(
+        text(&health).contains("server 0, zones: the cluster does not survive the loss of zone a"),
+        "{health:?}"
+    );
     assert!(text(&cluster.run(&["doctor"])).contains("loss of zone a"));
 
-    let code = |args: &[&str]| run(&[&["ok-to-stop"], args].concat()).status.code().expect("no signal");
+    let code = |args: &[&str]| {
+        run(&[&["ok-to-stop"], args].concat())
+            .status
+            .code()
+            .expect("no signal")
+    };
     wait_until("one zone may stop", || code(&["--zone", "b"]) == 0);
-    assert_eq!([code(&["--zone", "a"]), code(&["1", "2"]), code(&["2", "--zone", "b"])], [75; 3]);
+    assert_eq!(
+        [
+            code(&["--zone", "a"]),
+            code(&["1", "2"]),
+            code(&["2", "--zone", "b"])
+        ],
+        [75; 3]
+    );
     assert_eq!(code(&["1", "1"]), 0, "one server");
-    assert_eq!([code(&["--zone", "d"]), code(&[]), code(&["1", "4"])], [64, 64, 78]);
+    assert_eq!(
+        [code(&["--zone", "d"]), code(&[]), code(&["1", "4"])],
+        [64, 64, 78]
+    );
 
     // The target does not run, so its zone is its host.
     cluster.ok(&["member", "replace", "1", "203.0.113.1:7401", "--no-wait"]);
-    wait_until("the zone of the target must run", || code(&["--zone", "203.0.113.1"]) == 75);
+    wait_until("the zone of the target must run", || {
+        code(&["--zone", "203.0.113.1"]) == 75
+    });
 }
 
 #[test]
@@ -74,7 +105,8 @@ fn two_machines_are_healthy_with_a_warning() {
     let (cluster, _) = start("aba", 1);
     let found = text(&cluster.exits(0, &["health"]));
     assert!(
-        found.starts_with("OK: ") && found.contains("loss of zone a, which has a majority of the voters"),
+        found.starts_with("OK: ")
+            && found.contains("loss of zone a, which has a majority of the voters"),
         "{found}"
     );
 }

@@ -1,4 +1,5 @@
-//! The socket by which `mcomp-bench link` reaches the wire, from any machine. Each connection has one request and one reply.
+//! The socket by which `mcomp-bench link` reaches the wire, from any machine. Each connection has
+//! one request and one reply.
 
 use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -37,7 +38,10 @@ pub(super) fn start(wire: Arc<Wire>) -> io::Result<()> {
             let _ = serve(&wire, &stream);
         }
     };
-    thread::Builder::new().name("control".to_owned()).spawn(serve_all).map(drop)
+    thread::Builder::new()
+        .name("control".to_owned())
+        .spawn(serve_all)
+        .map(drop)
 }
 
 fn serve(wire: &Wire, stream: &UnixStream) -> serde_json::Result<()> {
@@ -57,7 +61,8 @@ fn apply(wire: &Wire, request: &Request) -> Option<Link> {
 /// Returns the state of the link after the request.
 pub(super) fn call(request: &Request) -> anyhow::Result<Link> {
     let connected = crate::socket::connect(&socket2::SockAddr::unix(socket_path())?);
-    let stream: UnixStream = connected.context("cannot reach a lab: run this in `mcomp-bench lab`")?;
+    let stream: UnixStream =
+        connected.context("cannot reach a lab: run this in `mcomp-bench lab`")?;
     serde_json::to_writer(&stream, request)?;
     stream.shutdown(Shutdown::Write)?;
     let link: Option<Link> = serde_json::from_reader(&stream)?;

@@ -1,4 +1,5 @@
-//! A machine of the lab. It has its own network, host name, process ids, /dev/shm and System V objects.
+//! A machine of the lab. It has its own network, host name, process ids, /dev/shm and System V
+//! objects.
 //!
 //! Machine 0 has the name `m0` and the address 192.0.2.1, which RFC 5737 reserves.
 
@@ -25,13 +26,21 @@ fn address(machine: u8) -> Ipv4Addr {
 /// Number of the machine that would have this address.
 pub(super) fn with_address(address: Ipv4Addr) -> Option<usize> {
     let [network @ .., host] = address.octets();
-    usize::from(host).checked_sub(1).filter(|_| network == NETWORK)
+    usize::from(host)
+        .checked_sub(1)
+        .filter(|_| network == NETWORK)
 }
 
-/// Replaces /etc/hosts for the processes of the lab, because some programs look up the name of their machine.
+/// Replaces /etc/hosts for the processes of the lab, because some programs look up the name of
+/// their machine.
 pub(super) fn publish_names(machines: u8) -> anyhow::Result<()> {
-    let lines: String = (0..machines).map(|machine| format!("{} m{machine}\n", address(machine))).collect();
-    fs::write(format!("{FOLDER}/hosts"), format!("127.0.0.1 localhost\n{lines}"))?;
+    let lines: String = (0..machines)
+        .map(|machine| format!("{} m{machine}\n", address(machine)))
+        .collect();
+    fs::write(
+        format!("{FOLDER}/hosts"),
+        format!("127.0.0.1 localhost\n{lines}"),
+    )?;
     shell(&format!("mount --bind {FOLDER}/hosts /etc/hosts"))?;
     // Each question to a name server would wait for its timeout.
     shell("[ ! -e /etc/resolv.conf ] || mount --bind /dev/null /etc/resolv.conf")
@@ -54,24 +63,48 @@ pub(super) fn start(machine: u8) -> anyhow::Result<File> {
 fn create_namespaces(machine: u8) -> anyhow::Result<u32> {
     // The kernel reaps the orphans of the machine, because its first process ignores SIGCHLD.
     let script = format!(
-        "echo m{machine} >/proc/sys/kernel/hostname && mount -t tmpfs shm /dev/shm && echo ready &&
+        "echo m{machine} >/proc/sys/kernel/hostname && mount -t tmpfs shm /dev/shm && echo ready \
+         &&
         exec env --ignore-signal=CHLD sleep infinity"
     );
     let mut command = Command::new("unshare");
-    command.args(["--net", "--uts", "--ipc", "--pid", "--fork", "--mount-proc", "sh", "-c", &script]);
-    let mut holder = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
+    command.args([
+        "--net",
+        "--uts",
+        "--ipc",
+        "--pid",
+        "--fork",
+        "--mount-proc",
+        "sh",
+        "-c",
+        &script,
+    ]);
+    let mut holder = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()?;
     let mut line = String::new();
     BufReader::new(holder.stdout.take().expect("stdout is a pipe")).read_line(&mut line)?;
-    ensure!(line == "ready\n", "cannot create the namespaces of machine {machine}");
+    ensure!(
+        line == "ready\n",
+        "cannot create the namespaces of machine {machine}"
+    );
     Ok(holder.id())
 }
 
-/// Creates the device in the network of this thread. Large packets keep the processor time of the wire small.
+/// Creates the device in the network of this thread. Large packets keep the processor time of the
+/// wire small.
 fn connect(machine: u8) -> anyhow::Result<File> {
     let device = tun::create(DEVICE).context("cannot create a network device with /dev/net/tun")?;
     shell("ip link set lo up")?;
-    shell(&format!("ip link set {DEVICE} mtu {} up", tun::MAX_PACKET_BYTES))?;
-    shell(&format!("ip address add {}/24 dev {DEVICE}", address(machine)))?;
+    shell(&format!(
+        "ip link set {DEVICE} mtu {} up",
+        tun::MAX_PACKET_BYTES
+    ))?;
+    shell(&format!(
+        "ip address add {}/24 dev {DEVICE}",
+        address(machine)
+    ))?;
     // Some programs find their own address by the route to the internet.
     shell(&format!("ip route add default dev {DEVICE}"))?;
     Ok(device)
@@ -79,10 +112,13 @@ fn connect(machine: u8) -> anyhow::Result<File> {
 
 /// Command that runs its further arguments on a machine, in the present folder.
 ///
-/// The program becomes a child of that command. So a signal reaches it only through their process group.
+/// The program becomes a child of that command. So a signal reaches it only through their process
+/// group.
 pub(super) fn enter(machine: u8) -> anyhow::Result<Command> {
     let holder = fs::read_to_string(holder_path(machine)).with_context(|| {
-        format!("there is no machine {machine}: run this in `mcomp-bench lab`, with enough --machines")
+        format!(
+            "there is no machine {machine}: run this in `mcomp-bench lab`, with enough --machines"
+        )
     })?;
     let mut command = Command::new("nsenter");
     command.args(["--target", &holder, "--net", "--uts", "--ipc", "--mount"]);

@@ -1,8 +1,9 @@
-//! The links of all machines: which packets pass, and their counts. Only the headers of IPv4 and TCP are read, so all programs
-//! are counted alike.
+//! The links of all machines: which packets pass, and their counts. Only the headers of IPv4 and
+//! TCP are read, so all programs are counted alike.
 //!
-//! The side of a TCP connection that sends the first data is its caller. A round trip ends when data of the other side follows
-//! data of the caller. So requests that are sent together count once. Handshakes and acknowledgements add only bytes.
+//! The side of a TCP connection that sends the first data is its caller. A round trip ends when
+//! data of the other side follows data of the caller. So requests that are sent together count
+//! once. Handshakes and acknowledgements add only bytes.
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
@@ -55,10 +56,14 @@ struct Tcp {
 
 impl Traffic {
     pub(super) fn new(machines: usize) -> Traffic {
-        Traffic { links: vec![Link::default(); machines], connections: HashMap::new() }
+        Traffic {
+            links: vec![Link::default(); machines],
+            connections: HashMap::new(),
+        }
     }
 
-    /// Counts a packet of machine `from`, and returns the machine that gets it. Returns `None` for a packet that is dropped.
+    /// Counts a packet of machine `from`, and returns the machine that gets it. Returns `None` for
+    /// a packet that is dropped.
     pub(super) fn route(&mut self, from: usize, packet: &[u8]) -> Option<usize> {
         let to = machine::with_address(destination(packet)?)?;
         if self.links[from].is_cut || self.links.get(to)?.is_cut {
@@ -74,8 +79,14 @@ impl Traffic {
 
     /// Updates a connection. Returns whether the packet ends a round trip.
     fn follow(&mut self, from: usize, to: usize, tcp: &Tcp) -> bool {
-        let sender = End { machine: from, port: tcp.from_port };
-        let receiver = End { machine: to, port: tcp.to_port };
+        let sender = End {
+            machine: from,
+            port: tcp.from_port,
+        };
+        let receiver = End {
+            machine: to,
+            port: tcp.to_port,
+        };
         let key = [sender.min(receiver), sender.max(receiver)];
         if tcp.opens {
             self.connections.remove(&key);
@@ -83,7 +94,10 @@ impl Traffic {
         if !tcp.has_data {
             return false;
         }
-        let connection = self.connections.entry(key).or_insert(Connection { caller: sender, awaits_reply: false });
+        let connection = self.connections.entry(key).or_insert(Connection {
+            caller: sender,
+            awaits_reply: false,
+        });
         let is_request = sender == connection.caller;
         let awaited_reply = std::mem::replace(&mut connection.awaits_reply, is_request);
         awaited_reply && !is_request
@@ -101,7 +115,9 @@ impl Tcp {
     /// Returns `None` for a packet of another protocol. The packet has a whole header of IPv4.
     fn parse(packet: &[u8]) -> Option<Tcp> {
         let ip_header_bytes = usize::from(packet[0] & 0xf) * 4;
-        let tcp = packet.get(ip_header_bytes..).filter(|_| packet[9] == PROTOCOL_TCP)?;
+        let tcp = packet
+            .get(ip_header_bytes..)
+            .filter(|_| packet[9] == PROTOCOL_TCP)?;
         let header: &[u8; 20] = tcp.first_chunk()?;
         let tcp_header_bytes = usize::from(header[12] >> 4) * 4;
         Some(Tcp {
@@ -147,7 +163,10 @@ mod tests {
             (1, 7, 0, "greeting", 2),
             (0, 7, 0, "reply", 3),
         ] {
-            assert_eq!(send(&mut traffic, from, port, flags, data.as_bytes()), Some(1 - from));
+            assert_eq!(
+                send(&mut traffic, from, port, flags, data.as_bytes()),
+                Some(1 - from)
+            );
             assert_eq!(traffic.links[0].round_trips, round_trips, "after {data:?}");
         }
         assert_eq!(traffic.links[1], traffic.links[0]);
@@ -158,7 +177,10 @@ mod tests {
     fn a_cut_link_passes_nothing_in_either_direction() {
         let mut traffic = Traffic::new(2);
         traffic.links[1].is_cut = true;
-        assert_eq!([0, 1].map(|from| send(&mut traffic, from, 7, 0, b"lost")), [None, None]);
+        assert_eq!(
+            [0, 1].map(|from| send(&mut traffic, from, 7, 0, b"lost")),
+            [None, None]
+        );
         traffic.links[1].is_cut = false;
         assert_eq!(send(&mut traffic, 0, 7, 0, b"data"), Some(1));
         assert_eq!(traffic.links[0].bytes, 44);

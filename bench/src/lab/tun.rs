@@ -11,9 +11,14 @@ use std::os::unix::fs::OpenOptionsExt;
 /// Maximum length of an IP packet.
 pub(super) const MAX_PACKET_BYTES: usize = 65_535;
 
-/// Creates a device in the network of this thread. It exists until the file is closed. Reads of the file do not wait.
+/// Creates a device in the network of this thread. It exists until the file is closed. Reads of the
+/// file do not wait.
 pub(super) fn create(name: &str) -> io::Result<File> {
-    let file = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")?;
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open("/dev/net/tun")?;
     // SAFETY: the request consists of numbers and raw pointers, for which zeros are valid.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (place, letter) in request.ifr_name.iter_mut().zip(name.bytes()) {

@@ -1,6 +1,8 @@
-//! The network of the lab: one thread takes the packets of all machines, holds each for a fixed time, and delivers it.
+//! The network of the lab: one thread takes the packets of all machines, holds each for a fixed
+//! time, and delivers it.
 //!
-//! The kernel's netem would do that, but the kernels of many virtual machines lack it, and it counts no round trips.
+//! The kernel's netem would do that, but the kernels of many virtual machines lack it, and it
+//! counts no round trips.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -38,14 +40,19 @@ struct Packet {
 /// Starts the thread. Its failure ends the lab.
 pub(super) fn start(wire: Arc<Wire>) -> anyhow::Result<()> {
     let (sender, thread_id) = mpsc::channel();
-    thread::Builder::new().name("wire".to_owned()).spawn(move || {
-        sender.send(gettid()).expect("the caller waits");
-        let Err(error) = wire.carry();
-        eprintln!("mcomp-bench: the network has failed: {error}");
-        process::exit(1);
-    })?;
+    thread::Builder::new()
+        .name("wire".to_owned())
+        .spawn(move || {
+            sender.send(gettid()).expect("the caller waits");
+            let Err(error) = wire.carry();
+            eprintln!("mcomp-bench: the network has failed: {error}");
+            process::exit(1);
+        })?;
     // With real-time priority, the thread wakes on time although the machines keep all cores busy.
-    if let Err(error) = shell(&format!("chrt --fifo --pid 1 {}", thread_id.recv()?.as_raw_nonzero())) {
+    if let Err(error) = shell(&format!(
+        "chrt --fifo --pid 1 {}",
+        thread_id.recv()?.as_raw_nonzero()
+    )) {
         eprintln!("mcomp-bench: round trips will take longer than requested: {error}");
     }
     Ok(())
@@ -54,7 +61,11 @@ pub(super) fn start(wire: Arc<Wire>) -> anyhow::Result<()> {
 impl Wire {
     pub(super) fn new(devices: Vec<File>, one_way: Duration) -> Wire {
         let traffic = Mutex::new(Traffic::new(devices.len()));
-        Wire { devices, one_way, traffic }
+        Wire {
+            devices,
+            one_way,
+            traffic,
+        }
     }
 
     pub(super) fn traffic(&self) -> MutexGuard<'_, Traffic> {
@@ -62,7 +73,11 @@ impl Wire {
     }
 
     fn carry(&self) -> io::Result<Infallible> {
-        let mut polled: Vec<_> = self.devices.iter().map(|device| PollFd::new(device, PollFlags::IN)).collect();
+        let mut polled: Vec<_> = self
+            .devices
+            .iter()
+            .map(|device| PollFd::new(device, PollFlags::IN))
+            .collect();
         let mut buffer = vec![0; MAX_PACKET_BYTES];
         // All packets have the same delay, so the first one is due first.
         let mut packets = VecDeque::<Packet>::new();
@@ -88,7 +103,11 @@ impl Wire {
             Err(error) => return Err(error),
         };
         let to = self.traffic().route(from, bytes);
-        Ok(to.map(|to| Packet { due, to, bytes: bytes.to_vec() }))
+        Ok(to.map(|to| Packet {
+            due,
+            to,
+            bytes: bytes.to_vec(),
+        }))
     }
 }
 

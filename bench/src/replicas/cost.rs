@@ -1,4 +1,5 @@
-//! Cost of three replicas compared with one: processor time of an operation, and the speed of large transfers.
+//! Cost of three replicas compared with one: processor time of an operation, and the speed of large
+//! transfers.
 
 use anyhow::Context;
 
@@ -21,15 +22,28 @@ pub(super) fn processor_time(bench: &mut Bench, pair: &Pair, case: &Case) -> any
     for (name, servers) in pair.wanted(bench) {
         let mut conns = connect(servers, case.op, SIZE_BYTES, case.clients)?;
         let servers = servers.pids();
-        let all: Vec<u32> = servers.iter().copied().chain([std::process::id()]).collect();
+        let all: Vec<u32> = servers
+            .iter()
+            .copied()
+            .chain([std::process::id()])
+            .collect();
         let measure = move |window| {
             let sample = measure::trips(conns[0].as_mut(), &all, window)?;
-            let value = sample.server_us.context("the processes have used no time")?;
-            Ok(Sample { value, ..Sample::default() })
+            let value = sample
+                .server_us
+                .context("the processes have used no time")?;
+            Ok(Sample {
+                value,
+                ..Sample::default()
+            })
         };
         systems.push((name.to_owned(), Box::new(measure)));
     }
-    let title = format!("{} {}, 1 client, CPU time of client and servers", case.op.word(), size_word(SIZE_BYTES));
+    let title = format!(
+        "{} {}, 1 client, CPU time of client and servers",
+        case.op.word(),
+        size_word(SIZE_BYTES)
+    );
     let rows = bench.interleave_trips(case.id, systems)?;
     keep(bench, case, title, Unit::Microseconds, rows);
     Ok(())
@@ -42,13 +56,20 @@ pub(super) fn bulk(bench: &mut Bench, pair: &Pair, case: &Case) -> anyhow::Resul
     let majority: Vec<Box<dyn Conn>> = vec![Box::new(raw.connect(case.op, LARGE_BYTES)?)];
     let mut clients = vec![(MAJORITY, majority, raw.pids())];
     for (name, servers) in pair.wanted(bench) {
-        clients.push((name, connect(servers, case.op, LARGE_BYTES, case.clients)?, servers.pids()));
+        clients.push((
+            name,
+            connect(servers, case.op, LARGE_BYTES, case.clients)?,
+            servers.pids(),
+        ));
     }
     let mut systems: Vec<System<'_>> = Vec::new();
     for (name, mut conns, pids) in clients {
         let measure = move |window| {
             let sample = measure::rate(&mut conns, 1, &pids, window)?;
-            Ok(Sample { value: sample.value * 1e3 * LARGE_BYTES as f64 / 1e9, ..sample })
+            Ok(Sample {
+                value: sample.value * 1e3 * LARGE_BYTES as f64 / 1e9,
+                ..sample
+            })
         };
         systems.push((name.to_owned(), Box::new(measure)));
     }
@@ -60,7 +81,14 @@ pub(super) fn bulk(bench: &mut Bench, pair: &Pair, case: &Case) -> anyhow::Resul
 
 fn keep(bench: &mut Bench, case: &Case, title: String, unit: Unit, rows: Vec<Row>) {
     let (group, id, placement) = (Group::Replicas, case.id.to_owned(), Placement::Free);
-    let mut result = CaseResult { group, id, title, placement, unit, rows };
+    let mut result = CaseResult {
+        group,
+        id,
+        title,
+        placement,
+        unit,
+        rows,
+    };
     result.compare(|_| Some(SINGLE.to_owned()));
     bench.keep(result);
 }

@@ -1,9 +1,11 @@
-//! The minimum work of a client that uses a majority: it sends requests to three raw servers and waits for two replies.
+//! The minimum work of a client that uses a majority: it sends requests to three raw servers and
+//! waits for two replies.
 //!
-//! A get requests the bytes from one server, in turn, and a word from the two others, such as the number of their last
-//! write. It ends with the bytes and one word. A put has two rounds, as a register with several writers needs: it
-//! requests the word from all servers, and then sends them the bytes. Late replies are received during the next round.
-//! Nothing is numbered, stored or compared.
+//! A get requests the bytes from one server, in turn, and a word from the two others, such as the
+//! number of their last write. It ends with the bytes and one word. A put has two rounds, as a
+//! register with several writers needs: it requests the word from all servers, and then sends them
+//! the bytes. Late replies are received during the next round. Nothing is numbered, stored or
+//! compared.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -47,9 +49,25 @@ pub(super) fn run(bench: &mut Bench, pair: &Pair, case: &Case) -> anyhow::Result
         systems.push((REPLICATED.to_owned(), Box::new(measure)));
     }
     let rows = bench.interleave_trips(case.id, systems)?;
-    let title = format!("{} {} of a majority, 1 client, p50", case.op.word(), size_word(SIZE_BYTES));
-    let (group, id, placement, unit) = (Group::Replicas, case.id.to_owned(), Placement::Free, Unit::Microseconds);
-    let mut result = CaseResult { group, id, title, placement, unit, rows };
+    let title = format!(
+        "{} {} of a majority, 1 client, p50",
+        case.op.word(),
+        size_word(SIZE_BYTES)
+    );
+    let (group, id, placement, unit) = (
+        Group::Replicas,
+        case.id.to_owned(),
+        Placement::Free,
+        Unit::Microseconds,
+    );
+    let mut result = CaseResult {
+        group,
+        id,
+        title,
+        placement,
+        unit,
+        rows,
+    };
     result.compare(|_| Some(MAJORITY.to_owned()));
     bench.keep(result);
     Ok(())
@@ -63,10 +81,18 @@ pub(super) struct RawServers {
 
 impl RawServers {
     pub(super) fn start(bench: &Bench) -> anyhow::Result<RawServers> {
-        let mut servers = RawServers { addresses: Vec::new(), processes: Vec::new() };
+        let mut servers = RawServers {
+            addresses: Vec::new(),
+            processes: Vec::new(),
+        };
         for _ in 0..SERVERS {
             let address = bench.scratch.free_address()?;
-            servers.processes.push(Raw::server(&bench.scratch, &[Address::Tcp(address)], None, None)?);
+            servers.processes.push(Raw::server(
+                &bench.scratch,
+                &[Address::Tcp(address)],
+                None,
+                None,
+            )?);
             servers.addresses.push(address);
         }
         Ok(servers)
@@ -106,14 +132,26 @@ impl Majority {
             socket.set_write_timeout(Some(TIMEOUT))?;
             Ok(socket)
         };
-        let sockets = addresses.iter().map(connect).collect::<anyhow::Result<_>>()?;
+        let sockets = addresses
+            .iter()
+            .map(connect)
+            .collect::<anyhow::Result<_>>()?;
         let short = head(0, WORD_BYTES).to_vec();
         let long = match op {
             Op::Get => head(0, size_bytes).to_vec(),
             _ => [&head(size_bytes, WORD_BYTES)[..], &vec![0x5a; size_bytes]].concat(),
         };
         let (owed_bytes, buffer) = ([0; SERVERS], vec![0; size_bytes]);
-        Ok(Majority { op, sockets, owed_bytes, first: 0, size_bytes, long, short, buffer })
+        Ok(Majority {
+            op,
+            sockets,
+            owed_bytes,
+            first: 0,
+            size_bytes,
+            long,
+            short,
+            buffer,
+        })
     }
 
     /// Sends a request to all servers, to some with or for the bytes, and waits for a majority.
@@ -121,7 +159,11 @@ impl Majority {
         for at in 0..SERVERS {
             let request = if is_long(at) { &self.long } else { &self.short };
             (&self.sockets[at]).write_all(request)?;
-            self.owed_bytes[at] += if is_long(at) && self.op == Op::Get { self.size_bytes } else { WORD_BYTES };
+            self.owed_bytes[at] += if is_long(at) && self.op == Op::Get {
+                self.size_bytes
+            } else {
+                WORD_BYTES
+            };
         }
         while !self.has_majority() {
             self.receive()?;
@@ -138,8 +180,12 @@ impl Majority {
     fn receive(&mut self) -> anyhow::Result<()> {
         let timeout = Timespec::try_from(TIMEOUT)?;
         // A socket without expected data returns nothing, and polling it costs little.
-        let mut fds: [PollFd<'_>; SERVERS] = std::array::from_fn(|at| PollFd::new(&self.sockets[at], PollFlags::IN));
-        ensure!(poll(&mut fds, Some(&timeout))? > 0, "the raw servers do not answer");
+        let mut fds: [PollFd<'_>; SERVERS] =
+            std::array::from_fn(|at| PollFd::new(&self.sockets[at], PollFlags::IN));
+        ensure!(
+            poll(&mut fds, Some(&timeout))? > 0,
+            "the raw servers do not answer"
+        );
         let has_more = fds.map(|fd| !fd.revents().is_empty());
         for at in (0..SERVERS).filter(|at| has_more[*at]) {
             let room = self.owed_bytes[at].min(self.buffer.len());

@@ -1,5 +1,6 @@
-//! Reads and writes of a block, beside the linearizable gets and puts of an etcd with its data in memory. With one
-//! client, the result is the median round trip. With many, it is the rate of all of them.
+//! Reads and writes of a block, beside the linearizable gets and puts of an etcd with its data in
+//! memory. With one client, the result is the median round trip. With many, it is the rate of all
+//! of them.
 
 use crate::bench::{Bench, System};
 use crate::case::{Group, size_word};
@@ -37,10 +38,20 @@ pub(super) fn run(bench: &mut Bench, pair: &Pair, case: &Case) -> anyhow::Result
     let (op, size) = (case.op.word(), size_word(SIZE_BYTES));
     let (title, unit) = match case.clients {
         1 => (format!("{op} {size}, 1 client, p50"), Unit::Microseconds),
-        clients => (format!("{op} {size}, {clients} clients"), Unit::KiloOperations),
+        clients => (
+            format!("{op} {size}, {clients} clients"),
+            Unit::KiloOperations,
+        ),
     };
     let (group, id, placement) = (Group::Replicas, case.id.to_owned(), Placement::Free);
-    let mut result = CaseResult { group, id, title, placement, unit, rows };
+    let mut result = CaseResult {
+        group,
+        id,
+        title,
+        placement,
+        unit,
+        rows,
+    };
     result.compare(|_| Some(etcd::NAME.to_owned()));
     bench.keep(result);
     Ok(())

@@ -1,4 +1,5 @@
-//! Incremental snapshots beside a full one in the same round. The changes are in ranges of a MiB, or in single blocks.
+//! Incremental snapshots beside a full one in the same round. The changes are in ranges of a MiB,
+//! or in single blocks.
 
 use std::time::Instant;
 
@@ -25,19 +26,55 @@ const FULL: &str = "full";
 /// Changes before each snapshot; none before a full one.
 const STEPS: [(&str, Option<Change>); 7] = [
     (FULL, None),
-    ("nothing", Some(Change { percent: 0, run_blocks: RUN_BLOCKS })),
-    ("1 %", Some(Change { percent: 1, run_blocks: RUN_BLOCKS })),
-    ("10 %", Some(Change { percent: 10, run_blocks: RUN_BLOCKS })),
-    ("100 %", Some(Change { percent: 100, run_blocks: RUN_BLOCKS })),
-    ("1 %, single blocks", Some(Change { percent: 1, run_blocks: 1 })),
-    ("10 %, single blocks", Some(Change { percent: 10, run_blocks: 1 })),
+    (
+        "nothing",
+        Some(Change {
+            percent: 0,
+            run_blocks: RUN_BLOCKS,
+        }),
+    ),
+    (
+        "1 %",
+        Some(Change {
+            percent: 1,
+            run_blocks: RUN_BLOCKS,
+        }),
+    ),
+    (
+        "10 %",
+        Some(Change {
+            percent: 10,
+            run_blocks: RUN_BLOCKS,
+        }),
+    ),
+    (
+        "100 %",
+        Some(Change {
+            percent: 100,
+            run_blocks: RUN_BLOCKS,
+        }),
+    ),
+    (
+        "1 %, single blocks",
+        Some(Change {
+            percent: 1,
+            run_blocks: 1,
+        }),
+    ),
+    (
+        "10 %, single blocks",
+        Some(Change {
+            percent: 10,
+            run_blocks: 1,
+        }),
+    ),
 ];
 
 /// Number of adjacent blocks of a change: a MiB.
 const RUN_BLOCKS: usize = PART_BYTES / BLOCK_BYTES;
 
-/// A percentage of all blocks in adjacent groups, distributed over the whole memory. Single blocks are the most
-/// expensive case, because the snapshot stores the address of each.
+/// A percentage of all blocks in adjacent groups, distributed over the whole memory. Single blocks
+/// are the most expensive case, because the snapshot stores the address of each.
 #[derive(Clone, Copy, Debug)]
 struct Change {
     percent: usize,
@@ -47,7 +84,8 @@ struct Change {
 /// Measures all steps in turn.
 pub(super) fn run(bench: &mut Bench, stage: &Stage) -> anyhow::Result<()> {
     let cluster = stage.client()?;
-    let [mut times_ms, mut sizes_mib, mut cpu_ms, mut extra_mib] = [const { [const { Vec::new() }; STEPS.len()] }; 4];
+    let [mut times_ms, mut sizes_mib, mut cpu_ms, mut extra_mib] =
+        [const { [const { Vec::new() }; STEPS.len()] }; 4];
     bench.repeat("incremental/", TIMEOUT, |bench| {
         let mut files = Vec::new();
         for (index, (_, change)) in STEPS.into_iter().enumerate() {
@@ -68,9 +106,18 @@ pub(super) fn run(bench: &mut Bench, stage: &Stage) -> anyhow::Result<()> {
         (TIME_ID, "time", Unit::Milliseconds, &times_ms),
         (BYTES_ID, "size of the file", Unit::Mebibytes, &sizes_mib),
         (CPU_ID, "processor time", Unit::Milliseconds, &cpu_ms),
-        (MEMORY_ID, "extra memory of the segments", Unit::Mebibytes, &extra_mib),
+        (
+            MEMORY_ID,
+            "extra memory of the segments",
+            Unit::Mebibytes,
+            &extra_mib,
+        ),
     ] {
-        let systems: Vec<_> = STEPS.iter().zip(values).map(|((name, _), values)| (*name, values.as_slice())).collect();
+        let systems: Vec<_> = STEPS
+            .iter()
+            .zip(values)
+            .map(|((name, _), values)| (*name, values.as_slice()))
+            .collect();
         let mut found = result(Group::Incremental, id, title.to_owned(), unit, &systems);
         found.compare(|_| Some(FULL.to_owned()));
         bench.keep(found);
@@ -93,7 +140,11 @@ impl Change {
     /// Writes other random data.
     fn make(self, bench: &Bench, stage: &Stage, cluster: &Cluster) -> anyhow::Result<()> {
         let mut part = vec![0; PART_BYTES];
-        for (index, some) in self.addresses(stage.noise.bytes).chunks(RUN_BLOCKS).enumerate() {
+        for (index, some) in self
+            .addresses(stage.noise.bytes)
+            .chunks(RUN_BLOCKS)
+            .enumerate()
+        {
             bench.check_asked()?;
             // The offset is different, so that no block gets the same data again.
             let at = (index * PART_BYTES) as u64 % (stage.noise.bytes - PART_BYTES as u64 - 1) + 1;
@@ -120,10 +171,21 @@ mod tests {
         for (name, change) in STEPS {
             let Some(change) = change else { continue };
             let mut found = change.addresses(bytes as u64);
-            assert_eq!(found.len() * BLOCK_BYTES * 100, change.percent * bytes, "{name}");
+            assert_eq!(
+                found.len() * BLOCK_BYTES * 100,
+                change.percent * bytes,
+                "{name}"
+            );
             found.dedup();
-            assert!(found.is_sorted() && found.last().is_none_or(|last| *last < bytes as u64), "{name}");
-            assert_eq!(found.len() * BLOCK_BYTES * 100, change.percent * bytes, "{name}: each once");
+            assert!(
+                found.is_sorted() && found.last().is_none_or(|last| *last < bytes as u64),
+                "{name}"
+            );
+            assert_eq!(
+                found.len() * BLOCK_BYTES * 100,
+                change.percent * bytes,
+                "{name}: each once"
+            );
         }
     }
 }

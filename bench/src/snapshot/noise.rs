@@ -24,14 +24,20 @@ pub(super) struct Noise {
 impl Noise {
     /// Generates the data.
     pub(super) fn make(bench: &Bench, bytes: u64) -> anyhow::Result<Noise> {
-        let mut noise = Noise { file: unnamed(bench, "noise")?, bytes };
+        let mut noise = Noise {
+            file: unnamed(bench, "noise")?,
+            bytes,
+        };
         let mut random = fastrand::Rng::with_seed(SEED);
         let mut part = vec![0; PART_BYTES];
         for at in (0..bytes).step_by(PART_BYTES) {
             bench.check_asked()?;
             let part = &mut part[..(bytes - at).min(PART_BYTES as u64) as usize];
             random.fill(part);
-            noise.file.write_all(part).context("cannot write noise to /dev/shm")?;
+            noise
+                .file
+                .write_all(part)
+                .context("cannot write noise to /dev/shm")?;
         }
         Ok(noise)
     }
@@ -43,7 +49,9 @@ impl Noise {
 
     /// Reads the part at `at`.
     pub(super) fn read(&self, at: u64, part: &mut [u8]) -> anyhow::Result<()> {
-        self.file.read_exact_at(part, at).context("cannot read noise from /dev/shm")
+        self.file
+            .read_exact_at(part, at)
+            .context("cannot read noise from /dev/shm")
     }
 
     /// Calls a function for each part.
@@ -66,7 +74,11 @@ impl Noise {
 /// Creates an unlinked file in shared memory.
 pub(super) fn unnamed(bench: &Bench, what: &str) -> anyhow::Result<File> {
     let path = format!("/dev/shm/{}", bench.scratch.unique(what));
-    let opened = File::options().read(true).write(true).create_new(true).open(&path);
+    let opened = File::options()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .open(&path);
     let file = opened.with_context(|| format!("cannot make {path}"))?;
     fs::remove_file(&path).with_context(|| format!("cannot remove {path}"))?;
     Ok(file)

@@ -1,7 +1,7 @@
 //! Redis and Valkey: BGSAVE of the same data in values of a MiB, and a start from that file.
 //!
-//! Compression is off, which is best for random data, and large values are best for both. The time of a start is
-//! measured from the new process to its first reply.
+//! Compression is off, which is best for random data, and large values are best for both. The time
+//! of a start is measured from the new process to its first reply.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::SocketAddr;
@@ -36,10 +36,24 @@ pub(super) struct Redis {
 
 impl Redis {
     /// Starts a server and writes the data. `name` is its name in tables.
-    pub(super) fn start(bench: &Bench, stage: &Stage, name: &'static str, program: &Path) -> anyhow::Result<Redis> {
-        let file = stage.folder.path().join(format!("{}.rdb", name.to_lowercase()));
+    pub(super) fn start(
+        bench: &Bench,
+        stage: &Stage,
+        name: &'static str,
+        program: &Path,
+    ) -> anyhow::Result<Redis> {
+        let file = stage
+            .folder
+            .path()
+            .join(format!("{}.rdb", name.to_lowercase()));
         let (program, address) = (program.to_owned(), bench.scratch.free_address()?);
-        let mut redis = Redis { name, program, address, file, process: None };
+        let mut redis = Redis {
+            name,
+            program,
+            address,
+            file,
+            process: None,
+        };
         let mut link = redis.start_process(bench)?;
         stage.noise.each_part(bench, |at, part| {
             let reply = link.call(&[b"SET", format!("part:{at}").as_bytes(), part])?;
@@ -51,7 +65,10 @@ impl Redis {
 
     /// Starts the process, which loads its file if there is one, and waits for a reply.
     fn start_process(&mut self, bench: &Bench) -> anyhow::Result<Link> {
-        let text = |path: Option<&Path>| path.map(|path| path.to_string_lossy().into_owned()).unwrap_or_default();
+        let text = |path: Option<&Path>| {
+            path.map(|path| path.to_string_lossy().into_owned())
+                .unwrap_or_default()
+        };
         let args = [
             ("--bind", self.address.ip().to_string()),
             ("--port", self.address.port().to_string()),
@@ -63,11 +80,21 @@ impl Redis {
             ("--dir", text(self.file.parent())),
             ("--dbfilename", text(self.file.file_name().map(Path::new))),
         ];
-        let args: Vec<String> = args.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
-        let process = self.process.insert(Process::start(&bench.scratch, self.name, &self.program, &args)?);
+        let args: Vec<String> = args
+            .into_iter()
+            .flat_map(|(flag, value)| [flag.to_owned(), value])
+            .collect();
+        let process = self.process.insert(Process::start(
+            &bench.scratch,
+            self.name,
+            &self.program,
+            &args,
+        )?);
         let address = Address::Tcp(self.address);
         process.await_connection(&address)?;
-        let mut link = Link { stream: BufReader::new(Socket::connect(&address, None)?) };
+        let mut link = Link {
+            stream: BufReader::new(Socket::connect(&address, None)?),
+        };
         let deadline = Instant::now() + LOAD_TIMEOUT;
         loop {
             match link.call(&[b"PING"])?.as_str() {
@@ -81,7 +108,9 @@ impl Redis {
     }
 
     fn link(&self) -> anyhow::Result<Link> {
-        Ok(Link { stream: BufReader::new(Socket::connect(&Address::Tcp(self.address), None)?) })
+        Ok(Link {
+            stream: BufReader::new(Socket::connect(&Address::Tcp(self.address), None)?),
+        })
     }
 }
 
@@ -94,12 +123,20 @@ impl Saver for Redis {
         let mut link = self.link()?;
         let start = Instant::now();
         let reply = link.call(&[b"BGSAVE"])?;
-        ensure!(reply.starts_with("+Background saving"), "{} answered BGSAVE with {reply:?}", self.name);
+        ensure!(
+            reply.starts_with("+Background saving"),
+            "{} answered BGSAVE with {reply:?}",
+            self.name
+        );
         loop {
             let info = link.call(&[b"INFO", b"persistence"])?;
             if info.contains("rdb_bgsave_in_progress:0") {
                 let elapsed = start.elapsed();
-                ensure!(info.contains("rdb_last_bgsave_status:ok"), "BGSAVE of {} failed: {info}", self.name);
+                ensure!(
+                    info.contains("rdb_last_bgsave_status:ok"),
+                    "BGSAVE of {} failed: {info}",
+                    self.name
+                );
                 return Ok(elapsed);
             }
             bench.check_asked()?;
@@ -112,9 +149,17 @@ impl Saver for Redis {
         let start = Instant::now();
         let mut link = self.start_process(bench)?;
         let elapsed = start.elapsed();
-        let (found, wanted) = (link.call(&[b"DBSIZE"])?, format!(":{}", stage.noise.parts()));
-        ensure!(found == wanted, "{} has {found} values after its start, and not {wanted}", self.name);
-        std::fs::remove_file(&self.file).with_context(|| format!("cannot remove {}", self.file.display()))?;
+        let (found, wanted) = (
+            link.call(&[b"DBSIZE"])?,
+            format!(":{}", stage.noise.parts()),
+        );
+        ensure!(
+            found == wanted,
+            "{} has {found} values after its start, and not {wanted}",
+            self.name
+        );
+        std::fs::remove_file(&self.file)
+            .with_context(|| format!("cannot remove {}", self.file.display()))?;
         Ok(elapsed)
     }
 }
@@ -132,8 +177,12 @@ impl Link {
         let mut line = String::new();
         self.stream.read_line(&mut line)?;
         let line = line.trim_end();
-        let Some(count) = line.strip_prefix('$') else { return Ok(line.to_owned()) };
-        let count: u64 = count.parse().with_context(|| format!("unexpected answer {line:?}"))?;
+        let Some(count) = line.strip_prefix('$') else {
+            return Ok(line.to_owned());
+        };
+        let count: u64 = count
+            .parse()
+            .with_context(|| format!("unexpected answer {line:?}"))?;
         let mut body = Vec::new();
         (&mut self.stream).take(count + 2).read_to_end(&mut body)?;
         Ok(String::from_utf8_lossy(&body).trim_end().to_owned())

@@ -1,4 +1,5 @@
-//! Systems that save and restore the data: mcomp, and a plain copy, which shows the limit of disk and memory.
+//! Systems that save and restore the data: mcomp, and a plain copy, which shows the limit of disk
+//! and memory.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -27,7 +28,8 @@ pub(super) trait Saver {
     fn restore(&mut self, bench: &Bench, stage: &Stage) -> anyhow::Result<Duration>;
 }
 
-/// Copies shared memory to a new file, and back to new shared memory, a MiB at a time, as `dd` does.
+/// Copies shared memory to a new file, and back to new shared memory, a MiB at a time, as `dd`
+/// does.
 #[derive(Debug)]
 pub(super) struct PlainCopy {
     path: PathBuf,
@@ -36,7 +38,9 @@ pub(super) struct PlainCopy {
 impl PlainCopy {
     /// Makes a copy without a file.
     pub(super) fn new(bench: &Bench, stage: &Stage) -> PlainCopy {
-        PlainCopy { path: stage.folder.path().join(bench.scratch.unique("copy")) }
+        PlainCopy {
+            path: stage.folder.path().join(bench.scratch.unique("copy")),
+        }
     }
 }
 
@@ -49,26 +53,34 @@ impl Saver for PlainCopy {
         let context = || format!("cannot write {}", self.path.display());
         let start = Instant::now();
         let mut file = File::create_new(&self.path).with_context(context)?;
-        stage.noise.each_part(bench, |_, part| file.write_all(part).with_context(context))?;
+        stage
+            .noise
+            .each_part(bench, |_, part| file.write_all(part).with_context(context))?;
         file.sync_all().with_context(context)?;
         Ok(start.elapsed())
     }
 
     fn restore(&mut self, bench: &Bench, _: &Stage) -> anyhow::Result<Duration> {
         let start = Instant::now();
-        let mut file = File::open(&self.path).with_context(|| format!("cannot open {}", self.path.display()))?;
+        let mut file = File::open(&self.path)
+            .with_context(|| format!("cannot open {}", self.path.display()))?;
         let mut memory = unnamed(bench, "copy")?;
         let mut part = vec![0; PART_BYTES];
         loop {
             bench.check_asked()?;
-            let received = file.read(&mut part).with_context(|| format!("cannot read {}", self.path.display()))?;
+            let received = file
+                .read(&mut part)
+                .with_context(|| format!("cannot read {}", self.path.display()))?;
             if received == 0 {
                 break;
             }
-            memory.write_all(&part[..received]).context("cannot write to /dev/shm")?;
+            memory
+                .write_all(&part[..received])
+                .context("cannot write to /dev/shm")?;
         }
         let elapsed = start.elapsed();
-        fs::remove_file(&self.path).with_context(|| format!("cannot remove {}", self.path.display()))?;
+        fs::remove_file(&self.path)
+            .with_context(|| format!("cannot remove {}", self.path.display()))?;
         Ok(elapsed)
     }
 }
@@ -91,7 +103,10 @@ impl Saver for Mcomp {
     }
 
     fn restore(&mut self, bench: &Bench, stage: &Stage) -> anyhow::Result<Duration> {
-        let saved = self.saved.take().context("there is no snapshot to restore")?;
+        let saved = self
+            .saved
+            .take()
+            .context("there is no snapshot to restore")?;
         let start = Instant::now();
         stage.servers.command(bench, &["restore", &saved.path])?;
         let elapsed = start.elapsed();
@@ -102,7 +117,11 @@ impl Saver for Mcomp {
         stage.noise.each_part(bench, |at, part| {
             let found = &mut found[..part.len()];
             cluster.read_at(at, found)?;
-            ensure!(found == part, "the restore brought other bytes back between {at} and {}", at + part.len() as u64);
+            ensure!(
+                found == part,
+                "the restore brought other bytes back between {at} and {}",
+                at + part.len() as u64
+            );
             Ok(())
         })?;
         Ok(elapsed)

@@ -44,13 +44,20 @@ pub(super) fn run(bench: &mut Bench, stage: &Stage) -> anyhow::Result<()> {
     })?;
     let size = size_word(bench.settings.saved_bytes as usize);
     let mut add = |id: &str, title: String, took_ms: fn(&Measured) -> &[f64]| {
-        let systems: Vec<_> = all.iter().map(|measured| (measured.saver.name(), took_ms(measured))).collect();
+        let systems: Vec<_> = all
+            .iter()
+            .map(|measured| (measured.saver.name(), took_ms(measured)))
+            .collect();
         let mut found = result(Group::Snapshot, id, title, Unit::Milliseconds, &systems);
         found.compare(|_| Some(COPY.to_owned()));
         bench.keep(found);
     };
-    add(SAVE_ID, format!("save {size}"), |measured| &measured.save_ms);
-    add(RESTORE_ID, format!("restore {size}"), |measured| &measured.restore_ms);
+    add(SAVE_ID, format!("save {size}"), |measured| {
+        &measured.save_ms
+    });
+    add(RESTORE_ID, format!("restore {size}"), |measured| {
+        &measured.restore_ms
+    });
     Ok(())
 }
 
@@ -60,7 +67,9 @@ fn savers(bench: &mut Bench, stage: &Stage) -> anyhow::Result<Vec<Measured>> {
         savers.push(Box::new(Mcomp::default()));
     }
     for (name, program) in [("Redis", "redis-server"), ("Valkey", "valkey-server")] {
-        let Some(program) = on_path(program).filter(|_| bench.wants_system(name)) else { continue };
+        let Some(program) = on_path(program).filter(|_| bench.wants_system(name)) else {
+            continue;
+        };
         match Redis::start(bench, stage, name, &program) {
             Ok(redis) => savers.push(Box::new(redis)),
             Err(error) => {
@@ -74,7 +83,11 @@ fn savers(bench: &mut Bench, stage: &Stage) -> anyhow::Result<Vec<Measured>> {
 
 impl Measured {
     fn nothing_yet(saver: Box<dyn Saver>) -> Measured {
-        Measured { saver, save_ms: Vec::new(), restore_ms: Vec::new() }
+        Measured {
+            saver,
+            save_ms: Vec::new(),
+            restore_ms: Vec::new(),
+        }
     }
 
     fn round(&mut self, bench: &Bench, stage: &Stage) -> anyhow::Result<()> {

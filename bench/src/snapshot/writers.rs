@@ -1,7 +1,8 @@
-//! Effect of a full snapshot on a writer: its latencies with and without one, and the duration of the hold.
+//! Effect of a full snapshot on a writer: its latencies with and without one, and the duration of
+//! the hold.
 //!
-//! The writer writes 64 bytes at random addresses. During a snapshot, the first write to a block copies its old
-//! contents, so this is the most expensive access pattern.
+//! The writer writes 64 bytes at random addresses. During a snapshot, the first write to a block
+//! copies its old contents, so this is the most expensive access pattern.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -39,7 +40,11 @@ const WINDOWS: u32 = 8;
 pub(super) fn run(bench: &mut Bench, stage: &Stage) -> anyhow::Result<()> {
     let cluster = stage.client()?;
     let places = Places::new(SIZE_BYTES, stage.noise.bytes as usize);
-    let mut writer = Writer { cluster: &cluster, places, bytes: [0x5a; SIZE_BYTES] };
+    let mut writer = Writer {
+        cluster: &cluster,
+        places,
+        bytes: [0x5a; SIZE_BYTES],
+    };
     let (mut medians, mut tails) = ([const { Vec::new() }; 2], [const { Vec::new() }; 2]);
     let (mut trips, mut holds) = (Vec::new(), Vec::new());
     bench.repeat("writers/", TIMEOUT, |bench| {
@@ -57,25 +62,47 @@ pub(super) fn run(bench: &mut Bench, stage: &Stage) -> anyhow::Result<()> {
     })?;
     let mut add = |id, title: &str, names: [&'static str; 2], values: [&[f64]; 2]| {
         let systems = [(names[0], values[0]), (names[1], values[1])];
-        let mut found = result(Group::Writers, id, title.to_owned(), Unit::Microseconds, &systems);
+        let mut found = result(
+            Group::Writers,
+            id,
+            title.to_owned(),
+            Unit::Microseconds,
+            &systems,
+        );
         found.compare(|_| Some(names[0].to_owned()));
         bench.keep(found);
     };
-    add(MEDIAN_ID, "set 64 B at random, p50", [WITHOUT, DURING], [&medians[0], &medians[1]]);
-    add(TAIL_ID, "set 64 B at random, p99", [WITHOUT, DURING], [&tails[0], &tails[1]]);
+    add(
+        MEDIAN_ID,
+        "set 64 B at random, p50",
+        [WITHOUT, DURING],
+        [&medians[0], &medians[1]],
+    );
+    add(
+        TAIL_ID,
+        "set 64 B at random, p99",
+        [WITHOUT, DURING],
+        [&tails[0], &tails[1]],
+    );
     add(HOLD_ID, "replies withheld", [TRIP, HOLD], [&trips, &holds]);
     Ok(())
 }
 
 /// Writes from before the start of a snapshot until its end.
-fn beside_snapshot(bench: &Bench, stage: &Stage, writer: &mut Writer<'_>) -> anyhow::Result<(Trips, Saved)> {
+fn beside_snapshot(
+    bench: &Bench,
+    stage: &Stage,
+    writer: &mut Writer<'_>,
+) -> anyhow::Result<(Trips, Saved)> {
     let is_saved = AtomicBool::new(false);
     thread::scope(|scope| {
         let writing = scope.spawn(|| Trips::run(writer, |_| !is_saved.load(Ordering::Relaxed)));
         // This must run in this thread, because a process ends with the thread that has started it.
         let saved = stage.save(bench, false);
         is_saved.store(true, Ordering::Relaxed);
-        let trips = writing.join().map_err(|_| anyhow!("a measuring thread panicked"))??;
+        let trips = writing
+            .join()
+            .map_err(|_| anyhow!("a measuring thread panicked"))??;
         Ok((trips, saved?))
     })
 }
@@ -90,7 +117,9 @@ struct Writer<'a> {
 
 impl Conn for Writer<'_> {
     fn run(&mut self) -> anyhow::Result<()> {
-        Ok(self.cluster.write_at(self.places.next() as u64, &self.bytes)?)
+        Ok(self
+            .cluster
+            .write_at(self.places.next() as u64, &self.bytes)?)
     }
 }
 

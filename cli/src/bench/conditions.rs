@@ -1,7 +1,8 @@
-//! Conditions that influence the results: the path to each server, the cores of this process, and the cost of the clock.
+//! Conditions that influence the results: the path to each server, the cores of this process, and
+//! the cost of the clock.
 //!
-//! The path is found with a request for the checksum of one byte. It also makes a server on this machine offer its segment,
-//! and does not count as a measured request.
+//! The path is found with a request for the checksum of one byte. It also makes a server on this
+//! machine offer its segment, and does not count as a measured request.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -50,17 +51,33 @@ impl Way {
     }
 }
 
-/// Paths to the servers of the range. Fails if none of them replies. If only some do not reply, their errors are part of the
-/// results.
-pub(super) fn paths(config: &Config, options: &Options, plan: &BenchPlan) -> Result<Vec<Path>, Error> {
+/// Paths to the servers of the range. Fails if none of them replies. If only some do not reply,
+/// their errors are part of the results.
+pub(super) fn paths(
+    config: &Config,
+    options: &Options,
+    plan: &BenchPlan,
+) -> Result<Vec<Path>, Error> {
     let cluster = &Cluster::with_options(options.clone())?;
     let replies: Vec<(Path, Result<(), Error>)> = thread::scope(|scope| {
         let find = |server| scope.spawn(move || path_to(config, options, cluster, plan, server));
         let threads: Vec<_> = plan.servers(cluster.space()).map(find).collect();
-        threads.into_iter().map(|thread| thread.join().expect("the request does not panic")).collect()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("the request does not panic"))
+            .collect()
     });
     let any_replied = replies.iter().any(|(_, reply)| reply.is_ok());
-    replies.into_iter().map(|(path, reply)| if any_replied { Ok(path) } else { reply.map(|()| path) }).collect()
+    replies
+        .into_iter()
+        .map(|(path, reply)| {
+            if any_replied {
+                Ok(path)
+            } else {
+                reply.map(|()| path)
+            }
+        })
+        .collect()
 }
 
 fn path_to(
@@ -74,31 +91,50 @@ fn path_to(
     let reply = cluster.checksum(first, 1).map(drop);
     let socket = match reply {
         Err(_) => Way::None,
-        // The client falls back to TCP if a server has no Unix socket; that cannot be detected here.
+        // The client falls back to TCP if a server has no Unix socket; that cannot be detected
+        // here.
         Ok(()) if options.unix && is_on_this_machine(config, server) => Way::Unix,
         Ok(()) => Way::Tcp,
     };
     let has_segment = reply.is_ok() && cluster.is_local(server).unwrap_or(false);
-    (Path { server, reads: if has_segment { Way::Segment } else { socket }, writes: socket, batches: socket }, reply)
+    (
+        Path {
+            server,
+            reads: if has_segment { Way::Segment } else { socket },
+            writes: socket,
+            batches: socket,
+        },
+        reply,
+    )
 }
 
 /// Fails if the segment of a server cannot be read directly.
-pub(super) fn check_local(config: &Config, options: &Options, paths: &[Path]) -> anyhow::Result<()> {
+pub(super) fn check_local(
+    config: &Config,
+    options: &Options,
+    paths: &[Path],
+) -> anyhow::Result<()> {
     if !options.segment {
-        let text = "--local reads segments, which --remote or client.segment of the configuration turns off";
+        let text = "--local reads segments, which --remote or client.segment of the configuration \
+                    turns off";
         return Err(CliError::usage(text).into());
     }
-    let Some(Path { server, .. }) = paths.iter().find(|path| path.reads != Way::Segment) else { return Ok(()) };
+    let Some(Path { server, .. }) = paths.iter().find(|path| path.reads != Way::Segment) else {
+        return Ok(());
+    };
     let address = &config.server(*server)?.address;
     let text = format!(
-        "the segment of server {server} at {address} cannot be read: the server does not run, or belongs to another \
-         machine or user; choose the range of another server with --at and --len, or remove --local"
+        "the segment of server {server} at {address} cannot be read: the server does not run, or \
+         belongs to another machine or user; choose the range of another server with --at and \
+         --len, or remove --local"
     );
     Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
 }
 
 fn is_on_this_machine(config: &Config, server: u32) -> bool {
-    let addresses = config.server(server).and_then(|server| server.address.resolve());
+    let addresses = config
+        .server(server)
+        .and_then(|server| server.address.resolve());
     addresses.is_ok_and(|addresses| addresses.into_iter().any(is_local))
 }
 
@@ -109,14 +145,23 @@ pub(super) fn paths_text(paths: &[Path], plan: &BenchPlan) -> String {
     for shape in &plan.shapes {
         has_batches |= shape.depth > 1;
         if shape.depth == 1 && kinds.is_empty() {
-            kinds.extend((plan.reads_percent > 0).then(|| ("reads", ways_text(paths, |path| path.reads))));
-            kinds.extend((plan.reads_percent < 100).then(|| ("writes", ways_text(paths, |path| path.writes))));
+            kinds.extend(
+                (plan.reads_percent > 0).then(|| ("reads", ways_text(paths, |path| path.reads))),
+            );
+            kinds.extend(
+                (plan.reads_percent < 100)
+                    .then(|| ("writes", ways_text(paths, |path| path.writes))),
+            );
         }
     }
     kinds.extend(has_batches.then(|| ("batches", ways_text(paths, |path| path.batches))));
     match kinds.iter().all(|(_, ways)| *ways == kinds[0].1) {
         true => kinds.swap_remove(0).1,
-        false => kinds.iter().map(|(kind, ways)| format!("{kind} {ways}")).collect::<Vec<_>>().join(", "),
+        false => kinds
+            .iter()
+            .map(|(kind, ways)| format!("{kind} {ways}"))
+            .collect::<Vec<_>>()
+            .join(", "),
     }
 }
 
@@ -129,7 +174,11 @@ fn ways_text(paths: &[Path], way: impl Fn(&Path) -> Way) -> String {
         return only.word().to_owned();
     }
     let part = |one: &Way| {
-        let servers: Vec<u32> = paths.iter().filter(|path| way(path) == *one).map(|path| path.server).collect();
+        let servers: Vec<u32> = paths
+            .iter()
+            .filter(|path| way(path) == *one)
+            .map(|path| path.server)
+            .collect();
         let plural = if servers.len() == 1 { "" } else { "s" };
         format!("{} to server{plural} {}", one.word(), ranges(&servers))
     };
@@ -150,7 +199,11 @@ pub(super) fn clock() -> Duration {
 /// Cores on which this process may run; empty if the system does not tell.
 pub(super) fn cores() -> Vec<u32> {
     let set = sched_getaffinity(None).unwrap_or_default();
-    (0..CpuSet::MAX_CPU).zip(0..).filter(|(core, _)| set.is_set(*core)).map(|(_, core)| core).collect()
+    (0..CpuSet::MAX_CPU)
+        .zip(0..)
+        .filter(|(core, _)| set.is_set(*core))
+        .map(|(_, core)| core)
+        .collect()
 }
 
 /// Sorted numbers as ranges: "0-3, 6".
@@ -171,7 +224,12 @@ mod tests {
 
     #[test]
     fn consecutive_numbers_are_one_range() {
-        for (numbers, text) in [(&[][..], ""), (&[3], "3"), (&[0, 1, 2, 3, 6], "0-3, 6"), (&[0, 2, 3], "0, 2-3")] {
+        for (numbers, text) in [
+            (&[][..], ""),
+            (&[3], "3"),
+            (&[0, 1, 2, 3, 6], "0-3, 6"),
+            (&[0, 2, 3], "0, 2-3"),
+        ] {
             assert_eq!(ranges(numbers), text);
         }
     }
@@ -184,9 +242,18 @@ mod tests {
 
     #[test]
     fn different_paths_name_their_servers() {
-        let path = |server, reads| Path { server, reads, writes: Way::Tcp, batches: Way::Tcp };
+        let path = |server, reads| Path {
+            server,
+            reads,
+            writes: Way::Tcp,
+            batches: Way::Tcp,
+        };
         let mut paths = vec![path(0, Way::Segment), path(1, Way::Segment)];
-        let shape = |depth| RunShape { size_bytes: 8, depth, connections: 1 };
+        let shape = |depth| RunShape {
+            size_bytes: 8,
+            depth,
+            connections: 1,
+        };
         let plan = |depths: &[u32], reads_percent| BenchPlan {
             shapes: depths.iter().map(|depth| shape(*depth)).collect(),
             amount: Amount::Count(1),
@@ -200,8 +267,14 @@ mod tests {
         assert_eq!(paths_text(&paths, &plan(&[1], 100)), "segment");
         assert_eq!(paths_text(&paths, &plan(&[1, 1], 0)), "tcp");
         assert_eq!(paths_text(&paths, &plan(&[8], 50)), "tcp");
-        assert_eq!(paths_text(&paths, &plan(&[1, 8], 50)), "reads segment, writes tcp, batches tcp");
+        assert_eq!(
+            paths_text(&paths, &plan(&[1, 8], 50)),
+            "reads segment, writes tcp, batches tcp"
+        );
         paths.push(path(2, Way::Tcp));
-        assert_eq!(paths_text(&paths, &plan(&[1], 100)), "segment to servers 0-1 and tcp to server 2");
+        assert_eq!(
+            paths_text(&paths, &plan(&[1], 100)),
+            "segment to servers 0-1 and tcp to server 2"
+        );
     }
 }

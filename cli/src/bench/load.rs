@@ -32,16 +32,31 @@ pub(super) fn run(
     stop: &AtomicBool,
     mut progress: impl FnMut(f64),
 ) -> anyhow::Result<MeasuredRun> {
-    let done: Vec<RequestCounter> = (0..shape.connections).map(|_| RequestCounter::default()).collect();
+    let done: Vec<RequestCounter> = (0..shape.connections)
+        .map(|_| RequestCounter::default())
+        .collect();
     let started = Instant::now();
     let mut workers = Vec::new();
     for (index, done) in (0..).zip(&done) {
-        let cluster = Cluster::with_options(Options { max_connections: 1, ..options.clone() })?;
+        let cluster = Cluster::with_options(Options {
+            max_connections: 1,
+            ..options.clone()
+        })?;
         let task = task(plan, shape, index, started)?;
-        workers.push(Worker::new(task, Progress { stop, done }, cluster, random.fork()));
+        workers.push(Worker::new(
+            task,
+            Progress { stop, done },
+            cluster,
+            random.fork(),
+        ));
     }
-    let measurements = run_threads(workers, stop, || progress(fraction_done(plan, started, &done)))?;
-    Ok(MeasuredRun { shape, measurements })
+    let measurements = run_threads(workers, stop, || {
+        progress(fraction_done(plan, started, &done))
+    })?;
+    Ok(MeasuredRun {
+        shape,
+        measurements,
+    })
 }
 
 /// The work of thread number `index`. A number of requests is divided among the threads.
@@ -63,17 +78,25 @@ fn task(plan: &BenchPlan, shape: RunShape, index: u64, started: Instant) -> Resu
     })
 }
 
-fn run_threads(workers: Vec<Worker<'_>>, stop: &AtomicBool, tick: impl FnMut()) -> Result<Measurements, CliError> {
+fn run_threads(
+    workers: Vec<Worker<'_>>,
+    stop: &AtomicBool,
+    tick: impl FnMut(),
+) -> Result<Measurements, CliError> {
     let (sender, results) = channel();
     thread::scope(|scope| {
         for worker in workers {
             let sender = sender.clone();
             // Sending fails only if another thread could not start, which is reported below.
             let body = move || drop(sender.send(worker.run()));
-            let spawned = thread::Builder::new().name("bench".into()).spawn_scoped(scope, body);
+            let spawned = thread::Builder::new()
+                .name("bench".into())
+                .spawn_scoped(scope, body);
             if let Err(error) = spawned {
                 stop.store(true, Ordering::Relaxed);
-                let text = format!("this machine allows no more threads: {error}; choose fewer --connections");
+                let text = format!(
+                    "this machine allows no more threads: {error}; choose fewer --connections"
+                );
                 return Err(CliError::new(Exit::TRY_AGAIN, "busy", text));
             }
         }
@@ -96,7 +119,10 @@ fn collect(results: &Receiver<Measurements>, mut tick: impl FnMut()) -> Measurem
 
 fn fraction_done(plan: &BenchPlan, started: Instant, done: &[RequestCounter]) -> f64 {
     let (now, total) = match plan.amount {
-        Amount::Time(time) => (started.elapsed().as_secs_f64(), (plan.warm_up + time).as_secs_f64()),
+        Amount::Time(time) => (
+            started.elapsed().as_secs_f64(),
+            (plan.warm_up + time).as_secs_f64(),
+        ),
         Amount::Count(count) => {
             let done: u64 = done.iter().map(|done| done.0.load(Ordering::Relaxed)).sum();
             (done as f64, count as f64)

@@ -1,5 +1,5 @@
-//! Latencies, counts and errors of requests. Each thread has its own, so that threads share no memory while they measure.
-//! They are merged after the run.
+//! Latencies, counts and errors of requests. Each thread has its own, so that threads share no
+//! memory while they measure. They are merged after the run.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -40,8 +40,10 @@ pub(super) struct ErrorCount {
 
 impl Default for Measurements {
     fn default() -> Measurements {
-        let latency_max_ns = u64::try_from(LATENCY_MAX.as_nanos()).expect("a day fits into 64 bits");
-        let latencies_ns = Histogram::new_with_max(latency_max_ns, DIGITS).expect("the bounds are valid");
+        let latency_max_ns =
+            u64::try_from(LATENCY_MAX.as_nanos()).expect("a day fits into 64 bits");
+        let latencies_ns =
+            Histogram::new_with_max(latency_max_ns, DIGITS).expect("the bounds are valid");
         Measurements {
             latencies_ns,
             reads: 0,
@@ -73,7 +75,9 @@ impl Measurements {
         }
         self.reads += reads;
         self.writes += writes;
-        let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX).min(self.latencies_ns.high());
+        let ns = u64::try_from(took.as_nanos())
+            .unwrap_or(u64::MAX)
+            .min(self.latencies_ns.high());
         // The value is within the bounds of the histogram.
         let _ = self.latencies_ns.record_n(ns, reads + writes);
     }
@@ -81,8 +85,13 @@ impl Measurements {
     /// Records a failed request.
     pub(super) fn fail(&mut self, error: Error) {
         let kind = self.errors.entry(error.kind());
-        kind.or_insert_with(|| ErrorCount { count: 0, first: error.to_string() }).count += 1;
-        self.first_error.get_or_insert_with(|| (Instant::now(), error));
+        kind.or_insert_with(|| ErrorCount {
+            count: 0,
+            first: error.to_string(),
+        })
+        .count += 1;
+        self.first_error
+            .get_or_insert_with(|| (Instant::now(), error));
     }
 
     /// Starts the measurement: clears everything except the number of requests so far.
@@ -98,18 +107,24 @@ impl Measurements {
 
     /// Duration of the measurement.
     pub(super) fn elapsed(&self) -> Duration {
-        self.span.map_or(Duration::ZERO, |(began, ended)| ended - began)
+        self.span
+            .map_or(Duration::ZERO, |(began, ended)| ended - began)
     }
 
     /// Adds the measurements of another thread of the same run.
     pub(super) fn merge(&mut self, other: Measurements) {
-        self.latencies_ns.add(&other.latencies_ns).expect("all histograms have the same bounds");
+        self.latencies_ns
+            .add(&other.latencies_ns)
+            .expect("all histograms have the same bounds");
         self.reads += other.reads;
         self.writes += other.writes;
         self.warm_up_operations += other.warm_up_operations;
         self.is_complete &= other.is_complete;
         for (kind, ErrorCount { count, first }) in other.errors {
-            self.errors.entry(kind).or_insert(ErrorCount { count: 0, first }).count += count;
+            self.errors
+                .entry(kind)
+                .or_insert(ErrorCount { count: 0, first })
+                .count += count;
         }
         let firsts = [self.first_error.take(), other.first_error];
         self.first_error = firsts.into_iter().flatten().min_by_key(|(at, _)| *at);
@@ -128,7 +143,15 @@ mod tests {
     fn error(server: u32) -> Error {
         let address = "127.0.0.1:1".into();
         let message = "gone".into();
-        Error::Unavailable(ServerError { server, address, message, cause: mcomp_client::Cause::Other }.into())
+        Error::Unavailable(
+            ServerError {
+                server,
+                address,
+                message,
+                cause: mcomp_client::Cause::Other,
+            }
+            .into(),
+        )
     }
 
     #[test]
@@ -145,10 +168,18 @@ mod tests {
         a.span = Some((now + Duration::from_secs(1), later));
         b.span = Some((now, now));
         a.merge(b);
-        assert_eq!((a.reads, a.writes, a.operations(), a.errors()), (3, 2, 5, 3));
+        assert_eq!(
+            (a.reads, a.writes, a.operations(), a.errors()),
+            (3, 2, 5, 3)
+        );
         assert_eq!(a.errors["unavailable"].count, 2);
         let first = a.first_error.as_ref().and_then(|(_, error)| error.server());
-        assert_eq!(first.map(|error| error.server), Some(1), "{:?}", a.first_error);
+        assert_eq!(
+            first.map(|error| error.server),
+            Some(1),
+            "{:?}",
+            a.first_error
+        );
         assert_eq!(a.elapsed(), Duration::from_secs(2));
         assert_eq!(a.latencies_ns.len(), 5);
         assert!(a.latencies_ns.value_at_quantile(0.5).abs_diff(10_000) <= 10);
@@ -161,7 +192,14 @@ mod tests {
         measurements.succeed(2, 1, Duration::from_secs(1));
         measurements.fail(error(0));
         measurements.end_warm_up();
-        assert_eq!((measurements.warm_up_operations, measurements.operations(), measurements.errors()), (4, 0, 0));
+        assert_eq!(
+            (
+                measurements.warm_up_operations,
+                measurements.operations(),
+                measurements.errors()
+            ),
+            (4, 0, 0)
+        );
         assert!(measurements.latencies_ns.is_empty() && measurements.first_error.is_none());
     }
 

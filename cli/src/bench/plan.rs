@@ -54,7 +54,8 @@ pub(super) enum Amount {
 
 /// Possible addresses of a request.
 ///
-/// Invariant: `count > 0`, and number `i` is the range of `size_bytes` from `first + i * size_bytes`.
+/// Invariant: `count > 0`, and number `i` is the range of `size_bytes` from
+/// `first + i * size_bytes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Places {
     first: u64,
@@ -64,20 +65,29 @@ pub(super) struct Places {
 
 impl BenchPlan {
     /// Checks the arguments. Sends no request.
-    pub(super) fn new(args: &BenchArgs, fence: Option<Fence>, space: Space) -> anyhow::Result<BenchPlan> {
+    pub(super) fn new(
+        args: &BenchArgs,
+        fence: Option<Fence>,
+        space: Space,
+    ) -> anyhow::Result<BenchPlan> {
         let addr = args.at.unwrap_or(0);
         let len = args.len.unwrap_or(space.size().saturating_sub(addr));
         space.check(addr, len).map_err(Error::from)?;
         let plan = BenchPlan {
             shapes: shapes(args),
-            amount: args.count.map_or(Amount::Time(args.time.unwrap_or(TIME)), Amount::Count),
+            amount: args
+                .count
+                .map_or(Amount::Time(args.time.unwrap_or(TIME)), Amount::Count),
             warm_up: args.warm_up,
             reads_percent: args.reads,
             fence: fence.filter(|_| args.reads < 100),
             addr,
             len,
-            // 32 bits, because some JSON parsers convert larger numbers to inexact floating-point numbers.
-            seed: args.random_seed.unwrap_or_else(|| u64::from(fastrand::u32(..))),
+            // 32 bits, because some JSON parsers convert larger numbers to inexact floating-point
+            // numbers.
+            seed: args
+                .random_seed
+                .unwrap_or_else(|| u64::from(fastrand::u32(..))),
         };
         for shape in &plan.shapes {
             plan.places(shape)?;
@@ -92,8 +102,8 @@ impl BenchPlan {
         Places::new(addr, len, shape.size_bytes).ok_or_else(|| {
             let size = format_size(shape.size_bytes);
             CliError::usage(format!(
-                "the {len} bytes from address {addr} do not contain a multiple of {size} with {size} after it: choose a \
-                 smaller --size, at least 1, or a larger --len"
+                "the {len} bytes from address {addr} do not contain a multiple of {size} with \
+                 {size} after it: choose a smaller --size, at least 1, or a larger --len"
             ))
         })
     }
@@ -101,23 +111,31 @@ impl BenchPlan {
     /// Servers that contain the range.
     pub(super) fn servers(&self, space: Space) -> RangeInclusive<u32> {
         let last = self.addr + self.len - 1;
-        // The range is inside the address space, so the result is a server id, which fits into 32 bits.
+        // The range is inside the address space, so the result is a server id, which fits into 32
+        // bits.
         (self.addr / space.k()) as u32..=(last / space.k()) as u32
     }
 }
 
-/// Fails if writes have no range that they may overwrite, or if `--local` is used for requests that need the servers.
+/// Fails if writes have no range that they may overwrite, or if `--local` is used for requests that
+/// need the servers.
 pub(super) fn check_flags(args: &BenchArgs) -> Result<(), CliError> {
     let reads = args.reads;
     if reads < 100 && (args.at.is_none() || args.len.is_none()) {
-        let text = format!("--reads {reads} overwrites memory: set a range for that with --at ADDR and --len LEN");
+        let text = format!(
+            "--reads {reads} overwrites memory: set a range for that with --at ADDR and --len LEN"
+        );
         return Err(CliError::usage(text));
     }
     let depth = args.depth.iter().find(|depth| **depth > 1);
     Err(CliError::usage(match depth {
         _ if !args.local => return Ok(()),
-        _ if reads < 100 => format!("--reads {reads} writes, and writes go through the servers: remove --local"),
-        Some(depth) => format!("--depth {depth} needs batches, which go through the servers: remove --local"),
+        _ if reads < 100 => {
+            format!("--reads {reads} writes, and writes go through the servers: remove --local")
+        }
+        Some(depth) => {
+            format!("--depth {depth} needs batches, which go through the servers: remove --local")
+        }
         None => return Ok(()),
     }))
 }
@@ -131,7 +149,11 @@ fn shapes(args: &BenchArgs) -> Vec<RunShape> {
     let mut shapes = Vec::new();
     for &size_bytes in &args.size {
         for &depth in depths {
-            shapes.extend(args.connections.iter().map(|&connections| RunShape { size_bytes, depth, connections }));
+            shapes.extend(args.connections.iter().map(|&connections| RunShape {
+                size_bytes,
+                depth,
+                connections,
+            }));
         }
     }
     shapes
@@ -139,14 +161,18 @@ fn shapes(args: &BenchArgs) -> Vec<RunShape> {
 
 impl RunShape {
     fn check_held(self) -> Result<(), CliError> {
-        let RunShape { size_bytes, depth, connections } = self;
+        let RunShape {
+            size_bytes,
+            depth,
+            connections,
+        } = self;
         let each = size_bytes.saturating_mul(depth.into());
         if each.saturating_mul(connections.into()) <= HELD_BYTES_MAX {
             return Ok(());
         }
         let text = format!(
-            "{connections} connections with {depth} requests of {} each need more than {} of buffers: choose a smaller \
-             --size, --depth or --connections",
+            "{connections} connections with {depth} requests of {} each need more than {} of \
+             buffers: choose a smaller --size, --depth or --connections",
             format_size(size_bytes),
             format_size(HELD_BYTES_MAX)
         );
@@ -159,7 +185,11 @@ impl Places {
     fn new(addr: u64, len: u64, size_bytes: u64) -> Option<Places> {
         let first = addr.checked_next_multiple_of(size_bytes)?;
         let count = (addr + len).saturating_sub(first) / size_bytes;
-        (count > 0).then_some(Places { first, count, size_bytes })
+        (count > 0).then_some(Places {
+            first,
+            count,
+            size_bytes,
+        })
     }
 
     /// A random address.
@@ -175,8 +205,15 @@ mod tests {
     use clap::Parser;
 
     fn args(line: &str) -> BenchArgs {
-        let cli = Cli::try_parse_from(["mcomp", "bench"].into_iter().chain(line.split_whitespace())).unwrap();
-        let Command::Bench(args) = cli.command else { unreachable!("it is a bench") };
+        let cli = Cli::try_parse_from(
+            ["mcomp", "bench"]
+                .into_iter()
+                .chain(line.split_whitespace()),
+        )
+        .unwrap();
+        let Command::Bench(args) = cli.command else {
+            unreachable!("it is a bench")
+        };
         args
     }
 
@@ -187,10 +224,22 @@ mod tests {
     #[test]
     fn each_combination_is_a_run() {
         let plan = plan("--size 8,16 --depth 1,2 --connections 3 --count 5").unwrap();
-        let shapes: Vec<_> = plan.shapes.iter().map(|s| (s.size_bytes, s.depth, s.connections)).collect();
+        let shapes: Vec<_> = plan
+            .shapes
+            .iter()
+            .map(|s| (s.size_bytes, s.depth, s.connections))
+            .collect();
         assert_eq!(shapes, [(8, 1, 3), (8, 2, 3), (16, 1, 3), (16, 2, 3)]);
-        assert_eq!((plan.amount, plan.addr, plan.len), (Amount::Count(5), 0, 3 << 20));
-        let depths = |line| super::shapes(&args(line)).iter().map(|shape| shape.depth).collect::<Vec<_>>();
+        assert_eq!(
+            (plan.amount, plan.addr, plan.len),
+            (Amount::Count(5), 0, 3 << 20)
+        );
+        let depths = |line| {
+            super::shapes(&args(line))
+                .iter()
+                .map(|shape| shape.depth)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(depths("--size 1 --connections 1"), [1, 64]);
         assert_eq!(depths("--size 1 --connections 1 --local"), [1]);
     }
@@ -199,37 +248,71 @@ mod tests {
     fn writes_need_a_range_and_servers() {
         for line in ["--reads 99", "--reads 0 --at 0", "--reads 0 --len 8"] {
             let message = check_flags(&args(line)).unwrap_err().to_string();
-            assert!(message.contains("--at") && message.contains("--len"), "{line}: {message}");
+            assert!(
+                message.contains("--at") && message.contains("--len"),
+                "{line}: {message}"
+            );
         }
-        for line in ["", "--at 8", "--reads 100 --local", "--reads 0 --at 0 --len 8", "--local --depth 1"] {
+        for line in [
+            "",
+            "--at 8",
+            "--reads 100 --local",
+            "--reads 0 --at 0 --len 8",
+            "--local --depth 1",
+        ] {
             assert!(check_flags(&args(line)).is_ok(), "{line}");
         }
-        for (line, part) in [("--reads 0 --at 0 --len 8 --local", "--reads 0"), ("--local --depth 1,9", "--depth 9")] {
+        for (line, part) in [
+            ("--reads 0 --at 0 --len 8 --local", "--reads 0"),
+            ("--local --depth 1,9", "--depth 9"),
+        ] {
             let message = check_flags(&args(line)).unwrap_err().to_string();
-            assert!(message.starts_with(part) && message.contains("--local"), "{line}: {message}");
+            assert!(
+                message.starts_with(part) && message.contains("--local"),
+                "{line}: {message}"
+            );
         }
     }
 
     #[test]
     fn range_must_be_in_memory_and_have_space() {
-        for line in ["--size 0", "--size 4MiB", "--at 3MiB", "--at 1 --len 15 --size 8,16", "--len 0", "--size 3"] {
+        for line in [
+            "--size 0",
+            "--size 4MiB",
+            "--at 3MiB",
+            "--at 1 --len 15 --size 8,16",
+            "--len 0",
+            "--size 3",
+        ] {
             let fits = plan(line).is_ok();
             assert_eq!(fits, line == "--size 3", "{line}");
         }
-        for line in ["--at 4MiB", "--at 1 --len 3MiB", "--at 0xffffffffffffffff --len 2"] {
+        for line in [
+            "--at 4MiB",
+            "--at 1 --len 3MiB",
+            "--at 0xffffffffffffffff --len 2",
+        ] {
             let error = plan(line).unwrap_err();
-            assert!(matches!(error.downcast_ref(), Some(Error::OutOfRange { .. })), "{line}: {error}");
+            assert!(
+                matches!(error.downcast_ref(), Some(Error::OutOfRange { .. })),
+                "{line}: {error}"
+            );
         }
-        let error = plan("--size 1MiB --depth 256 --connections 8").unwrap_err().to_string();
+        let error = plan("--size 1MiB --depth 256 --connections 8")
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("1 MiB each need more than 1 GiB"), "{error}");
     }
 
     #[test]
     fn servers_of_a_range_are_found() {
         let space = Space::new(1 << 20, 3).unwrap();
-        for (line, servers) in
-            [("", 0..=2), ("--len 1MiB", 0..=0), ("--at 1MiB --len 1MiB", 1..=1), ("--at 2MiB", 2..=2)]
-        {
+        for (line, servers) in [
+            ("", 0..=2),
+            ("--len 1MiB", 0..=0),
+            ("--at 1MiB --len 1MiB", 1..=1),
+            ("--at 2MiB", 2..=2),
+        ] {
             assert_eq!(plan(line).unwrap().servers(space), servers, "{line}");
         }
     }
@@ -237,15 +320,34 @@ mod tests {
     #[test]
     fn addresses_are_aligned_and_inside_the_range() {
         let mut random = Rng::with_seed(1);
-        for (addr, len, size) in [(0, 8, 8), (1, 15, 8), (4095, 8194, 4096), (7, 100, 3), (5, 1, 1)] {
+        for (addr, len, size) in [
+            (0, 8, 8),
+            (1, 15, 8),
+            (4095, 8194, 4096),
+            (7, 100, 3),
+            (5, 1, 1),
+        ] {
             let places = Places::new(addr, len, size).unwrap();
             for _ in 0..100 {
                 let at = places.draw(&mut random);
-                assert!(at.is_multiple_of(size) && at >= addr && at + size <= addr + len, "{at} in {addr} + {len}");
+                assert!(
+                    at.is_multiple_of(size) && at >= addr && at + size <= addr + len,
+                    "{at} in {addr} + {len}"
+                );
             }
         }
-        for (addr, len, size) in [(1, 14, 8), (0, 0, 1), (0, 7, 8), (0, 8, 0), (u64::MAX - 1, 1, 4096)] {
-            assert_eq!(Places::new(addr, len, size), None, "{addr} + {len} of {size}");
+        for (addr, len, size) in [
+            (1, 14, 8),
+            (0, 0, 1),
+            (0, 7, 8),
+            (0, 8, 0),
+            (u64::MAX - 1, 1, 4096),
+        ] {
+            assert_eq!(
+                Places::new(addr, len, size),
+                None,
+                "{addr} + {len} of {size}"
+            );
         }
     }
 }

@@ -57,7 +57,13 @@ impl BenchReport<'_> {
 
     /// The results as JSON. `failure` is the first error if no request succeeded.
     pub(super) fn json(&self, failure: Option<&ErrorReport>) -> Value {
-        let BenchReport { config, plan, paths, runs, interrupted } = self;
+        let BenchReport {
+            config,
+            plan,
+            paths,
+            runs,
+            interrupted,
+        } = self;
         let (time, count) = match plan.amount {
             Amount::Time(time) => (Some(us(time)), None),
             Amount::Count(count) => (None, Some(count)),
@@ -89,13 +95,19 @@ impl BenchReport<'_> {
 
     /// Conditions that influence the results.
     fn conditions(&self) -> String {
-        let BenchReport { config, plan, paths, .. } = self;
+        let BenchReport {
+            config,
+            plan,
+            paths,
+            ..
+        } = self;
         let amount = match plan.amount {
             Amount::Time(time) => format_duration(time),
             Amount::Count(count) => format!("{} operations", HumanCount(count)),
         };
         format!(
-            "cluster {}, {} x {}; path: {}; cores: {}; clock: {:.3} us; warm-up {}, then {amount} a run",
+            "cluster {}, {} x {}; path: {}; cores: {}; clock: {:.3} us; warm-up {}, then {amount} \
+             a run",
             config.name(),
             config.n(),
             format_size(config.k()),
@@ -109,18 +121,36 @@ impl BenchReport<'_> {
     /// Errors of all runs by kind.
     fn errors(&self) -> BTreeMap<&'static str, ErrorCount> {
         let mut all: BTreeMap<&'static str, ErrorCount> = BTreeMap::new();
-        for (kind, ErrorCount { count, first }) in self.runs.iter().flat_map(|run| &run.measurements.errors) {
-            all.entry(kind).or_insert_with(|| ErrorCount { count: 0, first: first.clone() }).count += count;
+        for (kind, ErrorCount { count, first }) in
+            self.runs.iter().flat_map(|run| &run.measurements.errors)
+        {
+            all.entry(kind)
+                .or_insert_with(|| ErrorCount {
+                    count: 0,
+                    first: first.clone(),
+                })
+                .count += count;
         }
         all
     }
 }
 
 fn row(run: &MeasuredRun, reads_percent: u8) -> Vec<String> {
-    let MeasuredRun { shape: RunShape { size_bytes, depth, connections }, measurements } = run;
+    let MeasuredRun {
+        shape:
+            RunShape {
+                size_bytes,
+                depth,
+                connections,
+            },
+        measurements,
+    } = run;
     let latencies = Latencies::of(&measurements.latencies_ns);
-    let latency =
-        |figure: fn(&Latencies) -> f64| latencies.as_ref().map_or_else(|| "-".to_owned(), |l| short(figure(l)));
+    let latency = |figure: fn(&Latencies) -> f64| {
+        latencies
+            .as_ref()
+            .map_or_else(|| "-".to_owned(), |l| short(figure(l)))
+    };
     let operations_per_s = per_second(measurements.operations(), measurements);
     vec![
         format_size(*size_bytes),
@@ -170,8 +200,18 @@ struct Latencies {
     max_us: f64,
 }
 
-fn figures(MeasuredRun { shape, measurements }: &MeasuredRun, reads_percent: u8) -> Figures {
-    let RunShape { size_bytes, depth, connections } = *shape;
+fn figures(
+    MeasuredRun {
+        shape,
+        measurements,
+    }: &MeasuredRun,
+    reads_percent: u8,
+) -> Figures {
+    let RunShape {
+        size_bytes,
+        depth,
+        connections,
+    } = *shape;
     let operations_per_s = per_second(measurements.operations(), measurements);
     let error = |(kind, ErrorCount { count, first }): (&&str, &ErrorCount)| json!({"kind": kind, "count": count, "first": first});
     Figures {

@@ -1,8 +1,8 @@
 //! One thread of a run: sends requests one after the other, and measures each.
 //!
 //! Promises
-//! - The clock is read before and after each request, or each batch if the depth is above 1. The latency includes one
-//!   reading.
+//! - The clock is read before and after each request, or each batch if the depth is above 1. The
+//!   latency includes one reading.
 //! - At a depth of 1, nothing is allocated between the two readings.
 //! - Each thread has its own connections. Threads share only the flag that stops them.
 
@@ -66,13 +66,29 @@ pub(super) struct Worker<'a> {
 
 impl<'a> Worker<'a> {
     /// `cluster` must not be used by other threads.
-    pub(super) fn new(task: Task, shared: Progress<'a>, cluster: Cluster, mut random: Rng) -> Worker<'a> {
-        let fenced = task.fence.map_or_else(|| cluster.clone(), |fence| cluster.fenced(fence));
+    pub(super) fn new(
+        task: Task,
+        shared: Progress<'a>,
+        cluster: Cluster,
+        mut random: Rng,
+    ) -> Worker<'a> {
+        let fenced = task
+            .fence
+            .map_or_else(|| cluster.clone(), |fence| cluster.fenced(fence));
         let writes = task.reads_percent < 100;
         let mut payload = vec![0; if writes { task.size_bytes } else { 0 }];
         random.fill(&mut payload);
         let buffer = vec![0; task.size_bytes];
-        Worker { task, shared, cluster, fenced, random, buffer, payload, measurements: Measurements::default() }
+        Worker {
+            task,
+            shared,
+            cluster,
+            fenced,
+            random,
+            buffer,
+            payload,
+            measurements: Measurements::default(),
+        }
     }
 
     /// Sends requests for the warm-up, then measures.
@@ -91,12 +107,16 @@ impl<'a> Worker<'a> {
         let deadline = self.task.time.map(|time| began + time);
         let mut now = began;
         let mut left = self.task.count;
-        let goes_on = |now: Instant, left: u64| left > 0 && deadline.is_none_or(|deadline| now < deadline);
+        let goes_on =
+            |now: Instant, left: u64| left > 0 && deadline.is_none_or(|deadline| now < deadline);
         while goes_on(now, left) && !self.is_stopped() {
             let number = left.min(self.task.depth.into());
             now = self.send(number as u32);
             left -= number;
-            self.shared.done.0.store(self.task.count - left, Ordering::Relaxed);
+            self.shared
+                .done
+                .0
+                .store(self.task.count - left, Ordering::Relaxed);
         }
         // Without a request, this thread must not shorten the duration of the run.
         self.measurements.span = (now > began).then_some((began, now));
@@ -107,9 +127,14 @@ impl<'a> Worker<'a> {
         self.shared.stop.load(Ordering::Relaxed)
     }
 
-    /// Sends `number` requests in one batch, or one request if the depth is 1. Returns the time of the last reply.
+    /// Sends `number` requests in one batch, or one request if the depth is 1. Returns the time of
+    /// the last reply.
     fn send(&mut self, number: u32) -> Instant {
-        if self.task.depth == 1 { self.send_one() } else { self.send_batch(number) }
+        if self.task.depth == 1 {
+            self.send_one()
+        } else {
+            self.send_batch(number)
+        }
     }
 
     fn send_one(&mut self) -> Instant {
@@ -122,15 +147,18 @@ impl<'a> Worker<'a> {
         };
         let ended = Instant::now();
         match result {
-            Ok(()) => self.measurements.succeed(reads.into(), (!reads).into(), ended - began),
+            Ok(()) => self
+                .measurements
+                .succeed(reads.into(), (!reads).into(), ended - began),
             Err(error) => self.fail(error),
         }
         ended
     }
 
     fn send_batch(&mut self, number: u32) -> Instant {
-        let requests: Vec<(u64, bool)> =
-            (0..number).map(|_| (self.task.places.draw(&mut self.random), self.next_reads())).collect();
+        let requests: Vec<(u64, bool)> = (0..number)
+            .map(|_| (self.task.places.draw(&mut self.random), self.next_reads()))
+            .collect();
         let began = Instant::now();
         let mut batch = self.fenced.batch();
         for (addr, reads) in requests {
@@ -161,7 +189,8 @@ impl<'a> Worker<'a> {
 
     fn fail(&mut self, error: Error) {
         if let Error::StaleEpoch { .. } = error {
-            // The measurement does not depend on the content of the memory, so a restore does not matter.
+            // The measurement does not depend on the content of the memory, so a restore does not
+            // matter.
             self.cluster.reconnect();
         }
         self.measurements.fail(error);

@@ -21,10 +21,21 @@ use crate::position::addr_of;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) fn alloc(globals: &Globals, args: AllocArgs) -> anyhow::Result<Exit> {
-    let AllocArgs { size, name, lease, shared, labels, server, split } = args;
+    let AllocArgs {
+        size,
+        name,
+        lease,
+        shared,
+        labels,
+        server,
+        split,
+    } = args;
     let mut keys = BTreeSet::new();
     if let Some((key, _)) = labels.iter().find(|(key, _)| !keys.insert(key)) {
-        return Err(CliError::usage(format!("the label {key:?} is given twice: each key has one value")).into());
+        return Err(CliError::usage(format!(
+            "the label {key:?} is given twice: each key has one value"
+        ))
+        .into());
     }
     let cluster = globals.cluster()?;
     let parts = match split.or(server.map(|server| vec![server])) {
@@ -33,7 +44,15 @@ pub(crate) fn alloc(globals: &Globals, args: AllocArgs) -> anyhow::Result<Exit> 
     };
     let session = globals.session(&cluster)?;
     let lease_ms = lease.map(|lease| lease.as_millis() as u64);
-    let spec = AllocationSpec { size, name, lease_ms, shared, labels, parts, ..AllocationSpec::default() };
+    let spec = AllocationSpec {
+        size,
+        name,
+        lease_ms,
+        shared,
+        labels,
+        parts,
+        ..AllocationSpec::default()
+    };
     let allocation = operations::alloc(&session, spec)?;
     session.close()?;
     if globals.json {
@@ -47,9 +66,14 @@ pub(crate) fn alloc(globals: &Globals, args: AllocArgs) -> anyhow::Result<Exit> 
     Ok(Exit::DONE)
 }
 
-/// The address of an allocation. For a split one it is the name as commands accept it, or else the extents.
+/// The address of an allocation. For a split one it is the name as commands accept it, or else the
+/// extents.
 fn place_of(allocation: &AllocationReply) -> String {
-    let extents = allocation.details.extents.iter().map(|extent| format!("{}:{}", extent.addr, extent.size));
+    let extents = allocation
+        .details
+        .extents
+        .iter()
+        .map(|extent| format!("{}:{}", extent.addr, extent.size));
     match (allocation.addr, &allocation.details.name) {
         (Some(addr), _) => addr.to_string(),
         (None, Some(name)) if is_plain_name(name) => name.clone(),
@@ -67,7 +91,10 @@ pub(crate) fn free(globals: &Globals, args: &FreeArgs) -> anyhow::Result<Exit> {
     if globals.json {
         output::ok(freed)?;
     } else {
-        let place = freed.addr.map(|addr| format!(" at address {addr}")).unwrap_or_default();
+        let place = freed
+            .addr
+            .map(|addr| format!(" at address {addr}"))
+            .unwrap_or_default();
         globals.note_on_terminal(format_args!("freed {} bytes{place}", freed.size));
     }
     Ok(Exit::DONE)
@@ -87,7 +114,11 @@ pub(crate) fn realloc(globals: &Globals, args: &ReallocArgs) -> anyhow::Result<E
 }
 
 pub(crate) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
-    print_allocations(globals, &globals.cluster()?.allocations()?, "there are no allocations")?;
+    print_allocations(
+        globals,
+        &globals.cluster()?.allocations()?,
+        "there are no allocations",
+    )?;
     note_lost_memory(globals)?;
     Ok(Exit::DONE)
 }
@@ -97,14 +128,23 @@ fn note_lost_memory(globals: &Globals) -> anyhow::Result<()> {
     let config = globals.config()?;
     let servers = PresentServers::listed(&config, STATUS_TIMEOUT)?.request_statuses();
     let mut health = ClusterHealth::of(&Topology::listed(&config), &servers, &[], false);
-    health.problems.retain(|problem| [MemoryLost.word(), Restoring.word()].contains(&problem.kind));
+    health
+        .problems
+        .retain(|problem| [MemoryLost.word(), Restoring.word()].contains(&problem.kind));
     health.adapt_remedies(&Installation::new(&config, &servers));
-    health.lines().into_iter().for_each(|line| globals.note(line));
+    health
+        .lines()
+        .into_iter()
+        .for_each(|line| globals.note(line));
     Ok(())
 }
 
 /// Prints allocations, or the note `none` if there are none.
-pub(crate) fn print_allocations(globals: &Globals, allocations: &[Allocation], none: &str) -> anyhow::Result<()> {
+pub(crate) fn print_allocations(
+    globals: &Globals,
+    allocations: &[Allocation],
+    none: &str,
+) -> anyhow::Result<()> {
     let k = globals.config()?.k();
     if globals.json {
         return Ok(output::ok(ListReply::of(allocations, k))?);
@@ -113,15 +153,36 @@ pub(crate) fn print_allocations(globals: &Globals, allocations: &[Allocation], n
         globals.note(none);
         return Ok(());
     }
-    let headers = ["ADDR", "SIZE", "CAPACITY", "NAME", "OWNER", "GENERATION", "LEASE", "ENDS IN", "SERVERS", "LABELS"];
-    Ok(output::line(table(&headers, allocations.iter().map(|allocation| row(allocation, k))))?)
+    let headers = [
+        "ADDR",
+        "SIZE",
+        "CAPACITY",
+        "NAME",
+        "OWNER",
+        "GENERATION",
+        "LEASE",
+        "ENDS IN",
+        "SERVERS",
+        "LABELS",
+    ];
+    Ok(output::line(table(
+        &headers,
+        allocations.iter().map(|allocation| row(allocation, k)),
+    ))?)
 }
 
 fn row(allocation: &Allocation, k: u64) -> Vec<String> {
-    let labels: Vec<String> = allocation.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let labels: Vec<String> = allocation
+        .labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
     let servers: Vec<String> = allocation.servers(k).iter().map(u32::to_string).collect();
     let (lease, ends_in) = match &allocation.lease {
-        Some(lease) => (lease.id.to_string(), format_duration(Duration::from_millis(lease.remaining_ms))),
+        Some(lease) => (
+            lease.id.to_string(),
+            format_duration(Duration::from_millis(lease.remaining_ms)),
+        ),
         None => ("-".to_owned(), "-".to_owned()),
     };
     vec![
@@ -134,7 +195,11 @@ fn row(allocation: &Allocation, k: u64) -> Vec<String> {
         lease,
         ends_in,
         servers.join(","),
-        if labels.is_empty() { "-".to_owned() } else { labels.join(" ") },
+        if labels.is_empty() {
+            "-".to_owned()
+        } else {
+            labels.join(" ")
+        },
     ]
 }
 
@@ -148,7 +213,9 @@ fn owner(owner: Owner) -> String {
 
 pub(crate) fn stat(globals: &Globals, args: &StatArgs) -> anyhow::Result<Exit> {
     let cluster = globals.cluster()?;
-    let Some(place) = &args.place else { return stat_space(globals, &SpaceReply::of(&cluster.space_report()?)) };
+    let Some(place) = &args.place else {
+        return stat_space(globals, &SpaceReply::of(&cluster.space_report()?));
+    };
     let allocation = AllocationReply::of(&place.allocation(&cluster)?, cluster.space().k());
     if globals.json {
         output::ok(allocation)?;
@@ -156,7 +223,11 @@ pub(crate) fn stat(globals: &Globals, args: &StatArgs) -> anyhow::Result<Exit> {
     }
     let fields: Map<String, Value> = serde_json::from_value(json!(allocation))?;
     let shown = fields.into_iter().filter(|(_, value)| !value.is_null());
-    let text = |value: &Value| value.as_str().map_or(printable::json(&value.to_string()), str::to_owned);
+    let text = |value: &Value| {
+        value
+            .as_str()
+            .map_or(printable::json(&value.to_string()), str::to_owned)
+    };
     let lines = shown.map(|(key, value)| vec![key, text(&value)]);
     output::line(table(&["FIELD", "VALUE"], lines))?;
     Ok(Exit::DONE)
@@ -167,10 +238,16 @@ fn stat_space(globals: &Globals, space: &SpaceReply) -> anyhow::Result<Exit> {
         output::ok(space)?;
         return Ok(Exit::DONE);
     }
-    let SpaceReply { allocations, leases, sessions, .. } = space;
+    let SpaceReply {
+        allocations,
+        leases,
+        sessions,
+        ..
+    } = space;
     output::line(format_args!(
-        "{} in total: {} allocated for {} requested ({:.1} % internal fragmentation), {} freed but mapped\n{} free, largest \
-         range {} ({:.1} % external fragmentation)\n{allocations} allocations, {leases} of them leased; {sessions} sessions\n",
+        "{} in total: {} allocated for {} requested ({:.1} % internal fragmentation), {} freed \
+         but mapped\n{} free, largest range {} ({:.1} % external fragmentation)\n{allocations} \
+         allocations, {leases} of them leased; {sessions} sessions\n",
         format_size(space.size),
         format_size(space.allocated),
         format_size(space.requested),
@@ -181,26 +258,44 @@ fn stat_space(globals: &Globals, space: &SpaceReply) -> anyhow::Result<Exit> {
         space.external_fragmentation * 100.0,
     ))?;
     let rows = space.servers.iter().enumerate();
-    let rows =
-        rows.map(|(id, server)| vec![id.to_string(), format_size(server.free), format_size(server.largest_free)]);
+    let rows = rows.map(|(id, server)| {
+        vec![
+            id.to_string(),
+            format_size(server.free),
+            format_size(server.largest_free),
+        ]
+    });
     output::line(table(&["SERVER", "FREE", "LARGEST RANGE"], rows))?;
     Ok(Exit::DONE)
 }
 
 pub(crate) fn gc(globals: &Globals, args: &GcArgs) -> anyhow::Result<Exit> {
     let cluster = globals.cluster()?;
-    let is_orphan = |allocation: &Allocation| allocation.owner == Owner::Orphaned && allocation.lease.is_none();
+    let is_orphan =
+        |allocation: &Allocation| allocation.owner == Owner::Orphaned && allocation.lease.is_none();
     if args.dry_run {
-        let orphans: Vec<Allocation> = cluster.allocations()?.into_iter().filter(is_orphan).collect();
-        print_allocations(globals, &orphans, "there are no orphans: `mcomp ls` lists all allocations")?;
+        let orphans: Vec<Allocation> = cluster
+            .allocations()?
+            .into_iter()
+            .filter(is_orphan)
+            .collect();
+        print_allocations(
+            globals,
+            &orphans,
+            "there are no orphans: `mcomp ls` lists all allocations",
+        )?;
         return Ok(Exit::DONE);
     }
     let session = globals.session(&cluster)?;
     let (allocations, bytes) = session.free_orphans()?;
     session.close()?;
     match globals.json {
-        true => output::json(&json!({"outcome": "ok", "allocations": allocations, "bytes": bytes}))?,
-        false => output::line(format_args!("freed {allocations} allocations, {bytes} bytes"))?,
+        true => {
+            output::json(&json!({"outcome": "ok", "allocations": allocations, "bytes": bytes}))?
+        }
+        false => output::line(format_args!(
+            "freed {allocations} allocations, {bytes} bytes"
+        ))?,
     }
     Ok(Exit::DONE)
 }

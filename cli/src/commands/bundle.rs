@@ -1,6 +1,8 @@
-//! `mcomp bundle`, and the bundles of `mcomp init` and `mcomp member`: the files with which machines join a cluster.
+//! `mcomp bundle`, and the bundles of `mcomp init` and `mcomp member`: the files with which
+//! machines join a cluster.
 //!
-//! Bundles are made in the folder of an mcomp.cfg that has the secret, and the authority in `certs`.
+//! Bundles are made in the folder of an mcomp.cfg that has the secret, and the authority in
+//! `certs`.
 //!
 //! Promises
 //! - No bundle has the key of the authority, or the key of another machine.
@@ -10,7 +12,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use mcomp_config::{CREDENTIAL_KEYS, Config, ConfigError, ConfigProblem, Draft, HostPort, Overrides, ServerEntry};
+use mcomp_config::{
+    CREDENTIAL_KEYS, Config, ConfigError, ConfigProblem, Draft, HostPort, Overrides, ServerEntry,
+};
 use mcomp_monitor::PresentServers;
 use mcomp_net::auth::Keyring;
 use mcomp_net::bundle::Bundle;
@@ -42,24 +46,44 @@ pub(super) struct BundleMaker {
 pub(crate) fn run(globals: &Globals, args: &BundleArgs) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let maker = BundleMaker::find(&config)?.ok_or_else(|| {
-        let why =
-            if config.is_bundle() { "is a bundle" } else { "has no secret, no TLS, or no certs/ca.key beside it" };
-        let text = format!("{} {why}: run this command in the folder of `mcomp init`", config.path().display());
+        let why = if config.is_bundle() {
+            "is a bundle"
+        } else {
+            "has no secret, no TLS, or no certs/ca.key beside it"
+        };
+        let text = format!(
+            "{} {why}: run this command in the folder of `mcomp init`",
+            config.path().display()
+        );
         CliError::new(Exit::CONFIG, "config", text)
     })?;
     let draft = present_draft(&config, PresentServers::find(&config)?.config());
     check(&draft, config.path())?;
     let known = names(&draft);
     if let Some(unknown) = args.names.iter().find(|name| !known.contains(name)) {
-        let text = format!("{unknown} has no server: name one of {}, or use `mcomp member add`", known.join(", "));
+        let text = format!(
+            "{unknown} has no server: name one of {}, or use `mcomp member add`",
+            known.join(", ")
+        );
         return Err(CliError::usage(text).into());
     }
-    let names = if args.names.is_empty() { &known } else { &args.names };
-    let paths =
-        names.iter().map(|name| maker.write(&draft, name, args.validity.days)).collect::<Result<Vec<_>, _>>()?;
-    let paths: Vec<String> = paths.iter().map(|path| path.display().to_string()).collect();
+    let names = if args.names.is_empty() {
+        &known
+    } else {
+        &args.names
+    };
+    let paths = names
+        .iter()
+        .map(|name| maker.write(&draft, name, args.validity.days))
+        .collect::<Result<Vec<_>, _>>()?;
+    let paths: Vec<String> = paths
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect();
     match globals.json {
-        true => output::json(&json!({"outcome": "ok", "bundles": paths, "days": args.validity.days}))?,
+        true => {
+            output::json(&json!({"outcome": "ok", "bundles": paths, "days": args.validity.days}))?
+        }
         false => output::line(paths.join("\n"))?,
     }
     Ok(Exit::DONE)
@@ -71,8 +95,13 @@ impl BundleMaker {
         let certs = config.path().with_file_name(CERTS);
         let is_plain_file = !config.is_bundle() && config.seeds().is_empty();
         let uses_authority = is_plain_file && config.tls().is_some() && Authority::is_in(&certs);
-        let Some(secret) = config.secret_file().filter(|_| uses_authority) else { return Ok(None) };
-        let folder = config.path().parent().filter(|folder| !folder.as_os_str().is_empty());
+        let Some(secret) = config.secret_file().filter(|_| uses_authority) else {
+            return Ok(None);
+        };
+        let folder = config
+            .path()
+            .parent()
+            .filter(|folder| !folder.as_os_str().is_empty());
         let folder = KeyFolder::open(folder.unwrap_or(".".as_ref()))?;
         Ok(Some(BundleMaker::new(folder, Keyring::load(secret)?)?))
     }
@@ -80,7 +109,11 @@ impl BundleMaker {
     /// Uses the authority of `folder`, or creates it.
     pub(super) fn new(folder: KeyFolder, keyring: Keyring) -> Result<BundleMaker, CliError> {
         let authority = Authority::open(&folder.path().join(CERTS))?;
-        Ok(BundleMaker { folder, keyring, authority })
+        Ok(BundleMaker {
+            folder,
+            keyring,
+            authority,
+        })
     }
 
     /// The folder.
@@ -88,41 +121,78 @@ impl BundleMaker {
         &self.folder
     }
 
-    /// Writes the bundle of a host of `draft`, or that of [`CLIENT`], with a new certificate for this number of days.
+    /// Writes the bundle of a host of `draft`, or that of [`CLIENT`], with a new certificate for
+    /// this number of days.
     pub(super) fn write(&self, draft: &Draft, name: &str, days: u32) -> Result<PathBuf, CliError> {
         let hosts = machines(&draft.servers).remove(name);
         let host = hosts.as_ref().map(|_| name.to_owned());
         if host.is_some() && [CLIENT, "ca.pem", "ca.key"].contains(&name) {
-            return Err(CliError::usage(format!("the host name {name} is reserved in {CERTS}: use another")));
+            return Err(CliError::usage(format!(
+                "the host name {name} is reserved in {CERTS}: use another"
+            )));
         }
-        let roles = if host.is_some() { Role::ALL } else { &[Role::Client] };
+        let roles = if host.is_some() {
+            Role::ALL
+        } else {
+            &[Role::Client]
+        };
         let keyring = self.keys_of(roles)?;
-        let issued = self.authority.issue(name, hosts.unwrap_or_else(|| [name.to_owned()].into()), days)?;
+        let issued = self.authority.issue(
+            name,
+            hosts.unwrap_or_else(|| [name.to_owned()].into()),
+            days,
+        )?;
         let mut draft = draft.clone();
-        CREDENTIAL_KEYS.into_iter().zip(CREDENTIAL_FILES).for_each(|(key, file)| draft.set_text(key, file));
+        CREDENTIAL_KEYS
+            .into_iter()
+            .zip(CREDENTIAL_FILES)
+            .for_each(|(key, file)| draft.set_text(key, file));
         let config = draft.to_string();
         let secret = keyring.to_text();
-        let bundle = Bundle { host, config, secret, ca: issued.ca, cert: issued.cert, key: issued.key };
-        self.folder.write(&file_name(name), &bundle.to_string(), Access::PRIVATE)
+        let bundle = Bundle {
+            host,
+            config,
+            secret,
+            ca: issued.ca,
+            cert: issued.cert,
+            key: issued.key,
+        };
+        self.folder
+            .write(&file_name(name), &bundle.to_string(), Access::PRIVATE)
     }
 
-    /// Replaces the servers in the bundle of clients, if the folder has it. Its keys and its certificate stay.
+    /// Replaces the servers in the bundle of clients, if the folder has it. Its keys and its
+    /// certificate stay.
     pub(super) fn update_client(&self, servers: &[ServerEntry]) -> anyhow::Result<()> {
         let name = file_name(CLIENT);
-        let Some(file) = self.folder.read(&name)? else { return Ok(()) };
+        let Some(file) = self.folder.read(&name)? else {
+            return Ok(());
+        };
         let path = self.folder.path().join(&name);
-        let bundle = Bundle::parse(file.text.as_bytes()).with_context(|| format!("cannot use {}", path.display()))?;
+        let bundle = Bundle::parse(file.text.as_bytes())
+            .with_context(|| format!("cannot use {}", path.display()))?;
         let mut draft = Config::parse(&bundle.config, &path, &Overrides::default())?.draft();
         draft.servers = servers.to_vec();
         check(&draft, &path)?;
-        self.folder.write(&name, &Bundle { config: draft.to_string(), ..bundle }.to_string(), Access::PRIVATE)?;
+        self.folder.write(
+            &name,
+            &Bundle {
+                config: draft.to_string(),
+                ..bundle
+            }
+            .to_string(),
+            Access::PRIVATE,
+        )?;
         Ok(())
     }
 
     fn keys_of(&self, roles: &[Role]) -> Result<Keyring, CliError> {
-        let has_all = roles.iter().all(|role| self.keyring.of(*role).next().is_some());
+        let has_all = roles
+            .iter()
+            .all(|role| self.keyring.of(*role).next().is_some());
         self.keyring.only(roles).filter(|_| has_all).ok_or_else(|| {
-            let text = "the secret lacks a role, so it gives no bundle: use the whole secret of the cluster";
+            let text = "the secret lacks a role, so it gives no bundle: use the whole secret of \
+                        the cluster";
             CliError::new(Exit::CONFIG, "config", text)
         })
     }
@@ -131,27 +201,44 @@ impl BundleMaker {
 /// The folder's mcomp.cfg `listed` with the addresses of the `present` servers.
 pub(super) fn present_draft(listed: &Config, present: &Config) -> Draft {
     let mut draft = listed.draft();
-    draft.servers = (0..).zip(present.servers()).map(|(id, entry)| listed_entry(listed, id, entry.clone())).collect();
+    draft.servers = (0..)
+        .zip(present.servers())
+        .map(|(id, entry)| listed_entry(listed, id, entry.clone()))
+        .collect();
     draft
 }
 
-/// The entry of `listed` with the address of `entry`, which the operator may have edited. Without one, it is `entry` with HTTP
-/// endpoints like those of the former server `id`, or of the last server.
+/// The entry of `listed` with the address of `entry`, which the operator may have edited. Without
+/// one, it is `entry` with HTTP endpoints like those of the former server `id`, or of the last
+/// server.
 pub(super) fn listed_entry(listed: &Config, id: u32, entry: ServerEntry) -> ServerEntry {
-    if let Some(found) = listed.servers().iter().find(|server| server.address == entry.address) {
+    if let Some(found) = listed
+        .servers()
+        .iter()
+        .find(|server| server.address == entry.address)
+    {
         return found.clone();
     }
     let model = &listed.servers()[id.min(listed.n() - 1) as usize];
     let carried = |endpoint: &HostPort| {
-        let port =
-            (u32::from(endpoint.port()) + u32::from(entry.address.port())).checked_sub(model.address.port().into())?;
-        let fits_any_host =
-            endpoint.default_zone() == "localhost" || endpoint.ip().is_some_and(|ip| ip.is_unspecified());
-        let host = if fits_any_host && endpoint.host() != model.address.host() { endpoint } else { &entry.address };
+        let port = (u32::from(endpoint.port()) + u32::from(entry.address.port()))
+            .checked_sub(model.address.port().into())?;
+        let fits_any_host = endpoint.default_zone() == "localhost"
+            || endpoint.ip().is_some_and(|ip| ip.is_unspecified());
+        let host = if fits_any_host && endpoint.host() != model.address.host() {
+            endpoint
+        } else {
+            &entry.address
+        };
         host.with_port(port.try_into().ok()?)
     };
-    let [http, snapshot_http] = [&model.http, &model.snapshot_http].map(|endpoint| endpoint.as_ref().and_then(carried));
-    ServerEntry { http, snapshot_http, ..entry }
+    let [http, snapshot_http] =
+        [&model.http, &model.snapshot_http].map(|endpoint| endpoint.as_ref().and_then(carried));
+    ServerEntry {
+        http,
+        snapshot_http,
+        ..entry
+    }
 }
 
 /// Checks a draft of the file at `path`. Its lines are in no file, so an error names only the key.
@@ -159,7 +246,10 @@ pub(super) fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
     match Config::parse(&draft.to_string(), path, &Overrides::default()) {
         Err(ConfigError::Invalid(problems)) if !problems.is_empty() => {
             let ConfigProblem { key, text, .. } = &problems[0];
-            Err(CliError::usage(format!("the new configuration would be invalid: {key}: {text}")).into())
+            Err(CliError::usage(format!(
+                "the new configuration would be invalid: {key}: {text}"
+            ))
+            .into())
         }
         parsed => Ok(parsed?),
     }
@@ -169,7 +259,10 @@ pub(super) fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
 pub(super) fn names(draft: &Draft) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let hosts = draft.servers.iter().map(|server| server.address.host());
-    hosts.filter(|host| seen.insert(host.clone())).chain([CLIENT.to_owned()]).collect()
+    hosts
+        .filter(|host| seen.insert(host.clone()))
+        .chain([CLIENT.to_owned()])
+        .collect()
 }
 
 /// Name of the file of a bundle.
@@ -189,13 +282,26 @@ pub(super) fn join_command(host: &str, path: &Path) -> String {
 /// The entry of a new server, with a snapshot process.
 pub(super) fn new_entry(address: HostPort, zone: String) -> Result<ServerEntry, CliError> {
     let snapshot = Some(shifted(&address, SNAPSHOT_PORT_OFFSET)?);
-    Ok(ServerEntry { address, snapshot, http: None, snapshot_http: None, zone })
+    Ok(ServerEntry {
+        address,
+        snapshot,
+        http: None,
+        snapshot_http: None,
+        zone,
+    })
 }
 
 /// The same host with a port that is higher by `offset`.
 pub(super) fn shifted(address: &HostPort, offset: u16) -> Result<HostPort, CliError> {
-    let shifted = address.port().checked_add(offset).and_then(|port| address.with_port(port));
-    shifted.ok_or_else(|| CliError::usage(format!("{address} leaves no ports for further processes: use a lower one")))
+    let shifted = address
+        .port()
+        .checked_add(offset)
+        .and_then(|port| address.with_port(port));
+    shifted.ok_or_else(|| {
+        CliError::usage(format!(
+            "{address} leaves no ports for further processes: use a lower one"
+        ))
+    })
 }
 
 #[cfg(test)]
@@ -204,13 +310,18 @@ mod tests {
 
     #[test]
     fn edits_stay_and_http_endpoints_follow_a_server() {
-        let text = "cluster = { name = 'a', k = 4096, n = 1 }\n[[server]]\naddress = 'a:7401'\nzone = 'edited'\n\
-                    snapshot = 'a:7601'\nhttp = 'a:9401'\nsnapshot_http = '127.0.0.1:9501'";
+        let text = "cluster = { name = 'a', k = 4096, n = 1 }\n[[server]]\naddress = \
+                    'a:7401'\nzone = 'edited'\nsnapshot = 'a:7601'\nhttp = \
+                    'a:9401'\nsnapshot_http = '127.0.0.1:9501'";
         let listed = Config::parse(text, Path::new("mcomp.cfg"), &Overrides::default()).unwrap();
-        let recorded = |address: &str| new_entry(address.parse().unwrap(), "recorded".into()).unwrap();
+        let recorded =
+            |address: &str| new_entry(address.parse().unwrap(), "recorded".into()).unwrap();
         let present = listed.with_server_list(vec![recorded("a:7401"), recorded("b:7402")]);
         let [edited, added] = present_draft(&listed, &present).servers.try_into().unwrap();
         assert_eq!(edited, listed.servers()[0]);
-        assert_eq!([added.http, added.snapshot_http].map(|at| at.unwrap().to_string()), ["b:9402", "127.0.0.1:9502"]);
+        assert_eq!(
+            [added.http, added.snapshot_http].map(|at| at.unwrap().to_string()),
+            ["b:9402", "127.0.0.1:9502"]
+        );
     }
 }

@@ -10,7 +10,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use mcomp_config::ServerEntry;
 use mcomp_net::private::check_not_planted;
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
 };
 use serde_json::json;
 use uuid::Uuid;
@@ -39,8 +40,11 @@ pub(super) struct Issued {
 }
 
 pub(crate) fn run(globals: &Globals, args: &CertArgs) -> anyhow::Result<Exit> {
-    let mut machines: BTreeMap<String, BTreeSet<String>> =
-        args.hosts.iter().map(|host| (host.clone(), [host.clone()].into())).collect();
+    let mut machines: BTreeMap<String, BTreeSet<String>> = args
+        .hosts
+        .iter()
+        .map(|host| (host.clone(), [host.clone()].into()))
+        .collect();
     if machines.is_empty() {
         machines = self::machines(globals.config()?.servers());
     }
@@ -62,8 +66,15 @@ pub(crate) fn run(globals: &Globals, args: &CertArgs) -> anyhow::Result<Exit> {
 pub(super) fn machines(servers: &[ServerEntry]) -> BTreeMap<String, BTreeSet<String>> {
     let mut machines: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for server in servers {
-        let hosts = server.snapshot.iter().chain([&server.address]).map(|address| address.host());
-        machines.entry(server.address.host()).or_default().extend(hosts);
+        let hosts = server
+            .snapshot
+            .iter()
+            .chain([&server.address])
+            .map(|address| address.host());
+        machines
+            .entry(server.address.host())
+            .or_default()
+            .extend(hosts);
     }
     machines
 }
@@ -77,21 +88,40 @@ impl Authority {
     /// The authority in `folder`. Creates it if there is none.
     pub(super) fn open(folder: &Path) -> Result<Authority, CliError> {
         let (issuer, certificate) = authority(folder)?;
-        Ok(Authority { folder: folder.to_owned(), issuer, certificate })
+        Ok(Authority {
+            folder: folder.to_owned(),
+            issuer,
+            certificate,
+        })
     }
 
     /// Writes a new certificate for `hosts` to the folder `name`. An existing key stays.
-    pub(super) fn issue(&self, name: &str, hosts: BTreeSet<String>, days: u32) -> Result<Issued, CliError> {
+    pub(super) fn issue(
+        &self,
+        name: &str,
+        hosts: BTreeSet<String>,
+        days: u32,
+    ) -> Result<Issued, CliError> {
         let folder = self.folder.join(name);
         let key = key(&folder, "key.pem")?;
         let mut params = params(name, hosts.into_iter().collect(), days)?;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
         params.use_authority_key_identifier_extension = true;
-        let cert = params.signed_by(&key, &self.issuer).map_err(not_made)?.pem();
+        let cert = params
+            .signed_by(&key, &self.issuer)
+            .map_err(not_made)?
+            .pem();
         replace(&folder.join("cert.pem"), &cert)?;
         replace(&folder.join("ca.pem"), &self.certificate)?;
-        Ok(Issued { ca: self.certificate.clone(), cert, key: key.serialize_pem() })
+        Ok(Issued {
+            ca: self.certificate.clone(),
+            cert,
+            key: key.serialize_pem(),
+        })
     }
 }
 
@@ -100,7 +130,8 @@ fn authority(folder: &Path) -> Result<(Issuer<'static, KeyPair>, String), CliErr
     let path = folder.join("ca.pem");
     let foreign = || {
         let text = format!(
-            "{} lacks the ca.key with which `mcomp cert` made it: put that back, or choose another --dir",
+            "{} lacks the ca.key with which `mcomp cert` made it: put that back, or choose \
+             another --dir",
             path.display()
         );
         CliError::new(Exit::CONFIG, "config", text)
@@ -109,17 +140,31 @@ fn authority(folder: &Path) -> Result<(Issuer<'static, KeyPair>, String), CliErr
         return Err(foreign());
     }
     let key = key(folder, "ca.key")?;
-    // The name follows from the key, so the certificate need not be parsed. It is also the first line of the file.
-    let name = format!("mcomp authority {:08x}", crc32fast::hash(key.public_key_raw()));
+    // The name follows from the key, so the certificate need not be parsed. It is also the first
+    // line of the file.
+    let name = format!(
+        "mcomp authority {:08x}",
+        crc32fast::hash(key.public_key_raw())
+    );
     let mut params = params(&name, Vec::new(), AUTHORITY_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     check_not_planted(&path).map_err(failed("use", &path))?;
     if !path.exists() {
-        replace(&path, &format!("{name}\n{}", params.self_signed(&key).map_err(not_made)?.pem()))?;
+        replace(
+            &path,
+            &format!(
+                "{name}\n{}",
+                params.self_signed(&key).map_err(not_made)?.pem()
+            ),
+        )?;
     }
     let certificate = fs::read_to_string(&path).map_err(failed("read", &path))?;
-    if certificate.starts_with(&name) { Ok((Issuer::new(params, key), certificate)) } else { Err(foreign()) }
+    if certificate.starts_with(&name) {
+        Ok((Issuer::new(params, key), certificate))
+    } else {
+        Err(foreign())
+    }
 }
 
 /// A certificate that is valid from yesterday on, because clocks differ.
@@ -141,20 +186,35 @@ fn key(folder: &Path, name: &str) -> Result<KeyPair, CliError> {
     }
     if !path.exists() {
         let pem = KeyPair::generate().map_err(not_made)?.serialize_pem();
-        let written = DirBuilder::new().recursive(true).mode(0o700).create(folder).and_then(|()| {
-            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
-            file.write_all(pem.as_bytes()).and_then(|()| file.sync_all())
-        });
+        let written = DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(folder)
+            .and_then(|()| {
+                let mut file = File::options()
+                    .write(true)
+                    .create_new(true)
+                    .mode(0o600)
+                    .open(&path)?;
+                file.write_all(pem.as_bytes())
+                    .and_then(|()| file.sync_all())
+            });
         written.map_err(failed("write", &path))?;
     }
     KeyPair::from_pem(&fs::read_to_string(&path).map_err(failed("read", &path))?).map_err(|_| {
-        CliError::new(Exit::BAD_DATA, "bad_data", format!("{} contains no usable key: move it away", path.display()))
+        CliError::new(
+            Exit::BAD_DATA,
+            "bad_data",
+            format!("{} contains no usable key: move it away", path.display()),
+        )
     })
 }
 
 fn replace(path: &Path, text: &str) -> Result<(), CliError> {
-    let written = Replacement::create(path)
-        .and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.finish_synced()));
+    let written = Replacement::create(path).and_then(|mut file| {
+        file.write_all(text.as_bytes())
+            .and_then(|()| file.finish_synced())
+    });
     written.map_err(failed("write", path))
 }
 

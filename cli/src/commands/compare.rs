@@ -1,4 +1,5 @@
-//! `mcomp compare`: the client sends the file in parts, and the servers return the first difference.
+//! `mcomp compare`: the client sends the file in parts, and the servers return the first
+//! difference.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -26,20 +27,34 @@ pub(crate) fn run(globals: &Globals, args: &CompareArgs) -> anyhow::Result<Exit>
     match difference {
         _ if globals.json => {
             let equal = difference.is_none();
-            output::json(&json!({"outcome": "ok", "equal": equal, "first_difference": difference}))?;
+            output::json(
+                &json!({"outcome": "ok", "equal": equal, "first_difference": difference}),
+            )?;
         }
         Some(ref position) => output::line(position)?,
         None => {}
     }
-    Ok(if difference.is_none() { Exit::DONE } else { Exit::NEGATIVE })
+    Ok(if difference.is_none() {
+        Exit::DONE
+    } else {
+        Exit::NEGATIVE
+    })
 }
 
-fn compare_file(globals: &Globals, place: &OpenPlace, path: &Path) -> anyhow::Result<Option<Position>> {
+fn compare_file(
+    globals: &Globals,
+    place: &OpenPlace,
+    path: &Path,
+) -> anyhow::Result<Option<Position>> {
     let name = path.display().to_string();
     let failed = |error| CliError::io(format!("open {name}"), &error);
     let file = File::open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
-    let len = if metadata.is_file() { metadata.len() } else { 0 };
+    let len = if metadata.is_file() {
+        metadata.len()
+    } else {
+        0
+    };
     if len > place.len {
         return Err(CliError::too_long(&name, place).into());
     }

@@ -53,7 +53,10 @@ fn check(globals: &Globals) -> anyhow::Result<Exit> {
     };
     let cut_off = settings.check_before_reload()?;
     let of_access = cut_off.or_else(|| warning(&exposed(&config), config.path()));
-    let warnings: Vec<String> = of_access.into_iter().chain(zone_warning(&Topology::listed(&config))).collect();
+    let warnings: Vec<String> = of_access
+        .into_iter()
+        .chain(zone_warning(&Topology::listed(&config)))
+        .collect();
     let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
     match globals.json {
         true => output::json(&checked_json(&config, warning.as_deref()))?,
@@ -70,11 +73,18 @@ pub(super) fn zone_warning(topology: &Topology) -> Option<String> {
 }
 
 fn init(globals: &Globals) -> anyhow::Result<Exit> {
-    let path = globals.config_path.clone().unwrap_or_else(|| PathBuf::from("mcomp.cfg"));
+    let path = globals
+        .config_path
+        .clone()
+        .unwrap_or_else(|| PathBuf::from("mcomp.cfg"));
     let name = new_name(std::path::absolute(&path).unwrap_or_default().parent());
     let text = SAMPLE.replacen(SAMPLE_NAME, &format!("name = \"{name}\""), 1);
     // The search passes over a file that other users can write.
-    let created = File::options().write(true).create_new(true).mode(0o644).open(&path);
+    let created = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o644)
+        .open(&path);
     let written = created.and_then(|mut file| file.write_all(text.as_bytes()));
     written.map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => {
@@ -87,7 +97,9 @@ fn init(globals: &Globals) -> anyhow::Result<Exit> {
     // Without the configuration, the command can be repeated.
     keep_or_create_secret(&secret).inspect_err(|_| drop(std::fs::remove_file(&path)))?;
     match globals.json {
-        true => output::json(&json!({ "outcome": "ok", "path": path, "cluster": name, "secret": secret }))?,
+        true => output::json(
+            &json!({ "outcome": "ok", "path": path, "cluster": name, "secret": secret }),
+        )?,
         false => output::line(path.display())?,
     }
     Ok(Exit::DONE)
@@ -102,25 +114,46 @@ fn keep_or_create_secret(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A name for a new cluster: that of its folder, and random letters. So clusters of one machine or one template do not mix.
+/// A name for a new cluster: that of its folder, and random letters. So clusters of one machine or
+/// one template do not mix.
 pub(super) fn new_name(folder: Option<&Path>) -> String {
-    let folder = folder.and_then(Path::file_name).unwrap_or_default().to_string_lossy().to_lowercase();
+    let folder = folder
+        .and_then(Path::file_name)
+        .unwrap_or_default()
+        .to_string_lossy()
+        .to_lowercase();
     let allowed = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
-    let words: Vec<&str> = folder.split(|letter| !allowed(letter)).filter(|word| !word.is_empty()).collect();
+    let words: Vec<&str> = folder
+        .split(|letter| !allowed(letter))
+        .filter(|word| !word.is_empty())
+        .collect();
     let mut name = words.join("-");
     name.truncate(MAX_FOLDER_NAME);
-    let name = if name.is_empty() { "mcomp" } else { name.trim_end_matches('-') };
-    let letters = Uuid::new_v4().into_bytes().into_iter().take(5).map(|byte| char::from(b'a' + byte % 26));
+    let name = if name.is_empty() {
+        "mcomp"
+    } else {
+        name.trim_end_matches('-')
+    };
+    let letters = Uuid::new_v4()
+        .into_bytes()
+        .into_iter()
+        .take(5)
+        .map(|byte| char::from(b'a' + byte % 26));
     format!("{name}-{}", letters.collect::<String>())
 }
 
 /// Warns of addresses that need a secret. The file itself is valid, so this is not an error.
 fn warning(exposed: &[String], path: &Path) -> Option<String> {
     let (first, rest) = exposed.split_first()?;
-    let more = if rest.is_empty() { String::new() } else { format!(" (and {} more)", rest.len()) };
+    let more = if rest.is_empty() {
+        String::new()
+    } else {
+        format!(" (and {} more)", rest.len())
+    };
     Some(format!(
-        "WARNING: {first}{more} can be reached from other machines, but there is no secret. Servers and snapshot \
-         processes do not start at such an address. Run `mcomp secret create`, and write {EDIT} of {}",
+        "WARNING: {first}{more} can be reached from other machines, but there is no secret. \
+         Servers and snapshot processes do not start at such an address. Run `mcomp secret \
+         create`, and write {EDIT} of {}",
         path.display()
     ))
 }
@@ -130,7 +163,10 @@ fn checked_text(config: &Config) -> String {
     let k = format_size(config.k());
     let size = format_size(config.space());
     let servers = if n == 1 { "server" } else { "servers" };
-    format!("{} is valid: {n} {servers} x {k} = {size}", config.path().display())
+    format!(
+        "{} is valid: {n} {servers} x {k} = {size}",
+        config.path().display()
+    )
 }
 
 fn checked_json(config: &Config, warning: Option<&str>) -> serde_json::Value {
@@ -146,9 +182,18 @@ fn checked_json(config: &Config, warning: Option<&str>) -> serde_json::Value {
 }
 
 fn shown_text(config: &Config) -> String {
-    let rows =
-        config.shown().iter().map(|shown| vec![shown.key.clone(), shown.value.to_string(), shown.origin.to_string()]);
-    format!("{}\n\n{}", config.path().display(), output::table(&["KEY", "VALUE", "FROM"], rows))
+    let rows = config.shown().iter().map(|shown| {
+        vec![
+            shown.key.clone(),
+            shown.value.to_string(),
+            shown.origin.to_string(),
+        ]
+    });
+    format!(
+        "{}\n\n{}",
+        config.path().display(),
+        output::table(&["KEY", "VALUE", "FROM"], rows)
+    )
 }
 
 fn shown_json(config: &Config) -> Map<String, serde_json::Value> {
@@ -160,7 +205,10 @@ fn shown_json(config: &Config) -> Map<String, serde_json::Value> {
         Value::Null => json!(null),
     };
     let entry = |shown: &mcomp_config::EffectiveValue| {
-        (shown.key.clone(), json!({"value": value(&shown.value), "origin": shown.origin.to_string()}))
+        (
+            shown.key.clone(),
+            json!({"value": value(&shown.value), "origin": shown.origin.to_string()}),
+        )
     };
     let mut map: Map<_, _> = config.shown().iter().map(entry).collect();
     map.insert("path".into(), config.path().display().to_string().into());
@@ -173,34 +221,59 @@ mod tests {
     use mcomp_config::Overrides;
 
     fn config() -> Config {
-        let text = "cluster = { name = 'demo', k = '64MiB', n = 1 }\n[[server]]\naddress = '127.0.0.1:7401'\n";
-        let overrides = Overrides { flags: vec![("client.timeout".into(), "3s".into())], ..Overrides::default() };
+        let text = "cluster = { name = 'demo', k = '64MiB', n = 1 }\n[[server]]\naddress = \
+                    '127.0.0.1:7401'\n";
+        let overrides = Overrides {
+            flags: vec![("client.timeout".into(), "3s".into())],
+            ..Overrides::default()
+        };
         Config::parse(text, Path::new("mcomp.cfg"), &overrides).unwrap()
     }
 
     #[test]
     fn new_names_are_valid_and_different() {
-        for (folder, start) in [("/srv/My Project (2)", "my-project-2-"), ("/", "mcomp-"), ("/\u{e9}", "mcomp-")] {
+        for (folder, start) in [
+            ("/srv/My Project (2)", "my-project-2-"),
+            ("/", "mcomp-"),
+            ("/\u{e9}", "mcomp-"),
+        ] {
             let [one, other] = [(); 2].map(|()| new_name(Some(Path::new(folder))));
             assert!(one.starts_with(start) && one != other, "{one} and {other}");
             let text = SAMPLE.replacen(SAMPLE_NAME, &format!("name = \"{one}\""), 1);
-            assert_eq!(Config::parse(&text, Path::new("mcomp.cfg"), &Overrides::default()).unwrap().name(), one);
+            assert_eq!(
+                Config::parse(&text, Path::new("mcomp.cfg"), &Overrides::default())
+                    .unwrap()
+                    .name(),
+                one
+            );
         }
     }
 
     #[test]
     fn check_prints_the_total_size() {
-        assert_eq!(checked_text(&config()), "mcomp.cfg is valid: 1 server x 64 MiB = 64 MiB");
+        assert_eq!(
+            checked_text(&config()),
+            "mcomp.cfg is valid: 1 server x 64 MiB = 64 MiB"
+        );
     }
 
     #[test]
     fn warning_names_address_and_fix() {
         let path = Path::new("mcomp.cfg");
         assert_eq!(warning(&[], path), None);
-        let text = warning(&["server.0.address = 192.0.2.1:1".into(), "server.1.address = 192.0.2.2:1".into()], path);
+        let text = warning(
+            &[
+                "server.0.address = 192.0.2.1:1".into(),
+                "server.1.address = 192.0.2.2:1".into(),
+            ],
+            path,
+        );
         let text = text.unwrap();
-        for part in ["server.0.address = 192.0.2.1:1 (and 1 more)", "mcomp secret create", "in [security] of mcomp.cfg"]
-        {
+        for part in [
+            "server.0.address = 192.0.2.1:1 (and 1 more)",
+            "mcomp secret create",
+            "in [security] of mcomp.cfg",
+        ] {
             assert!(text.contains(part), "{part:?} in {text}");
         }
     }
@@ -209,8 +282,14 @@ mod tests {
     fn show_has_every_value_with_its_origin() {
         let json = shown_json(&config());
         assert_eq!(json["path"], "mcomp.cfg");
-        assert_eq!(json["cluster.k"], json!({"value": 64 << 20, "origin": "file"}));
-        assert_eq!(json["client.timeout"], json!({"value": "3s", "origin": "flag"}));
+        assert_eq!(
+            json["cluster.k"],
+            json!({"value": 64 << 20, "origin": "file"})
+        );
+        assert_eq!(
+            json["client.timeout"],
+            json!({"value": "3s", "origin": "flag"})
+        );
         assert_eq!(json["snapshot.keep"]["origin"], "default");
         let text = shown_text(&config());
         assert!(text.contains("\nclient.timeout "), "{text}");

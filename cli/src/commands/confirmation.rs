@@ -8,11 +8,17 @@ use crate::exit::{CliError, Exit};
 pub(super) fn ask(question: &str, declined: &str) -> Result<(), CliError> {
     let failed = |error| CliError::io("ask on the terminal", &error);
     // One write keeps the echo of an early reply out of the question.
-    io::stderr().write_all(format!("{question} [y/N] ").as_bytes()).map_err(failed)?;
+    io::stderr()
+        .write_all(format!("{question} [y/N] ").as_bytes())
+        .map_err(failed)?;
     let mut reply = String::new();
     io::stdin().read_line(&mut reply).map_err(failed)?;
     match reply.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(CliError::new(Exit::NEGATIVE, "usage", format!("{declined}: type y, or pass --yes"))),
+        _ => Err(CliError::new(
+            Exit::NEGATIVE,
+            "usage",
+            format!("{declined}: type y, or pass --yes"),
+        )),
     }
 }

@@ -1,8 +1,11 @@
-//! Checks whether a secret and certificates would cut a process off, for a reload and for `mcomp config check`.
+//! Checks whether a secret and certificates would cut a process off, for a reload and for
+//! `mcomp config check`.
 //!
-//! The files alone cannot tell. A secret without a key of the running one is a mistake, unless the running one is the mistake.
-//! And a retired key is harmless, unless a peer has missed the rotation. So the processes of the cluster decide: each gets a
-//! handshake with the new credentials. If none of them accepts these, they must fit the running ones, which clients may have.
+//! The files alone cannot tell. A secret without a key of the running one is a mistake, unless the
+//! running one is the mistake. And a retired key is harmless, unless a peer has missed the
+//! rotation. So the processes of the cluster decide: each gets a handshake with the new
+//! credentials. If none of them accepts these, they must fit the running ones, which clients may
+//! have.
 //!
 //! Leaves out clients and processes that do not reply, because their credentials are unknown.
 
@@ -25,8 +28,8 @@ use crate::exit::{CliError, Exit};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Advice after each rejection.
-const ADVICE: &str = "put the files from before back, and change them in the steps of docs/operations.md; or restart all \
-                      processes with the new ones";
+const ADVICE: &str = "put the files from before back, and change them in the steps of \
+                      docs/operations.md; or restart all processes with the new ones";
 
 /// mcomp.cfg, and the contents of the files that it names.
 pub(super) struct Settings {
@@ -50,15 +53,32 @@ impl Settings {
     }
 
     /// Like [`Settings::load`], but does not read the secret.
-    pub(super) fn with_keyring(config: Config, keyring: Option<Keyring>) -> anyhow::Result<Settings> {
-        let tls = config.tls().map(|files| Tls::load(&files.ca, &files.cert, &files.key)).transpose()?;
-        Ok(Settings { config, keyring, tls })
+    pub(super) fn with_keyring(
+        config: Config,
+        keyring: Option<Keyring>,
+    ) -> anyhow::Result<Settings> {
+        let tls = config
+            .tls()
+            .map(|files| Tls::load(&files.ca, &files.cert, &files.key))
+            .transpose()?;
+        Ok(Settings {
+            config,
+            keyring,
+            tls,
+        })
     }
 
     /// Makes all parts of this process use these contents, whatever happens to the files.
     pub(super) fn put_into_effect(&self) {
-        let secret = self.config.secret_file().map(Path::to_owned).zip(self.keyring.clone());
-        in_effect::set(in_effect::Contents { secret, tls: self.certificate_path().zip(self.tls.clone()) });
+        let secret = self
+            .config
+            .secret_file()
+            .map(Path::to_owned)
+            .zip(self.keyring.clone());
+        in_effect::set(in_effect::Contents {
+            secret,
+            tls: self.certificate_path().zip(self.tls.clone()),
+        });
     }
 
     pub(super) fn has_secret_of(&self, other: &Settings) -> bool {
@@ -72,32 +92,51 @@ impl Settings {
         }
     }
 
-    /// Fails if a process with these settings would be cut off by `next`. A gateway has no `address` in the cluster.
-    pub(super) fn check_reload(&self, next: &Settings, address: Option<&HostPort>) -> anyhow::Result<()> {
+    /// Fails if a process with these settings would be cut off by `next`. A gateway has no
+    /// `address` in the cluster.
+    pub(super) fn check_reload(
+        &self,
+        next: &Settings,
+        address: Option<&HostPort>,
+    ) -> anyhow::Result<()> {
         if self.has_secret_of(next) && self.has_certificates_of(next) {
             return Ok(());
         }
-        let roles = if address.is_some() { Role::ALL } else { &[Role::Client] };
+        let roles = if address.is_some() {
+            Role::ALL
+        } else {
+            &[Role::Client]
+        };
         if !self.has_secret_of(next) {
             next.check_roles(roles)?;
         }
         if !self.has_certificates_of(next) {
-            let needs_own_authority = self.tls.as_ref().is_none_or(|tls| tls.trusts_issuer_of(tls));
+            let needs_own_authority = self
+                .tls
+                .as_ref()
+                .is_none_or(|tls| tls.trusts_issuer_of(tls));
             next.check_certificate(None, needs_own_authority)?;
             next.check_certificate(address, needs_own_authority)?;
         }
-        let others: Vec<Peer<'_>> = peers(&self.config).filter(|peer| Some(peer.address) != address).collect();
-        let found = ask_all(&others, |peer| (self.try_on(peer, roles), next.try_on(peer, roles)));
+        let others: Vec<Peer<'_>> = peers(&self.config)
+            .filter(|peer| Some(peer.address) != address)
+            .collect();
+        let found = ask_all(&others, |peer| {
+            (self.try_on(peer, roles), next.try_on(peer, roles))
+        });
         let mut lost = Vec::new();
         let mut gained = 0;
         for (peer, acceptances) in others.iter().zip(&found) {
             match acceptances {
-                (Acceptance::Accepted, Acceptance::Denied(reason)) => lost.push(peer.denial(reason)),
+                (Acceptance::Accepted, Acceptance::Denied(reason)) => {
+                    lost.push(peer.denial(reason))
+                }
                 (Acceptance::Denied(_), Acceptance::Accepted) => gained += 1,
                 _ => {}
             }
         }
-        // A remedy may lose a process with the same wrong files, such as the other one of this machine.
+        // A remedy may lose a process with the same wrong files, such as the other one of this
+        // machine.
         if lost.len() > gained {
             return Err(rejection(&lost[0]).into());
         }
@@ -108,13 +147,16 @@ impl Settings {
         }
     }
 
-    /// Fails if a reload with these settings would cut a running process off. Returns a warning about a process that
-    /// rejects them, if no reload would make that worse.
+    /// Fails if a reload with these settings would cut a running process off. Returns a warning
+    /// about a process that rejects them, if no reload would make that worse.
     pub(super) fn check_before_reload(&self) -> anyhow::Result<Option<String>> {
         self.check_certificate(None, false)?;
         let config = &self.config;
         let peers: Vec<Peer<'_>> = peers(config).collect();
-        for peer in peers.iter().filter(|peer| peer.has_segment(config) && peer.is_local()) {
+        for peer in peers
+            .iter()
+            .filter(|peer| peer.has_segment(config) && peer.is_local())
+        {
             if peer.reads(config, "security.secret_file") {
                 self.check_roles(Role::ALL)?;
             }
@@ -124,18 +166,32 @@ impl Settings {
         }
         // Another cluster may have the local addresses of one that was never started.
         let may_run = |peer: Peer<'_>| peer.has_segment(config) || !peer.is_local();
-        let found =
-            ask_all(&peers, |peer| if may_run(peer) { self.try_on(peer, Role::ALL) } else { Acceptance::Unknown });
-        let accepted = found.iter().filter(|found| **found == Acceptance::Accepted).count();
+        let found = ask_all(&peers, |peer| {
+            if may_run(peer) {
+                self.try_on(peer, Role::ALL)
+            } else {
+                Acceptance::Unknown
+            }
+        });
+        let accepted = found
+            .iter()
+            .filter(|found| **found == Acceptance::Accepted)
+            .count();
         let mut denials = Vec::new();
         for (peer, found) in peers.iter().zip(&found) {
             if let Acceptance::Denied(reason) = found {
                 denials.push((peer.is_server, peer.denial(reason)));
             }
         }
-        let Some((_, first)) = denials.first() else { return Ok(None) };
+        let Some((_, first)) = denials.first() else {
+            return Ok(None);
+        };
         let has_credentials = self.keyring.is_some() || self.tls.is_some();
-        if !has_credentials && !peers.iter().any(|peer| config.metadata_file(peer.id).exists()) {
+        if !has_credentials
+            && !peers
+                .iter()
+                .any(|peer| config.metadata_file(peer.id).exists())
+        {
             // This is the valid file of a client without access. No server would reload it.
             return Ok(Some(format!("WARNING: {first}")));
         }
@@ -143,34 +199,63 @@ impl Settings {
         if denials.len() > accepted || has_server && !is_split(config) {
             return Err(rejection(first).into());
         }
-        Ok(Some(format!("WARNING: {first}; the other processes accept them, so reload that one")))
+        Ok(Some(format!(
+            "WARNING: {first}; the other processes accept them, so reload that one"
+        )))
     }
 
     fn check_roles(&self, roles: &[Role]) -> Result<(), CliError> {
-        let Some((keyring, path)) = self.keyring.as_ref().zip(self.config.secret_file()) else { return Ok(()) };
-        let Some(role) = roles.iter().find(|role| keyring.of(**role).next().is_none()) else { return Ok(()) };
-        let text = format!("the secret {} has no key for the role {role}: copy the whole secret", path.display());
+        let Some((keyring, path)) = self.keyring.as_ref().zip(self.config.secret_file()) else {
+            return Ok(());
+        };
+        let Some(role) = roles
+            .iter()
+            .find(|role| keyring.of(**role).next().is_none())
+        else {
+            return Ok(());
+        };
+        let text = format!(
+            "the secret {} has no key for the role {role}: copy the whole secret",
+            path.display()
+        );
         Err(CliError::new(Exit::CONFIG, "config", text))
     }
 
-    /// Checks the certificate for a process at `address`, or for a client. Peers may accept other authorities than this side.
-    fn check_certificate(&self, address: Option<&HostPort>, needs_own_authority: bool) -> Result<(), TlsError> {
-        let Some((tls, path)) = self.tls.as_ref().zip(self.certificate_path()) else { return Ok(()) };
+    /// Checks the certificate for a process at `address`, or for a client. Peers may accept other
+    /// authorities than this side.
+    fn check_certificate(
+        &self,
+        address: Option<&HostPort>,
+        needs_own_authority: bool,
+    ) -> Result<(), TlsError> {
+        let Some((tls, path)) = self.tls.as_ref().zip(self.certificate_path()) else {
+            return Ok(());
+        };
         match tls.doubt(address.map(HostPort::as_str), SystemTime::now()) {
             None => Ok(()),
             Some(CertificateProblem::Authority(_)) if !needs_own_authority => Ok(()),
-            Some(doubt) => Err(TlsError::Bad { what: "certificate", path, why: doubt.to_string() }),
+            Some(doubt) => Err(TlsError::Bad {
+                what: "certificate",
+                path,
+                why: doubt.to_string(),
+            }),
         }
     }
 
     /// Reason why a peer with these settings would reject one with `next`.
     fn misfit(&self, next: &Settings, roles: &[Role]) -> Option<String> {
-        let switch =
-            |what: &str, is_on: bool| Some(format!("{what} would be switched {}", if is_on { "on" } else { "off" }));
+        let switch = |what: &str, is_on: bool| {
+            Some(format!(
+                "{what} would be switched {}",
+                if is_on { "on" } else { "off" }
+            ))
+        };
         let of_secret = match (&self.keyring, &next.keyring) {
             (None, None) => None,
             (Some(old), Some(new)) => {
-                let is_lost = |role: &&Role| old.of(**role).next().is_some() && !old.shares_key_with(new, **role);
+                let is_lost = |role: &&Role| {
+                    old.of(**role).next().is_some() && !old.shares_key_with(new, **role)
+                };
                 roles
                     .iter()
                     .find(is_lost)
@@ -181,21 +266,39 @@ impl Settings {
         of_secret.or_else(|| match (&self.tls, &next.tls) {
             (None, None) => None,
             (Some(old), Some(new)) => {
-                let fits = !old.trusts_issuer_of(old) || old.trusts_issuer_of(new) && new.trusts_issuer_of(old);
-                (!fits).then(|| "the new certificates have another authority than those from before".to_owned())
+                let fits = !old.trusts_issuer_of(old)
+                    || old.trusts_issuer_of(new) && new.trusts_issuer_of(old);
+                (!fits).then(|| {
+                    "the new certificates have another authority than those from before".to_owned()
+                })
             }
             (_, new) => switch("TLS", new.is_some()),
         })
     }
 
-    /// Tries those of `roles` that have a key. Without a secret, only the role client is open to all users.
+    /// Tries those of `roles` that have a key. Without a secret, only the role client is open to
+    /// all users.
     fn try_on(&self, peer: Peer<'_>, roles: &[Role]) -> Acceptance {
-        let Settings { config, keyring, tls } = self;
-        let has_key =
-            |role: &Role| keyring.as_ref().map_or(*role == Role::Client, |keys| keys.of(*role).next().is_some());
-        let server_users: Vec<u32> =
-            config.server_user().into_iter().chain(segment_owner(config.name(), peer.id)).collect();
-        let credentials = Credentials { keyring: keyring.as_ref(), tls: tls.as_ref(), server_users: &server_users };
+        let Settings {
+            config,
+            keyring,
+            tls,
+        } = self;
+        let has_key = |role: &Role| {
+            keyring.as_ref().map_or(*role == Role::Client, |keys| {
+                keys.of(*role).next().is_some()
+            })
+        };
+        let server_users: Vec<u32> = config
+            .server_user()
+            .into_iter()
+            .chain(segment_owner(config.name(), peer.id))
+            .collect();
+        let credentials = Credentials {
+            keyring: keyring.as_ref(),
+            tls: tls.as_ref(),
+            server_users: &server_users,
+        };
         let mut found = Acceptance::Unknown;
         for role in roles.iter().copied().filter(has_key) {
             let hello = Hello::new(config.name(), role, peer.id, config.k());
@@ -218,27 +321,50 @@ impl Peer<'_> {
     }
 
     fn is_local(&self) -> bool {
-        let found = resolve(self.address.as_str(), Instant::now() + PROBE_TIMEOUT, &Cancellation::default());
+        let found = resolve(
+            self.address.as_str(),
+            Instant::now() + PROBE_TIMEOUT,
+            &Cancellation::default(),
+        );
         found.is_ok_and(|addresses| addresses.into_iter().any(is_local))
     }
 
-    /// Whether this local process takes the file of `key` from `config`. A client on the same machine has its mcomp.cfg in
-    /// another folder, or names its own file in a variable.
+    /// Whether this local process takes the file of `key` from `config`. A client on the same
+    /// machine has its mcomp.cfg in another folder, or names its own file in a variable.
     fn reads(&self, config: &Config, key: &str) -> bool {
-        let is_in_file = config.shown().iter().any(|shown| shown.key == key && shown.origin == Origin::File);
+        let is_in_file = config
+            .shown()
+            .iter()
+            .any(|shown| shown.key == key && shown.origin == Origin::File);
         is_in_file && config.metadata_file(self.id).exists()
     }
 
     fn denial(&self, reason: &str) -> String {
-        let kind = if self.is_server { "server" } else { "snapshot process" };
-        format!("the secret or the certificates do not fit {kind} {} at {} ({reason})", self.id, self.address)
+        let kind = if self.is_server {
+            "server"
+        } else {
+            "snapshot process"
+        };
+        format!(
+            "the secret or the certificates do not fit {kind} {} at {} ({reason})",
+            self.id, self.address
+        )
     }
 }
 
 fn peers(config: &Config) -> impl Iterator<Item = Peer<'_>> {
     (0..).zip(config.servers()).flat_map(|(id, entry)| {
-        let snapshotter = entry.snapshot.iter().map(move |address| Peer { id, address, is_server: false });
-        std::iter::once(Peer { id, address: &entry.address, is_server: true }).chain(snapshotter)
+        let snapshotter = entry.snapshot.iter().map(move |address| Peer {
+            id,
+            address,
+            is_server: false,
+        });
+        std::iter::once(Peer {
+            id,
+            address: &entry.address,
+            is_server: true,
+        })
+        .chain(snapshotter)
     })
 }
 
@@ -246,11 +372,21 @@ fn peers(config: &Config) -> impl Iterator<Item = Peer<'_>> {
 fn ask_all<T: Send>(peers: &[Peer<'_>], ask: impl Fn(Peer<'_>) -> T + Sync) -> Vec<T> {
     let ask = &ask;
     thread::scope(|scope| {
-        let start = |&peer| (peer, thread::Builder::new().name("probe".into()).spawn_scoped(scope, move || ask(peer)));
+        let start = |&peer| {
+            (
+                peer,
+                thread::Builder::new()
+                    .name("probe".into())
+                    .spawn_scoped(scope, move || ask(peer)),
+            )
+        };
         let started: Vec<_> = peers.iter().map(start).collect();
         // A peer without a thread is asked here.
         let finish = |(peer, thread): (_, std::io::Result<thread::ScopedJoinHandle<'_, T>>)| {
-            thread.ok().and_then(|thread| thread.join().ok()).unwrap_or_else(|| ask(peer))
+            thread
+                .ok()
+                .and_then(|thread| thread.join().ok())
+                .unwrap_or_else(|| ask(peer))
         };
         started.into_iter().map(finish).collect()
     })
@@ -258,11 +394,20 @@ fn ask_all<T: Send>(peers: &[Peer<'_>], ask: impl Fn(Peer<'_>) -> T + Sync) -> V
 
 /// Whether a server that accepts these settings gets no messages from another one.
 fn is_split(config: &Config) -> bool {
-    let statuses = Cluster::connect(config).map(|cluster| cluster.statuses()).unwrap_or_default();
-    let mut problems = statuses.into_iter().flatten().flat_map(|status| status.problems);
+    let statuses = Cluster::connect(config)
+        .map(|cluster| cluster.statuses())
+        .unwrap_or_default();
+    let mut problems = statuses
+        .into_iter()
+        .flatten()
+        .flat_map(|status| status.problems);
     problems.any(|problem| problem.kind == ProblemKind::PeerGone)
 }
 
 fn rejection(reason: &str) -> CliError {
-    CliError::new(Exit::CONFIG, "config", format!("a reload would cut a process off, because {reason}: {ADVICE}"))
+    CliError::new(
+        Exit::CONFIG,
+        "config",
+        format!("a reload would cut a process off, because {reason}: {ADVICE}"),
+    )
 }

@@ -20,7 +20,10 @@ use dashboard::ClusterDashboard;
 pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit> {
     let mut daemon = Daemon::new(globals, args.parent)?;
     // The page keeps its history during a reload.
-    let dashboard = (!args.no_page).then(|| ClusterDashboard::start(globals, &args.allow)).transpose()?.map(Arc::new);
+    let dashboard = (!args.no_page)
+        .then(|| ClusterDashboard::start(globals, &args.allow))
+        .transpose()?
+        .map(Arc::new);
     // The operating system provides the 122 random bits.
     let button_token = Uuid::new_v4().simple().to_string();
     let options = |kept: &KeptListeners| GatewayOptions {
@@ -34,7 +37,11 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
         dashboard: dashboard.clone().map(|dashboard| dashboard as _),
     };
     let start = |config: &Config, kept: &KeptListeners| {
-        anyhow::Ok(Gateway::start(config.clone(), globals.cluster_of(config)?, options(kept))?)
+        anyhow::Ok(Gateway::start(
+            config.clone(),
+            globals.cluster_of(config)?,
+            options(kept),
+        )?)
     };
     let mut gateway = start(daemon.config(), &KeptListeners::default())?;
     let address = gateway.address();
@@ -43,7 +50,8 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
         // A browser sends the fragment to no server.
         url += &format!("/#token={button_token}");
     }
-    let fields = json!({"ready": "gateway", "address": address, "url": url, "pid": std::process::id()});
+    let fields =
+        json!({"ready": "gateway", "address": address, "url": url, "pid": std::process::id()});
     say_ready(globals, &format!("mcomp gateway ready on {url}"), &fields);
     loop {
         let wakeup = daemon.wait(&gateway);
@@ -51,9 +59,13 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
         if !gateway.stop() {
             tracing::warn!("a connection did not end in time");
         }
-        let Some(kept) = kept else { return Ok(Exit::DONE) };
+        let Some(kept) = kept else {
+            return Ok(Exit::DONE);
+        };
         gateway = daemon.start(|config| {
-            dashboard.iter().try_for_each(|dashboard| dashboard.reload(config))?;
+            dashboard
+                .iter()
+                .try_for_each(|dashboard| dashboard.reload(config))?;
             start(config, &kept)
         })?;
     }

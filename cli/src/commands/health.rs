@@ -1,4 +1,5 @@
-//! `mcomp health` and `mcomp ok-to-stop`: whether the cluster works, and whether servers may be stopped.
+//! `mcomp health` and `mcomp ok-to-stop`: whether the cluster works, and whether servers may be
+//! stopped.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -30,19 +31,31 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
         output::ok(health)?;
         return Ok(exit(health.health));
     }
-    let ClusterStatus { cluster, n, replicas, .. } = &status;
+    let ClusterStatus {
+        cluster,
+        n,
+        replicas,
+        ..
+    } = &status;
     let mut text = match health.health {
         Level::Ok => format!(
             "OK: cluster {cluster} has {} with {} of each block, and all are ready",
             count(*n as usize, "server"),
             count_of(*replicas as usize, "copy", "copies")
         ),
-        level => format!("{}: cluster {cluster} has {}", level.word(), count(health.problems.len(), "problem")),
+        level => format!(
+            "{}: cluster {cluster} has {}",
+            level.word(),
+            count(health.problems.len(), "problem")
+        ),
     };
     text += &format!(" ({})", health.members.phrase());
     for problem in &health.problems {
         let [what, remedy] = [&problem.text, &problem.remedy].map(|text| printable::line(text));
-        text += &format!("\nserver {}, {}: {what}\n  {remedy}", problem.server, problem.kind);
+        text += &format!(
+            "\nserver {}, {}: {what}\n  {remedy}",
+            problem.server, problem.kind
+        );
     }
     for line in health.members.change_lines() {
         text += &format!("\n{line}");
@@ -56,7 +69,11 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     if let Some(rollback) = &health.rollback {
         text += &format!("\n{}", rollback_line(rollback));
     }
-    if status.snapshotters.iter().any(|process| process.status.is_ok()) {
+    if status
+        .snapshotters
+        .iter()
+        .any(|process| process.status.is_ok())
+    {
         text += &format!("\n{}", health.snapshot_line());
     }
     if let Some(line) = health.pagers.line() {
@@ -84,7 +101,9 @@ pub(crate) fn ok_to_stop(globals: &Globals, args: &OkToStopArgs) -> anyhow::Resu
     }
     if reasons.is_empty() && status.topology.is_changing {
         reasons.push(
-            "the metadata may have no majority, because some servers have not stored the final voters".to_owned(),
+            "the metadata may have no majority, because some servers have not stored the final \
+             voters"
+                .to_owned(),
         );
     }
     let servers = match ids.is_empty() {
@@ -101,15 +120,25 @@ pub(crate) fn ok_to_stop(globals: &Globals, args: &OkToStopArgs) -> anyhow::Resu
         output::line(format_args!("{servers} may be stopped: {text}"))?;
     } else {
         let pronoun = if ids.len() == 1 { "it" } else { "them" };
-        output::line(format_args!("{servers} must run. Without {pronoun}:\n  {}", reasons.join("\n  ")))?;
+        output::line(format_args!(
+            "{servers} must run. Without {pronoun}:\n  {}",
+            reasons.join("\n  ")
+        ))?;
     }
-    Ok(if reasons.is_empty() { Exit::DONE } else { Exit::TRY_AGAIN })
+    Ok(if reasons.is_empty() {
+        Exit::DONE
+    } else {
+        Exit::TRY_AGAIN
+    })
 }
 
 /// The named servers and those of the named zones, each once and in order.
 fn servers_to_stop(args: &OkToStopArgs, status: &ClusterStatus) -> anyhow::Result<Vec<u32>> {
     if let Some(&id) = args.ids.iter().find(|id| **id >= status.n) {
-        let text = format!("the cluster has no server {id}: its servers are 0 to {}", status.n - 1);
+        let text = format!(
+            "the cluster has no server {id}: its servers are 0 to {}",
+            status.n - 1
+        );
         return Err(CliError::new(Exit::CONFIG, "config", text).into());
     }
     let mut ids: BTreeSet<u32> = args.ids.iter().copied().collect();
@@ -118,7 +147,8 @@ fn servers_to_stop(args: &OkToStopArgs, status: &ClusterStatus) -> anyhow::Resul
         if servers.is_empty() && changes_in(zone, status).is_empty() {
             let known: BTreeSet<&str> = status.topology.zones.iter().map(String::as_str).collect();
             let text = format!(
-                "no server is in zone {zone}: name one of {}. If its servers have moved away, wait until their processes end",
+                "no server is in zone {zone}: name one of {}. If its servers have moved away, \
+                 wait until their processes end",
                 Vec::from_iter(known).join(", ")
             );
             return Err(CliError::usage(text).into());
@@ -130,38 +160,54 @@ fn servers_to_stop(args: &OkToStopArgs, status: &ClusterStatus) -> anyhow::Resul
 
 /// The reasons why a zone must run for processes that are not servers yet, or not any more.
 fn changes_in(zone: &str, status: &ClusterStatus) -> Vec<String> {
-    let processes = status.topology.list.iter().flat_map(|list| list.processes());
+    let processes = status
+        .topology
+        .list
+        .iter()
+        .flat_map(|list| list.processes());
     let in_zone = processes.filter(|(.., record)| record.location.zone == zone);
     let reasons = in_zone.filter_map(|(id, member_state, _)| match member_state {
         MemberState::Present => None,
         MemberState::Target => Some(format!("server {id} cannot complete its move to this zone")),
-        MemberState::Leaving => Some(format!("the metadata may need the vote of the former process of server {id}")),
+        MemberState::Leaving => Some(format!(
+            "the metadata may need the vote of the former process of server {id}"
+        )),
     });
     reasons.collect()
 }
 
-/// Delays the stop of server `id` while it would make memory or the metadata unavailable, and logs the reason. Ends after
-/// [`MAX_LINGER`], or with another signal.
+/// Delays the stop of server `id` while it would make memory or the metadata unavailable, and logs
+/// the reason. Ends after [`MAX_LINGER`], or with another signal.
 pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
     let deadline = Instant::now() + MAX_LINGER;
     let (sender, reasons) = channel();
     // Requests to frozen servers may outlast the deadline. Without a thread, the channel is closed.
-    let _ = std::thread::Builder::new().name("linger".into()).spawn(move || -> Option<()> {
-        let mut present = PresentServers::listed(&config, STATUS_TIMEOUT).ok()?;
-        loop {
-            let servers = present.request_statuses();
-            let topology = present.request_topology(&servers);
-            let [now, then] = [&[][..], &[id]].map(|stopped| unavailable(&topology, &servers, stopped));
-            sender.send((then.len() > now.len()).then(|| then.join("; "))?).ok()?;
-            std::thread::sleep(POLL_INTERVAL);
-        }
-    });
+    let _ = std::thread::Builder::new()
+        .name("linger".into())
+        .spawn(move || -> Option<()> {
+            let mut present = PresentServers::listed(&config, STATUS_TIMEOUT).ok()?;
+            loop {
+                let servers = present.request_statuses();
+                let topology = present.request_topology(&servers);
+                let [now, then] =
+                    [&[][..], &[id]].map(|stopped| unavailable(&topology, &servers, stopped));
+                sender
+                    .send((then.len() > now.len()).then(|| then.join("; "))?)
+                    .ok()?;
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        });
     let mut last = None;
     while Instant::now() < deadline && !signals.has_come() {
-        match reasons.recv_timeout(POLL_INTERVAL.min(deadline.saturating_duration_since(Instant::now()))) {
+        match reasons
+            .recv_timeout(POLL_INTERVAL.min(deadline.saturating_duration_since(Instant::now())))
+        {
             Ok(reason) => {
                 if last.is_none() {
-                    tracing::warn!("the stop waits for up to {MAX_LINGER:?}, because without this server {reason}");
+                    tracing::warn!(
+                        "the stop waits for up to {MAX_LINGER:?}, because without this server \
+                         {reason}"
+                    );
                 }
                 last = Some(reason);
             }
@@ -170,18 +216,24 @@ pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
         }
     }
     if let Some(reason) = last {
-        tracing::error!("stopping although {reason}: start this server again, and do not reboot its machine");
+        tracing::error!(
+            "stopping although {reason}: start this server again, and do not reboot its machine"
+        );
     }
 }
 
-/// Fails if the only replies are rejections of the credentials, because the cluster may be healthy then.
+/// Fails if the only replies are rejections of the credentials, because the cluster may be healthy
+/// then.
 fn request(globals: &Globals) -> anyhow::Result<ClusterStatus> {
     let config = globals.config()?;
     let cluster = Cluster::connect(&config)?;
     let status = ClusterStatus::request(&config, &cluster);
     let has_reply = status.servers.iter().any(|server| server.status.is_ok());
     let is_denied = |no_status: &NoStatus| no_status.kind == NoStatus::DENIED;
-    let rejecting = status.servers.iter().find(|server| server.status.as_ref().is_err_and(is_denied));
+    let rejecting = status
+        .servers
+        .iter()
+        .find(|server| server.status.as_ref().is_err_and(is_denied));
     if let Some(server) = rejecting.filter(|_| !has_reply) {
         // The status has only the text of the error.
         cluster.status(server.id)?;

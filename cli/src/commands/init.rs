@@ -46,7 +46,9 @@ pub(crate) fn run(globals: &Globals, args: &InitArgs) -> anyhow::Result<Exit> {
         drop(fs::remove_dir_all(path.with_file_name(CERTS)));
     })?;
     print(globals, &config, &bundles)?;
-    zone_warning(&Topology::listed(&config)).into_iter().for_each(|warning| globals.note(warning));
+    zone_warning(&Topology::listed(&config))
+        .into_iter()
+        .for_each(|warning| globals.note(warning));
     Ok(Exit::DONE)
 }
 
@@ -55,44 +57,79 @@ fn draft(args: &InitArgs, path: &Path) -> Result<Draft, CliError> {
     let mut draft = Draft::default();
     draft.servers = servers(args)?;
     let folder_name = || new_name(std::path::absolute(path).unwrap_or_default().parent());
-    draft.set_text("cluster.name", args.name.clone().unwrap_or_else(folder_name));
+    draft.set_text(
+        "cluster.name",
+        args.name.clone().unwrap_or_else(folder_name),
+    );
     draft.set_text("cluster.k", format_size(args.k).replace(' ', ""));
     draft.set_number("cluster.replicas", args.replicas);
     draft.set_text("snapshot.every", "60s");
     draft.enable("snapshot.restore_on_loss");
     let of_clients = |file| format!("{CERTS}/{CLIENT}/{file}");
-    let files = [secret_file::NAME.to_owned(), of_clients("ca.pem"), of_clients("cert.pem"), of_clients("key.pem")];
-    CREDENTIAL_KEYS.into_iter().zip(files).for_each(|(key, file)| draft.set_text(key, file));
+    let files = [
+        secret_file::NAME.to_owned(),
+        of_clients("ca.pem"),
+        of_clients("cert.pem"),
+        of_clients("key.pem"),
+    ];
+    CREDENTIAL_KEYS
+        .into_iter()
+        .zip(files)
+        .for_each(|(key, file)| draft.set_text(key, file));
     Ok(draft)
 }
 
-/// The servers by id. All hosts get the same number, and the smallest zones get the rest. A zone gets no more
-/// than its share of the copies, if the others can take them.
+/// The servers by id. All hosts get the same number, and the smallest zones get the rest. A zone
+/// gets no more than its share of the copies, if the others can take them.
 fn servers(args: &InitArgs) -> Result<Vec<ServerEntry>, CliError> {
     let hosts = &args.hosts;
     let zones = zones(args)?;
     let n = args.servers.map_or(hosts.len(), usize::from);
     if n < hosts.len() {
-        let text = format!("--servers {n} leaves hosts without a server: it counts those of all {} hosts", hosts.len());
+        let text = format!(
+            "--servers {n} leaves hosts without a server: it counts those of all {} hosts",
+            hosts.len()
+        );
         return Err(CliError::usage(text));
     }
     let share = n / args.replicas.max(1) as usize;
-    let zone_limit = if share * BTreeSet::from_iter(&zones).len() >= n { share } else { n };
+    let zone_limit = if share * BTreeSet::from_iter(&zones).len() >= n {
+        share
+    } else {
+        n
+    };
     let mut servers: Vec<ServerEntry> = Vec::new();
     let mut counts = vec![0u16; hosts.len()];
     while servers.len() < n {
-        let in_zone = |host: usize| servers.iter().filter(|server| server.zone == zones[host]).count();
-        let rank = |host: &usize| (counts[*host] > 0, in_zone(*host) >= zone_limit, counts[*host], in_zone(*host));
+        let in_zone = |host: usize| {
+            servers
+                .iter()
+                .filter(|server| server.zone == zones[host])
+                .count()
+        };
+        let rank = |host: &usize| {
+            (
+                counts[*host] > 0,
+                in_zone(*host) >= zone_limit,
+                counts[*host],
+                in_zone(*host),
+            )
+        };
         let host = (0..hosts.len()).min_by_key(rank).expect("there is a host");
         let address = bundle::shifted(&hosts[host], counts[host])?;
         if servers.iter().any(|server| server.address == address) {
-            return Err(CliError::usage(format!("--hosts gives {address} to two servers: name each host once")));
+            return Err(CliError::usage(format!(
+                "--hosts gives {address} to two servers: name each host once"
+            )));
         }
         servers.push(bundle::new_entry(address, zones[host].clone())?);
         counts[host] += 1;
     }
     let zones: Vec<&str> = servers.iter().map(|server| server.zone.as_str()).collect();
-    Ok(spread(&zones).into_iter().map(|index| servers[index].clone()).collect())
+    Ok(spread(&zones)
+        .into_iter()
+        .map(|index| servers[index].clone())
+        .collect())
 }
 
 /// The zone of each host.
@@ -103,7 +140,9 @@ fn zones(args: &InitArgs) -> Result<Vec<String>, CliError> {
         zones => {
             let zones = count(zones, "zone");
             let hosts = count(args.hosts.len(), "host");
-            Err(CliError::usage(format!("--zones has {zones} for {hosts}: name the zone of each host")))
+            Err(CliError::usage(format!(
+                "--zones has {zones} for {hosts}: name the zone of each host"
+            )))
         }
     }
 }
@@ -114,22 +153,37 @@ fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
     segment_spec(&config, 0).sizes()?;
     let is_loopback = |server: &&ServerEntry| server.address.default_zone() == "localhost";
     let loopback: Vec<&ServerEntry> = config.servers().iter().filter(is_loopback).collect();
-    if let Some(server) = loopback.first().filter(|_| loopback.len() < config.servers().len()) {
-        let text = format!("the other hosts cannot reach {}: name it as they do", server.address.host());
+    if let Some(server) = loopback
+        .first()
+        .filter(|_| loopback.len() < config.servers().len())
+    {
+        let text = format!(
+            "the other hosts cannot reach {}: name it as they do",
+            server.address.host()
+        );
         return Err(CliError::usage(text).into());
     }
     Ok(config)
 }
 
-/// Opens the folder, and fails if one of the `files` exists. Of several commands, only one creates the folder of the authority.
+/// Opens the folder, and fails if one of the `files` exists. Of several commands, only one creates
+/// the folder of the authority.
 fn claim_folder(config: &Path, files: &[PathBuf]) -> Result<KeyFolder, CliError> {
     let certs = config.with_file_name(CERTS);
-    if let Some(existing) = files.iter().chain([&certs]).find(|file| file.symlink_metadata().is_ok()) {
-        let text = format!("{} exists, and nothing was changed: choose another folder with --dir", existing.display());
+    if let Some(existing) = files
+        .iter()
+        .chain([&certs])
+        .find(|file| file.symlink_metadata().is_ok())
+    {
+        let text = format!(
+            "{} exists, and nothing was changed: choose another folder with --dir",
+            existing.display()
+        );
         return Err(CliError::new(Exit::NEGATIVE, "exists", text));
     }
     let folder = KeyFolder::open(config.parent().unwrap_or(".".as_ref()))?;
-    rustix::fs::mkdir(&certs, rustix::fs::Mode::RWXU).map_err(|errno| failed("create", &certs)(errno.into()))?;
+    rustix::fs::mkdir(&certs, rustix::fs::Mode::RWXU)
+        .map_err(|errno| failed("create", &certs)(errno.into()))?;
     Ok(folder)
 }
 
@@ -142,17 +196,24 @@ fn write(folder: KeyFolder, draft: &Draft, config: &Path, days: u32) -> anyhow::
         maker.write(draft, &name, days)?;
     }
     let name = config.file_name().unwrap_or_default().to_string_lossy();
-    maker.folder().write(&name, &draft.to_string(), Access::PUBLIC)?;
+    maker
+        .folder()
+        .write(&name, &draft.to_string(), Access::PUBLIC)?;
     Ok(())
 }
 
 /// `bundles` has names and paths. The last one is that of clients.
 fn print(globals: &Globals, config: &Config, bundles: &[(String, PathBuf)]) -> anyhow::Result<()> {
     let ((_, client), hosts) = bundles.split_last().expect("clients have a bundle");
-    let commands: Vec<String> = hosts.iter().map(|(host, path)| bundle::join_command(host, path)).collect();
+    let commands: Vec<String> = hosts
+        .iter()
+        .map(|(host, path)| bundle::join_command(host, path))
+        .collect();
     if globals.json {
-        let of_hosts: serde_json::Map<_, _> =
-            hosts.iter().map(|(host, path)| (host.clone(), path.display().to_string().into())).collect();
+        let of_hosts: serde_json::Map<_, _> = hosts
+            .iter()
+            .map(|(host, path)| (host.clone(), path.display().to_string().into()))
+            .collect();
         return Ok(output::json(&json!({
             "outcome": "ok", "cluster": config.name(), "path": config.path().display().to_string(), "n": config.n(),
             "k": config.k(), "replicas": config.replicas(), "bundles": of_hosts,
@@ -164,9 +225,9 @@ fn print(globals: &Globals, config: &Config, bundles: &[(String, PathBuf)]) -> a
     let copies = count_of(config.replicas() as usize, "copy", "copies");
     let client = shell_quoted(client.strip_prefix(".").unwrap_or(client));
     Ok(output::line(format_args!(
-        "cluster {} has {servers} x {k}, with {copies} of each block. Install mcomp on each host, and run:\n  {}\n\
-         A machine with clients needs only {client}:\n  mcomp health --config {client}\n\
-         Keep {} private and safe: it has the secret and the authority.",
+        "cluster {} has {servers} x {k}, with {copies} of each block. Install mcomp on each host, \
+         and run:\n  {}\nA machine with clients needs only {client}:\n  mcomp health --config \
+         {client}\nKeep {} private and safe: it has the secret and the authority.",
         config.name(),
         commands.join("\n  "),
         config.folder().display(),

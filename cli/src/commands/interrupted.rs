@@ -1,4 +1,5 @@
-//! Message of a command that a signal interrupts while it changes memory. The outcome is unknown, and the exit code says so.
+//! Message of a command that a signal interrupts while it changes memory. The outcome is unknown,
+//! and the exit code says so.
 
 use std::io::{self, Write};
 
@@ -29,14 +30,18 @@ impl InterruptGuard {
         let end = move || {
             if signals.forever().next().is_some() {
                 report(json, &sentence());
-                // The REPL ends as well. Closing its session keeps its allocations from becoming orphans.
+                // The REPL ends as well. Closing its session keeps its allocations from becoming
+                // orphans.
                 if let Some(repl) = repl {
                     close_before_exit(repl);
                 }
                 std::process::exit(i32::from(Exit::UNKNOWN.code()));
             }
         };
-        std::thread::Builder::new().name("signals".into()).spawn(end).map_err(failed)?;
+        std::thread::Builder::new()
+            .name("signals".into())
+            .spawn(end)
+            .map_err(failed)?;
         Ok(InterruptGuard(handle))
     }
 }
@@ -51,6 +56,8 @@ fn report(json: bool, sentence: &str) {
     // The newline ends the line of the progress bar, or of ^C on a terminal.
     let _ = writeln!(io::stderr(), "\nmcomp: {sentence}");
     if json {
-        let _ = output::json(&json!({ "outcome": "unknown", "kind": "interrupted", "error": sentence }));
+        let _ = output::json(
+            &json!({ "outcome": "unknown", "kind": "interrupted", "error": sentence }),
+        );
     }
 }

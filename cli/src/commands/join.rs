@@ -1,10 +1,11 @@
 //! `mcomp join`: installs a bundle on this machine, and starts its servers.
 //!
 //! Promises
-//! - A bundle is untrusted input. It is checked completely before a file is written, and it chooses no path that is written.
+//! - A bundle is untrusted input. It is checked completely before a file is written, and it chooses
+//!   no path that is written.
 //! - The files of another cluster are never replaced, and neither are newer keys.
-//! - A second run with the same bundle changes nothing, and completes an interrupted one. A later bundle of the same cluster
-//!   replaces the files, and reloads or restarts the units.
+//! - A second run with the same bundle changes nothing, and completes an interrupted one. A later
+//!   bundle of the same cluster replaces the files, and reloads or restarts the units.
 //! - The command listens on no port, and sends nothing to other machines.
 //!
 //! Leaves out the wait for the cluster, which is ready only when all hosts have joined.
@@ -45,10 +46,16 @@ pub(crate) fn run(globals: &Globals, args: &JoinArgs) -> anyhow::Result<Exit> {
     let folder = destination.open()?;
     let installed = machine::check_files(&folder, &contents)?;
     machine::check_addresses(&contents, installed.as_ref())?;
-    let units = if destination.is_system() { Units::find(&contents, installed.as_ref()) } else { None };
+    let units = if destination.is_system() {
+        Units::find(&contents, installed.as_ref())
+    } else {
+        None
+    };
     if installed.is_none() {
         units.iter().try_for_each(Units::check_stopped)?;
-        machine::old_metadata(&contents).into_iter().for_each(|warning| globals.note(warning));
+        machine::old_metadata(&contents)
+            .into_iter()
+            .for_each(|warning| globals.note(warning));
     }
 
     let changed = place(globals, &folder, &contents, &destination)?;
@@ -63,7 +70,8 @@ pub(crate) fn run(globals: &Globals, args: &JoinArgs) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// Writes the files that differ, and returns their paths. mcomp.cfg comes last, so a new one finds its keys.
+/// Writes the files that differ, and returns their paths. mcomp.cfg comes last, so a new one finds
+/// its keys.
 fn place(
     globals: &Globals,
     folder: &KeyFolder,
@@ -80,12 +88,21 @@ fn place(
         (CONFIG_FILE, &contents.config_text, Access::PUBLIC),
     ];
     // All files are read first, so that a link among them changes nothing.
-    let found = files.iter().map(|(name, ..)| folder.read(name)).collect::<Result<Vec<_>, _>>()?;
+    let found = files
+        .iter()
+        .map(|(name, ..)| folder.read(name))
+        .collect::<Result<Vec<_>, _>>()?;
     let mut changed = Vec::new();
     for ((name, text, access), old) in files.into_iter().zip(found) {
-        if let Some(old) = old.as_ref().filter(|old| name == CONFIG_FILE && old.text != *text) {
+        if let Some(old) = old
+            .as_ref()
+            .filter(|old| name == CONFIG_FILE && old.text != *text)
+        {
             let kept = folder.write(OLD_CONFIG_FILE, &old.text, Access::PUBLIC)?;
-            globals.note(format_args!("the configuration from before is kept as {}", kept.display()));
+            globals.note(format_args!(
+                "the configuration from before is kept as {}",
+                kept.display()
+            ));
         }
         if !old.is_some_and(|old| old.is(text, access)) {
             changed.push(folder.write(name, text, access)?);
@@ -103,25 +120,49 @@ fn print(
 ) -> anyhow::Result<()> {
     let name = contents.config.name();
     let path = contents.config.path().display().to_string();
-    let commands = if units.is_some() { Vec::new() } else { start_commands(contents, destination) };
+    let commands = if units.is_some() {
+        Vec::new()
+    } else {
+        start_commands(contents, destination)
+    };
     let units = units.map(Units::names).unwrap_or_default();
     if globals.json {
-        let changed: Vec<String> = changed.iter().map(|path| path.display().to_string()).collect();
+        let changed: Vec<String> = changed
+            .iter()
+            .map(|path| path.display().to_string())
+            .collect();
         return Ok(output::json(&json!({
             "outcome": "ok", "cluster": name, "path": path, "host": contents.bundle.host, "servers": contents.ids,
             "changed": changed, "units": units, "commands": commands,
         }))?);
     }
-    let role = if contents.ids.is_empty() { "clients".to_owned() } else { id_list(&contents.ids, "server", "servers") };
-    let state = if changed.is_empty() { "is unchanged" } else { "is installed" };
+    let role = if contents.ids.is_empty() {
+        "clients".to_owned()
+    } else {
+        id_list(&contents.ids, "server", "servers")
+    };
+    let state = if changed.is_empty() {
+        "is unchanged"
+    } else {
+        "is installed"
+    };
     let mut text = format!("{path} {state}, for {role} of cluster {name}");
     if !commands.is_empty() {
-        text += &format!("\nno process was started. Keep these running:\n  {}", commands.join("\n  "));
+        text += &format!(
+            "\nno process was started. Keep these running:\n  {}",
+            commands.join("\n  ")
+        );
     } else if !contents.ids.is_empty() {
-        text += &format!("\nrunning: {}. `mcomp health` says OK when all hosts have joined", units.join(", "));
+        text += &format!(
+            "\nrunning: {}. `mcomp health` says OK when all hosts have joined",
+            units.join(", ")
+        );
     }
     output::line(text)?;
-    destination.advice().into_iter().for_each(|advice| globals.note(advice));
+    destination
+        .advice()
+        .into_iter()
+        .for_each(|advice| globals.note(advice));
     Ok(())
 }
 
@@ -129,8 +170,13 @@ fn print(
 fn start_commands(contents: &Contents, destination: &Destination) -> Vec<String> {
     let config = shell_quoted(contents.config.path());
     let command = |process: ClusterProcess| {
-        let command = format!("{} --config {config}", Supervision::None.start_command(process));
-        destination.service_user().map_or_else(|| command.clone(), |user| as_user(user, &command))
+        let command = format!(
+            "{} --config {config}",
+            Supervision::None.start_command(process)
+        );
+        destination
+            .service_user()
+            .map_or_else(|| command.clone(), |user| as_user(user, &command))
     };
     contents.processes().map(command).collect()
 }

@@ -2,7 +2,8 @@
 //!
 //! Promises
 //! - A file appears as a whole, with its final owner and mode, also after a power failure.
-//! - No link in the folder is followed. All calls use the open folder, so a change of its path has no effect.
+//! - No link in the folder is followed. All calls use the open folder, so a change of its path has
+//!   no effect.
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::io::{self, Read, Write};
@@ -39,51 +40,80 @@ pub(super) struct FoundFile {
 
 impl Access {
     /// Only the owner has access.
-    pub(super) const PRIVATE: Access = Access { mode: 0o600, group: None };
+    pub(super) const PRIVATE: Access = Access {
+        mode: 0o600,
+        group: None,
+    };
     /// All users may read.
-    pub(super) const PUBLIC: Access = Access { mode: 0o644, group: None };
+    pub(super) const PUBLIC: Access = Access {
+        mode: 0o644,
+        group: None,
+    };
 
     /// Root and the members of a group may read. Servers accept a key with this mode.
     pub(super) fn of_group(group: u32) -> Access {
-        Access { mode: 0o440, group: Some(group) }
+        Access {
+            mode: 0o440,
+            group: Some(group),
+        }
     }
 }
 
 impl FoundFile {
     /// Whether [`KeyFolder::write`] with these arguments would change nothing.
     pub(super) fn is(&self, text: &str, access: Access) -> bool {
-        let has_group = access.group.is_none_or(|group| group == self.metadata.gid());
-        let has_access = self.metadata.uid() == own_user() && self.metadata.mode() & 0o7777 == access.mode;
+        let has_group = access
+            .group
+            .is_none_or(|group| group == self.metadata.gid());
+        let has_access =
+            self.metadata.uid() == own_user() && self.metadata.mode() & 0o7777 == access.mode;
         self.text == text && has_group && has_access
     }
 }
 
 impl KeyFolder {
-    /// Opens a folder that the user has chosen. Creates a missing one, with access for this user only.
+    /// Opens a folder that the user has chosen. Creates a missing one, with access for this user
+    /// only.
     pub(super) fn open(path: &Path) -> Result<KeyFolder, CliError> {
         KeyFolder::open_with(path, 0o700, OFlags::empty()).map_err(failed("open the folder", path))
     }
 
-    /// Opens the folder of an installation, and locks it against other commands. Creates a missing one with `mode`. Fails if it
-    /// is a link, or if another user could change its files.
+    /// Opens the folder of an installation, and locks it against other commands. Creates a missing
+    /// one with `mode`. Fails if it is a link, or if another user could change its files.
     pub(super) fn open_locked(path: &Path, mode: u32) -> Result<KeyFolder, CliError> {
         let unsafe_folder = |why: &str| {
             let text = format!("the folder {} {why}", path.display());
             CliError::new(Exit::NOT_PERMITTED, "denied", text)
         };
         let opened = match KeyFolder::open_with(path, mode, OFlags::NOFOLLOW) {
-            Err(_) if path.is_symlink() => return Err(unsafe_folder("is a link: name its target with --dir")),
+            Err(_) if path.is_symlink() => {
+                return Err(unsafe_folder("is a link: name its target with --dir"));
+            }
             opened => opened.map_err(failed("open the folder", path))?,
         };
-        let metadata = opened.folder.metadata().map_err(failed("open the folder", path))?;
+        let metadata = opened
+            .folder
+            .metadata()
+            .map_err(failed("open the folder", path))?;
         if metadata.uid() != own_user() {
-            return Err(unsafe_folder(&format!("belongs to user {}: run this command as that user", metadata.uid())));
+            return Err(unsafe_folder(&format!(
+                "belongs to user {}: run this command as that user",
+                metadata.uid()
+            )));
         }
         if metadata.mode() & 0o022 != 0 {
-            return Err(unsafe_folder("can be changed by other users: run `chmod go-w` on it"));
+            return Err(unsafe_folder(
+                "can be changed by other users: run `chmod go-w` on it",
+            ));
         }
-        if matches!(opened.folder.try_lock(), Err(std::fs::TryLockError::WouldBlock)) {
-            let text = format!("another command is writing to {}: try again", path.display());
+        if matches!(
+            opened.folder.try_lock(),
+            Err(std::fs::TryLockError::WouldBlock)
+        ) {
+            let text = format!(
+                "another command is writing to {}: try again",
+                path.display()
+            );
             return Err(CliError::new(Exit::TRY_AGAIN, "busy", text));
         }
         Ok(opened)
@@ -100,7 +130,10 @@ impl KeyFolder {
             // The umask may have taken rights from the user of the servers.
             folder.set_permissions(Permissions::from_mode(mode))?;
         }
-        Ok(KeyFolder { path: path.to_owned(), folder })
+        Ok(KeyFolder {
+            path: path.to_owned(),
+            folder,
+        })
     }
 
     /// Path of the folder.
@@ -122,17 +155,30 @@ impl KeyFolder {
             if !metadata.is_file() {
                 return Err(not_a_file());
             }
-            Ok(Some(FoundFile { text: io::read_to_string(file.take(MAX_BYTES))?, metadata }))
+            Ok(Some(FoundFile {
+                text: io::read_to_string(file.take(MAX_BYTES))?,
+                metadata,
+            }))
         };
         read().map_err(failed("read", &self.path.join(name)))
     }
 
     /// Writes a file in place of anything with its name, and returns its path.
-    pub(super) fn write(&self, name: &str, text: &str, access: Access) -> Result<PathBuf, CliError> {
+    pub(super) fn write(
+        &self,
+        name: &str,
+        text: &str,
+        access: Access,
+    ) -> Result<PathBuf, CliError> {
         let temporary = format!(".{}.part", Uuid::new_v4().simple());
         let write = || {
             let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-            let mut file = File::from(openat(&self.folder, &temporary, flags, Mode::RUSR | Mode::WUSR)?);
+            let mut file = File::from(openat(
+                &self.folder,
+                &temporary,
+                flags,
+                Mode::RUSR | Mode::WUSR,
+            )?);
             file.write_all(text.as_bytes())?;
             fchown(&file, None, access.group)?;
             file.set_permissions(Permissions::from_mode(access.mode))?;

@@ -18,15 +18,21 @@ use crate::output::{self, Stdout, Text};
 pub(crate) fn run(globals: &Globals, args: LeaseArgs) -> anyhow::Result<Exit> {
     let LeaseArgs { command, size, ttl } = args;
     match command {
-        None => grant(globals, size.expect("required without a command"), ttl.expect("required without a command")),
+        None => grant(
+            globals,
+            size.expect("required without a command"),
+            ttl.expect("required without a command"),
+        ),
         Some(LeaseCommand::Get { id }) => get(globals, id),
         Some(LeaseCommand::Set { id, source }) => set(globals, id, source.into_source()),
         Some(LeaseCommand::Renew { id, ttl }) => renew(globals, id, ttl),
         Some(LeaseCommand::Release { id }) => release(globals, id),
         Some(LeaseCommand::Ls) => {
             let allocations = globals.cluster()?.allocations()?;
-            let leased: Vec<Allocation> =
-                allocations.into_iter().filter(|allocation| allocation.lease.is_some()).collect();
+            let leased: Vec<Allocation> = allocations
+                .into_iter()
+                .filter(|allocation| allocation.lease.is_some())
+                .collect();
             print_allocations(globals, &leased, "there are no leases")?;
             Ok(Exit::DONE)
         }
@@ -35,7 +41,11 @@ pub(crate) fn run(globals: &Globals, args: LeaseArgs) -> anyhow::Result<Exit> {
 
 fn grant(globals: &Globals, size: u64, ttl: Duration) -> anyhow::Result<Exit> {
     let session = globals.session(&globals.cluster()?)?;
-    let spec = AllocationSpec { size, lease_ms: Some(ttl.as_millis() as u64), ..AllocationSpec::default() };
+    let spec = AllocationSpec {
+        size,
+        lease_ms: Some(ttl.as_millis() as u64),
+        ..AllocationSpec::default()
+    };
     let allocation = operations::alloc(&session, spec)?;
     session.close()?;
     match globals.json {
@@ -59,11 +69,15 @@ fn get(globals: &Globals, id: Uuid) -> anyhow::Result<Exit> {
         output::ok(fields)?;
     } else if Stdout::lock().is_terminal() {
         let mut text = Text::new(Stdout::lock());
-        memory.copy_to(0, allocation.size, &mut text, |_| ()).map_err(failed)?;
+        memory
+            .copy_to(0, allocation.size, &mut text, |_| ())
+            .map_err(failed)?;
         text.finish(true)?;
     } else {
         let mut stdout = Stdout::lock();
-        memory.copy_to(0, allocation.size, &mut stdout, |_| ()).map_err(failed)?;
+        memory
+            .copy_to(0, allocation.size, &mut stdout, |_| ())
+            .map_err(failed)?;
         stdout.flush()?;
     }
     Ok(Exit::DONE)
@@ -74,12 +88,24 @@ fn set(globals: &Globals, id: Uuid, source: InputSource) -> anyhow::Result<Exit>
     let allocation = leased(&cluster, id)?;
     let bytes = bytes_of(source, allocation.size)?;
     if bytes.len() as u64 > allocation.size {
-        let text = format!("{} bytes do not fit: the lease has {}", bytes.len(), allocation.size);
+        let text = format!(
+            "{} bytes do not fit: the lease has {}",
+            bytes.len(),
+            allocation.size
+        );
         return Err(CliError::new(Exit::USAGE, "too_large", text).into());
     }
-    let number = allocation.lease.as_ref().expect("the allocation was found by its lease").fence;
-    let memory = cluster.open_allocation(&allocation)?.fenced(Fence { id, number });
-    memory.write_at(0, &bytes).map_err(|error| explain_end(&cluster, id, error))?;
+    let number = allocation
+        .lease
+        .as_ref()
+        .expect("the allocation was found by its lease")
+        .fence;
+    let memory = cluster
+        .open_allocation(&allocation)?
+        .fenced(Fence { id, number });
+    memory
+        .write_at(0, &bytes)
+        .map_err(|error| explain_end(&cluster, id, error))?;
     if globals.json {
         output::json(&json!({"outcome": "ok", "addr": allocation.addr, "len": bytes.len()}))?;
     }
@@ -90,7 +116,10 @@ fn set(globals: &Globals, id: Uuid, source: InputSource) -> anyhow::Result<Exit>
 fn bytes_of(source: InputSource, max: u64) -> anyhow::Result<Vec<u8>> {
     let read = |reader: &mut dyn Read, what: &str| {
         let mut bytes = Vec::new();
-        reader.take(max + 1).read_to_end(&mut bytes).map_err(|error| CliError::io(format!("read {what}"), &error))?;
+        reader
+            .take(max + 1)
+            .read_to_end(&mut bytes)
+            .map_err(|error| CliError::io(format!("read {what}"), &error))?;
         Ok(bytes)
     };
     match source {
@@ -98,7 +127,8 @@ fn bytes_of(source: InputSource, max: u64) -> anyhow::Result<Vec<u8>> {
         InputSource::Stdin => read(&mut std::io::stdin().lock(), "stdin"),
         InputSource::File(path) => {
             let what = path.display().to_string();
-            let mut file = std::fs::File::open(&path).map_err(|error| CliError::io(format!("open {what}"), &error))?;
+            let mut file = std::fs::File::open(&path)
+                .map_err(|error| CliError::io(format!("open {what}"), &error))?;
             read(&mut file, &what)
         }
     }
@@ -124,15 +154,24 @@ fn release(globals: &Globals, id: Uuid) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// Replaces the error of an ended allocation with that of its ended lease. A lease outlasts the move of its allocation.
+/// Replaces the error of an ended allocation with that of its ended lease. A lease outlasts the
+/// move of its allocation.
 fn explain_end(cluster: &Cluster, id: Uuid, error: Error) -> Error {
     match error {
-        Error::Metadata { status: Status::NotFound, .. } => leased(cluster, id).err().unwrap_or(error),
+        Error::Metadata {
+            status: Status::NotFound,
+            ..
+        } => leased(cluster, id).err().unwrap_or(error),
         _ => error,
     }
 }
 
 fn leased(cluster: &Cluster, id: Uuid) -> Result<Allocation, Error> {
     let message = || format!("there is no lease {id}: it was released or has expired");
-    cluster.allocation_leased(id)?.ok_or_else(|| Error::Metadata { status: Status::NoLease, message: message() })
+    cluster
+        .allocation_leased(id)?
+        .ok_or_else(|| Error::Metadata {
+            status: Status::NoLease,
+            message: message(),
+        })
 }

@@ -1,4 +1,5 @@
-//! `mcomp map`: lists mappings, pagers and the blocks that they compete for, and accepts lost blocks.
+//! `mcomp map`: lists mappings, pagers and the blocks that they compete for, and accepts lost
+//! blocks.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -16,10 +17,11 @@ use crate::output::{self, count, table};
 use crate::position::offset_in;
 use crate::report;
 
-const FALSE_SHARING_REMEDY: &str = "false sharing: the machines use different bytes of one block. Give each machine \
-                                  blocks of 4 KiB of its own, or map the memory in release mode.";
-const TRUE_SHARING_REMEDY: &str = "true sharing: the machines use the same word. Update it less often, or call the \
-                                 atomics of the client, which do not move it.";
+const FALSE_SHARING_REMEDY: &str = "false sharing: the machines use different bytes of one block. \
+                                    Give each machine blocks of 4 KiB of its own, or map the \
+                                    memory in release mode.";
+const TRUE_SHARING_REMEDY: &str = "true sharing: the machines use the same word. Update it less \
+                                   often, or call the atomics of the client, which do not move it.";
 
 pub(crate) fn run(globals: &Globals, args: &MapArgs) -> anyhow::Result<Exit> {
     let show = match args.command {
@@ -30,9 +32,15 @@ pub(crate) fn run(globals: &Globals, args: &MapArgs) -> anyhow::Result<Exit> {
     let survey = Survey::take(globals)?;
     show(globals, &survey)?;
     for (server, error) in &survey.missing {
-        report::message(&format!("the mappings of server {server} are not listed: {error}"));
+        report::message(&format!(
+            "the mappings of server {server} are not listed: {error}"
+        ));
     }
-    Ok(if survey.missing.is_empty() { Exit::DONE } else { Exit::UNAVAILABLE })
+    Ok(if survey.missing.is_empty() {
+        Exit::DONE
+    } else {
+        Exit::UNAVAILABLE
+    })
 }
 
 /// Reports of the servers, and the names of their addresses.
@@ -51,7 +59,11 @@ impl Survey {
         let mut present = PresentServers::listed(&config, config.client().timeout)?;
         let servers = present.request_statuses();
         let cluster = present.cluster();
-        let mut survey = Survey { reports: Vec::new(), missing: Vec::new(), allocations: Vec::new() };
+        let mut survey = Survey {
+            reports: Vec::new(),
+            missing: Vec::new(),
+            allocations: Vec::new(),
+        };
         let has_reply = servers.iter().any(|server| server.status.is_ok());
         for server in servers {
             match server.status {
@@ -78,16 +90,22 @@ impl Survey {
     /// Each pager with the server that reports it, by machine.
     fn pagers(&self) -> Vec<(u32, &PagerReport)> {
         let reports = (0..).zip(&self.reports);
-        let mut pagers: Vec<_> =
-            reports.flat_map(|(server, report)| report.pagers.iter().map(move |pager| (server, pager))).collect();
+        let mut pagers: Vec<_> = reports
+            .flat_map(|(server, report)| report.pagers.iter().map(move |pager| (server, pager)))
+            .collect();
         pagers.sort_by_key(|(server, pager)| (&pager.machine, *server));
         pagers
     }
 
     /// An address as other commands accept it, by name if it has one.
     fn place(&self, addr: u64) -> String {
-        let offset = |found: &Allocation| offset_in(found, addr).filter(|offset| *offset < found.size);
-        match self.allocations.iter().find_map(|found| Some((found.name.as_ref()?, offset(found)?))) {
+        let offset =
+            |found: &Allocation| offset_in(found, addr).filter(|offset| *offset < found.size);
+        match self
+            .allocations
+            .iter()
+            .find_map(|found| Some((found.name.as_ref()?, offset(found)?)))
+        {
             Some((name, 0)) => name.clone(),
             Some((name, offset)) => format!("{name}[{offset}:]"),
             None => addr.to_string(),
@@ -96,7 +114,11 @@ impl Survey {
 }
 
 fn ls(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
-    let mut mappings: Vec<_> = survey.reports.iter().flat_map(|report| &report.mappings).collect();
+    let mut mappings: Vec<_> = survey
+        .reports
+        .iter()
+        .flat_map(|report| &report.mappings)
+        .collect();
     mappings.sort_by_key(|mapping| (mapping.addr, &mapping.machine, mapping.pid));
     let pagers = survey.pagers();
     if globals.json {
@@ -125,19 +147,51 @@ fn ls(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
                 format_size(mapping.len),
                 mapping.machine.clone(),
                 mapping.pid.to_string(),
-                if mapping.is_in_place { "segment" } else { "pager" }.to_owned(),
+                if mapping.is_in_place {
+                    "segment"
+                } else {
+                    "pager"
+                }
+                .to_owned(),
                 mapping.userfault.name().to_owned(),
                 mapping.faults.to_string(),
             ]
         });
-        tables.push(table(&["PLACE", "SIZE", "MACHINE", "PID", "THROUGH", "USERFAULT", "FAULTS"], rows));
+        tables.push(table(
+            &[
+                "PLACE",
+                "SIZE",
+                "MACHINE",
+                "PID",
+                "THROUGH",
+                "USERFAULT",
+                "FAULTS",
+            ],
+            rows,
+        ));
     }
     if !pagers.is_empty() {
-        let rows = pagers.iter().map(|(server, pager)| pager_row(*server, pager));
-        tables.push(table(&["PAGER OF", "SERVER", "STATE", "OLDEST STORE", "POISONED BLOCKS", "GIVEN UP IN"], rows));
+        let rows = pagers
+            .iter()
+            .map(|(server, pager)| pager_row(*server, pager));
+        tables.push(table(
+            &[
+                "PAGER OF",
+                "SERVER",
+                "STATE",
+                "OLDEST STORE",
+                "POISONED BLOCKS",
+                "GIVEN UP IN",
+            ],
+            rows,
+        ));
     }
     if tables.is_empty() {
-        let scope = if survey.missing.is_empty() { "" } else { " of the servers that have replied" };
+        let scope = if survey.missing.is_empty() {
+            ""
+        } else {
+            " of the servers that have replied"
+        };
         globals.note(format_args!("no program maps memory{scope}"));
     } else {
         output::line(tables.join("\n\n"))?;
@@ -163,11 +217,14 @@ fn is_false_sharing(block: &BusyBlock) -> bool {
 }
 
 fn top(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
-    let mut blocks: Vec<_> = survey.reports.iter().flat_map(|report| &report.busy_blocks).collect();
+    let mut blocks: Vec<_> = survey
+        .reports
+        .iter()
+        .flat_map(|report| &report.busy_blocks)
+        .collect();
     blocks.sort_by_key(|block| Reverse(block.moves_per_second));
     if globals.json {
-        let access =
-            |(machine, addr): &(String, u64)| json!({"machine": machine, "addr": addr, "place": survey.place(*addr)});
+        let access = |(machine, addr): &(String, u64)| json!({"machine": machine, "addr": addr, "place": survey.place(*addr)});
         let blocks = blocks.iter().map(|block| {
             json!({
                 "moves_per_second": block.moves_per_second,
@@ -182,15 +239,34 @@ fn top(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
         globals.note("no block has moved back and forth between machines in the last 10 seconds");
     } else {
         let rows = blocks.iter().map(|block| {
-            let accesses = block.accesses.iter().flat_map(|(machine, addr)| [machine.clone(), survey.place(*addr)]);
-            [block.moves_per_second.to_string(), is_false_sharing(block).to_string()]
-                .into_iter()
-                .chain(accesses)
-                .collect()
+            let accesses = block
+                .accesses
+                .iter()
+                .flat_map(|(machine, addr)| [machine.clone(), survey.place(*addr)]);
+            [
+                block.moves_per_second.to_string(),
+                is_false_sharing(block).to_string(),
+            ]
+            .into_iter()
+            .chain(accesses)
+            .collect()
         });
-        output::line(table(&["MOVES/S", "FALSE SHARING", "MACHINE", "USES", "OTHER MACHINE", "USES"], rows))?;
+        output::line(table(
+            &[
+                "MOVES/S",
+                "FALSE SHARING",
+                "MACHINE",
+                "USES",
+                "OTHER MACHINE",
+                "USES",
+            ],
+            rows,
+        ))?;
         for (is_false, remedy) in [(true, FALSE_SHARING_REMEDY), (false, TRUE_SHARING_REMEDY)] {
-            if blocks.iter().any(|block| is_false_sharing(block) == is_false) {
+            if blocks
+                .iter()
+                .any(|block| is_false_sharing(block) == is_false)
+            {
                 globals.note(remedy);
             }
         }
@@ -199,11 +275,18 @@ fn top(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
 }
 
 fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
-    let cluster = Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(&globals.config()?) })?;
+    let cluster = Cluster::with_options(Options {
+        role: Role::Admin,
+        ..Options::from_config(&globals.config()?)
+    })?;
     let mut blocks = 0;
     let mut machines = BTreeSet::new();
     for server in 0..cluster.present_space()?.n() {
-        let writers = cluster.mappings(server)?.pagers.into_iter().filter(|pager| pager.poisoned_blocks > 0);
+        let writers = cluster
+            .mappings(server)?
+            .pagers
+            .into_iter()
+            .filter(|pager| pager.poisoned_blocks > 0);
         let accepted = cluster.accept_lost_blocks(server)?;
         blocks += accepted;
         // Otherwise the pagers have returned in between.
@@ -212,14 +295,23 @@ fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
         }
     }
     for machine in machines.iter().filter(|_| !globals.json) {
-        globals.note(format_args!("gave up the expired pager of machine {machine:?}: its programs end with SIGBUS"));
+        globals.note(format_args!(
+            "gave up the expired pager of machine {machine:?}: its programs end with SIGBUS"
+        ));
     }
     if blocks == 0 && !globals.json {
-        globals.note(format_args!("no block is poisoned; those of a killed pager get their mark after mapping.lease"));
+        globals.note(format_args!(
+            "no block is poisoned; those of a killed pager get their mark after mapping.lease"
+        ));
     }
     match globals.json {
-        true => output::json(&json!({"outcome": "ok", "blocks": blocks, "given_up_machines": machines}))?,
-        false => output::line(format_args!("accepted the older bytes of {}", count(blocks as usize, "block")))?,
+        true => output::json(
+            &json!({"outcome": "ok", "blocks": blocks, "given_up_machines": machines}),
+        )?,
+        false => output::line(format_args!(
+            "accepted the older bytes of {}",
+            count(blocks as usize, "block")
+        ))?,
     }
     Ok(())
 }

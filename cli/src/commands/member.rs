@@ -1,4 +1,5 @@
-//! `mcomp member`: lists, moves and adds servers, recovers the metadata, and accepts the loss of memory.
+//! `mcomp member`: lists, moves and adds servers, recovers the metadata, and accepts the loss of
+//! memory.
 
 mod add;
 mod after_change;
@@ -28,7 +29,10 @@ use crate::output;
 /// Time between two status requests while a change is in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-#[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only a bundle takes the zone"))]
+#[cfg_attr(
+    not(feature = "tls"),
+    expect(unused_variables, reason = "only a bundle takes the zone")
+)]
 pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> {
     match &args.command {
         MemberCommand::Ls => ls::ls(globals),
@@ -37,17 +41,35 @@ pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> 
             let has_bundle = new_host::prepare_move(globals, args.id, &args.address, &args.zone)?;
             #[cfg(not(feature = "tls"))]
             let has_bundle = false;
-            Ok(finish(globals, replace::replace(globals, args, has_bundle)?, args.no_wait))
+            Ok(finish(
+                globals,
+                replace::replace(globals, args, has_bundle)?,
+                args.no_wait,
+            ))
         }
-        MemberCommand::Add { address, zone, no_wait } => {
+        MemberCommand::Add {
+            address,
+            zone,
+            no_wait,
+        } => {
             #[cfg(feature = "tls")]
             new_host::prepare_addition(globals, address, zone, *no_wait)?;
-            Ok(finish(globals, add::add(globals, address, *no_wait)?, *no_wait))
+            Ok(finish(
+                globals,
+                add::add(globals, address, *no_wait)?,
+                *no_wait,
+            ))
         }
         MemberCommand::Recover { gone, yes } => recover::recover(globals, gone, *yes),
-        MemberCommand::Remove { id, discard, no_wait } => {
-            Ok(finish(globals, remove::remove(globals, *id, *discard, *no_wait)?, *no_wait))
-        }
+        MemberCommand::Remove {
+            id,
+            discard,
+            no_wait,
+        } => Ok(finish(
+            globals,
+            remove::remove(globals, *id, *discard, *no_wait)?,
+            *no_wait,
+        )),
         MemberCommand::Upgrade => upgrade::upgrade(globals),
         MemberCommand::AcceptLoss { id } => accept_loss(globals, *id),
     }
@@ -70,14 +92,18 @@ fn connect(config: &Config) -> anyhow::Result<(Cluster, MembersReport)> {
 }
 
 fn admin(config: &Config) -> Result<Cluster, Error> {
-    Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(config) })
+    Cluster::with_options(Options {
+        role: Role::Admin,
+        ..Options::from_config(config)
+    })
 }
 
 fn state(status: Option<ServerStatus>) -> String {
     status.map_or_else(|| UNREACHABLE.to_owned(), |status| status.state)
 }
 
-/// Fails unless these servers have their memory, at the size of `report`. `reason` says why they are needed.
+/// Fails unless these servers have their memory, at the size of `report`. `reason` says why they
+/// are needed.
 fn check_serving(
     cluster: &Cluster,
     report: &MembersReport,
@@ -85,29 +111,43 @@ fn check_serving(
     reason: &str,
 ) -> Result<(), CliError> {
     let statuses = cluster.statuses();
-    let problem = servers.find_map(|server| Some((server, problem_of(report, statuses.get(server as usize))?)));
-    let Some((server, problem)) = problem else { return Ok(()) };
-    let text = format!("server {server} is {problem}: wait until the other servers are serving, because {reason}");
+    let problem = servers
+        .find_map(|server| Some((server, problem_of(report, statuses.get(server as usize))?)));
+    let Some((server, problem)) = problem else {
+        return Ok(());
+    };
+    let text = format!(
+        "server {server} is {problem}: wait until the other servers are serving, because {reason}"
+    );
     Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
 }
 
-/// Fails if the process that `stranger` reaches as server `id` belongs to another cluster with the same name.
+/// Fails if the process that `stranger` reaches as server `id` belongs to another cluster with the
+/// same name.
 fn check_same_cluster(cluster: &Cluster, stranger: &Cluster, id: u32) -> Result<(), CliError> {
     let id_at = |cluster: &Cluster, server| cluster.dedicated(server).ok()?.welcome().cluster_id();
-    let Some(theirs) = id_at(stranger, id) else { return Ok(()) };
-    if (0..cluster.server_count()).find_map(|server| id_at(cluster, server)).is_none_or(|own| own == theirs) {
+    let Some(theirs) = id_at(stranger, id) else {
+        return Ok(());
+    };
+    if (0..cluster.server_count())
+        .find_map(|server| id_at(cluster, server))
+        .is_none_or(|own| own == theirs)
+    {
         return Ok(());
     }
     let address = stranger.address(id);
     let text = format!(
-        "the process at {address} belongs to another cluster with the same name: correct the address, or stop it and run \
-         `mcomp purge` there"
+        "the process at {address} belongs to another cluster with the same name: correct the \
+         address, or stop it and run `mcomp purge` there"
     );
     Err(CliError::new(Exit::CONFIG, "config", text))
 }
 
 /// The state of a server, unless it serves at the size of `report`.
-fn problem_of(report: &MembersReport, status: Option<&Result<ServerStatus, Error>>) -> Option<String> {
+fn problem_of(
+    report: &MembersReport,
+    status: Option<&Result<ServerStatus, Error>>,
+) -> Option<String> {
     match status.and_then(|status| status.as_ref().ok()) {
         Some(status) if status.cluster_size != report.shape => Some("restarting".to_owned()),
         status => Some(state(status.cloned())).filter(|state| state != ServerStatus::SERVING),
@@ -123,7 +163,11 @@ struct StallTimer {
 
 impl StallTimer {
     fn new(globals: &Globals) -> StallTimer {
-        StallTimer { limit: globals.timeout, state: String::new(), since: Instant::now() }
+        StallTimer {
+            limit: globals.timeout,
+            state: String::new(),
+            since: Instant::now(),
+        }
     }
 
     /// Returns whether `state` has not changed for the time limit.
@@ -132,7 +176,8 @@ impl StallTimer {
             self.state = state.to_owned();
             self.since = Instant::now();
         }
-        self.limit.is_some_and(|limit| self.since.elapsed() >= limit)
+        self.limit
+            .is_some_and(|limit| self.since.elapsed() >= limit)
     }
 }
 

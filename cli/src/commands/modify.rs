@@ -16,15 +16,25 @@ pub(crate) fn cas(globals: &Globals, args: &CasArgs) -> anyhow::Result<Exit> {
         true => output::ok(&exchanged)?,
         false => output::line(exchanged.value)?,
     }
-    Ok(if exchanged.swapped { Exit::DONE } else { Exit::NEGATIVE })
+    Ok(if exchanged.swapped {
+        Exit::DONE
+    } else {
+        Exit::NEGATIVE
+    })
 }
 
 pub(crate) fn add(globals: &Globals, args: &AddArgs) -> anyhow::Result<Exit> {
-    print_previous(globals, operations::add(&globals.cluster()?, &args.addr, args.delta)?)
+    print_previous(
+        globals,
+        operations::add(&globals.cluster()?, &args.addr, args.delta)?,
+    )
 }
 
 pub(crate) fn swap(globals: &Globals, args: &SwapArgs) -> anyhow::Result<Exit> {
-    print_previous(globals, operations::swap(&globals.cluster()?, &args.addr, args.new)?)
+    print_previous(
+        globals,
+        operations::swap(&globals.cluster()?, &args.addr, args.new)?,
+    )
 }
 
 fn print_previous(globals: &Globals, previous: ValueReply) -> anyhow::Result<Exit> {
@@ -36,7 +46,11 @@ fn print_previous(globals: &Globals, previous: ValueReply) -> anyhow::Result<Exi
 }
 
 pub(crate) fn fill(globals: &Globals, args: &FillArgs) -> anyhow::Result<Exit> {
-    let FillArgs { ref addr, len, byte } = *args;
+    let FillArgs {
+        ref addr,
+        len,
+        byte,
+    } = *args;
     let cluster = globals.cluster()?;
     let place = addr.open(&cluster, Some(len))?;
     let guard = InterruptGuard::new(globals, || interrupted("fill"))?;
@@ -49,11 +63,16 @@ pub(crate) fn fill(globals: &Globals, args: &FillArgs) -> anyhow::Result<Exit> {
 }
 
 pub(crate) fn copy(globals: &Globals, args: &CopyArgs) -> anyhow::Result<Exit> {
-    let CopyArgs { ref from, ref to, len } = *args;
+    let CopyArgs {
+        ref from,
+        ref to,
+        len,
+    } = *args;
     let cluster = globals.cluster()?;
     let (from, to) = from.open_with(to, &cluster, len)?;
     let guard = InterruptGuard::new(globals, || interrupted("copy"))?;
-    from.memory.copy_into(from.offset, &to.memory, to.offset, len)?;
+    from.memory
+        .copy_into(from.offset, &to.memory, to.offset, len)?;
     drop(guard);
     if globals.json {
         let from = Position::of(&from).addr();

@@ -1,7 +1,9 @@
-//! `mcomp pager`: the service for all programs of a user, or with `--on-demand` the pager of one job.
+//! `mcomp pager`: the service for all programs of a user, or with `--on-demand` the pager of one
+//! job.
 //!
-//! SIGTERM reaches all processes of a job at once, and its programs may still need their memory. So the first signal only
-//! makes the pager write back, and end after its last program. A second signal ends the mappings.
+//! SIGTERM reaches all processes of a job at once, and its programs may still need their memory. So
+//! the first signal only makes the pager write back, and end after its last program. A second
+//! signal ends the mappings.
 
 use std::io;
 use std::path::PathBuf;
@@ -31,8 +33,14 @@ pub(crate) fn run(globals: &Globals, args: &PagerArgs) -> anyhow::Result<Exit> {
     let mut signals = StopSignals::catch(ParentFlag { die_with: None })?;
     signals.outlive_terminal();
     ignore_signals_of_programs(args)?;
-    let pager = if args.on_demand { bind_for_job()? } else { Some(bind_service(globals)?) };
-    let Some(pager) = pager else { return Ok(Exit::DONE) };
+    let pager = if args.on_demand {
+        bind_for_job()?
+    } else {
+        Some(bind_service(globals)?)
+    };
+    let Some(pager) = pager else {
+        return Ok(Exit::DONE);
+    };
     let waker = signals.waker();
     let served = std::thread::scope(|scope| {
         scope.spawn(|| obey_signals(&mut signals, &pager, args));
@@ -48,21 +56,31 @@ fn bind_service(globals: &Globals) -> anyhow::Result<MachinePager> {
     let options = Options::from_config(&globals.config()?);
     let cluster = options.cluster.clone();
     let Some(pager) = unless_taken(Cluster::with_options(options)?.pager())? else {
-        let text = format!("this user has a pager for cluster {cluster} already: use that one, or stop it first");
+        let text = format!(
+            "this user has a pager for cluster {cluster} already: use that one, or stop it first"
+        );
         return Err(CliError::new(Exit::TRY_AGAIN, "busy", text).into());
     };
     let fields = json!({"ready": "pager", "cluster": cluster, "pid": std::process::id()});
-    say_ready(globals, &format!("mcomp pager ready for cluster {cluster}"), &fields);
+    say_ready(
+        globals,
+        &format!("mcomp pager ready for cluster {cluster}"),
+        &fields,
+    );
     notify(&[NotifyState::Ready]);
     Ok(pager)
 }
 
-/// A scheduler may send these signals to all processes of a job, for example to ask for a checkpoint. Without SIGXFSZ,
-/// a cache that exceeds `ulimit -f` is an error for the program.
+/// A scheduler may send these signals to all processes of a job, for example to ask for a
+/// checkpoint. Without SIGXFSZ, a cache that exceeds `ulimit -f` is an error for the program.
 fn ignore_signals_of_programs(args: &PagerArgs) -> Result<(), CliError> {
-    let mut signals = [SIGUSR1, SIGUSR2, SIGALRM, SIGXFSZ].into_iter().chain(args.on_demand.then_some(SIGQUIT));
+    let mut signals = [SIGUSR1, SIGUSR2, SIGALRM, SIGXFSZ]
+        .into_iter()
+        .chain(args.on_demand.then_some(SIGQUIT));
     let ignore = |signal| signal_hook::flag::register(signal, Arc::default()).map(drop);
-    signals.try_for_each(ignore).map_err(|error| CliError::io("catch signals", &error))
+    signals
+        .try_for_each(ignore)
+        .map_err(|error| CliError::io("catch signals", &error))
 }
 
 /// Returns `None` if the job has a pager already.
@@ -71,7 +89,8 @@ fn bind_for_job() -> anyhow::Result<Option<MachinePager>> {
     let prefix = format!("pager {} of {}: ", std::process::id(), options.cluster);
     let log_folder = join_scratch(&options.cluster).unwrap_or_else(std::env::temp_dir);
     let pager = unless_taken(Cluster::with_options(options)?.pager_named(name))?;
-    std::env::set_current_dir("/").map_err(|error| CliError::io("leave the folder of the program", &error))?;
+    std::env::set_current_dir("/")
+        .map_err(|error| CliError::io("leave the folder of the program", &error))?;
     use_all_cores();
     LogFile::replace_stderr(log_folder, prefix);
     // The other programs of the job need the pager also if its first program has left.
@@ -79,7 +98,8 @@ fn bind_for_job() -> anyhow::Result<Option<MachinePager>> {
     Ok(pager)
 }
 
-/// Lets this process end with its cluster, if that is a scratch cluster with a folder on this machine. Returns the folder.
+/// Lets this process end with its cluster, if that is a scratch cluster with a folder on this
+/// machine. Returns the folder.
 fn join_scratch(cluster: &str) -> Option<PathBuf> {
     let folder = ScratchFolder::of(cluster)?;
     // The file stays open until the end of the process.
@@ -87,7 +107,8 @@ fn join_scratch(cluster: &str) -> Option<PathBuf> {
     Some(folder.path().to_owned())
 }
 
-/// The first program may be bound to one core, as by `mpirun`. The kernel still keeps the pager to the cores of its job.
+/// The first program may be bound to one core, as by `mpirun`. The kernel still keeps the pager to
+/// the cores of its job.
 fn use_all_cores() {
     let mut cores = CpuSet::new();
     (0..CpuSet::MAX_CPU).for_each(|core| cores.set(core));
@@ -99,7 +120,9 @@ fn use_all_cores() {
 fn unless_taken(bound: io::Result<MachinePager>) -> Result<Option<MachinePager>, CliError> {
     match bound {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => Ok(None),
-        bound => bound.map(Some).map_err(|error| CliError::io("listen for programs", &error)),
+        bound => bound
+            .map(Some)
+            .map_err(|error| CliError::io("listen for programs", &error)),
     }
 }
 
@@ -110,21 +133,28 @@ fn obey_signals(signals: &mut StopSignals, pager: &MachinePager, args: &PagerArg
     }
     pager.drain();
     if args.on_demand {
-        // Programs may handle any number of signals to their job, and only SIGKILL ends it for certain.
+        // Programs may handle any number of signals to their job, and only SIGKILL ends it for
+        // certain.
         while next_wakeup(signals, None) != Some(Wakeup::Woken) {}
         return;
     }
     if next_wakeup(signals, Some(Instant::now() + NOTICE_DELAY)).is_none() {
-        tracing::warn!("the pager serves until its last program has ended: a second signal ends their mappings");
+        tracing::warn!(
+            "the pager serves until its last program has ended: a second signal ends their \
+             mappings"
+        );
         next_wakeup(signals, None);
     }
     pager.stop();
 }
 
-/// Returns `None` at the deadline. Ignores SIGHUP, because a pager reads its keys again when a server rejects them.
+/// Returns `None` at the deadline. Ignores SIGHUP, because a pager reads its keys again when a
+/// server rejects them.
 fn next_wakeup(signals: &mut StopSignals, deadline: Option<Instant>) -> Option<Wakeup> {
     while deadline.is_none_or(|deadline| Instant::now() < deadline) {
-        match signals.next(deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))) {
+        match signals
+            .next(deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())))
+        {
             None | Some(Wakeup::Reload) => {}
             wakeup => return wakeup,
         }

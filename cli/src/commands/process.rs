@@ -1,4 +1,5 @@
-//! Code shared by the commands that run until a signal arrives: `server`, `snapshotter`, `gateway` and `pager`.
+//! Code shared by the commands that run until a signal arrives: `server`, `snapshotter`, `gateway`
+//! and `pager`.
 
 use std::io::Write;
 use std::os::unix::net::UnixStream;
@@ -35,8 +36,8 @@ pub(crate) enum Wakeup {
     Woken,
 }
 
-/// Signals that stop a process normally, and SIGHUP. They are caught from the creation of this value, so that a signal
-/// during the start is not lost.
+/// Signals that stop a process normally, and SIGHUP. They are caught from the creation of this
+/// value, so that a signal during the start is not lost.
 #[derive(Debug)]
 pub(crate) struct StopSignals {
     signals: SignalDelivery<UnixStream, SignalOnly>,
@@ -75,15 +76,27 @@ impl StopSignals {
     pub(crate) fn catch(parent: ParentFlag) -> anyhow::Result<StopSignals> {
         let ends_with_terminal = stop_signals().contains(&SIGHUP) && has_terminal();
         let caught = UnixStream::pair().and_then(|(read, write)| {
-            let waker = Arc::new(Waker { socket: write.try_clone()?, is_woken: AtomicBool::new(false) });
-            Ok((SignalDelivery::with_pipe(read, write, SignalOnly, [SIGHUP, SIGINT, SIGTERM])?, waker))
+            let waker = Arc::new(Waker {
+                socket: write.try_clone()?,
+                is_woken: AtomicBool::new(false),
+            });
+            Ok((
+                SignalDelivery::with_pipe(read, write, SignalOnly, [SIGHUP, SIGINT, SIGTERM])?,
+                waker,
+            ))
         });
         let (signals, waker) = caught.map_err(|error| CliError::io("catch signals", &error))?;
         if let Some(pid) = parent.die_with {
             end_with(pid)?;
         }
         let is_supervised = parent.die_with.is_some();
-        Ok(StopSignals { signals, waker, wants_reload: false, is_supervised, ends_with_terminal })
+        Ok(StopSignals {
+            signals,
+            waker,
+            wants_reload: false,
+            is_supervised,
+            ends_with_terminal,
+        })
     }
 
     /// Lets the process continue when its terminal is closed.
@@ -98,13 +111,18 @@ impl StopSignals {
     /// Waits for at most `timeout`. May return `None` earlier.
     pub(crate) fn next(&mut self, timeout: Option<Duration>) -> Option<Wakeup> {
         let pending = |signals: &mut StopSignals| {
-            let woken = signals.pending_stop().or_else(|| signals.waker.reset().then_some(Wakeup::Woken));
+            let woken = signals
+                .pending_stop()
+                .or_else(|| signals.waker.reset().then_some(Wakeup::Woken));
             woken.or_else(|| std::mem::take(&mut signals.wants_reload).then_some(Wakeup::Reload))
         };
         pending(self).or_else(|| {
             let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
             // An interrupted wait is the same as one that ends early.
-            let _ = poll(&mut [PollFd::new(self.signals.get_read(), PollFlags::IN)], timeout.as_ref());
+            let _ = poll(
+                &mut [PollFd::new(self.signals.get_read(), PollFlags::IN)],
+                timeout.as_ref(),
+            );
             pending(self)
         })
     }
@@ -118,8 +136,13 @@ impl StopSignals {
         for signal in self.signals.pending() {
             // A terminal that is closed sends SIGHUP too.
             if signal != SIGHUP || self.ends_with_terminal && !has_terminal() {
-                tracing::info!(signal = signal_name(signal).unwrap_or("a signal"), "stopping");
-                return Some(Wakeup::Stop { may_linger: signal == SIGTERM && !self.is_supervised });
+                tracing::info!(
+                    signal = signal_name(signal).unwrap_or("a signal"),
+                    "stopping"
+                );
+                return Some(Wakeup::Stop {
+                    may_linger: signal == SIGTERM && !self.is_supervised,
+                });
             }
             self.wants_reload = true;
         }
@@ -128,7 +151,8 @@ impl StopSignals {
 }
 
 fn has_terminal() -> bool {
-    rustix::fs::open("/dev/tty", OFlags::CLOEXEC, Mode::empty()).map_or_else(|errno| errno == Errno::MFILE, |_| true)
+    rustix::fs::open("/dev/tty", OFlags::CLOEXEC, Mode::empty())
+        .map_or_else(|errno| errno == Errno::MFILE, |_| true)
 }
 
 /// The configured id, or that of the only server whose address belongs to this machine.
@@ -147,10 +171,16 @@ pub(crate) fn say_ready(globals: &Globals, text: &str, fields: &impl Serialize) 
     };
 }
 
-/// Raises the soft limit on open files to the hard limit. The usual soft limit protects programs that call select(2), and is
-/// too low for the connections that mcomp.cfg allows.
+/// Raises the soft limit on open files to the hard limit. The usual soft limit protects programs
+/// that call select(2), and is too low for the connections that mcomp.cfg allows.
 pub(crate) fn raise_open_files() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // If this fails, a server prints how many connections it can serve.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let _ = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    );
 }

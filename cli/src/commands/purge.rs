@@ -1,7 +1,7 @@
 //! `mcomp purge`: deletes the segments and metadata files of the cluster on this machine.
 //!
-//! Without ids, it deletes none of these while one of the servers runs, because the others may still be needed with it. On a
-//! terminal, it asks first. It also deletes unused copies of objects.
+//! Without ids, it deletes none of these while one of the servers runs, because the others may
+//! still be needed with it. On a terminal, it asks first. It also deletes unused copies of objects.
 
 mod copies;
 mod metadata;
@@ -25,12 +25,18 @@ use metadata::MetadataFile;
 
 pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
     let config = globals.config()?;
-    let (running, idle): (Vec<SegmentInfo>, Vec<SegmentInfo>) =
-        mcomp_shm::list(config.name())?.into_iter().partition(|listed| listed.served_by.is_some());
-    let PurgeSummary { removed, metadata, rejections } = match args.ids.as_slice() {
-        [] if !running.is_empty() => {
-            PurgeSummary { rejections: running.iter().map(Rejection::of_running).collect(), ..PurgeSummary::default() }
-        }
+    let (running, idle): (Vec<SegmentInfo>, Vec<SegmentInfo>) = mcomp_shm::list(config.name())?
+        .into_iter()
+        .partition(|listed| listed.served_by.is_some());
+    let PurgeSummary {
+        removed,
+        metadata,
+        rejections,
+    } = match args.ids.as_slice() {
+        [] if !running.is_empty() => PurgeSummary {
+            rejections: running.iter().map(Rejection::of_running).collect(),
+            ..PurgeSummary::default()
+        },
         ids => {
             let is_chosen = |id| ids.is_empty() || ids.contains(&id);
             if !args.yes && io::stdin().is_terminal() {
@@ -45,14 +51,25 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
         summary["copies"] = json!(copies);
         output::json(&summary)?;
     } else {
-        copies.iter().try_for_each(|copy| output::line(removed_copy_line(copy)))?;
-        removed.iter().try_for_each(|segment| output::line(removed_line(segment)))?;
-        metadata.iter().try_for_each(|file| output::line(removed_metadata_line(file)))?;
+        copies
+            .iter()
+            .try_for_each(|copy| output::line(removed_copy_line(copy)))?;
+        removed
+            .iter()
+            .try_for_each(|segment| output::line(removed_line(segment)))?;
+        metadata
+            .iter()
+            .try_for_each(|file| output::line(removed_metadata_line(file)))?;
         if removed.is_empty() && metadata.is_empty() && rejections.is_empty() {
-            globals.note(format_args!("this machine has no segments and no metadata of cluster {}", config.name()));
+            globals.note(format_args!(
+                "this machine has no segments and no metadata of cluster {}",
+                config.name()
+            ));
         }
     }
-    rejections.iter().for_each(|rejection| report::message(&rejection.error.sentence));
+    rejections
+        .iter()
+        .for_each(|rejection| report::message(&rejection.error.sentence));
     if args.ids.is_empty() && !running.is_empty() && !idle.is_empty() {
         let idle: Vec<String> = idle.iter().map(|listed| listed.id.to_string()).collect();
         globals.note(format_args!(
@@ -60,7 +77,9 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
             idle.join(" ")
         ));
     }
-    Ok(rejections.first().map_or(Exit::DONE, |rejection| rejection.error.exit))
+    Ok(rejections
+        .first()
+        .map_or(Exit::DONE, |rejection| rejection.error.exit))
 }
 
 /// Deletes the segment and the metadata of a removed server, which has stopped.
@@ -74,12 +93,18 @@ pub(super) fn delete_files_of(config: &Config, id: u32) -> anyhow::Result<()> {
         }
     }
     let (_, rejected) = metadata::purge(config, |other| other == id)?;
-    rejected.iter().for_each(|(_, error)| report::message(&error.sentence));
+    rejected
+        .iter()
+        .for_each(|(_, error)| report::message(&error.sentence));
     Ok(())
 }
 
 /// Asks the user, if one of the chosen servers has files.
-fn confirm(config: &Config, idle: &[SegmentInfo], is_chosen: impl Fn(u32) -> bool) -> Result<(), CliError> {
+fn confirm(
+    config: &Config,
+    idle: &[SegmentInfo],
+    is_chosen: impl Fn(u32) -> bool,
+) -> Result<(), CliError> {
     let mut ids: BTreeSet<u32> = idle.iter().map(|listed| listed.id).collect();
     ids.extend(metadata::list(config)?.iter().map(|file| file.id));
     let ids: Vec<u32> = ids.into_iter().filter(|&id| is_chosen(id)).collect();
@@ -87,7 +112,10 @@ fn confirm(config: &Config, idle: &[SegmentInfo], is_chosen: impl Fn(u32) -> boo
         return Ok(());
     }
     let servers = output::id_list(&ids, "server", "servers");
-    let question = format!("Delete the memory and the metadata of {servers} of cluster {}?", config.name());
+    let question = format!(
+        "Delete the memory and the metadata of {servers} of cluster {}?",
+        config.name()
+    );
     confirmation::ask(&question, "nothing was deleted")
 }
 
@@ -102,14 +130,23 @@ struct PurgeSummary {
 /// Deletes the files of the chosen servers, except those in use.
 fn purge(config: &Config, is_chosen: impl Fn(u32) -> bool) -> anyhow::Result<PurgeSummary> {
     let purged = mcomp_shm::purge_those(config.name(), |listed| is_chosen(listed.id))?;
-    let (removed, left): (Vec<_>, Vec<_>) =
-        purged.into_iter().partition(|segment| matches!(segment.outcome, PurgeOutcome::Removed));
+    let (removed, left): (Vec<_>, Vec<_>) = purged
+        .into_iter()
+        .partition(|segment| matches!(segment.outcome, PurgeOutcome::Removed));
     let mut rejections: Vec<Rejection> = left.iter().map(Rejection::of_segment).collect();
     // A server that keeps its memory also keeps its metadata.
     let is_left = |id: u32| left.iter().any(|segment| segment.id == id);
     let (metadata, open) = metadata::purge(config, |id| is_chosen(id) && !is_left(id))?;
-    rejections.extend(open.into_iter().map(|(file, error)| Rejection { id: file.id, path: file.path, error }));
-    Ok(PurgeSummary { removed, metadata, rejections })
+    rejections.extend(open.into_iter().map(|(file, error)| Rejection {
+        id: file.id,
+        path: file.path,
+        error,
+    }));
+    Ok(PurgeSummary {
+        removed,
+        metadata,
+        rejections,
+    })
 }
 
 /// A file that was not deleted, and the reason.
@@ -121,27 +158,57 @@ struct Rejection {
 
 impl Rejection {
     fn of_segment(segment: &PurgeResult) -> Rejection {
-        Rejection { id: segment.id, path: segment.path.clone(), error: rejection_error(segment) }
+        Rejection {
+            id: segment.id,
+            path: segment.path.clone(),
+            error: rejection_error(segment),
+        }
     }
 
     fn of_running(listed: &SegmentInfo) -> Rejection {
         let error = busy(&listed.path, listed.served_by.unwrap_or_default());
-        Rejection { id: listed.id, path: listed.path.clone(), error: ErrorReport::of(&error.into()) }
+        Rejection {
+            id: listed.id,
+            path: listed.path.clone(),
+            error: ErrorReport::of(&error.into()),
+        }
     }
 }
 
 fn removed_line(segment: &PurgeResult) -> String {
-    let PurgeResult { id, path, allocated_bytes, .. } = segment;
-    format!("deleted {} (server {id}, {})", path.display(), format_size(*allocated_bytes))
+    let PurgeResult {
+        id,
+        path,
+        allocated_bytes,
+        ..
+    } = segment;
+    format!(
+        "deleted {} (server {id}, {})",
+        path.display(),
+        format_size(*allocated_bytes)
+    )
 }
 
 fn removed_copy_line(copy: &ObjectCopy) -> String {
-    format!("deleted {} (unused copy of an object, {})", copy.path.display(), format_size(copy.bytes))
+    format!(
+        "deleted {} (unused copy of an object, {})",
+        copy.path.display(),
+        format_size(copy.bytes)
+    )
 }
 
 fn removed_metadata_line(file: &MetadataFile) -> String {
-    let what = if file.is_memory() { "saved memory" } else { "metadata" };
-    format!("deleted {} ({what} of server {}, {})", file.path.display(), file.id, format_size(file.bytes))
+    let what = if file.is_memory() {
+        "saved memory"
+    } else {
+        "metadata"
+    };
+    format!(
+        "deleted {} ({what} of server {}, {})",
+        file.path.display(),
+        file.id,
+        format_size(file.bytes)
+    )
 }
 
 /// Reason why a segment was not deleted.
@@ -160,13 +227,21 @@ fn rejection_error(segment: &PurgeResult) -> ErrorReport {
 }
 
 fn busy(path: &Path, pid: u32) -> CliError {
-    let text = format!("{} is in use by process {pid}: stop that server first", path.display());
+    let text = format!(
+        "{} is in use by process {pid}: stop that server first",
+        path.display()
+    );
     CliError::new(Exit::TRY_AGAIN, "busy", text)
 }
 
-fn summary_json(removed: &[PurgeResult], metadata: &[MetadataFile], rejections: &[Rejection]) -> Value {
-    let removed =
-        removed.iter().map(|segment| json!({"id": segment.id, "path": segment.path, "bytes": segment.allocated_bytes}));
+fn summary_json(
+    removed: &[PurgeResult],
+    metadata: &[MetadataFile],
+    rejections: &[Rejection],
+) -> Value {
+    let removed = removed.iter().map(
+        |segment| json!({"id": segment.id, "path": segment.path, "bytes": segment.allocated_bytes}),
+    );
     let rejected = rejections.iter().map(
         |Rejection { id, path, error }| json!({"id": id, "path": path, "kind": error.kind, "error": error.sentence}),
     );
@@ -189,7 +264,12 @@ mod tests {
     use super::*;
 
     fn segment(outcome: PurgeOutcome) -> PurgeResult {
-        PurgeResult { id: 1, path: "/dev/shm/mcomp.demo.1".into(), allocated_bytes: 64 << 20, outcome }
+        PurgeResult {
+            id: 1,
+            path: "/dev/shm/mcomp.demo.1".into(),
+            allocated_bytes: 64 << 20,
+            outcome,
+        }
     }
 
     #[test]
@@ -197,8 +277,16 @@ mod tests {
         let busy = segment(PurgeOutcome::Busy { pid: 77 });
         let rejection = Rejection::of_segment(&busy);
         assert_eq!(rejection.error.exit, Exit::TRY_AGAIN);
-        assert!(rejection.error.sentence.contains("process 77"), "{}", rejection.error.sentence);
-        let file = MetadataFile { id: 2, path: "/x/demo.2.redb".into(), bytes: 4096 };
+        assert!(
+            rejection.error.sentence.contains("process 77"),
+            "{}",
+            rejection.error.sentence
+        );
+        let file = MetadataFile {
+            id: 2,
+            path: "/x/demo.2.redb".into(),
+            bytes: 4096,
+        };
         let summary = summary_json(&[segment(PurgeOutcome::Removed)], &[file], &[rejection]);
         assert_eq!(summary["metadata"][0]["path"], "/x/demo.2.redb");
         assert_eq!(summary["outcome"], "fail");

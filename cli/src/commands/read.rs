@@ -58,7 +58,10 @@ impl ReadRange {
 
 /// Prints bytes as in a terminal, and ends the last line.
 pub(crate) fn show(globals: &Globals, place: OpenPlace, format: Format) -> anyhow::Result<Exit> {
-    let range = ReadRange { place, format: None };
+    let range = ReadRange {
+        place,
+        format: None,
+    };
     match globals.json {
         true => to_json(&range)?,
         false => stream(&range, format, true, &mut Stdout::lock(), |_| ())?,
@@ -67,44 +70,65 @@ pub(crate) fn show(globals: &Globals, place: OpenPlace, format: Format) -> anyho
 }
 
 fn to_file(globals: &Globals, range: &ReadRange, path: &Path) -> anyhow::Result<()> {
-    let failed = |verb: &str, error: std::io::Error| CliError::io(format!("{verb} {}", path.display()), &error);
+    let failed = |verb: &str, error: std::io::Error| {
+        CliError::io(format!("{verb} {}", path.display()), &error)
+    };
     let mut file = Replacement::create(path).map_err(|error| failed("create", error))?;
     let format = range.format.unwrap_or(Format::Raw);
     let mut bar = progress::bar("reading", globals);
-    let copied = stream(range, format, false, &mut file, |done| bar(done, range.place.len));
+    let copied = stream(range, format, false, &mut file, |done| {
+        bar(done, range.place.len)
+    });
     copied.with_context(|| format!("reading to {}", path.display()))?;
     file.finish().map_err(|error| failed("write", error))?;
     if globals.json {
         let path = path.display().to_string();
-        output::json(&json!({"outcome": "ok", "addr": range.first().addr(), "len": range.place.len, "path": path}))?;
+        output::json(
+            &json!({"outcome": "ok", "addr": range.first().addr(), "len": range.place.len, "path": path}),
+        )?;
     }
     Ok(())
 }
 
 fn to_json(range: &ReadRange) -> anyhow::Result<()> {
-    let OpenPlace { ref memory, offset, len } = range.place;
+    let OpenPlace {
+        ref memory,
+        offset,
+        len,
+    } = range.place;
     if range.format.is_some() {
         let text = "--json prints bytes as base64: remove --format, or write to a file with -o";
         return Err(CliError::usage(text).into());
     }
     if len > JSON_LEN_MAX {
-        let text = format!("{len} bytes do not fit into one JSON object (at most {JSON_LEN_MAX}): use a file with -o");
+        let text = format!(
+            "{len} bytes do not fit into one JSON object (at most {JSON_LEN_MAX}): use a file \
+             with -o"
+        );
         return Err(CliError::new(Exit::USAGE, "too_large", text).into());
     }
     let bytes = memory.read_vec(offset, len)?;
     let data = STANDARD.encode(bytes);
-    Ok(output::json(&json!({"outcome": "ok", "addr": range.first().addr(), "len": len, "data": data}))?)
+    Ok(output::json(
+        &json!({"outcome": "ok", "addr": range.first().addr(), "len": len, "data": data}),
+    )?)
 }
 
 fn to_stdout(globals: &Globals, range: &ReadRange) -> anyhow::Result<()> {
     let mut stdout = Stdout::lock();
     let is_terminal = stdout.is_terminal();
-    let format = range.format.unwrap_or(if is_terminal { Format::Hex } else { Format::Raw });
+    let format = range.format.unwrap_or(if is_terminal {
+        Format::Hex
+    } else {
+        Format::Raw
+    });
     if is_terminal {
         return stream(range, format, true, &mut stdout, |_| ());
     }
     let mut bar = progress::bar("reading", globals);
-    stream(range, format, false, &mut stdout, |done| bar(done, range.place.len))
+    stream(range, format, false, &mut stdout, |done| {
+        bar(done, range.place.len)
+    })
 }
 
 /// Copies the bytes to `out`. On a terminal, text ends with a newline.
@@ -115,7 +139,11 @@ fn stream(
     out: &mut impl Write,
     progress: impl FnMut(u64),
 ) -> anyhow::Result<()> {
-    let OpenPlace { ref memory, offset, len } = range.place;
+    let OpenPlace {
+        ref memory,
+        offset,
+        len,
+    } = range.place;
     match format {
         Format::Raw => {
             memory.copy_to(offset, len, &mut *out, progress)?;

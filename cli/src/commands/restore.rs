@@ -1,7 +1,8 @@
 //! `mcomp restore`: restores the whole memory from a snapshot. Module `prefix` restores some names.
 //!
-//! The file is checked before any memory changes. The servers then reject other requests until the restore is complete. An
-//! interrupted restore leaves them closed until another one succeeds, so no program sees mixed memory.
+//! The file is checked before any memory changes. The servers then reject other requests until the
+//! restore is complete. An interrupted restore leaves them closed until another one succeeds, so no
+//! program sees mixed memory.
 
 mod prefix;
 
@@ -16,7 +17,7 @@ use mcomp_wire::printable;
 use serde_json::{Value, json};
 
 use super::interrupted::InterruptGuard;
-use super::snapshot::{known_cluster_id, locate, poisoned_text, missing_text, origin};
+use super::snapshot::{known_cluster_id, locate, missing_text, origin, poisoned_text};
 use crate::exit::{CliError, Exit};
 use crate::flags::RestoreArgs;
 use crate::globals::Globals;
@@ -75,11 +76,19 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
 
 /// Finds and checks the snapshot.
 fn prepare(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Result<Restore> {
-    let Some(path) = named_path(globals, args)? else { return latest(globals, config, args) };
-    Ok(Restore::prepare_with(config, &path, options(args), &mut progress::bar("Checking", globals))?)
+    let Some(path) = named_path(globals, args)? else {
+        return latest(globals, config, args);
+    };
+    Ok(Restore::prepare_with(
+        config,
+        &path,
+        options(args),
+        &mut progress::bar("Checking", globals),
+    )?)
 }
 
-/// Finds the snapshot, and checks its signatures. The chunks of a named file are checked only when they are read.
+/// Finds the snapshot, and checks its signatures. The chunks of a named file are checked only when
+/// they are read.
 fn open(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Result<Chain> {
     let mut chain = match named_path(globals, args)? {
         Some(path) => Chain::open(path)?,
@@ -98,31 +107,55 @@ fn named_path(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Option<Pa
         return Ok(None);
     }
     if args.skip_unavailable {
-        return Err(CliError::usage("--skip-unavailable is for `mcomp restore latest`: remove it").into());
+        return Err(
+            CliError::usage("--skip-unavailable is for `mcomp restore latest`: remove it").into(),
+        );
     }
     locate(globals, args.folder, &args.file).map(Some)
 }
 
 fn latest(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Result<Restore> {
-    let latest = Latest::find(config, options(args), args.skip_unavailable, &mut progress::bar("Checking", globals))?;
-    globals.note(format_args!("the latest snapshot is {}", latest.path.display()));
+    let latest = Latest::find(
+        config,
+        options(args),
+        args.skip_unavailable,
+        &mut progress::bar("Checking", globals),
+    )?;
+    globals.note(format_args!(
+        "the latest snapshot is {}",
+        latest.path.display()
+    ));
     latest.notes.iter().for_each(|note| globals.note(note));
     Ok(latest.restore)
 }
 
 fn options(args: &RestoreArgs) -> RestoreOptions {
-    RestoreOptions { unsigned: origin::accepted(args.unsigned), accepts_loss: args.poison.accept_loss }
+    RestoreOptions {
+        unsigned: origin::accepted(args.unsigned),
+        accepts_loss: args.poison.accept_loss,
+    }
 }
 
-/// Rejects a snapshot of another cluster, unless `--foreign` is set. Without a server that replies, and in a dry run, only
-/// the names are compared.
-fn check_origin(globals: &Globals, config: &Config, args: &RestoreArgs, chain: &Chain) -> anyhow::Result<()> {
+/// Rejects a snapshot of another cluster, unless `--foreign` is set. Without a server that replies,
+/// and in a dry run, only the names are compared.
+fn check_origin(
+    globals: &Globals,
+    config: &Config,
+    args: &RestoreArgs,
+    chain: &Chain,
+) -> anyhow::Result<()> {
     if args.foreign {
         return Ok(());
     }
     let origin = if chain.meta().cluster != config.name() {
-        format!("cluster {:?}, and this is {:?}", chain.meta().cluster, config.name())
-    } else if !args.dry_run && known_cluster_id(&globals.cluster()?).is_some_and(|id| chain.is_foreign_to(id)) {
+        format!(
+            "cluster {:?}, and this is {:?}",
+            chain.meta().cluster,
+            config.name()
+        )
+    } else if !args.dry_run
+        && known_cluster_id(&globals.cluster()?).is_some_and(|id| chain.is_foreign_to(id))
+    {
         "another cluster with the same name".to_owned()
     } else {
         return Ok(());
@@ -132,8 +165,8 @@ fn check_origin(globals: &Globals, config: &Config, args: &RestoreArgs, chain: &
     Err(CliError::new(Exit::CONFIG, "wrong_cluster", text).into())
 }
 
-/// Fails if `--fence` is set and its lock or lease is lost. Other errors are ignored, because the memory may be closed by an
-/// interrupted restore, which this one ends.
+/// Fails if `--fence` is set and its lock or lease is lost. Other errors are ignored, because the
+/// memory may be closed by an interrupted restore, which this one ends.
 fn check_lock(globals: &Globals) -> anyhow::Result<()> {
     match check_fence(&globals.cluster()?, globals.fence, 0) {
         Err(error @ Error::Rejected(Status::Fenced, _)) => Err(error.into()),
@@ -143,8 +176,8 @@ fn check_lock(globals: &Globals) -> anyhow::Result<()> {
 
 fn run_guarded(globals: &Globals, restore: Restore) -> anyhow::Result<Restored> {
     let guard = InterruptGuard::new(globals, || {
-        "the restore was interrupted: the servers may reject all requests until a restore succeeds, so run `mcomp \
-         restore` again"
+        "the restore was interrupted: the servers may reject all requests until a restore \
+         succeeds, so run `mcomp restore` again"
             .to_owned()
     })?;
     let mut bar = progress::bar("Restoring", globals);
@@ -157,15 +190,48 @@ fn run_guarded(globals: &Globals, restore: Restore) -> anyhow::Result<Restored> 
 /// The plan as text, one fact on each line.
 fn plan_text(plan: &RestorePlan) -> String {
     let facts = [
-        ("snapshot", format!("cut {} of cluster {}, {}", plan.cut, plan.cluster, created(plan))),
-        ("files", format!("{}, all bytes checked; {}", plan.files, origin::weakest(&plan.macs))),
-        ("memory", format!("{}, zero from {:#x}", format_size(plan.space_bytes), plan.non_zero_end)),
+        (
+            "snapshot",
+            format!(
+                "cut {} of cluster {}, {}",
+                plan.cut,
+                plan.cluster,
+                created(plan)
+            ),
+        ),
+        (
+            "files",
+            format!(
+                "{}, all bytes checked; {}",
+                plan.files,
+                origin::weakest(&plan.macs)
+            ),
+        ),
+        (
+            "memory",
+            format!(
+                "{}, zero from {:#x}",
+                format_size(plan.space_bytes),
+                plan.non_zero_end
+            ),
+        ),
         ("allocated", allocations(plan)),
-        ("cluster", format!("{}; bytes outside the snapshot become zero", format_size(plan.target_bytes))),
+        (
+            "cluster",
+            format!(
+                "{}; bytes outside the snapshot become zero",
+                format_size(plan.target_bytes)
+            ),
+        ),
     ];
-    let facts = facts.into_iter().chain(missing(plan).map(|text| ("missing", text)));
+    let facts = facts
+        .into_iter()
+        .chain(missing(plan).map(|text| ("missing", text)));
     let facts = facts.chain(poisoned(plan).map(|text| ("lost", text)));
-    facts.map(|(name, fact)| printable::line(&format!("{name:<11}{fact}"))).collect::<Vec<_>>().join("\n")
+    facts
+        .map(|(name, fact)| printable::line(&format!("{name:<11}{fact}")))
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 fn missing(plan: &RestorePlan) -> Option<String> {
@@ -179,17 +245,25 @@ fn poisoned(plan: &RestorePlan) -> Option<String> {
         Some(path) => format!("the newest snapshot without marks is {}", path.display()),
         None => "no snapshot without marks was found".to_owned(),
     };
-    Some(format!("{poisoned}; `mcomp map accept-loss` serves the saved bytes; {other}"))
+    Some(format!(
+        "{poisoned}; `mcomp map accept-loss` serves the saved bytes; {other}"
+    ))
 }
 
 fn created(plan: &RestorePlan) -> String {
-    jiff::Timestamp::from_microsecond(plan.created_us).unwrap_or_default().to_string()
+    jiff::Timestamp::from_microsecond(plan.created_us)
+        .unwrap_or_default()
+        .to_string()
 }
 
 fn allocations(plan: &RestorePlan) -> String {
     match plan.allocations {
-        None => "unknown: there are no allocations after the restore, and all leases and locks end".to_owned(),
-        Some(number) => format!("{}; all leases and locks end", output::count(number as usize, "allocation")),
+        None => "unknown: there are no allocations after the restore, and all leases and locks end"
+            .to_owned(),
+        Some(number) => format!(
+            "{}; all leases and locks end",
+            output::count(number as usize, "allocation")
+        ),
     }
 }
 
@@ -253,19 +327,39 @@ mod tests {
     #[test]
     fn plan_contains_its_numbers() {
         let text = plan_text(&plan());
-        for part in
-            ["2, all bytes", "2023-11-14T22:13:20Z", "zero from 0x1000", "3 allocations", "128 MiB; bytes outside"]
-        {
+        for part in [
+            "2, all bytes",
+            "2023-11-14T22:13:20Z",
+            "zero from 0x1000",
+            "3 allocations",
+            "128 MiB; bytes outside",
+        ] {
             assert!(text.contains(part), "{part} is missing: {text}");
         }
-        assert!(text.contains("missing    22 allocations") && text.contains("\"n19\", and 2 more"), "{text}");
+        assert!(
+            text.contains("missing    22 allocations") && text.contains("\"n19\", and 2 more"),
+            "{text}"
+        );
     }
 
     #[test]
     fn dry_run_has_a_plan_but_no_result() {
         let dry = restore_json(&plan(), None);
-        assert_eq!((&dry["dry_run"], &dry["restore_epoch"]), (&json!(true), &Value::Null));
-        let done = restore_json(&plan(), Some(Restored { memory_bytes: 1, restore_epoch: 7, took_us: 9 }));
-        assert_eq!((&done["dry_run"], &done["restore_epoch"]), (&json!(false), &json!(7)));
+        assert_eq!(
+            (&dry["dry_run"], &dry["restore_epoch"]),
+            (&json!(true), &Value::Null)
+        );
+        let done = restore_json(
+            &plan(),
+            Some(Restored {
+                memory_bytes: 1,
+                restore_epoch: 7,
+                took_us: 9,
+            }),
+        );
+        assert_eq!(
+            (&done["dry_run"], &done["restore_epoch"]),
+            (&json!(false), &json!(7))
+        );
     }
 }

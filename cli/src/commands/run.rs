@@ -1,7 +1,8 @@
 //! `mcomp run`: runs an unmodified program with memory of the cluster.
 //!
-//! It checks the program, starts the keeper (crate `keeper`), and runs the program with the preloaded library (crate `preload`).
-//! It then waits until the servers have the stores, and ends as the program has.
+//! It checks the program, starts the keeper (crate `keeper`), and runs the program with the
+//! preloaded library (crate `preload`). It then waits until the servers have the stores, and ends
+//! as the program has.
 
 mod keeper;
 mod library;
@@ -34,7 +35,8 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
     }
     let (program, arguments) = args.command.split_first().expect("a program is required");
     if std::env::var_os(Settings::VARIABLE).is_some_and(|settings| !settings.is_empty()) {
-        let message = "this process runs under `mcomp run` already: give all flags to the outer command";
+        let message =
+            "this process runs under `mcomp run` already: give all flags to the outer command";
         return Err(CliError::usage(message).into());
     }
     let library = library::find()?;
@@ -67,7 +69,8 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
         Ok(report) if settings.is_verbose => print(globals, args, &report),
         Ok(report) if report.shared.is_empty() && !args.share.is_empty() => {
             globals.note_on_terminal(
-                "mcomp run: the program has opened no object that matches --share: -v lists its names",
+                "mcomp run: the program has opened no object that matches --share: -v lists its \
+                 names",
             );
         }
         Ok(_) => {}
@@ -86,13 +89,14 @@ fn unavailable(refusal: KeeperError) -> CliError {
     CliError::new(Exit::UNAVAILABLE, "unavailable", refusal.to_string())
 }
 
-/// Programs read files into their heap all the time. Few do that with shared memory, and they get an error.
+/// Programs read files into their heap all the time. Few do that with shared memory, and they get
+/// an error.
 fn check_userfault(globals: &Globals, args: &RunArgs) -> Result<(), CliError> {
     match available_userfault().map_err(|error| refused(error.to_string()))? {
         UserfaultLevel::Full => Ok(()),
-        _ if args.heap.is_some() => {
-            Err(refused(format!("--heap needs userfaultfd also for system calls: {USERFAULT_REMEDY}")))
-        }
+        _ if args.heap.is_some() => Err(refused(format!(
+            "--heap needs userfaultfd also for system calls: {USERFAULT_REMEDY}"
+        ))),
         _ => {
             globals.note_on_terminal(format_args!(
                 "mcomp run: system calls on shared memory may fail with EFAULT: {USERFAULT_REMEDY}"
@@ -110,7 +114,8 @@ fn preloaded(mut libraries: OsString) -> OsString {
     libraries
 }
 
-/// The program gets the signals of this process while it runs. Afterwards they end this process, which may wait for a server.
+/// The program gets the signals of this process while it runs. Afterwards they end this process,
+/// which may wait for a server.
 fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
     let running = Arc::new(Mutex::new(None));
     let (mut starting, receiver) = (running.lock(), Arc::clone(&running));
@@ -121,20 +126,31 @@ fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
     forward::catch(pass).map_err(|error| CliError::io("listen for signals", &error))?;
     // With SIGCHLD ignored, the kernel would discard the exit code.
     let _ = signal_hook::flag::register(signal_hook::consts::SIGCHLD, Arc::default());
-    let mut child = command.spawn().map_err(|error| CliError::cannot_run(command.get_program(), &error))?;
+    let mut child = command
+        .spawn()
+        .map_err(|error| CliError::cannot_run(command.get_program(), &error))?;
     *starting = Some(Pid::from_child(&child));
     drop(starting);
     let exited = wait_for_exit(Pid::from_child(&child));
     *running.lock() = None;
-    exited.and_then(|()| child.wait()).map_err(|error| CliError::io("wait for the program", &error))
+    exited
+        .and_then(|()| child.wait())
+        .map_err(|error| CliError::io("wait for the program", &error))
 }
 
 /// A shell ends a loop only if its command has died of the signal.
 fn end_like(status: ExitStatus) -> Exit {
     // The program has written its own core file.
-    if let Some(signal) =
-        status.signal().filter(|_| setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }).is_ok())
-    {
+    if let Some(signal) = status.signal().filter(|_| {
+        setrlimit(
+            Resource::Core,
+            Rlimit {
+                current: Some(0),
+                maximum: Some(0),
+            },
+        )
+        .is_ok()
+    }) {
         // It fails for a signal without a name, which the exit code tells then.
         let _ = emulate_default_handler(signal);
     }
@@ -146,10 +162,19 @@ fn print(globals: &Globals, args: &RunArgs, report: &Report) {
         // The standard output belongs to the program.
         return globals.note(serde_json::json!(report));
     }
-    report.shared.iter().for_each(|(name, size)| globals.note(format_args!("shared: {name} ({})", format_size(*size))));
-    report.local.iter().for_each(|name| globals.note(format_args!("local: {name}")));
+    report.shared.iter().for_each(|(name, size)| {
+        globals.note(format_args!("shared: {name} ({})", format_size(*size)))
+    });
+    report
+        .local
+        .iter()
+        .for_each(|name| globals.note(format_args!("local: {name}")));
     if let Some(size) = args.heap {
-        globals.note(format_args!("heap: at most {} of {}", format_size(report.heap_peak_bytes), format_size(size)));
+        globals.note(format_args!(
+            "heap: at most {} of {}",
+            format_size(report.heap_peak_bytes),
+            format_size(size)
+        ));
     }
     globals.note(format_args!(
         "moved: {} fetched, {} sent",

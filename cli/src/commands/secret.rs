@@ -13,10 +13,18 @@ use crate::{output, secret_file};
 
 pub(crate) fn run(globals: &Globals, args: &SecretArgs) -> anyhow::Result<Exit> {
     match &args.command {
-        SecretCommand::Create(target) => create(globals, &SecretPath::find(globals, target.file.as_deref())?),
-        SecretCommand::Rotate(target) => rotate(globals, &SecretPath::find(globals, target.file.as_deref())?),
-        SecretCommand::Retire(target) => retire(globals, &SecretPath::find(globals, target.file.as_deref())?),
-        SecretCommand::Show(target) => show(globals, &SecretPath::find(globals, target.file.as_deref())?),
+        SecretCommand::Create(target) => {
+            create(globals, &SecretPath::find(globals, target.file.as_deref())?)
+        }
+        SecretCommand::Rotate(target) => {
+            rotate(globals, &SecretPath::find(globals, target.file.as_deref())?)
+        }
+        SecretCommand::Retire(target) => {
+            retire(globals, &SecretPath::find(globals, target.file.as_deref())?)
+        }
+        SecretCommand::Show(target) => {
+            show(globals, &SecretPath::find(globals, target.file.as_deref())?)
+        }
         SecretCommand::Export(export) => {
             let from = SecretPath::find(globals, export.file.as_deref())?;
             self::export(globals, &from, export)
@@ -42,17 +50,24 @@ impl SecretPath {
         let path = match (typed, configured, &config) {
             (Some(typed), _, _) => typed.to_path_buf(),
             (None, Some(configured), _) => configured.to_path_buf(),
-            (None, None, Some(config)) => std::path::absolute(config.path())?.with_file_name(secret_file::NAME),
+            (None, None, Some(config)) => {
+                std::path::absolute(config.path())?.with_file_name(secret_file::NAME)
+            }
             (None, None, None) => secret_file::NAME.into(),
         };
-        Ok(SecretPath { path, is_configured: configured.is_some() })
+        Ok(SecretPath {
+            path,
+            is_configured: configured.is_some(),
+        })
     }
 
     /// The steps that bring new keys to all machines.
     fn distribution(&self) -> &'static str {
         match self.path.with_file_name("client.bundle").exists() {
             true => "run `mcomp bundle`, and `mcomp join` on every machine",
-            false => "copy the file to every machine, and send SIGHUP to servers and snapshot processes",
+            false => {
+                "copy the file to every machine, and send SIGHUP to servers and snapshot processes"
+            }
         }
     }
 
@@ -64,7 +79,10 @@ impl SecretPath {
 fn create(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
     let path = &target.path;
     if path.symlink_metadata().is_ok() {
-        let text = format!("{} exists: use `mcomp secret rotate` to change its keys", path.display());
+        let text = format!(
+            "{} exists: use `mcomp secret rotate` to change its keys",
+            path.display()
+        );
         return Err(CliError::usage(text).into());
     }
     secret_file::create(path)?;
@@ -72,18 +90,29 @@ fn create(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
     if !target.is_configured {
         let path = std::path::absolute(path)?;
         let entry = format!("secret_file = \"{}\"", path.display());
-        for line in ["add it to mcomp.cfg on every machine:", "", "[security]", &entry, ""] {
+        for line in [
+            "add it to mcomp.cfg on every machine:",
+            "",
+            "[security]",
+            &entry,
+            "",
+        ] {
             globals.note(line);
         }
     }
-    globals.note("copy the file to every machine of the cluster, and restart servers and snapshot processes");
+    globals.note(
+        "copy the file to every machine of the cluster, and restart servers and snapshot processes",
+    );
     Ok(Exit::DONE)
 }
 
 fn rotate(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
     secret_file::write(&target.load()?.rotated()?, &target.path, true)?;
     print_path(globals, &target.path)?;
-    globals.note(format_args!("the old keys remain valid: {}; then run `mcomp secret retire`", target.distribution()));
+    globals.note(format_args!(
+        "the old keys remain valid: {}; then run `mcomp secret retire`",
+        target.distribution()
+    ));
     Ok(Exit::DONE)
 }
 
@@ -94,28 +123,51 @@ fn retire(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
         globals.note("there are no old keys to remove");
     } else {
         secret_file::write(&retired, &target.path, true)?;
-        globals.note(format_args!("the old keys are removed: {}", target.distribution()));
-        globals.note("snapshots from before the rotation now need --unsigned: run `mcomp snapshot create` if there is no newer one");
+        globals.note(format_args!(
+            "the old keys are removed: {}",
+            target.distribution()
+        ));
+        globals.note(
+            "snapshots from before the rotation now need --unsigned: run `mcomp snapshot create` \
+             if there is no newer one",
+        );
     }
     print_path(globals, &target.path)
 }
 
 fn export(globals: &Globals, from: &SecretPath, args: &SecretExport) -> anyhow::Result<Exit> {
-    let SecretExport { roles, output, replace, .. } = args;
+    let SecretExport {
+        roles,
+        output,
+        replace,
+        ..
+    } = args;
     let keyring = from.load()?;
     let roles: Vec<Role> = roles.iter().map(|&role| role.into()).collect();
-    if let Some(missing) = roles.iter().find(|&&role| keyring.of(role).next().is_none()) {
+    if let Some(missing) = roles
+        .iter()
+        .find(|&&role| keyring.of(role).next().is_none())
+    {
         let text = format!("{} has no key for the role {missing}", from.path.display());
         return Err(CliError::new(Exit::NEGATIVE, "not_found", text).into());
     }
     if !replace && output.symlink_metadata().is_ok() {
-        let text = format!("{} exists: choose another file, or pass --replace", output.display());
+        let text = format!(
+            "{} exists: choose another file, or pass --replace",
+            output.display()
+        );
         return Err(CliError::usage(text).into());
     }
     if output.canonicalize().ok() == Some(from.path.canonicalize()?) {
-        return Err(CliError::usage(format!("{} is the secret itself: choose another file", output.display())).into());
+        return Err(CliError::usage(format!(
+            "{} is the secret itself: choose another file",
+            output.display()
+        ))
+        .into());
     }
-    let part = keyring.only(&roles).expect("each role has a key, as checked above");
+    let part = keyring
+        .only(&roles)
+        .expect("each role has a key, as checked above");
     secret_file::write(&part, output, *replace)?;
     print_path(globals, output)
 }
@@ -132,15 +184,23 @@ fn show(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
     let keyring = target.load()?;
     let fingerprints = |role: Role| keyring.of(role).map(Key::fingerprint).collect::<Vec<_>>();
     if globals.json {
-        let keys: serde_json::Map<_, _> =
-            Role::ALL.iter().map(|&role| (role.word().to_owned(), json!(fingerprints(role)))).collect();
-        output::json(&json!({"outcome": "ok", "path": target.path.display().to_string(), "keys": keys}))?;
+        let keys: serde_json::Map<_, _> = Role::ALL
+            .iter()
+            .map(|&role| (role.word().to_owned(), json!(fingerprints(role))))
+            .collect();
+        output::json(
+            &json!({"outcome": "ok", "path": target.path.display().to_string(), "keys": keys}),
+        )?;
         return Ok(Exit::DONE);
     }
     let rows = Role::ALL.iter().map(|&role| {
         let mut keys = fingerprints(role).into_iter();
         let or_none = |key: Option<String>| key.unwrap_or_else(|| "-".into());
-        vec![role.word().to_owned(), or_none(keys.next()), or_none(keys.next())]
+        vec![
+            role.word().to_owned(),
+            or_none(keys.next()),
+            or_none(keys.next()),
+        ]
     });
     output::line(output::table(&["ROLE", "KEY", "OLD KEY"], rows))?;
     Ok(Exit::DONE)

@@ -1,5 +1,6 @@
-//! `mcomp server`: runs a memory server until a signal arrives or the server has moved to another machine.
-//! When a server is added to the cluster, or a reload needs it, this one restarts in the same process.
+//! `mcomp server`: runs a memory server until a signal arrives or the server has moved to another
+//! machine. When a server is added to the cluster, or a reload needs it, this one restarts in the
+//! same process.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -87,20 +88,33 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             say_ready(globals, &text, &json!({"replaced": id, "address": to}));
         }
         let ends = matches!(wakeup, Wakeup::Stop { .. }) || moved_to.get().is_some();
-        listeners = if ends { KeptListeners::default() } else { server.take_listeners() };
+        listeners = if ends {
+            KeptListeners::default()
+        } else {
+            server.take_listeners()
+        };
         if !server.stop() {
             tracing::warn!("a connection did not end in time: the next start checks the segment");
             // The process keeps the memory until the connection ends.
-            while (!ends || server.lost_name().is_some()) && !server.wait_for_requests(POLL_INTERVAL) {
+            while (!ends || server.lost_name().is_some())
+                && !server.wait_for_requests(POLL_INTERVAL)
+            {
                 if daemon.signals.has_come() {
                     return Ok(Exit::DONE);
                 }
             }
         }
         let was_there = removed.get().copied();
-        let kept = keep_alive(|| if was_there.is_some() { Ok(()) } else { server.keep_memory() });
+        let kept = keep_alive(|| {
+            if was_there.is_some() {
+                Ok(())
+            } else {
+                server.keep_memory()
+            }
+        });
         kept.context(
-            "the memory is lost, because its file was removed, and neither /dev/shm nor the disk can take it",
+            "the memory is lost, because its file was removed, and neither /dev/shm nor the disk \
+             can take it",
         )?;
         if moved_to.get().is_some() {
             server.free_moved_memory()?;
@@ -110,13 +124,19 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
         if let Some(was_there) = was_there {
             drop(server);
             purge::delete_files_of(daemon.config(), id)?;
-            // A server that was away at its removal has been started since, so an operator wants to add it again.
+            // A server that was away at its removal has been started since, so an operator wants to
+            // add it again.
             if was_there || is_announced {
-                say_ready(globals, &RemovedLine { id }.to_string(), &json!({"removed": id}));
+                say_ready(
+                    globals,
+                    &RemovedLine { id }.to_string(),
+                    &json!({"removed": id}),
+                );
                 return Ok(Exit::DONE);
             }
             tracing::warn!(
-                "this server was removed: it has deleted its memory and its log, and waits for `mcomp member add`"
+                "this server was removed: it has deleted its memory and its log, and waits for \
+                 `mcomp member add`"
             );
         }
         if ends || daemon.signals.has_come() {
@@ -129,7 +149,9 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
 
 /// Starts the server. The time limits of systemd do not count while saved memory is loaded.
 fn start(config: &Config, options: &ServerOptions) -> anyhow::Result<Server> {
-    let is_saved = SavedMemory::beside(&config.metadata_file(options.id)).path().exists();
+    let is_saved = SavedMemory::beside(&config.metadata_file(options.id))
+        .path()
+        .exists();
     let start = || Server::start(config, options);
     Ok(if is_saved { keep_alive(start) } else { start() }?)
 }
@@ -137,7 +159,10 @@ fn start(config: &Config, options: &ServerOptions) -> anyhow::Result<Server> {
 impl Service for Server {
     fn state(&self) -> String {
         let status = self.status();
-        status.problems.first().map_or(status.state, |problem| problem.to_string())
+        status
+            .problems
+            .first()
+            .map_or(status.state, |problem| problem.to_string())
     }
 
     fn report_rejection(&self, is_rejected: bool) {
@@ -145,16 +170,25 @@ impl Service for Server {
     }
 
     fn reload(&self, changed: &[&str]) -> anyhow::Result<bool> {
-        let concerns_server =
-            |key: &&str| key.strip_prefix("snapshot.").is_none_or(|name| ["hold_max", "time_limit"].contains(&name));
+        let concerns_server = |key: &&str| {
+            key.strip_prefix("snapshot.")
+                .is_none_or(|name| ["hold_max", "time_limit"].contains(&name))
+        };
         let lost_name = self.lost_name();
         // A new start gives the segment its name again.
         let must_restart = changed.iter().any(concerns_server) || lost_name.is_some();
-        if let Some(problem) = lost_name.filter(|problem| problem.kind == ProblemKind::SegmentStranded) {
+        if let Some(problem) =
+            lost_name.filter(|problem| problem.kind == ProblemKind::SegmentStranded)
+        {
             return Err(CliError::new(Exit::TRY_AGAIN, "busy", problem.to_string()).into());
         }
         if must_restart && self.is_being_restored() {
-            return Err(CliError::new(Exit::TRY_AGAIN, "busy", "a restore is running: reload when it is done").into());
+            return Err(CliError::new(
+                Exit::TRY_AGAIN,
+                "busy",
+                "a restore is running: reload when it is done",
+            )
+            .into());
         }
         // Also before a new start, which would fail with both the new and the old settings.
         if !changed.contains(&"trace.op_log") {
@@ -174,31 +208,53 @@ struct Announcement {
 }
 
 impl Announcement {
-    fn new(globals: &Globals, config: &Config, id: u32, server: &Server) -> anyhow::Result<Announcement> {
+    fn new(
+        globals: &Globals,
+        config: &Config,
+        id: u32,
+        server: &Server,
+    ) -> anyhow::Result<Announcement> {
         let address = config.server(id)?.address.to_string();
         let segment = match server.opened() {
             Opened::Created => SegmentOrigin::Created,
             Opened::TakenOver { .. } => SegmentOrigin::TakenOver,
         };
-        let line = ReadyLine { id, address, size: format_size(config.k()), segment, problem: None };
-        Ok(Announcement { globals: globals.clone(), installation: Installation::new(config, &[]), line, k: config.k() })
+        let line = ReadyLine {
+            id,
+            address,
+            size: format_size(config.k()),
+            segment,
+            problem: None,
+        };
+        Ok(Announcement {
+            globals: globals.clone(),
+            installation: Installation::new(config, &[]),
+            line,
+            k: config.k(),
+        })
     }
 
-    /// Prints the ready line when the server is ready. If that takes long, first prints the reason, so that scripts which
-    /// start one server after the other can go on. Returns false if the server stops before it is ready.
+    /// Prints the ready line when the server is ready. If that takes long, first prints the reason,
+    /// so that scripts which start one server after the other can go on. Returns false if the
+    /// server stops before it is ready.
     fn print(&self, ready: &ReadyWait) -> bool {
         let began = Instant::now();
         let mut deadline = Some(began + WAIT_FOR_OTHERS);
         loop {
             let problems = ready.until(deadline);
-            let Some(problem) = problems.iter().find(|problem| problem.kind.prevents_ready()) else {
+            let Some(problem) = problems
+                .iter()
+                .find(|problem| problem.kind.prevents_ready())
+            else {
                 self.say(None);
                 return true;
             };
             if problem.kind == ProblemKind::Stopping {
                 return false;
             }
-            let is_rebuilding = problems.iter().any(|problem| problem.kind == ProblemKind::Rebuilding);
+            let is_rebuilding = problems
+                .iter()
+                .any(|problem| problem.kind == ProblemKind::Rebuilding);
             let needs_help = |problem: &Problem| NEEDS_HELP.contains(&problem.kind);
             let waits_for_others = !is_rebuilding && problems.iter().any(needs_help);
             deadline = Some(began + WAIT_FOR_MEMORY);
@@ -210,10 +266,22 @@ impl Announcement {
     }
 
     fn say(&self, problem: Option<&Problem>) {
-        let state = if problem.is_none() { "ready" } else { "not_ready" };
-        let text =
-            |problem: &Problem| format!("{}: {}", problem.text, self.installation.adapt(&problem.remedy, self.line.id));
-        let line = ReadyLine { problem: problem.map(text), ..self.line.clone() };
+        let state = if problem.is_none() {
+            "ready"
+        } else {
+            "not_ready"
+        };
+        let text = |problem: &Problem| {
+            format!(
+                "{}: {}",
+                problem.text,
+                self.installation.adapt(&problem.remedy, self.line.id)
+            )
+        };
+        let line = ReadyLine {
+            problem: problem.map(text),
+            ..self.line.clone()
+        };
         let fields = json!({
             state: "server", "id": line.id, "address": line.address, "k": self.k, "segment": line.segment.word(),
             "pid": std::process::id(),

@@ -13,8 +13,10 @@ pub(crate) fn run(globals: &Globals, args: &SessionArgs) -> anyhow::Result<Exit>
     match &args.command {
         SessionCommand::Ls => ls(globals),
         SessionCommand::End { ids } => {
-            let cluster =
-                Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(&globals.config()?) })?;
+            let cluster = Cluster::with_options(Options {
+                role: Role::Admin,
+                ..Options::from_config(&globals.config()?)
+            })?;
             ids.iter().try_for_each(|id| cluster.end_session(*id))?;
             if globals.json {
                 output::json(&json!({"outcome": "ok", "ended": ids.len()}))?;
@@ -27,7 +29,9 @@ pub(crate) fn run(globals: &Globals, args: &SessionArgs) -> anyhow::Result<Exit>
 fn ls(globals: &Globals) -> anyhow::Result<Exit> {
     let sessions = globals.cluster()?.sessions()?;
     let origin = |session: &mcomp_client::meta::SessionReport| {
-        session.origin.map_or_else(|| "unknown".to_owned(), |origin| origin.to_string())
+        session
+            .origin
+            .map_or_else(|| "unknown".to_owned(), |origin| origin.to_string())
     };
     if globals.json {
         let sessions = sessions.iter().map(|session| {
@@ -51,8 +55,17 @@ fn ls(globals: &Globals) -> anyhow::Result<Exit> {
         let ttl = format_duration(std::time::Duration::from_millis(session.ttl_ms));
         let allocations = session.allocations.to_string();
         let locks = session.locks.to_string();
-        vec![session.id.to_string(), origin(session), ttl, allocations, locks]
+        vec![
+            session.id.to_string(),
+            origin(session),
+            ttl,
+            allocations,
+            locks,
+        ]
     });
-    output::line(table(&["ID", "ORIGIN", "TIMEOUT", "ALLOCATIONS", "LOCKS"], rows))?;
+    output::line(table(
+        &["ID", "ORIGIN", "TIMEOUT", "ALLOCATIONS", "LOCKS"],
+        rows,
+    ))?;
     Ok(Exit::DONE)
 }

@@ -1,6 +1,7 @@
 //! `mcomp snapshot`: creates, lists, checks, exports and deletes snapshots.
 //!
-//! Only `create` and `prune --backup` need running servers. Commands with a path work without mcomp.cfg; with it, they check signatures.
+//! Only `create` and `prune --backup` need running servers. Commands with a path work without
+//! mcomp.cfg; with it, they check signatures.
 
 mod describe;
 pub(crate) mod origin;
@@ -13,9 +14,12 @@ use anyhow::Context;
 use indicatif::BinaryBytes;
 use mcomp_client::Cluster;
 use mcomp_config::{Config, ConfigError};
-use mcomp_snapshot::file::{Chain, FileError, Folder, PruneScope, SnapshotEntry, SnapshotFile, SnapshotState};
+use mcomp_snapshot::file::{
+    Chain, FileError, Folder, PruneScope, SnapshotEntry, SnapshotFile, SnapshotState,
+};
 use mcomp_snapshot::{
-    create as create_snapshot, is_in_object_store, snapshotter_status, use_object_store, wait_for_object_store,
+    create as create_snapshot, is_in_object_store, snapshotter_status, use_object_store,
+    wait_for_object_store,
 };
 use mcomp_wire::control::{SnapshotCreated, SnapshotProgress};
 use mcomp_wire::printable;
@@ -23,7 +27,8 @@ use serde_json::json;
 
 use crate::exit::{CliError, Exit};
 use crate::flags::{
-    CreateArgs, ExportArgs, FileArgs, FolderFlag, PruneArgs, SnapshotArgs, SnapshotCommand, VerifyArgs,
+    CreateArgs, ExportArgs, FileArgs, FolderFlag, PruneArgs, SnapshotArgs, SnapshotCommand,
+    VerifyArgs,
 };
 use crate::globals::Globals;
 use crate::operations::SnapshotReply;
@@ -50,7 +55,10 @@ pub(crate) fn locate(globals: &Globals, which: FolderFlag, file: &Path) -> anyho
     // No other place can replace a file that was named.
     wait_for_object_store();
     // With --backup, the path of a snapshot stands for its copy.
-    let file = file.file_name().filter(|_| which.backup).map_or(file, Path::new);
+    let file = file
+        .file_name()
+        .filter(|_| which.backup)
+        .map_or(file, Path::new);
     match file.to_str() {
         Some(name) if !name.contains('/') => locate_name(globals, which, name),
         _ if is_in_object_store(file) => match globals.config() {
@@ -69,9 +77,11 @@ fn locate_name(globals: &Globals, which: FolderFlag, name: &str) -> anyhow::Resu
         Ok(config) => match folder(&config, which)? {
             Some(folder) => Ok(folder.resolve(name)?),
             None if here.exists() => Ok(here.to_owned()),
-            None => {
-                Err(FileError::NotFound { name: name.to_owned(), folder: folder_path(&config, which)?.into() }.into())
+            None => Err(FileError::NotFound {
+                name: name.to_owned(),
+                folder: folder_path(&config, which)?.into(),
             }
+            .into()),
         },
         Err(ConfigError::NotFound { .. }) if here.exists() => Ok(here.to_owned()),
         Err(error) => Err(error.into()),
@@ -80,18 +90,27 @@ fn locate_name(globals: &Globals, which: FolderFlag, name: &str) -> anyhow::Resu
 
 /// An error for a wrong path. It does not suggest `snapshot ls`, which lists another folder.
 fn not_found(path: &Path) -> CliError {
-    let text = format!("there is no file {}; only names without / refer to the snapshot folder", path.display());
+    let text = format!(
+        "there is no file {}; only names without / refer to the snapshot folder",
+        path.display()
+    );
     CliError::new(Exit::NEGATIVE, "not_found", text)
 }
 
 /// Path of the snapshot folder or of the backup.
 fn folder_path(config: &Config, which: FolderFlag) -> Result<&Path, CliError> {
     let missing = || {
-        let text = format!("--backup needs a backup: set backup in [snapshot] of {}", config.path().display());
+        let text = format!(
+            "--backup needs a backup: set backup in [snapshot] of {}",
+            config.path().display()
+        );
         CliError::new(Exit::CONFIG, "config", text)
     };
     match which.backup {
-        true => Ok(in_store_of(config, config.snapshot().backup.as_deref().ok_or_else(missing)?)),
+        true => Ok(in_store_of(
+            config,
+            config.snapshot().backup.as_deref().ok_or_else(missing)?,
+        )),
         false => Ok(&config.snapshot().dir),
     }
 }
@@ -105,8 +124,14 @@ fn in_store_of<'a>(config: &Config, path: &'a Path) -> &'a Path {
 /// The snapshot folder or the backup, if it exists.
 fn folder(config: &Config, which: FolderFlag) -> anyhow::Result<Option<Folder>> {
     match Folder::open(folder_path(config, which)?) {
-        Ok(folder) => Ok(Some(if which.backup { folder.into_backup() } else { folder })),
-        Err(FileError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Ok(folder) => Ok(Some(if which.backup {
+            folder.into_backup()
+        } else {
+            folder
+        })),
+        Err(FileError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
+            Ok(None)
+        }
         Err(error) => Err(error.into()),
     }
 }
@@ -117,12 +142,16 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
     let mut bar = progress::bar("Saving", globals);
     let began = Instant::now();
     let mut has_noted = false;
-    let created = create_snapshot(&config, args.incremental, &mut |SnapshotProgress { done, total }| {
-        bar(done, total);
-        if done == total && !has_noted && began.elapsed() > NOTE_AFTER {
-            has_noted = note_backup_error(globals, &config);
-        }
-    });
+    let created = create_snapshot(
+        &config,
+        args.incremental,
+        &mut |SnapshotProgress { done, total }| {
+            bar(done, total);
+            if done == total && !has_noted && began.elapsed() > NOTE_AFTER {
+                has_noted = note_backup_error(globals, &config);
+            }
+        },
+    );
     drop(bar);
     let mut created = created?;
     if which.backup {
@@ -141,9 +170,15 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
 
 /// Prints the error of the master's backup. Returns whether there is one.
 fn note_backup_error(globals: &Globals, config: &Config) -> bool {
-    let status =
-        config.snapshot().backup.as_ref().and_then(|_| snapshotter_status(config, config.snapshot().master).ok());
-    let error = status.and_then(|status| status.backup).map(|backup| backup.error).unwrap_or_default();
+    let status = config
+        .snapshot()
+        .backup
+        .as_ref()
+        .and_then(|_| snapshotter_status(config, config.snapshot().master).ok());
+    let error = status
+        .and_then(|status| status.backup)
+        .map(|backup| backup.error)
+        .unwrap_or_default();
     if !error.is_empty() && !globals.json {
         globals.note(format_args!("waiting for the backup: {error}"));
     }
@@ -152,35 +187,55 @@ fn note_backup_error(globals: &Globals, config: &Config) -> bool {
 
 /// Warning about the blocks and the allocations that a new snapshot lacks, if there are any.
 pub(crate) fn created_warning(created: &SnapshotCreated) -> Option<String> {
-    let poisoned =
-        poisoned_text(created.poisoned_blocks).map(|poisoned| format!("the snapshot has {poisoned}: see `mcomp health`"));
+    let poisoned = poisoned_text(created.poisoned_blocks)
+        .map(|poisoned| format!("the snapshot has {poisoned}: see `mcomp health`"));
     let warnings = poisoned.into_iter().chain(allocations_warning(created));
     warnings.reduce(|first, second| format!("{first}; {second}"))
 }
 
 /// Describes the poisoned blocks of a snapshot. `None` if there are none.
 pub(crate) fn poisoned_text(blocks: u64) -> Option<String> {
-    (blocks > 0).then(|| format!("{}, torn or lost at the cut", output::count(blocks as usize, "poisoned block")))
+    (blocks > 0).then(|| {
+        format!(
+            "{}, torn or lost at the cut",
+            output::count(blocks as usize, "poisoned block")
+        )
+    })
 }
 
 fn allocations_warning(created: &SnapshotCreated) -> Option<String> {
     if created.allocations.is_none() {
-        let text = "the snapshot has no allocation table, because the metadata was unavailable: a restore leaves nothing allocated";
+        let text = "the snapshot has no allocation table, because the metadata was unavailable: a \
+                    restore leaves nothing allocated";
         return Some(text.to_owned());
     }
     let missing = missing_text(&created.missing, created.missing_count as usize)?;
-    Some(format!("missing in the snapshot: {missing}; make another snapshot if a restore needs them"))
+    Some(format!(
+        "missing in the snapshot: {missing}; make another snapshot if a restore needs them"
+    ))
 }
 
 /// Describes `count` missing allocations by the first of their names. `None` if there are none.
 pub(crate) fn missing_text(names: &[impl ToString], count: usize) -> Option<String> {
     const MAX_SHOWN: usize = 20;
-    let mut shown: Vec<String> = names.iter().take(MAX_SHOWN).map(|name| format!("{:?}", name.to_string())).collect();
+    let mut shown: Vec<String> = names
+        .iter()
+        .take(MAX_SHOWN)
+        .map(|name| format!("{:?}", name.to_string()))
+        .collect();
     if count > shown.len() {
-        shown.push(format!("and {} more, which `mcomp snapshot show --json` lists", count - shown.len()));
+        shown.push(format!(
+            "and {} more, which `mcomp snapshot show --json` lists",
+            count - shown.len()
+        ));
     }
-    (count > 0)
-        .then(|| format!("{} that changed during the cut ({})", output::count(count, "allocation"), shown.join(", ")))
+    (count > 0).then(|| {
+        format!(
+            "{} that changed during the cut ({})",
+            output::count(count, "allocation"),
+            shown.join(", ")
+        )
+    })
 }
 
 fn created_note(created: &SnapshotCreated, incremental: bool) -> String {
@@ -203,7 +258,10 @@ fn list(globals: &Globals, which: FolderFlag) -> anyhow::Result<Exit> {
     let path = folder_path(&config, which)?;
     let folder = folder(&config, which)?;
     if folder.is_none() && which.backup {
-        globals.note(format_args!("the backup {} does not exist: its disk may not be mounted", path.display()));
+        globals.note(format_args!(
+            "the backup {} does not exist: its disk may not be mounted",
+            path.display()
+        ));
     }
     let entries = folder.map_or_else(|| Ok(Vec::new()), |folder| folder.list())?;
     let keys = origin::keys_if_any(globals);
@@ -224,8 +282,18 @@ fn show(globals: &Globals, which: FolderFlag, args: &FileArgs) -> anyhow::Result
     let keys = origin::keys_if_any(globals);
     let names = describe::names(&snapshot)?;
     match globals.json {
-        true => output::json(&describe::show_json(&snapshot, &chain, keys.as_ref(), &names))?,
-        false => output::line(describe::show_text(&snapshot, &chain, keys.as_ref(), &names))?,
+        true => output::json(&describe::show_json(
+            &snapshot,
+            &chain,
+            keys.as_ref(),
+            &names,
+        ))?,
+        false => output::line(describe::show_text(
+            &snapshot,
+            &chain,
+            keys.as_ref(),
+            &names,
+        ))?,
     }
     Ok(Exit::DONE)
 }
@@ -293,16 +361,26 @@ fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Resu
     let mut unfinished = Vec::new();
     if let Some(folder) = folder(&config, which)? {
         // Clusters with the same name may share a backup.
-        let folder = if which.backup { folder.owned_by(cluster_id(&config)?) } else { folder };
+        let folder = if which.backup {
+            folder.owned_by(cluster_id(&config)?)
+        } else {
+            folder
+        };
         let keys = origin::keys_if_any(globals);
         let mut bar = progress::bar("Verifying", globals);
-        let pruned = folder.prune_verified(config.name(), keep as usize, scope, keys.as_ref(), &mut bar)?;
+        let pruned =
+            folder.prune_verified(config.name(), keep as usize, scope, keys.as_ref(), &mut bar)?;
         drop(bar);
         removed = pruned.removed;
         broken = pruned.broken;
         unfinished = folder.sweep()?;
     }
-    let names = |entries: &[SnapshotEntry]| entries.iter().map(|entry| entry.name.clone()).collect::<Vec<String>>();
+    let names = |entries: &[SnapshotEntry]| {
+        entries
+            .iter()
+            .map(|entry| entry.name.clone())
+            .collect::<Vec<String>>()
+    };
     if globals.json {
         output::json(&json!({
             "outcome": "ok",
@@ -313,12 +391,16 @@ fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Resu
         }))?;
         return Ok(Exit::DONE);
     }
-    removed.iter().try_for_each(|entry| output::line(printable::line(&entry.name)))?;
+    removed
+        .iter()
+        .try_for_each(|entry| output::line(printable::line(&entry.name)))?;
     for entry in &broken {
         globals.note(format_args!("damaged file, not deleted: {}", reason(entry)));
     }
     for name in &unfinished {
-        globals.note(format_args!("deleted {name}, an unfinished file of a killed process"));
+        globals.note(format_args!(
+            "deleted {name}, an unfinished file of a killed process"
+        ));
     }
     Ok(Exit::DONE)
 }
@@ -345,16 +427,24 @@ fn export(globals: &Globals, which: FolderFlag, args: &ExportArgs) -> anyhow::Re
         return export_to_stdout(&chain, &mut bar);
     }
     let folder = folder_of(&args.out);
-    // Deletes unfinished files of killed exports. If that fails, the export itself reports the error.
+    // Deletes unfinished files of killed exports. If that fails, the export itself reports the
+    // error.
     let _ = Folder::open(&folder).and_then(|folder| folder.sweep());
-    let signals = SignalCleanup::new(move || drop(Folder::open(&folder).and_then(|folder| folder.abandon())));
+    let signals =
+        SignalCleanup::new(move || drop(Folder::open(&folder).and_then(|folder| folder.abandon())));
     let exported = chain.export(&args.out, &mut bar);
     drop((bar, signals));
     exported.context("cannot write the image")?;
     let bytes = chain.meta().space_bytes();
     match globals.json {
-        true => output::json(&json!({ "outcome": "ok", "path": args.out, "bytes": bytes, "cut": chain.meta().cut }))?,
-        false => globals.note_on_terminal(format_args!("{}: {} of memory", args.out.display(), BinaryBytes(bytes))),
+        true => output::json(
+            &json!({ "outcome": "ok", "path": args.out, "bytes": bytes, "cut": chain.meta().cut }),
+        )?,
+        false => globals.note_on_terminal(format_args!(
+            "{}: {} of memory",
+            args.out.display(),
+            BinaryBytes(bytes)
+        )),
     }
     Ok(Exit::DONE)
 }
@@ -367,10 +457,14 @@ fn export_to_stdout(chain: &Chain, bar: &mut dyn FnMut(u64, u64)) -> anyhow::Res
 /// Fails if an image on stdout makes no sense.
 fn check_target(to_stdout: bool, globals: &Globals) -> Result<(), CliError> {
     if to_stdout && globals.json {
-        return Err(CliError::usage("-o - and --json both write to stdout: remove one of them"));
+        return Err(CliError::usage(
+            "-o - and --json both write to stdout: remove one of them",
+        ));
     }
     if to_stdout && std::io::stdout().is_terminal() {
-        return Err(CliError::usage("a terminal cannot show an image: redirect stdout, or name a file with -o"));
+        return Err(CliError::usage(
+            "a terminal cannot show an image: redirect stdout, or name a file with -o",
+        ));
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! `mcomp snapshotter`: runs a snapshot process until a signal arrives, or until its server has left the machine.
+//! `mcomp snapshotter`: runs a snapshot process until a signal arrives, or until its server has
+//! left the machine.
 
 use mcomp_net::KeptListeners;
 use mcomp_snapshot::Snapshotter;
@@ -20,10 +21,19 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
     if let (None, Some(address)) = (args.listen, &config.server(id)?.snapshot) {
         check_reachable(config, address)?;
     }
-    let mut snapshotter = Snapshotter::start_on(config, id, args.listen, &KeptListeners::default())?;
-    let address = config.server(id)?.snapshot.as_ref().map(ToString::to_string).unwrap_or_default();
+    let mut snapshotter =
+        Snapshotter::start_on(config, id, args.listen, &KeptListeners::default())?;
+    let address = config
+        .server(id)?
+        .snapshot
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default();
     let is_master = snapshotter.is_master();
-    let text = format!("mcomp snapshotter {id} ready on {address}{}", if is_master { " (master)" } else { "" });
+    let text = format!(
+        "mcomp snapshotter {id} ready on {address}{}",
+        if is_master { " (master)" } else { "" }
+    );
     let pid = std::process::id();
     let fields = json!({"ready": "snapshotter", "id": id, "address": address, "master": is_master, "pid": pid});
     say_ready(globals, &text, &fields);
@@ -32,7 +42,11 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
         snapshotter.watch_departure(move || waker.wake())?;
         let wakeup = daemon.wait(&snapshotter);
         if wakeup == Wakeup::Woken {
-            say_ready(globals, &OrphanedLine { id }.to_string(), &json!({"orphaned": id}));
+            say_ready(
+                globals,
+                &OrphanedLine { id }.to_string(),
+                &json!({"orphaned": id}),
+            );
         }
         if wakeup == (Wakeup::Stop { may_linger: true }) {
             snapshotter.save_for_reboot();
@@ -41,9 +55,12 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
         if !snapshotter.stop() {
             tracing::warn!("a thread of the snapshot process did not end in time");
         }
-        let Some(kept) = kept else { return Ok(Exit::DONE) };
+        let Some(kept) = kept else {
+            return Ok(Exit::DONE);
+        };
         drop(snapshotter);
-        snapshotter = daemon.start(|config| Ok(Snapshotter::start_on(config, id, args.listen, &kept)?))?;
+        snapshotter =
+            daemon.start(|config| Ok(Snapshotter::start_on(config, id, args.listen, &kept)?))?;
     }
 }
 

@@ -14,7 +14,8 @@ use crate::globals::Globals;
 use crate::hint;
 use crate::output;
 
-/// Time after the start of a server in which it joins the others and they elect a leader, in milliseconds.
+/// Time after the start of a server in which it joins the others and they elect a leader, in
+/// milliseconds.
 const START_MS: u64 = 5000;
 
 pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
@@ -31,18 +32,28 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     Ok(exit(&status))
 }
 
-/// Success if every server replied, and the cluster is not down. If all missing replies are rejections of the secret or
-/// certificate, the servers run, and the exit code is "not permitted".
+/// Success if every server replied, and the cluster is not down. If all missing replies are
+/// rejections of the secret or certificate, the servers run, and the exit code is "not permitted".
 fn exit(status: &ClusterStatus) -> Exit {
-    let missing: Vec<&NoStatus> = status.servers.iter().filter_map(|server| server.status.as_ref().err()).collect();
+    let missing: Vec<&NoStatus> = status
+        .servers
+        .iter()
+        .filter_map(|server| server.status.as_ref().err())
+        .collect();
     let is_down = |kind| status.health.health == Level::Down && status.health.has(kind);
-    let mut uptimes = status.servers.iter().filter_map(|server| Some(server.status.as_ref().ok()?.uptime_ms));
+    let mut uptimes = status
+        .servers
+        .iter()
+        .filter_map(|server| Some(server.status.as_ref().ok()?.uptime_ms));
     let is_starting = uptimes.any(|uptime_ms| uptime_ms < START_MS);
     let needs_operator = status.health.health == Level::Down && !is_starting
         || status.health.has(ProblemKind::MemoryLost)
         || is_down(ProblemKind::Restoring)
         || is_down(ProblemKind::LogFailed);
-    match missing.iter().all(|no_status| no_status.kind == NoStatus::DENIED) {
+    match missing
+        .iter()
+        .all(|no_status| no_status.kind == NoStatus::DENIED)
+    {
         _ if missing.is_empty() && needs_operator => Exit::UNAVAILABLE,
         _ if missing.is_empty() => Exit::DONE,
         true => Exit::NOT_PERMITTED,
@@ -52,28 +63,57 @@ fn exit(status: &ClusterStatus) -> Exit {
 
 /// Command that starts the cluster, if no server replies.
 fn hint_without_servers(config: &Config, status: &ClusterStatus) -> Option<String> {
-    let errors = status.servers.iter().map(|server| Some((server, server.status.as_ref().err()?)));
+    let errors = status
+        .servers
+        .iter()
+        .map(|server| Some((server, server.status.as_ref().err()?)));
     let all_failed: Option<Vec<_>> = errors.collect();
-    all_failed?
-        .into_iter()
-        .find_map(|(server, error)| hint::about_server(config, server.id, &server.address, error.cause))
+    all_failed?.into_iter().find_map(|(server, error)| {
+        hint::about_server(config, server.id, &server.address, error.cause)
+    })
 }
 
 fn text(status: &ClusterStatus) -> String {
     let ClusterStatus { cluster, k, n, .. } = status;
     let size = format_size(k * u64::from(*n));
     let members = &status.health.members;
-    let mut text = format!("cluster {cluster}: {n} servers x {} = {size}\n", format_size(*k));
-    text += &members.cluster_version.map_or_else(String::new, |version| format!("cluster version {version}; "));
+    let mut text = format!(
+        "cluster {cluster}: {n} servers x {} = {size}\n",
+        format_size(*k)
+    );
+    text += &members.cluster_version.map_or_else(String::new, |version| {
+        format!("cluster version {version}; ")
+    });
     text += &format!("{}\n\n", members.phrase());
-    let headers = ["SERVER", "ADDRESS", "STATE", "PID", "UP", "USED", "CONNECTIONS", "OPS", "EPOCH"];
+    let headers = [
+        "SERVER",
+        "ADDRESS",
+        "STATE",
+        "PID",
+        "UP",
+        "USED",
+        "CONNECTIONS",
+        "OPS",
+        "EPOCH",
+    ];
     text += &output::table(&headers, status.servers.iter().map(server_row));
     if !status.snapshotters.is_empty() {
-        let headers = ["SNAPSHOTTER", "ADDRESS", "STATE", "PID", "OK", "ABORTED", "LAST"];
+        let headers = [
+            "SNAPSHOTTER",
+            "ADDRESS",
+            "STATE",
+            "PID",
+            "OK",
+            "ABORTED",
+            "LAST",
+        ];
         text += "\n\n";
         text += &output::table(&headers, status.snapshotters.iter().map(snapshotter_row));
     }
-    let lines: Vec<String> = members.change_lines().chain(status.health.lines()).collect();
+    let lines: Vec<String> = members
+        .change_lines()
+        .chain(status.health.lines())
+        .collect();
     if !lines.is_empty() {
         text += "\n\n";
         text += &lines.join("\n");
@@ -110,7 +150,12 @@ fn snapshotter_row(process: &ProcessStatus<SnapshotterStatus>) -> Vec<String> {
     let mut row = vec![process.id.to_string(), process.address.clone()];
     match &process.status {
         Ok(status) => row.extend([
-            if status.master { "running, master" } else { "running" }.to_owned(),
+            if status.master {
+                "running, master"
+            } else {
+                "running"
+            }
+            .to_owned(),
             status.pid.to_string(),
             status.ok.to_string(),
             status.aborted.to_string(),
@@ -131,21 +176,39 @@ mod tests {
     fn text_after(change: impl FnOnce(&mut ClusterStatus)) -> String {
         let mut status = status();
         change(&mut status);
-        status.health = ClusterHealth::of(&status.topology, &status.servers, &status.snapshotters, true);
+        status.health = ClusterHealth::of(
+            &status.topology,
+            &status.servers,
+            &status.snapshotters,
+            true,
+        );
         text(&status)
     }
 
     fn status() -> ClusterStatus {
-        let server = ServerStatus { id: 0, state: "serving".into(), pid: 77, k: 4096, ..ServerStatus::default() };
+        let server = ServerStatus {
+            id: 0,
+            state: "serving".into(),
+            pid: 77,
+            k: 4096,
+            ..ServerStatus::default()
+        };
         let error = "server 1 at 127.0.0.1:2 is unavailable: connection refused".to_owned();
-        let topology = Topology { replicas: 1, ..Topology::default() };
+        let topology = Topology {
+            replicas: 1,
+            ..Topology::default()
+        };
         ClusterStatus {
             cluster: "demo".into(),
             k: 4096,
             n: 2,
             replicas: 1,
             servers: vec![
-                ProcessStatus { id: 0, address: "127.0.0.1:1".into(), status: Ok(server) },
+                ProcessStatus {
+                    id: 0,
+                    address: "127.0.0.1:1".into(),
+                    status: Ok(server),
+                },
                 ProcessStatus {
                     id: 1,
                     address: "127.0.0.1:2".into(),
@@ -155,7 +218,12 @@ mod tests {
             snapshotters: vec![ProcessStatus {
                 id: 0,
                 address: "127.0.0.1:3".into(),
-                status: Ok(SnapshotterStatus { master: true, ok: 2, last: "x.mcs".into(), ..Default::default() }),
+                status: Ok(SnapshotterStatus {
+                    master: true,
+                    ok: 2,
+                    last: "x.mcs".into(),
+                    ..Default::default()
+                }),
             }],
             health: ClusterHealth::of(&topology, &[], &[], false),
             topology,
@@ -183,8 +251,16 @@ mod tests {
     #[test]
     fn table_lists_every_process() {
         let text = text_after(|_| ());
-        assert!(text.starts_with("cluster demo: 2 servers x 4 KiB = 8 KiB\n"), "{text}");
-        for part in ["127.0.0.1:2  unreachable", "running, master", "x.mcs", "connection refused"] {
+        assert!(
+            text.starts_with("cluster demo: 2 servers x 4 KiB = 8 KiB\n"),
+            "{text}"
+        );
+        for part in [
+            "127.0.0.1:2  unreachable",
+            "running, master",
+            "x.mcs",
+            "connection refused",
+        ] {
             assert!(text.contains(part), "{part:?} in {text}");
         }
     }
@@ -196,10 +272,24 @@ mod tests {
             status.snapshotters[0].status.as_mut().unwrap().last_error = "no space left".into();
         };
         let text = text_after(last_error);
-        assert!(text.contains("\nserver 0, snapshots: the last snapshot failed: no space left: "), "{text}");
-        let second = SnapshotterStatus { id: 1, master: true, ..Default::default() };
-        let second = ProcessStatus { id: 1, address: "127.0.0.1:4".into(), status: Ok(second) };
+        assert!(
+            text.contains("\nserver 0, snapshots: the last snapshot failed: no space left: "),
+            "{text}"
+        );
+        let second = SnapshotterStatus {
+            id: 1,
+            master: true,
+            ..Default::default()
+        };
+        let second = ProcessStatus {
+            id: 1,
+            address: "127.0.0.1:4".into(),
+            status: Ok(second),
+        };
         let text = text_after(|status| status.snapshotters.push(second));
-        assert!(text.contains("snapshot processes 0 and 1 are all masters"), "{text}");
+        assert!(
+            text.contains("snapshot processes 0 and 1 are all masters"),
+            "{text}"
+        );
     }
 }

@@ -72,7 +72,11 @@ fn watch(monitor: &Monitor, mut live: Live) -> io::Result<()> {
         draw(&mut terminal, &Screen::new(monitor, &live, first))?;
         match events.recv() {
             Ok(TopEvent::Frame(next)) => live = *next,
-            Ok(TopEvent::Scroll(rows)) => first = first.saturating_add_signed(rows).min(live.servers.len() - 1),
+            Ok(TopEvent::Scroll(rows)) => {
+                first = first
+                    .saturating_add_signed(rows)
+                    .min(live.servers.len() - 1)
+            }
             Ok(TopEvent::Suspend) => {
                 drop(terminal);
                 io::stdout().flush()?;
@@ -87,7 +91,9 @@ fn watch(monitor: &Monitor, mut live: Live) -> io::Result<()> {
 
 /// The whole terminal. The drop restores its screen and its mode.
 fn take_terminal() -> io::Result<impl Write> {
-    Ok(HideCursor::from(io::stdout().into_raw_mode()?.into_alternate_screen()?))
+    Ok(HideCursor::from(
+        io::stdout().into_raw_mode()?.into_alternate_screen()?,
+    ))
 }
 
 /// Waits for keys. The parser of termion is not used, because it panics at some escape sequences.
@@ -134,7 +140,13 @@ fn draw(terminal: &mut impl Write, screen: &Screen<'_>) -> io::Result<()> {
 }
 
 /// Sends the events of a blocking source from a thread of its own.
-fn forward(sender: &SyncSender<TopEvent>, mut next: impl FnMut() -> TopEvent + Send + 'static) -> io::Result<()> {
+fn forward(
+    sender: &SyncSender<TopEvent>,
+    mut next: impl FnMut() -> TopEvent + Send + 'static,
+) -> io::Result<()> {
     let sender = sender.clone();
-    thread::Builder::new().name("top".into()).spawn(move || while sender.send(next()).is_ok() {}).map(drop)
+    thread::Builder::new()
+        .name("top".into())
+        .spawn(move || while sender.send(next()).is_ok() {})
+        .map(drop)
 }

@@ -1,4 +1,5 @@
-//! `mcomp watch`: prints the words of a range that change. It fails when the allocation of a name ends.
+//! `mcomp watch`: prints the words of a range that change. It fails when the allocation of a name
+//! ends.
 
 use std::time::Duration;
 
@@ -30,7 +31,10 @@ pub(crate) fn run(globals: &Globals, args: &WatchArgs) -> anyhow::Result<Exit> {
     memory.wait(offset, 0, Duration::ZERO)?;
     let mut before = read_words(&memory, offset, len)?;
     let first = Position::of(&place);
-    globals.note(format_args!("watching {} bytes at {first}", 8 * before.len()));
+    globals.note(format_args!(
+        "watching {} bytes at {first}",
+        8 * before.len()
+    ));
     let mut printed = 0;
     loop {
         memory.wait(offset, before[0], args.interval)?;
@@ -39,7 +43,9 @@ pub(crate) fn run(globals: &Globals, args: &WatchArgs) -> anyhow::Result<Exit> {
         for (at, (previous, value)) in words.filter(|(_, (previous, value))| previous != value) {
             let addr = first.after(at);
             match globals.json {
-                true => output::json(&json!({"outcome": "ok", "addr": addr, "previous": previous, "value": value}))?,
+                true => output::json(
+                    &json!({"outcome": "ok", "addr": addr, "previous": previous, "value": value}),
+                )?,
                 false => output::line(format_args!("{addr}: {previous} -> {value}"))?,
             }
             printed += 1;
@@ -53,5 +59,11 @@ pub(crate) fn run(globals: &Globals, args: &WatchArgs) -> anyhow::Result<Exit> {
 
 fn read_words(cluster: &Cluster, addr: u64, len: u64) -> Result<Vec<u64>, Error> {
     let bytes = cluster.read_vec(addr, len.next_multiple_of(8))?;
-    Ok(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect())
+    Ok(bytes
+        .as_chunks()
+        .0
+        .iter()
+        .copied()
+        .map(u64::from_le_bytes)
+        .collect())
 }

@@ -19,8 +19,8 @@ use crate::globals::Globals;
 use crate::output::{self, progress};
 use crate::position::Position;
 
-/// Bytes of a source of unknown length that are read before the first write. If the source is shorter and does not fit,
-/// nothing is written.
+/// Bytes of a source of unknown length that are read before the first write. If the source is
+/// shorter and does not fit, nothing is written.
 const LOOK_AHEAD: u64 = 4 << 20;
 
 pub(crate) fn run(globals: &Globals, args: WriteArgs) -> anyhow::Result<Exit> {
@@ -63,7 +63,12 @@ pub(crate) fn store(
     Ok(Exit::DONE)
 }
 
-fn from_file(globals: &Globals, target: &OpenPlace, path: &Path, part: Option<u64>) -> anyhow::Result<u64> {
+fn from_file(
+    globals: &Globals,
+    target: &OpenPlace,
+    path: &Path,
+    part: Option<u64>,
+) -> anyhow::Result<u64> {
     let name = path.display().to_string();
     let failed = |error| CliError::io(format!("open {name}"), &error);
     let file = File::open(path).map_err(failed)?;
@@ -81,9 +86,12 @@ fn from_file(globals: &Globals, target: &OpenPlace, path: &Path, part: Option<u6
         return Err(CliError::too_long(&name, target).into());
     }
     let mut bar = progress::bar("writing", globals);
-    let written = copy_guarded(globals, target, file, len, |done| bar(done, len)).context(name.clone())?;
+    let written =
+        copy_guarded(globals, target, file, len, |done| bar(done, len)).context(name.clone())?;
     if written < len {
-        let text = format!("{name} became shorter during the write: only {written} of {len} bytes were written");
+        let text = format!(
+            "{name} became shorter during the write: only {written} of {len} bytes were written"
+        );
         return Err(CliError::new(Exit::UNKNOWN, "io", text).into());
     }
     Ok(written)
@@ -91,35 +99,49 @@ fn from_file(globals: &Globals, target: &OpenPlace, path: &Path, part: Option<u6
 
 /// Number of unread bytes of stdin, if it is a file.
 fn left_in(stdin: &mut StdinLock<'_>) -> Option<u64> {
-    let file = fstat(&stdin).ok().filter(|facts| FileType::from_raw_mode(facts.st_mode).is_file())?;
+    let file = fstat(&stdin)
+        .ok()
+        .filter(|facts| FileType::from_raw_mode(facts.st_mode).is_file())?;
     // In a REPL, the buffer may contain bytes after the command line.
     let buffered = stdin.fill_buf().ok()?.len() as u64;
     Some(buffered + (file.st_size as u64).saturating_sub(tell(&stdin).ok()?))
 }
 
 /// Writes all bytes of `reader`.
-fn from_stream(globals: &Globals, target: &OpenPlace, reader: impl Read, name: &str) -> anyhow::Result<u64> {
+fn from_stream(
+    globals: &Globals,
+    target: &OpenPlace,
+    reader: impl Read,
+    name: &str,
+) -> anyhow::Result<u64> {
     let mut reader = UntilEnd::new(reader);
     let first = Position::of(target).phrase();
     let room = target.len;
     let mut ahead = Vec::new();
-    let look_ahead = reader.by_ref().take(LOOK_AHEAD.min(room + 1)).read_to_end(&mut ahead);
+    let look_ahead = reader
+        .by_ref()
+        .take(LOOK_AHEAD.min(room + 1))
+        .read_to_end(&mut ahead);
     look_ahead.map_err(|error| CliError::io(format!("read {name}"), &error))?;
     let first_len = ahead.len() as u64;
     if first_len > room {
         return Err(CliError::too_long(name, target).into());
     }
     let mut whole = ahead.as_slice().chain(reader);
-    let written = copy_guarded(globals, target, &mut whole, room, |_| ()).context(name.to_owned())?;
+    let written =
+        copy_guarded(globals, target, &mut whole, room, |_| ()).context(name.to_owned())?;
     if written == room && !is_at_end(&mut whole) {
-        let text =
-            format!("{name} is longer than the {room} bytes from {first}: only its first {written} were written");
+        let text = format!(
+            "{name} is longer than the {room} bytes from {first}: only its first {written} were \
+             written"
+        );
         return Err(CliError::new(Exit::UNKNOWN, "out_of_range", text).into());
     }
     Ok(written)
 }
 
-/// Writes up to `len` bytes. If a signal interrupts the write, the message contains the number of written bytes.
+/// Writes up to `len` bytes. If a signal interrupts the write, the message contains the number of
+/// written bytes.
 fn copy_guarded(
     globals: &Globals,
     target: &OpenPlace,
@@ -131,11 +153,15 @@ fn copy_guarded(
     // Relaxed: the counter orders no other memory.
     let written = Arc::new(AtomicU64::new(0));
     let interrupted_at = Arc::clone(&written);
-    let _guard = InterruptGuard::new(globals, move || interrupted(&first, interrupted_at.load(Ordering::Relaxed)))?;
-    Ok(target.memory.copy_from(reader, target.offset, len, |done| {
-        written.store(done, Ordering::Relaxed);
-        progress(done);
-    })?)
+    let _guard = InterruptGuard::new(globals, move || {
+        interrupted(&first, interrupted_at.load(Ordering::Relaxed))
+    })?;
+    Ok(target
+        .memory
+        .copy_from(reader, target.offset, len, |done| {
+            written.store(done, Ordering::Relaxed);
+            progress(done);
+        })?)
 }
 
 fn interrupted(first: &Position, written: u64) -> String {
@@ -143,21 +169,22 @@ fn interrupted(first: &Position, written: u64) -> String {
         return "the write was interrupted: the memory may contain a part of the bytes".to_owned();
     }
     format!(
-        "the write was interrupted: the first {written} bytes are at {}, and the memory after them may \
-         contain a part of the rest",
+        "the write was interrupted: the first {written} bytes are at {}, and the memory after \
+         them may contain a part of the rest",
         first.phrase()
     )
 }
 
-/// Returns whether `reader` has no more bytes. An error counts as the end, because all requested bytes were read.
+/// Returns whether `reader` has no more bytes. An error counts as the end, because all requested
+/// bytes were read.
 fn is_at_end(reader: &mut impl Read) -> bool {
     reader.take(1).read_to_end(&mut Vec::new()).unwrap_or(0) == 0
 }
 
 /// A reader that returns no bytes after its first end.
 ///
-/// On a terminal, Ctrl-D ends only one read, and the next read waits for more input. Without this wrapper, a read after the
-/// end, which checks that nothing follows, would need another Ctrl-D.
+/// On a terminal, Ctrl-D ends only one read, and the next read waits for more input. Without this
+/// wrapper, a read after the end, which checks that nothing follows, would need another Ctrl-D.
 #[derive(Debug)]
 pub(super) struct UntilEnd<R> {
     reader: R,
@@ -166,7 +193,10 @@ pub(super) struct UntilEnd<R> {
 
 impl<R: Read> UntilEnd<R> {
     pub(super) fn new(reader: R) -> UntilEnd<R> {
-        UntilEnd { reader, has_ended: false }
+        UntilEnd {
+            reader,
+            has_ended: false,
+        }
     }
 }
 

@@ -11,7 +11,9 @@ use mcomp_config::Config;
 
 use super::scratch::Scratch;
 use crate::exit::{CliError, Exit};
-use crate::up::{Events, Launch, LaunchError, Messages, Role, Supervisor, SupervisorEvent, signal_name};
+use crate::up::{
+    Events, Launch, LaunchError, Messages, Role, Supervisor, SupervisorEvent, signal_name,
+};
 
 /// Time limit for the start of the processes.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -19,7 +21,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of attempts with other ports if another program takes one.
 const PORT_TRIES: u32 = 5;
 
-/// Prefix of the variables that configure mcomp. Except for that of the log, they must not affect the demo.
+/// Prefix of the variables that configure mcomp. Except for that of the log, they must not affect
+/// the demo.
 const OUR_VARIABLES: &str = "MCOMP_";
 const LOG_VARIABLE: &str = "MCOMP_LOG";
 
@@ -42,22 +45,39 @@ pub(super) struct DemoCluster<'e> {
 }
 
 impl<'e> DemoContext<'e> {
-    pub(super) fn new(scratch: &'e Scratch, events: &'e Events) -> Result<DemoContext<'e>, CliError> {
-        let program = crate::arguments::executable().map_err(|error| CliError::io("find this executable", &error))?;
-        Ok(DemoContext { scratch, events, program, messages: Arc::default() })
+    pub(super) fn new(
+        scratch: &'e Scratch,
+        events: &'e Events,
+    ) -> Result<DemoContext<'e>, CliError> {
+        let program = crate::arguments::executable()
+            .map_err(|error| CliError::io("find this executable", &error))?;
+        Ok(DemoContext {
+            scratch,
+            events,
+            program,
+            messages: Arc::default(),
+        })
     }
 
-    /// Starts `n` servers with `k_bytes` each, and their snapshot processes. Call this from the main thread.
+    /// Starts `n` servers with `k_bytes` each, and their snapshot processes. Call this from the
+    /// main thread.
     pub(super) fn start(&self, n: u32, k_bytes: u64) -> anyhow::Result<DemoCluster<'e>> {
         let mut tries = 1;
         loop {
             let config = self.scratch.configure(n, k_bytes)?;
             let mut supervisor = Supervisor::new(self.events, self.launch(&config));
-            let roles: Vec<Role> = (0..n).map(Role::Server).chain((0..n).map(Role::Snapshotter)).collect();
+            let roles: Vec<Role> = (0..n)
+                .map(Role::Server)
+                .chain((0..n).map(Role::Snapshotter))
+                .collect();
             match supervisor.start(&roles, READY_TIMEOUT) {
                 Ok(()) => {
                     let cluster = Cluster::connect(&config)?;
-                    return Ok(DemoCluster { config, cluster, supervisor });
+                    return Ok(DemoCluster {
+                        config,
+                        cluster,
+                        supervisor,
+                    });
                 }
                 Err(error) if is_taken_port(&error) && tries < PORT_TRIES => tries += 1,
                 Err(error) => return Err(CliError::from(error).into()),
@@ -72,34 +92,49 @@ impl<'e> DemoContext<'e> {
 
     /// Fails if a signal asked the demo to stop.
     pub(super) fn check_signal(&self) -> Result<(), CliError> {
-        self.events.stop_signal().map_or(Ok(()), |signal| Err(interrupted(signal)))
+        self.events
+            .stop_signal()
+            .map_or(Ok(()), |signal| Err(interrupted(signal)))
     }
 
     /// Lines that the processes have written to stderr.
     pub(super) fn messages(&self) -> Vec<String> {
-        self.messages.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.messages
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     fn launch(&self, config: &Config) -> Launch {
-        let is_hidden = |name: &OsString| name.to_string_lossy().starts_with(OUR_VARIABLES) && name != LOG_VARIABLE;
+        let is_hidden = |name: &OsString| {
+            name.to_string_lossy().starts_with(OUR_VARIABLES) && name != LOG_VARIABLE
+        };
         Launch {
             metadata_dir: config.metadata().dir.clone(),
             cluster: config.name().to_owned(),
             program: self.program.clone(),
             flags: vec!["--config".into(), config.path().into()],
-            hidden_variables: std::env::vars_os().map(|(name, _)| name).filter(is_hidden).collect(),
+            hidden_variables: std::env::vars_os()
+                .map(|(name, _)| name)
+                .filter(is_hidden)
+                .collect(),
             messages: Messages::Stored(Arc::clone(&self.messages)),
         }
     }
 }
 
-/// Returns whether another attempt may help. The name of the cluster is new, so only a port can be in use.
+/// Returns whether another attempt may help. The name of the cluster is new, so only a port can be
+/// in use.
 fn is_taken_port(error: &LaunchError) -> bool {
     error.exit_code_of_child() == Some(Exit::TRY_AGAIN.code())
 }
 
 fn interrupted(signal: i32) -> CliError {
-    CliError::new(Exit::TRY_AGAIN, "interrupted", format!("stopped by {}", signal_name(signal)))
+    CliError::new(
+        Exit::TRY_AGAIN,
+        "interrupted",
+        format!("stopped by {}", signal_name(signal)),
+    )
 }
 
 impl DemoCluster<'_> {
@@ -113,9 +148,11 @@ impl DemoCluster<'_> {
         match self.supervisor.next_before(Instant::now() + pause) {
             // The demo has no control socket.
             None | Some(SupervisorEvent::Control(_)) => Ok(()),
-            Some(SupervisorEvent::Exited(exit)) => {
-                Err(CliError::new(Exit::UNAVAILABLE, "unavailable", exit.to_string()))
-            }
+            Some(SupervisorEvent::Exited(exit)) => Err(CliError::new(
+                Exit::UNAVAILABLE,
+                "unavailable",
+                exit.to_string(),
+            )),
             Some(SupervisorEvent::Signal { signal }) => Err(interrupted(signal)),
         }
     }

@@ -39,11 +39,16 @@ pub(super) struct Layout {
 impl Layout {
     /// The layout for a file of this size. The file fills about 2.4 servers.
     pub(super) fn of(file_bytes: u64) -> Layout {
-        let k_bytes = (file_bytes * 5).div_ceil(12).next_multiple_of(BLOCK_BYTES).max(K_MIN_BYTES);
+        let k_bytes = (file_bytes * 5)
+            .div_ceil(12)
+            .next_multiple_of(BLOCK_BYTES)
+            .max(K_MIN_BYTES);
         let end = u64::from(SERVERS_BEFORE) * k_bytes;
         Layout {
             k_bytes,
-            k_after_bytes: end.div_ceil(u64::from(SERVERS_AFTER)).next_multiple_of(BLOCK_BYTES),
+            k_after_bytes: end
+                .div_ceil(u64::from(SERVERS_AFTER))
+                .next_multiple_of(BLOCK_BYTES),
             file_addr: ROOM_BYTES,
             file_bytes,
             counters: [0, end - ROOM_BYTES, BLOCK_BYTES, end - BLOCK_BYTES],
@@ -61,8 +66,9 @@ impl Layout {
         })
     }
 
-    /// Space needed in /dev/shm: three segments, each with k bytes of memory, up to as many shadow pages during a snapshot,
-    /// the block table (64 bytes for each block), and some pages around it.
+    /// Space needed in /dev/shm: three segments, each with k bytes of memory, up to as many shadow
+    /// pages during a snapshot, the block table (64 bytes for each block), and some pages around
+    /// it.
     pub(super) fn shared_memory_bytes(&self) -> u64 {
         let segment = 2 * self.k_bytes + self.k_bytes / 64 + (1 << 20);
         u64::from(SERVERS_BEFORE) * segment
@@ -75,15 +81,46 @@ mod tests {
 
     #[test]
     fn invariants_hold_for_files_of_any_size() {
-        for file_bytes in [0, 1, 4095, 600 << 10, 2_500_000, 3 << 20, 15_728_641, 200 << 20] {
+        for file_bytes in [
+            0,
+            1,
+            4095,
+            600 << 10,
+            2_500_000,
+            3 << 20,
+            15_728_641,
+            200 << 20,
+        ] {
             let layout = Layout::of(file_bytes);
-            let Layout { k_bytes, k_after_bytes, file_addr, counters, .. } = layout;
+            let Layout {
+                k_bytes,
+                k_after_bytes,
+                file_addr,
+                counters,
+                ..
+            } = layout;
             let end = 3 * k_bytes;
-            assert!(counters[0] < counters[2] && counters[2] + 8 <= file_addr, "{layout:?}");
-            assert!(file_addr + file_bytes <= counters[1] && counters[1] < counters[3], "{layout:?}");
-            assert!(counters[3] + 8 <= end && counters[1] >= k_after_bytes, "{layout:?}");
-            assert!(k_after_bytes > k_bytes && 2 * k_after_bytes >= end, "{layout:?}");
-            assert_eq!(layout.shares().map(|(_, bytes)| bytes).sum::<u64>(), file_bytes, "{layout:?}");
+            assert!(
+                counters[0] < counters[2] && counters[2] + 8 <= file_addr,
+                "{layout:?}"
+            );
+            assert!(
+                file_addr + file_bytes <= counters[1] && counters[1] < counters[3],
+                "{layout:?}"
+            );
+            assert!(
+                counters[3] + 8 <= end && counters[1] >= k_after_bytes,
+                "{layout:?}"
+            );
+            assert!(
+                k_after_bytes > k_bytes && 2 * k_after_bytes >= end,
+                "{layout:?}"
+            );
+            assert_eq!(
+                layout.shares().map(|(_, bytes)| bytes).sum::<u64>(),
+                file_bytes,
+                "{layout:?}"
+            );
         }
     }
 

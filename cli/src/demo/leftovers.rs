@@ -1,7 +1,7 @@
 //! Removes the segments and folders of killed demos of the same user.
 //!
-//! The names contain the process id of the demo. They are removed only if no process has this id, and if no process serves
-//! the segment.
+//! The names contain the process id of the demo. They are removed only if no process has this id,
+//! and if no process serves the segment.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,11 +27,16 @@ pub(super) fn remove(temporary: &Path) -> RemovedLeftovers {
     let mut removed = RemovedLeftovers::default();
     for cluster in dead_clusters() {
         let purged = mcomp_shm::purge(&cluster).unwrap_or_default();
-        removed.segments += purged.iter().filter(|one| matches!(one.outcome, PurgeOutcome::Removed)).count();
+        removed.segments += purged
+            .iter()
+            .filter(|one| matches!(one.outcome, PurgeOutcome::Removed))
+            .count();
     }
     for name in names(temporary) {
         let path = temporary.join(&name);
-        let is_dead = name.strip_prefix(super::scratch::FOLDER_PREFIX).is_some_and(is_dead_demo);
+        let is_dead = name
+            .strip_prefix(super::scratch::FOLDER_PREFIX)
+            .is_some_and(is_dead_demo);
         if is_dead && is_own_folder(&path) && fs::remove_dir_all(&path).is_ok() {
             removed.folders.push(path);
         }
@@ -45,27 +50,41 @@ fn dead_clusters() -> BTreeSet<String> {
         let (cluster, _id) = name.strip_prefix(SEGMENT_PREFIX)?.rsplit_once('.')?;
         is_dead_demo(cluster).then(|| cluster.to_owned())
     };
-    names(Path::new(SEGMENTS)).iter().filter_map(cluster).collect()
+    names(Path::new(SEGMENTS))
+        .iter()
+        .filter_map(cluster)
+        .collect()
 }
 
 /// Returns whether a name has the form `demo-<process id>-<8 digits>`, and no process has this id.
 fn is_dead_demo(cluster: &str) -> bool {
-    let parts = cluster.strip_prefix("demo-").and_then(|rest| rest.split_once('-'));
-    let Some((pid, random)) = parts else { return false };
+    let parts = cluster
+        .strip_prefix("demo-")
+        .and_then(|rest| rest.split_once('-'));
+    let Some((pid, random)) = parts else {
+        return false;
+    };
     let is_random = random.len() == 8 && random.chars().all(|c| c.is_ascii_hexdigit());
     // A sign or a leading zero shows that the name is not from a demo.
-    let pid = pid.parse().ok().filter(|number: &i32| number.to_string() == pid).and_then(Pid::from_raw);
+    let pid = pid
+        .parse()
+        .ok()
+        .filter(|number: &i32| number.to_string() == pid)
+        .and_then(Pid::from_raw);
     is_random && pid.is_some_and(|pid| test_kill_process(pid) == Err(rustix::io::Errno::SRCH))
 }
 
 /// Returns whether a path is a folder of this user, and not a link.
 fn is_own_folder(path: &Path) -> bool {
-    path.symlink_metadata().is_ok_and(|facts| facts.is_dir() && facts.uid() == geteuid().as_raw())
+    path.symlink_metadata()
+        .is_ok_and(|facts| facts.is_dir() && facts.uid() == geteuid().as_raw())
 }
 
 fn names(folder: &Path) -> Vec<String> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+    entries
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .collect()
 }
 
 #[cfg(test)]
@@ -112,7 +131,10 @@ mod tests {
         }
         fs::write(left.join("mcomp.cfg"), "").unwrap();
         std::os::unix::fs::symlink(&other, &link).unwrap();
-        assert_eq!(remove(temporary.path()).folders, std::slice::from_ref(&left));
+        assert_eq!(
+            remove(temporary.path()).folders,
+            std::slice::from_ref(&left)
+        );
         assert!(!left.exists() && living.exists() && other.exists() && link.is_symlink());
     }
 }

@@ -1,7 +1,9 @@
-//! Two programs that share an array through pointers, each with a pager of its own as on two machines.
+//! Two programs that share an array through pointers, each with a pager of its own as on two
+//! machines.
 //!
-//! Each program stores squares in one half of the array, meets the other one at a barrier, and sums the other half. The
-//! programs are children that run `mcomp demo --program`. Their pagers are threads of the demo, so they end with it.
+//! Each program stores squares in one half of the array, meets the other one at a barrier, and sums
+//! the other half. The programs are children that run `mcomp demo --program`. Their pagers are
+//! threads of the demo, so they end with it.
 
 use std::ops::Range;
 use std::process::{Child, Command, Stdio};
@@ -31,26 +33,46 @@ pub(super) fn can_use_pagers() -> bool {
     available_userfault().is_ok()
 }
 
-/// Runs the programs, and returns their checked sums. `command` makes a command `mcomp demo`. Call this from the main thread.
-pub(super) fn run_all(config: &Config, cluster: &Cluster, command: impl Fn() -> Command) -> anyhow::Result<Vec<u64>> {
+/// Runs the programs, and returns their checked sums. `command` makes a command `mcomp demo`. Call
+/// this from the main thread.
+pub(super) fn run_all(
+    config: &Config,
+    cluster: &Cluster,
+    command: impl Fn() -> Command,
+) -> anyhow::Result<Vec<u64>> {
     let size = 8 * (FIRST + PROGRAMS * NUMBERS_EACH) as u64;
     let name = Some(NAME.to_owned());
-    cluster.session()?.allocate(AllocationSpec { size, name, ..AllocationSpec::default() })?;
-    let pagers = (0..PROGRAMS).map(|program| bind_pager(config, program)).collect::<anyhow::Result<Vec<_>>>()?;
+    cluster.session()?.allocate(AllocationSpec {
+        size,
+        name,
+        ..AllocationSpec::default()
+    })?;
+    let pagers = (0..PROGRAMS)
+        .map(|program| bind_pager(config, program))
+        .collect::<anyhow::Result<Vec<_>>>()?;
     let sums = thread::scope(|scope| {
         let _stop = StopPagers(&pagers);
         for pager in &pagers {
-            let started = thread::Builder::new().name("pager".to_owned()).spawn_scoped(scope, || pager.run(None));
+            let started = thread::Builder::new()
+                .name("pager".to_owned())
+                .spawn_scoped(scope, || pager.run(None));
             started.map_err(|error| CliError::io("start a pager", &error))?;
         }
-        let children: Vec<_> = (0..PROGRAMS).map(|program| spawn(command(), program)).collect();
+        let children: Vec<_> = (0..PROGRAMS)
+            .map(|program| spawn(command(), program))
+            .collect();
         // Each child is waited for, also after the failure of another one.
         let sums: Vec<_> = children.into_iter().map(|child| sum_of(child?)).collect();
         sums.into_iter().collect::<Result<Vec<u64>, CliError>>()
     })?;
-    let expected: Vec<u64> = (0..PROGRAMS).map(|program| half(program + 1).map(square).sum()).collect();
+    let expected: Vec<u64> = (0..PROGRAMS)
+        .map(|program| half(program + 1).map(square).sum())
+        .collect();
     if sums != expected {
-        return Err(wrong(format!("the sums of the programs are {sums:?}, not {expected:?}")).into());
+        return Err(wrong(format!(
+            "the sums of the programs are {sums:?}, not {expected:?}"
+        ))
+        .into());
     }
     Ok(sums)
 }
@@ -62,7 +84,11 @@ pub(super) fn run_one(config: &Config, program: usize) -> anyhow::Result<Exit> {
     let numbers = mapping.view::<u64>().map_err(mcomp_client::Error::from)?;
     half(program).for_each(|index| numbers.set(index, square(index)));
     array.barrier(0, PROGRAMS as u32)?.wait(TIMEOUT)?;
-    output::line(half(program + 1).map(|index| numbers.get(index)).sum::<u64>())?;
+    output::line(
+        half(program + 1)
+            .map(|index| numbers.get(index))
+            .sum::<u64>(),
+    )?;
     Ok(Exit::DONE)
 }
 
@@ -82,27 +108,50 @@ fn pager_name(program: usize) -> String {
 
 fn client(config: &Config, program: usize) -> Result<Cluster, mcomp_client::Error> {
     let pager = can_use_pagers().then(|| pager_name(program));
-    Cluster::with_options(Options { pager, wait_max: Some(TIMEOUT), ..Options::from_config(config) })
+    Cluster::with_options(Options {
+        pager,
+        wait_max: Some(TIMEOUT),
+        ..Options::from_config(config)
+    })
 }
 
 fn bind_pager(config: &Config, program: usize) -> anyhow::Result<MachinePager> {
-    let options = Options { pager: Some(pager_name(program)), ..Options::from_config(config) };
-    Ok(Cluster::with_options(options)?.pager().map_err(|error| CliError::io("listen for programs", &error))?)
+    let options = Options {
+        pager: Some(pager_name(program)),
+        ..Options::from_config(config)
+    };
+    Ok(Cluster::with_options(options)?
+        .pager()
+        .map_err(|error| CliError::io("listen for programs", &error))?)
 }
 
 fn spawn(mut command: Command, program: usize) -> Result<Child, CliError> {
     command.args(["--program", &program.to_string()]);
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    command.spawn().map_err(|error| CliError::io("start a program", &error))
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    command
+        .spawn()
+        .map_err(|error| CliError::io("start a program", &error))
 }
 
 /// Waits for a program, and returns the sum that it has printed.
 fn sum_of(child: Child) -> Result<u64, CliError> {
-    let ended = child.wait_with_output().map_err(|error| CliError::io("wait for a program", &error))?;
-    let sum = String::from_utf8_lossy(&ended.stdout).trim().parse().ok().filter(|_| ended.status.success());
+    let ended = child
+        .wait_with_output()
+        .map_err(|error| CliError::io("wait for a program", &error))?;
+    let sum = String::from_utf8_lossy(&ended.stdout)
+        .trim()
+        .parse()
+        .ok()
+        .filter(|_| ended.status.success());
     sum.ok_or_else(|| {
-        let text =
-            format!("a program has failed ({}): {}", ended.status, String::from_utf8_lossy(&ended.stderr).trim());
+        let text = format!(
+            "a program has failed ({}): {}",
+            ended.status,
+            String::from_utf8_lossy(&ended.stderr).trim()
+        );
         CliError::new(Exit::UNAVAILABLE, "unavailable", text)
     })
 }

@@ -21,7 +21,11 @@ pub(super) struct StepResult {
 impl StepResult {
     /// A result without details.
     pub(super) fn new(text: String, figures: Value) -> StepResult {
-        StepResult { text, details: Vec::new(), figures }
+        StepResult {
+            text,
+            details: Vec::new(),
+            figures,
+        }
     }
 }
 
@@ -35,7 +39,11 @@ pub(super) struct DemoReport {
 
 impl DemoReport {
     pub(super) fn new(json: bool) -> DemoReport {
-        DemoReport { json, began: Instant::now(), steps: Vec::new() }
+        DemoReport {
+            json,
+            began: Instant::now(),
+            steps: Vec::new(),
+        }
     }
 
     /// Runs a step and prints its result. An error names the step.
@@ -46,7 +54,8 @@ impl DemoReport {
     ) -> anyhow::Result<()> {
         let number = self.steps.len() + 1;
         let began = Instant::now();
-        let result = work().with_context(|| format!("step {number} of the demo ({name}) failed"))?;
+        let result =
+            work().with_context(|| format!("step {number} of the demo ({name}) failed"))?;
         let took = began.elapsed();
         if !self.json {
             output::line(lines(number, name, &result, took))?;
@@ -59,16 +68,28 @@ impl DemoReport {
     pub(super) fn finish(self) -> anyhow::Result<()> {
         let took = self.began.elapsed();
         match self.json {
-            true => output::json(&json!({ "outcome": "ok", "took_ms": millis(took), "steps": self.steps }))?,
-            false => output::line(format_args!("all steps succeeded, in {:.1} s", took.as_secs_f64()))?,
+            true => output::json(
+                &json!({ "outcome": "ok", "took_ms": millis(took), "steps": self.steps }),
+            )?,
+            false => output::line(format_args!(
+                "all steps succeeded, in {:.1} s",
+                took.as_secs_f64()
+            ))?,
         }
         Ok(())
     }
 }
 
 fn lines(number: usize, name: &str, result: &StepResult, took: Duration) -> String {
-    let mut text = format!("✓ {number} {name:<8} {} ({:.2} s)", result.text, took.as_secs_f64());
-    result.details.iter().for_each(|detail| text.push_str(&format!("\n             {detail}")));
+    let mut text = format!(
+        "✓ {number} {name:<8} {} ({:.2} s)",
+        result.text,
+        took.as_secs_f64()
+    );
+    result
+        .details
+        .iter()
+        .for_each(|detail| text.push_str(&format!("\n             {detail}")));
     text
 }
 
@@ -94,17 +115,28 @@ mod tests {
         let mut result = StepResult::new("three servers".into(), json!({ "servers": 3 }));
         result.details.push("server 0".into());
         let text = lines(1, "start", &result, Duration::from_millis(120));
-        assert_eq!(text, "✓ 1 start    three servers (0.12 s)\n             server 0");
+        assert_eq!(
+            text,
+            "✓ 1 start    three servers (0.12 s)\n             server 0"
+        );
         let entry = entry(1, "start", result.figures, Duration::from_millis(120));
-        assert_eq!(entry, json!({ "step": 1, "name": "start", "took_ms": 120, "servers": 3 }));
+        assert_eq!(
+            entry,
+            json!({ "step": 1, "name": "start", "took_ms": 120, "servers": 3 })
+        );
     }
 
     #[test]
     fn failure_names_its_step_and_keeps_its_code() {
         let mut report = DemoReport::new(true);
-        let error = report.step("store", || Err(CliError::usage("too large").into())).unwrap_err();
+        let error = report
+            .step("store", || Err(CliError::usage("too large").into()))
+            .unwrap_err();
         let report = ErrorReport::of(&error);
-        assert_eq!(report.sentence, "step 1 of the demo (store) failed: too large");
+        assert_eq!(
+            report.sentence,
+            "step 1 of the demo (store) failed: too large"
+        );
         assert_eq!(report.exit.code(), 64);
     }
 }

@@ -1,4 +1,5 @@
-//! The temporary folder of the demo, with its configuration and secret. Dropping [`Scratch`] removes the folder and the memory.
+//! The temporary folder of the demo, with its configuration and secret. Dropping [`Scratch`]
+//! removes the folder and the memory.
 
 use std::fmt::Write;
 use std::fs::{self, DirBuilder};
@@ -32,7 +33,12 @@ impl Scratch {
         let folder = std::env::temp_dir().join(format!("{FOLDER_PREFIX}{cluster}"));
         // `create` fails if the path exists, even as a link of another user.
         let made = DirBuilder::new().mode(0o700).create(&folder);
-        made.map_err(|error| CliError::io(format_args!("create the folder {}", folder.display()), &error))?;
+        made.map_err(|error| {
+            CliError::io(
+                format_args!("create the folder {}", folder.display()),
+                &error,
+            )
+        })?;
         let scratch = Scratch { folder, cluster };
         secret_file::create(&scratch.folder.join(secret_file::NAME))?;
         Ok(scratch)
@@ -40,12 +46,15 @@ impl Scratch {
 
     /// Writes the configuration of `n` servers on free ports.
     pub(super) fn configure(&self, n: u32, k_bytes: u64) -> Result<Config, CliError> {
-        let ports = free_ports(2 * n as usize).map_err(|error| CliError::io("find free ports on 127.0.0.1", &error))?;
+        let ports = free_ports(2 * n as usize)
+            .map_err(|error| CliError::io("find free ports on 127.0.0.1", &error))?;
         let text = configuration(&self.cluster, k_bytes, &ports);
         let path = self.folder.join("mcomp.cfg");
-        fs::write(&path, &text).map_err(|error| CliError::io(format_args!("write {}", path.display()), &error))?;
+        fs::write(&path, &text)
+            .map_err(|error| CliError::io(format_args!("write {}", path.display()), &error))?;
         // `MCOMP_*` variables are ignored, because they belong to another cluster.
-        Ok(Config::parse(&text, &path, &Overrides::default()).expect("the configuration of the demo is valid"))
+        Ok(Config::parse(&text, &path, &Overrides::default())
+            .expect("the configuration of the demo is valid"))
     }
 
     /// Path of the folder.
@@ -57,7 +66,8 @@ impl Scratch {
     pub(super) fn purge(&self) -> anyhow::Result<Vec<PurgeResult>> {
         let metadata = self.folder.join(METADATA);
         if metadata.exists() {
-            fs::remove_dir_all(&metadata).map_err(|error| CliError::io("remove the metadata", &error))?;
+            fs::remove_dir_all(&metadata)
+                .map_err(|error| CliError::io("remove the metadata", &error))?;
         }
         Ok(mcomp_shm::purge(&self.cluster)?)
     }
@@ -76,17 +86,21 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // After a successful demo, everything is removed already. After a failure, its own error matters more.
+        // After a successful demo, everything is removed already. After a failure, its own error
+        // matters more.
         let _ = mcomp_shm::purge(&self.cluster);
         let _ = fs::remove_dir_all(&self.folder);
     }
 }
 
-/// Returns different free ports. Another process may take one before its server starts; the demo then tries other ports.
+/// Returns different free ports. Another process may take one before its server starts; the demo
+/// then tries other ports.
 fn free_ports(count: usize) -> io::Result<Vec<u16>> {
     let bind = |_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
     let held: Vec<TcpListener> = (0..count).map(bind).collect::<io::Result<_>>()?;
-    held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
+    held.iter()
+        .map(|listener| Ok(listener.local_addr()?.port()))
+        .collect()
 }
 
 fn configuration(cluster: &str, k_bytes: u64, ports: &[u16]) -> String {
@@ -95,9 +109,16 @@ fn configuration(cluster: &str, k_bytes: u64, ports: &[u16]) -> String {
     for pair in ports.chunks_exact(2) {
         let server = pair[0];
         let snapshot = pair[1];
-        let _ = write!(text, "\n[[server]]\naddress = \"127.0.0.1:{server}\"\nsnapshot = \"127.0.0.1:{snapshot}\"\n");
+        let _ = write!(
+            text,
+            "\n[[server]]\naddress = \"127.0.0.1:{server}\"\nsnapshot = \"127.0.0.1:{snapshot}\"\n"
+        );
     }
-    let _ = write!(text, "\n[security]\nsecret_file = \"{}\"\n", secret_file::NAME);
+    let _ = write!(
+        text,
+        "\n[security]\nsecret_file = \"{}\"\n",
+        secret_file::NAME
+    );
     text + "\n[snapshot]\nmaster = 0\nevery = \"off\"\ndir = \"snapshots\"\n"
 }
 
@@ -114,7 +135,10 @@ mod tests {
         assert_ne!((&one.folder, &one.cluster), (&other.folder, &other.cluster));
         assert_eq!(one.folder().metadata().unwrap().mode() & 0o777, 0o700);
         let config = one.configure(3, 1 << 20).unwrap();
-        assert_eq!((config.n(), config.k(), config.name()), (3, 1 << 20, one.cluster.as_str()));
+        assert_eq!(
+            (config.n(), config.k(), config.name()),
+            (3, 1 << 20, one.cluster.as_str())
+        );
         assert_eq!(config.snapshot().dir, one.folder().join("snapshots"));
         assert!(config.secret_file().is_some_and(Path::exists));
         let folders = [one.folder.clone(), other.folder.clone()];

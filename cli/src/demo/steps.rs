@@ -45,31 +45,43 @@ struct TakenSnapshot {
 impl<'c, 'e> DemoSteps<'c, 'e> {
     /// Opens the file, and fails if /dev/shm has too little space.
     pub(super) fn new(context: &'c DemoContext<'e>) -> anyhow::Result<DemoSteps<'c, 'e>> {
-        let path = crate::arguments::executable().map_err(|error| CliError::io("find this executable", &error))?;
+        let path = crate::arguments::executable()
+            .map_err(|error| CliError::io("find this executable", &error))?;
         let unreadable = |error| CliError::io(format_args!("read {}", path.display()), &error);
         let file = File::open(&path).map_err(unreadable)?;
         let file_bytes = file.metadata().map_err(unreadable)?.len();
         let layout = Layout::of(file_bytes);
         check_free_memory(&layout)?;
-        Ok(DemoSteps { context, file, layout })
+        Ok(DemoSteps {
+            context,
+            file,
+            layout,
+        })
     }
 
-    /// Runs all steps. Call this from the main thread, because the processes die with the thread that started them.
+    /// Runs all steps. Call this from the main thread, because the processes die with the thread
+    /// that started them.
     pub(super) fn run(&self, report: &mut DemoReport) -> anyhow::Result<()> {
         let mut first = None;
         self.step(report, "start", || self.start(&mut first))?;
         let mut first = first.expect("the step has started the cluster");
         let mut crc32 = 0;
         self.step(report, "store", || self.store(&first.cluster))?;
-        self.step(report, "read", || self.read_back(&first.cluster, &mut crc32))?;
+        self.step(report, "read", || {
+            self.read_back(&first.cluster, &mut crc32)
+        })?;
         let mut snapshot = None;
-        self.step(report, "snapshot", || self.snapshot(&mut first, &mut snapshot))?;
+        self.step(report, "snapshot", || {
+            self.snapshot(&mut first, &mut snapshot)
+        })?;
         let snapshot = snapshot.expect("the step has taken the snapshot");
         self.step(report, "stop", || self.stop(first))?;
         let mut second = None;
         self.step(report, "restore", || self.restore(&snapshot, &mut second))?;
         let second = second.expect("the step has started the cluster");
-        self.step(report, "compare", || self.compare(&second.cluster, crc32, &snapshot))?;
+        self.step(report, "compare", || {
+            self.compare(&second.cluster, crc32, &snapshot)
+        })?;
         self.step(report, "share", || self.share(&second))?;
         self.step(report, "clean up", || self.clean_up(second))
     }
@@ -91,25 +103,39 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         let name = started.config.name();
         let processes = started.processes();
         let text = format!(
-            "{SERVERS_BEFORE} memory servers and {SERVERS_BEFORE} snapshot processes: {} of memory, {} on each server",
+            "{SERVERS_BEFORE} memory servers and {SERVERS_BEFORE} snapshot processes: {} of \
+             memory, {} on each server",
             BinaryBytes(u64::from(SERVERS_BEFORE) * k_bytes),
             BinaryBytes(k_bytes)
         );
-        Ok(StepResult::new(text, json!({ "cluster": name, "n": SERVERS_BEFORE, "k": k_bytes, "processes": processes })))
+        Ok(StepResult::new(
+            text,
+            json!({ "cluster": name, "n": SERVERS_BEFORE, "k": k_bytes, "processes": processes }),
+        ))
     }
 
     fn store(&self, cluster: &Cluster) -> anyhow::Result<StepResult> {
-        let Layout { file_addr, file_bytes, .. } = self.layout;
+        let Layout {
+            file_addr,
+            file_bytes,
+            ..
+        } = self.layout;
         let began = Instant::now();
         let stored = cluster.copy_from(&self.file, file_addr, file_bytes, |_| {})?;
         if stored != file_bytes {
             return Err(wrong(format!("{stored} of {file_bytes} bytes were stored")).into());
         }
-        let text = format!("the mcomp executable, {} at {}", BinaryBytes(file_bytes), rate(file_bytes, began));
+        let text = format!(
+            "the mcomp executable, {} at {}",
+            BinaryBytes(file_bytes),
+            rate(file_bytes, began)
+        );
         let shares: Vec<(u32, u64)> = self.layout.shares().collect();
         let mut result = StepResult::new(text, json!({ "addr": file_addr, "bytes": file_bytes }));
-        result.details =
-            shares.iter().map(|(id, bytes)| format!("server {id} stores {}", BinaryBytes(*bytes))).collect();
+        result.details = shares
+            .iter()
+            .map(|(id, bytes)| format!("server {id} stores {}", BinaryBytes(*bytes)))
+            .collect();
         result.figures["per_server"] = shares.into_iter().map(|(_, bytes)| bytes).collect();
         Ok(result)
     }
@@ -121,10 +147,17 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
             "all bytes are equal, read at {}; the servers computed the same CRC-32, {crc32:08x}",
             rate(self.layout.file_bytes, began)
         );
-        Ok(StepResult::new(text, json!({ "bytes": self.layout.file_bytes, "crc32": *crc32 })))
+        Ok(StepResult::new(
+            text,
+            json!({ "bytes": self.layout.file_bytes, "crc32": *crc32 }),
+        ))
     }
 
-    fn snapshot(&self, running: &mut DemoCluster<'e>, taken: &mut Option<TakenSnapshot>) -> anyhow::Result<StepResult> {
+    fn snapshot(
+        &self,
+        running: &mut DemoCluster<'e>,
+        taken: &mut Option<TakenSnapshot>,
+    ) -> anyhow::Result<StepResult> {
         let cluster = running.cluster.clone();
         let started = Writers::start(&cluster, self.layout.counters);
         let writers = started.map_err(|error| CliError::io("start a writer", &error))?;
@@ -140,7 +173,11 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         let path = PathBuf::from(&created.path);
         let chain = Chain::open(&path)?;
         chain.verify(&mut |_, _| {})?;
-        *taken = Some(TakenSnapshot { path, before, after });
+        *taken = Some(TakenSnapshot {
+            path,
+            before,
+            after,
+        });
         let text = format!(
             "all servers at the same instant, in {:.1?}; all bytes of the file ({}) verified",
             Duration::from_micros(created.took_us),
@@ -158,9 +195,13 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         let mut result = StepResult::new(text, figures);
         result.details = vec![
             format!(
-                "{WRITERS} writers continued: {during} increments during the snapshot, {total} in total, none lost"
+                "{WRITERS} writers continued: {during} increments during the snapshot, {total} in \
+                 total, none lost"
             ),
-            format!("their replies were held once, for {:.1?}", Duration::from_micros(created.hold_us)),
+            format!(
+                "their replies were held once, for {:.1?}",
+                Duration::from_micros(created.hold_us)
+            ),
         ];
         Ok(result)
     }
@@ -169,22 +210,31 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         let processes = running.stop();
         let (paths, bytes) = self.purge()?;
         let text = format!(
-            "{processes} processes stopped, {} segments ({}) removed: only the snapshot file is left",
+            "{processes} processes stopped, {} segments ({}) removed: only the snapshot file is \
+             left",
             paths.len(),
             BinaryBytes(bytes)
         );
-        let mut result = StepResult::new(text, json!({ "processes": processes, "segments": paths, "bytes": bytes }));
+        let mut result = StepResult::new(
+            text,
+            json!({ "processes": processes, "segments": paths, "bytes": bytes }),
+        );
         result.details = paths;
         Ok(result)
     }
 
-    fn restore(&self, taken: &TakenSnapshot, running: &mut Option<DemoCluster<'e>>) -> anyhow::Result<StepResult> {
+    fn restore(
+        &self,
+        taken: &TakenSnapshot,
+        running: &mut Option<DemoCluster<'e>>,
+    ) -> anyhow::Result<StepResult> {
         let k_bytes = self.layout.k_after_bytes;
         let started = running.insert(self.context.start(SERVERS_AFTER, k_bytes)?);
         let restore = Restore::prepare(&started.config, &taken.path, &mut |_, _| {})?;
         let restored = restore.run(&mut |_, _| {})?;
         let text = format!(
-            "the file was checked, then {} restored in {:.1?} to {SERVERS_AFTER} servers with {} each",
+            "the file was checked, then {} restored in {:.1?} to {SERVERS_AFTER} servers with {} \
+             each",
             BinaryBytes(restored.memory_bytes),
             Duration::from_micros(restored.took_us),
             BinaryBytes(k_bytes)
@@ -199,10 +249,18 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         Ok(StepResult::new(text, figures))
     }
 
-    fn compare(&self, cluster: &Cluster, crc32: u32, taken: &TakenSnapshot) -> anyhow::Result<StepResult> {
+    fn compare(
+        &self,
+        cluster: &Cluster,
+        crc32: u32,
+        taken: &TakenSnapshot,
+    ) -> anyhow::Result<StepResult> {
         let restored_crc32 = self.compare_file(cluster)?;
         if restored_crc32 != crc32 {
-            return Err(wrong(format!("the CRC-32 was {crc32:08x} and is {restored_crc32:08x}")).into());
+            return Err(wrong(format!(
+                "the CRC-32 was {crc32:08x} and is {restored_crc32:08x}"
+            ))
+            .into());
         }
         let counts = read_counts(cluster, &self.layout.counters)?;
         check_instant(&counts)?;
@@ -210,23 +268,40 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         let text = "the file is equal, and the counters are a consistent cut".to_owned();
         let mut result = StepResult::new(text, json!({ "crc32": crc32, "counters": counts }));
         result.details = vec![
-            format!("counters {counts:?}: each writer increments them in this order, on two servers,"),
-            format!("so each is at least the next one, and the first is at most {WRITERS} above the last"),
+            format!(
+                "counters {counts:?}: each writer increments them in this order, on two servers,"
+            ),
+            format!(
+                "so each is at least the next one, and the first is at most {WRITERS} above the \
+                 last"
+            ),
         ];
         Ok(result)
     }
 
     fn share(&self, running: &DemoCluster<'e>) -> anyhow::Result<StepResult> {
-        let DemoCluster { config, cluster, .. } = running;
+        let DemoCluster {
+            config, cluster, ..
+        } = running;
         let sums = programs::run_all(config, cluster, || self.context.child_command(config))?;
         let (pagers, way) = match programs::can_use_pagers() {
-            true => (PROGRAMS, format!("on {PROGRAMS} pagers, as on {PROGRAMS} machines,")),
-            false => (0, "without pagers, because userfaultfd is not available,".to_owned()),
+            true => (
+                PROGRAMS,
+                format!("on {PROGRAMS} pagers, as on {PROGRAMS} machines,"),
+            ),
+            false => (
+                0,
+                "without pagers, because userfaultfd is not available,".to_owned(),
+            ),
         };
         let text = format!("{PROGRAMS} programs {way} shared an array through pointers");
-        let mut result = StepResult::new(text, json!({ "programs": PROGRAMS, "pagers": pagers, "sums": sums }));
-        result.details =
-            vec![format!("each stored {NUMBERS_EACH} squares, and found the right sum of the other's: {sums:?}")];
+        let mut result = StepResult::new(
+            text,
+            json!({ "programs": PROGRAMS, "pagers": pagers, "sums": sums }),
+        );
+        result.details = vec![format!(
+            "each stored {NUMBERS_EACH} squares, and found the right sum of the other's: {sums:?}"
+        )];
         Ok(result)
     }
 
@@ -237,16 +312,27 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         let folder = self.context.scratch.folder();
         let segments = self.context.scratch.segments()?;
         if segments > 0 || folder.exists() {
-            return Err(wrong(format!("{segments} segments are left, and perhaps {}", folder.display())).into());
+            return Err(wrong(format!(
+                "{segments} segments are left, and perhaps {}",
+                folder.display()
+            ))
+            .into());
         }
         let text = "no process, segment or file is left".to_owned();
-        Ok(StepResult::new(text, json!({ "processes": processes, "folder": folder })))
+        Ok(StepResult::new(
+            text,
+            json!({ "processes": processes, "folder": folder }),
+        ))
     }
 
-    /// Compares the stored file with the original. Returns the CRC-32 of the original, which must be equal to the one that the
-    /// servers compute.
+    /// Compares the stored file with the original. Returns the CRC-32 of the original, which must
+    /// be equal to the one that the servers compute.
     fn compare_file(&self, cluster: &Cluster) -> anyhow::Result<u32> {
-        let Layout { file_addr, file_bytes, .. } = self.layout;
+        let Layout {
+            file_addr,
+            file_bytes,
+            ..
+        } = self.layout;
         let mut original = vec![0; PART_BYTES as usize];
         let mut crc32 = crc32fast::Hasher::new();
         for chunk in cluster.chunks(file_addr, file_bytes, PART_BYTES)? {
@@ -255,7 +341,11 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
             let read = self.file.read_exact_at(original, addr - file_addr);
             read.map_err(|error| CliError::io("read the mcomp executable again", &error))?;
             if let Some(at) = stored.iter().zip(original.iter()).position(|(a, b)| a != b) {
-                return Err(wrong(format!("the byte at address {} differs from the file", addr + at as u64)).into());
+                return Err(wrong(format!(
+                    "the byte at address {} differs from the file",
+                    addr + at as u64
+                ))
+                .into());
             }
             crc32.update(original);
         }
@@ -263,27 +353,45 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         let theirs = cluster.checksum(file_addr, file_bytes)?;
         match ours == theirs {
             true => Ok(ours),
-            false => Err(wrong(format!("the CRC-32 is {ours:08x} here and {theirs:08x} on the servers")).into()),
+            false => Err(wrong(format!(
+                "the CRC-32 is {ours:08x} here and {theirs:08x} on the servers"
+            ))
+            .into()),
         }
     }
 
     /// Removes the memory. Returns the paths of the segments, and their size.
     fn purge(&self) -> anyhow::Result<(Vec<String>, u64)> {
         let purged = self.context.scratch.purge()?;
-        if let Some(kept) = purged.iter().find(|one| !matches!(one.outcome, PurgeOutcome::Removed)) {
-            return Err(wrong(format!("{} was not removed: {:?}", kept.path.display(), kept.outcome)).into());
+        if let Some(kept) = purged
+            .iter()
+            .find(|one| !matches!(one.outcome, PurgeOutcome::Removed))
+        {
+            return Err(wrong(format!(
+                "{} was not removed: {:?}",
+                kept.path.display(),
+                kept.outcome
+            ))
+            .into());
         }
-        let paths = purged.iter().map(|one| one.path.display().to_string()).collect();
+        let paths = purged
+            .iter()
+            .map(|one| one.path.display().to_string())
+            .collect();
         Ok((paths, purged.iter().map(|one| one.allocated_bytes).sum()))
     }
 }
 
-/// Fails unless each counter is equal to the number of rounds of the stopped writers. Returns the sum of the counters.
+/// Fails unless each counter is equal to the number of rounds of the stopped writers. Returns the
+/// sum of the counters.
 fn check_counters(cluster: &Cluster, layout: &Layout, rounds: u64) -> anyhow::Result<u64> {
     let counts = read_counts(cluster, &layout.counters)?;
     match counts.iter().all(|count| *count == rounds) {
         true => Ok(counts.iter().sum()),
-        false => Err(wrong(format!("the writers did {rounds} rounds, and the counters are {counts:?}")).into()),
+        false => Err(wrong(format!(
+            "the writers did {rounds} rounds, and the counters are {counts:?}"
+        ))
+        .into()),
     }
 }
 
@@ -294,7 +402,8 @@ fn check_between(taken: &TakenSnapshot, counts: &Counts) -> Result<(), CliError>
     match (0..counts.len()).all(is_between) {
         true => Ok(()),
         false => Err(wrong(format!(
-            "the counters of the snapshot are {counts:?}, but they were {before:?} before it and {after:?} after it"
+            "the counters of the snapshot are {counts:?}, but they were {before:?} before it and \
+             {after:?} after it"
         ))),
     }
 }
@@ -302,7 +411,8 @@ fn check_between(taken: &TakenSnapshot, counts: &Counts) -> Result<(), CliError>
 /// Fails if /dev/shm has too little space for the demo.
 fn check_free_memory(layout: &Layout) -> Result<(), CliError> {
     let folder = Path::new("/dev/shm");
-    let stat = rustix::fs::statvfs(folder).map_err(|error| CliError::io("examine /dev/shm", &error.into()))?;
+    let stat = rustix::fs::statvfs(folder)
+        .map_err(|error| CliError::io("examine /dev/shm", &error.into()))?;
     let needed = layout.shared_memory_bytes();
     let free = stat.f_bavail.saturating_mul(stat.f_frsize);
     // A tmpfs without a size limit reports 0 blocks.
@@ -310,8 +420,9 @@ fn check_free_memory(layout: &Layout) -> Result<(), CliError> {
         return Ok(());
     }
     let text = format!(
-        "the demo stores its executable ({}), and needs {needed} bytes ({}) in /dev/shm, which has {free} ({}) free: run \
-         `mount -o remount,size=... /dev/shm`, or use a release build, which is smaller",
+        "the demo stores its executable ({}), and needs {needed} bytes ({}) in /dev/shm, which \
+         has {free} ({}) free: run `mount -o remount,size=... /dev/shm`, or use a release build, \
+         which is smaller",
         BinaryBytes(layout.file_bytes),
         BinaryBytes(needed),
         BinaryBytes(free)

@@ -1,8 +1,9 @@
 //! Threads that write during the snapshot, and the check that the snapshot is a consistent cut.
 //!
-//! Each of four threads increments a chain of counters, which are alternately on two servers. At any instant, each counter
-//! is at least as large as the next one, and the first is ahead of the last by at most the number of threads. This also holds
-//! for a consistent cut, but not for a snapshot that saves one server after the other.
+//! Each of four threads increments a chain of counters, which are alternately on two servers. At
+//! any instant, each counter is at least as large as the next one, and the first is ahead of the
+//! last by at most the number of threads. This also holds for a consistent cut, but not for a
+//! snapshot that saves one server after the other.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,7 +20,8 @@ pub(super) const WRITERS: u64 = 4;
 /// Values of all counters, in the order of the chain.
 pub(super) type Counts = [u64; COUNTERS];
 
-/// Reads all counters, the last one first. Concurrent writes can then only increase the distances in the chain.
+/// Reads all counters, the last one first. Concurrent writes can then only increase the distances
+/// in the chain.
 pub(super) fn read_counts(cluster: &Cluster, addrs: &[u64; COUNTERS]) -> Result<Counts, Error> {
     let mut counts = [0; COUNTERS];
     for (count, addr) in counts.iter_mut().zip(addrs).rev() {
@@ -37,8 +39,8 @@ pub(super) fn check_instant(counts: &Counts) -> Result<(), CliError> {
     match falls && is_close {
         true => Ok(()),
         false => Err(wrong(format!(
-            "the counters are {counts:?}, which is not a consistent cut: each must be at least the next one, and the first \
-             at most {WRITERS} above the last"
+            "the counters are {counts:?}, which is not a consistent cut: each must be at least \
+             the next one, and the first at most {WRITERS} above the last"
         ))),
     }
 }
@@ -65,12 +67,17 @@ struct WriterState {
 impl Writers {
     /// Starts the threads.
     pub(super) fn start(cluster: &Cluster, addrs: [u64; COUNTERS]) -> std::io::Result<Writers> {
-        let mut writers = Writers { shared: Arc::default(), threads: Vec::new() };
+        let mut writers = Writers {
+            shared: Arc::default(),
+            threads: Vec::new(),
+        };
         for number in 0..WRITERS {
             let cluster = cluster.clone();
             let shared = Arc::clone(&writers.shared);
             let thread = std::thread::Builder::new().name(format!("writer {number}"));
-            writers.threads.push(thread.spawn(move || shared.write(&cluster, &addrs))?);
+            writers
+                .threads
+                .push(thread.spawn(move || shared.write(&cluster, &addrs))?);
         }
         Ok(writers)
     }
@@ -84,7 +91,10 @@ impl Writers {
     pub(super) fn stop(mut self) -> Result<u64, Error> {
         self.shared.is_stopped.store(true, Ordering::Relaxed);
         let threads = std::mem::take(&mut self.threads);
-        threads.into_iter().map(|thread| thread.join().expect("a writer does not panic")).sum()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("a writer does not panic"))
+            .sum()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Checks that each process of this machine can listen on its address, or does so already.
 //!
-//! An address is tested by binding a socket that does not listen, which does not disturb a starting server. The names of
-//! Unix sockets are only looked up, because binding one would block it.
+//! An address is tested by binding a socket that does not listen, which does not disturb a starting
+//! server. The names of Unix sockets are only looked up, because binding one would block it.
 
 use std::net::SocketAddr;
 
@@ -26,19 +26,38 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
         let skipped = |check| Finding::skipped(check, "addresses", NO_LOCAL_SERVER);
         return [ADDRESS, UNIX_SOCKET].map(skipped).into();
     }
-    let servers = environment.locals.iter().map(|local| LocalProcess::server(environment, local));
-    let snapshotters = environment.locals.iter().filter_map(|local| LocalProcess::snapshotter(environment, local));
-    let monitors = environment.locals.iter().filter_map(|local| LocalProcess::monitor(environment, local));
+    let servers = environment
+        .locals
+        .iter()
+        .map(|local| LocalProcess::server(environment, local));
+    let snapshotters = environment
+        .locals
+        .iter()
+        .filter_map(|local| LocalProcess::snapshotter(environment, local));
+    let monitors = environment
+        .locals
+        .iter()
+        .filter_map(|local| LocalProcess::monitor(environment, local));
     let processes = servers.chain(snapshotters);
     let is_loopback = |endpoint: &HostPort| {
-        endpoint.resolve().is_ok_and(|found| found.first().is_some_and(|address| address.ip().is_loopback()))
-    };
-    let has_other_machines = environment.config.servers().iter().any(|server| !is_loopback(&server.address));
-    let mut findings: Vec<Finding> = processes
-        .map(|process| match process.loopback_name().filter(|_| has_other_machines) {
-            Some(finding) => finding,
-            None => process.check(),
+        endpoint.resolve().is_ok_and(|found| {
+            found
+                .first()
+                .is_some_and(|address| address.ip().is_loopback())
         })
+    };
+    let has_other_machines = environment
+        .config
+        .servers()
+        .iter()
+        .any(|server| !is_loopback(&server.address));
+    let mut findings: Vec<Finding> = processes
+        .map(
+            |process| match process.loopback_name().filter(|_| has_other_machines) {
+                Some(finding) => finding,
+                None => process.check(),
+            },
+        )
         .collect();
     findings.extend(monitors.map(|process| process.check()));
     findings.extend(unix_sockets(environment));
@@ -66,33 +85,63 @@ struct LocalProcess<'a> {
 
 impl<'a> LocalProcess<'a> {
     fn server(environment: &'a Environment, local: &'a Local) -> LocalProcess<'a> {
-        let status = environment.status.servers[local.id as usize].status.as_ref().map(|status| status.pid);
+        let status = environment.status.servers[local.id as usize]
+            .status
+            .as_ref()
+            .map(|status| status.pid);
         let endpoint = &local.entry.address;
         let holder = local.holder;
         let installation = &environment.installation;
         let role = Role::Server(local.id);
         let key = "address";
-        let difference = status.err().and_then(|error| ConfigDifference::from_error(environment, role, error));
+        let difference = status
+            .err()
+            .and_then(|error| ConfigDifference::from_error(environment, role, error));
         let has_secret = environment.config.secret_file().is_some();
-        LocalProcess { role, key, endpoint, status, difference, holder, is_missed: false, has_secret, installation }
+        LocalProcess {
+            role,
+            key,
+            endpoint,
+            status,
+            difference,
+            holder,
+            is_missed: false,
+            has_secret,
+            installation,
+        }
     }
 
-    /// The HTTP address of a server that does not run. A running server listens there, or would not have started.
+    /// The HTTP address of a server that does not run. A running server listens there, or would not
+    /// have started.
     fn monitor(environment: &'a Environment, local: &'a Local) -> Option<LocalProcess<'a>> {
         let server = LocalProcess::server(environment, local);
-        let endpoint = local.entry.http.as_ref().filter(|_| server.status.is_err())?;
-        Some(LocalProcess { key: "http", endpoint, ..server })
+        let endpoint = local
+            .entry
+            .http
+            .as_ref()
+            .filter(|_| server.status.is_err())?;
+        Some(LocalProcess {
+            key: "http",
+            endpoint,
+            ..server
+        })
     }
 
     fn snapshotter(environment: &'a Environment, local: &'a Local) -> Option<LocalProcess<'a>> {
-        let process = environment.status.snapshotters.iter().find(|process| process.id == local.id)?;
+        let process = environment
+            .status
+            .snapshotters
+            .iter()
+            .find(|process| process.id == local.id)?;
         let status = process.status.as_ref().map(|status| status.pid);
         let endpoint = local.entry.snapshot.as_ref()?;
         let installation = &environment.installation;
         let is_missed = environment.is_scheduled() && local.server_pid.is_some();
         let role = Role::Snapshotter(local.id);
         let key = "snapshot";
-        let difference = status.err().and_then(|error| ConfigDifference::from_error(environment, role, error));
+        let difference = status
+            .err()
+            .and_then(|error| ConfigDifference::from_error(environment, role, error));
         let has_secret = environment.config.secret_file().is_some();
         Some(LocalProcess {
             role,
@@ -110,38 +159,74 @@ impl<'a> LocalProcess<'a> {
     fn check(&self) -> Finding {
         let error = match self.status {
             Ok(pid) => {
-                return Finding::ok(ADDRESS, self.endpoint, format!("{} runs there (process {pid})", self.role));
+                return Finding::ok(
+                    ADDRESS,
+                    self.endpoint,
+                    format!("{} runs there (process {pid})", self.role),
+                );
             }
             Err(error) => error,
         };
         let addresses = match self.endpoint.resolve() {
             Ok(addresses) => addresses,
-            Err(error) => return Finding::fail(ADDRESS, self.endpoint, error, format!("correct {}", self.key())),
+            Err(error) => {
+                return Finding::fail(
+                    ADDRESS,
+                    self.endpoint,
+                    error,
+                    format!("correct {}", self.key()),
+                );
+            }
         };
         // A process listens on all addresses that this machine has, and needs one of them.
-        let rejections: Vec<_> =
-            addresses.iter().filter_map(|address| Some((*address, try_bind(*address).err()?))).collect();
-        let all_rejected = rejections.last().filter(|_| rejections.len() == addresses.len());
-        match rejections.iter().find(|(_, errno)| !is_absent_address(*errno)).or(all_rejected) {
+        let rejections: Vec<_> = addresses
+            .iter()
+            .filter_map(|address| Some((*address, try_bind(*address).err()?)))
+            .collect();
+        let all_rejected = rejections
+            .last()
+            .filter(|_| rejections.len() == addresses.len());
+        match rejections
+            .iter()
+            .find(|(_, errno)| !is_absent_address(*errno))
+            .or(all_rejected)
+        {
             Some((address, errno)) => self.rejected(*address, *errno, error),
             _ if self.is_missed => {
-                let what = format!("{} does not run, so the scheduled snapshots fail", self.role);
+                let what = format!(
+                    "{} does not run, so the scheduled snapshots fail",
+                    self.role
+                );
                 Finding::warn(ADDRESS, self.endpoint, what, self.start())
             }
-            _ => Finding::ok(ADDRESS, self.endpoint, format!("it is free; {} does not run", self.role)),
+            _ => Finding::ok(
+                ADDRESS,
+                self.endpoint,
+                format!("it is free; {} does not run", self.role),
+            ),
         }
     }
 
-    /// A warning if the host name is that of a loopback address here, as in the default /etc/hosts of Debian. The process
-    /// then listens on an address that other machines cannot reach.
+    /// A warning if the host name is that of a loopback address here, as in the default /etc/hosts
+    /// of Debian. The process then listens on an address that other machines cannot reach.
     fn loopback_name(&self) -> Option<Finding> {
         let first = self.endpoint.resolve().ok()?.into_iter().next()?;
         if self.endpoint.ip().is_some() || !first.ip().is_loopback() {
             return None;
         }
-        let host = self.endpoint.as_str().rsplit_once(':').map_or("", |(host, _)| host);
-        let what = format!("{host} is the loopback address {} here, which other machines cannot reach", first.ip());
-        let fix = format!("give {host} its real address in /etc/hosts, or use an IP address as {}", self.key());
+        let host = self
+            .endpoint
+            .as_str()
+            .rsplit_once(':')
+            .map_or("", |(host, _)| host);
+        let what = format!(
+            "{host} is the loopback address {} here, which other machines cannot reach",
+            first.ip()
+        );
+        let fix = format!(
+            "give {host} its real address in /etc/hosts, or use an IP address as {}",
+            self.key()
+        );
         Some(Finding::warn(ADDRESS, self.endpoint, what, fix))
     }
 
@@ -156,9 +241,14 @@ impl<'a> LocalProcess<'a> {
         let flags = self.installation.flags();
         match self.has_secret {
             true => {
-                format!("mcomp secret show {flags}; compare the keys with those of the secret with which {role} runs")
+                format!(
+                    "mcomp secret show {flags}; compare the keys with those of the secret with \
+                     which {role} runs"
+                )
             }
-            false => format!("secret_file = \"...\" in [security] of mcomp.cfg, as when {role} was started"),
+            false => format!(
+                "secret_file = \"...\" in [security] of mcomp.cfg, as when {role} was started"
+            ),
         }
     }
 
@@ -170,12 +260,18 @@ impl<'a> LocalProcess<'a> {
     }
 
     fn start(&self) -> String {
-        let command = self.installation.supervision(self.process()).start_command(self.process());
+        let command = self
+            .installation
+            .supervision(self.process())
+            .start_command(self.process());
         self.installation.command(&command, self.role.id())
     }
 
     fn thaw(&self, pid: u32) -> String {
-        let command = self.installation.supervision(self.process()).continue_command(self.process(), pid);
+        let command = self
+            .installation
+            .supervision(self.process())
+            .continue_command(self.process(), pid);
         self.installation.command(&command, self.role.id())
     }
 
@@ -185,12 +281,25 @@ impl<'a> LocalProcess<'a> {
         match errno {
             Errno::ADDRINUSE => self.in_use(address, error),
             Errno::ADDRNOTAVAIL => {
-                let what = format!("{} cannot listen there: this machine does not have the address", self.role);
-                Finding::fail(ADDRESS, address, what, format!("ip -brief address; then correct {}", self.key()))
+                let what = format!(
+                    "{} cannot listen there: this machine does not have the address",
+                    self.role
+                );
+                Finding::fail(
+                    ADDRESS,
+                    address,
+                    what,
+                    format!("ip -brief address; then correct {}", self.key()),
+                )
             }
             Errno::ACCESS | Errno::PERM => {
-                let what = format!("{} cannot listen there: only root may use such a low port", self.role);
-                let fix = as_root(format_args!("sysctl -w net.ipv4.ip_unprivileged_port_start={port}"));
+                let what = format!(
+                    "{} cannot listen there: only root may use such a low port",
+                    self.role
+                );
+                let fix = as_root(format_args!(
+                    "sysctl -w net.ipv4.ip_unprivileged_port_start={port}"
+                ));
                 Finding::fail(ADDRESS, address, what, fix)
             }
             errno => {
@@ -206,41 +315,82 @@ impl<'a> LocalProcess<'a> {
         let role = self.role;
         let text = &error.error;
         if let Some(ConfigDifference { process, fix }) = &self.difference {
-            let holder = holder.map_or("a process that this user cannot see".to_owned(), |holder| holder.to_string());
-            return Finding::fail(ADDRESS, address, format!("it is used by {holder}, which is {process}"), fix);
+            let holder = holder
+                .map_or("a process that this user cannot see".to_owned(), |holder| {
+                    holder.to_string()
+                });
+            return Finding::fail(
+                ADDRESS,
+                address,
+                format!("it is used by {holder}, which is {process}"),
+                fix,
+            );
         }
         match &holder {
             _ if error.kind == "busy" => {
-                let fix =
-                    format!("mcomp status {}; or raise max_connections in [limits] there", self.installation.flags());
-                Finding::warn(ADDRESS, address, format!("{role} runs there, but rejects clients: {text}"), fix)
+                let fix = format!(
+                    "mcomp status {}; or raise max_connections in [limits] there",
+                    self.installation.flags()
+                );
+                Finding::warn(
+                    ADDRESS,
+                    address,
+                    format!("{role} runs there, but rejects clients: {text}"),
+                    fix,
+                )
             }
             _ if error.kind == NoStatus::NOT_SENT => {
-                let what =
-                    format!("it is in use; without the secret and the certificates, {role} cannot be recognised");
+                let what = format!(
+                    "it is in use; without the secret and the certificates, {role} cannot be \
+                     recognised"
+                );
                 Finding::skipped(ADDRESS, address, what)
             }
             // The process may run well, but with another secret than that of mcomp.cfg.
             _ if error.kind == "denied" => {
-                let what = format!("the process there rejects the secret of mcomp.cfg, or its absence: {text}");
+                let what = format!(
+                    "the process there rejects the secret of mcomp.cfg, or its absence: {text}"
+                );
                 Finding::fail(ADDRESS, address, what, self.share_secret())
             }
-            Some(holder) if is_frozen(holder.pid) && (self.holder == Some(holder.pid) || holder.is_mcomp()) => {
+            Some(holder)
+                if is_frozen(holder.pid)
+                    && (self.holder == Some(holder.pid) || holder.is_mcomp()) =>
+            {
                 let pid = holder.pid;
-                let what = format!("{role} (process {pid}) uses it, but is frozen and does not reply");
+                let what =
+                    format!("{role} (process {pid}) uses it, but is frozen and does not reply");
                 Finding::fail(ADDRESS, address, what, self.thaw(pid))
             }
             Some(Holder { pid, .. }) if self.holder == Some(*pid) => {
                 let what = format!("{role} (process {pid}) uses it, but does not reply: {text}");
-                Finding::fail(ADDRESS, address, what, format!("kill -9 {pid}; {}", self.start()))
+                Finding::fail(
+                    ADDRESS,
+                    address,
+                    what,
+                    format!("kill -9 {pid}; {}", self.start()),
+                )
             }
             Some(holder) => {
                 let what = format!("it is used by {holder}, which is not {role}: {text}");
-                Finding::fail(ADDRESS, address, what, format!("choose another {}", self.key()))
+                Finding::fail(
+                    ADDRESS,
+                    address,
+                    what,
+                    format!("choose another {}", self.key()),
+                )
             }
             None => {
-                let what = format!("it is used by a process that this user cannot see, and that is not {role}: {text}");
-                Finding::fail(ADDRESS, address, what, as_root(format_args!("ss -tanp 'sport = :{}'", address.port())))
+                let what = format!(
+                    "it is used by a process that this user cannot see, and that is not {role}: \
+                     {text}"
+                );
+                Finding::fail(
+                    ADDRESS,
+                    address,
+                    what,
+                    as_root(format_args!("ss -tanp 'sport = :{}'", address.port())),
+                )
             }
         }
     }
@@ -248,7 +398,11 @@ impl<'a> LocalProcess<'a> {
 
 /// Binds an address like a server does, and frees it again.
 fn try_bind(address: SocketAddr) -> Result<(), Errno> {
-    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let family = if address.is_ipv4() {
+        AddressFamily::INET
+    } else {
+        AddressFamily::INET6
+    };
     let socket = socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
     bind(&socket, &address)
@@ -258,37 +412,64 @@ fn try_bind(address: SocketAddr) -> Result<(), Errno> {
 fn unix_sockets(environment: &Environment) -> Vec<Finding> {
     let names = abstract_names();
     let check = |local: &Local| {
-        let name = unix_name(environment.config.name(), local.id, local.entry.address.as_str());
+        let name = unix_name(
+            environment.config.name(),
+            local.id,
+            local.entry.address.as_str(),
+        );
         name_in_use(local, &name, *names.get(&name)?)
     };
     let found: Vec<Finding> = environment.locals.iter().filter_map(check).collect();
     match found.is_empty() {
-        true => vec![Finding::ok(UNIX_SOCKET, "abstract names", "each is free or used by its server")],
+        true => vec![Finding::ok(
+            UNIX_SOCKET,
+            "abstract names",
+            "each is free or used by its server",
+        )],
         false => found,
     }
 }
 
-/// The finding for the socket that has the name of a server. `None` if that may be the server's own.
+/// The finding for the socket that has the name of a server. `None` if that may be the server's
+/// own.
 fn name_in_use(local: &Local, name: &str, inode: u64) -> Option<Finding> {
     let subject = format!("@{name}");
     let id = local.id;
     let server = local.server_pid.or(local.holder);
-    let substitute = format!("server {id} uses a substitute, which clients without mcomp's library may not find");
+    let substitute = format!(
+        "server {id} uses a substitute, which clients without mcomp's library may not find"
+    );
     match holder_of(inode) {
         // The process id in a segment may be that of another namespace.
         Some(holder) if server.is_some_and(|pid| pid == holder.pid || holder.is_mcomp()) => None,
         Some(holder) if server.is_none() && holder.user() == Some(own_user()) => {
             let what = format!("it is used by {holder} of this user, so server {id} cannot start");
-            Some(Finding::fail(UNIX_SOCKET, subject, what, format!("kill {}", holder.pid)))
+            Some(Finding::fail(
+                UNIX_SOCKET,
+                subject,
+                what,
+                format!("kill {}", holder.pid),
+            ))
         }
         Some(holder) => {
             let what = format!("it is used by {holder}, so {substitute}");
-            Some(Finding::warn(UNIX_SOCKET, subject, what, format!("kill {}", holder.pid)))
+            Some(Finding::warn(
+                UNIX_SOCKET,
+                subject,
+                what,
+                format!("kill {}", holder.pid),
+            ))
         }
         None if server.is_some() => None,
         None => {
-            let what = format!("it is used by a process that this user cannot see, so {substitute}");
-            Some(Finding::warn(UNIX_SOCKET, subject, what, as_root(format_args!("ss -xap | grep -F {name}"))))
+            let what =
+                format!("it is used by a process that this user cannot see, so {substitute}");
+            Some(Finding::warn(
+                UNIX_SOCKET,
+                subject,
+                what,
+                as_root(format_args!("ss -xap | grep -F {name}")),
+            ))
         }
     }
 }
@@ -304,12 +485,20 @@ mod tests {
 
     fn process<'a>(role: Role, endpoint: &'a HostPort, error: &'a NoStatus) -> LocalProcess<'a> {
         static INSTALLATION: LazyLock<Installation> = LazyLock::new(|| {
-            let text = "cluster = { name = 'a', k = 4096, n = 1 }\n[[server]]\naddress = '192.0.2.1:1'\nsnapshot = '192.0.2.1:2'";
-            Installation::new(&Config::parse(text, "mcomp.cfg".as_ref(), &Overrides::default()).unwrap(), &[])
+            let text = "cluster = { name = 'a', k = 4096, n = 1 }\n[[server]]\naddress = \
+                        '192.0.2.1:1'\nsnapshot = '192.0.2.1:2'";
+            Installation::new(
+                &Config::parse(text, "mcomp.cfg".as_ref(), &Overrides::default()).unwrap(),
+                &[],
+            )
         });
         let status = Err(error);
         let installation = &*INSTALLATION;
-        let key = if role.is_server() { "address" } else { "snapshot" };
+        let key = if role.is_server() {
+            "address"
+        } else {
+            "snapshot"
+        };
         let difference = None;
         let holder = None;
         LocalProcess {
@@ -328,17 +517,31 @@ mod tests {
     fn rejected(errno: Errno) -> Finding {
         let endpoint: HostPort = "192.0.2.1:80".parse().unwrap();
         let error = NoStatus::new("unavailable", "no reply");
-        process(Role::Snapshotter(1), &endpoint, &error).rejected("192.0.2.1:80".parse().unwrap(), errno, &error)
+        process(Role::Snapshotter(1), &endpoint, &error).rejected(
+            "192.0.2.1:80".parse().unwrap(),
+            errno,
+            &error,
+        )
     }
 
-    /// 192.0.2.0/24 is reserved for documentation (RFC 5737): no machine has it, and nothing is sent there.
+    /// 192.0.2.0/24 is reserved for documentation (RFC 5737): no machine has it, and nothing is
+    /// sent there.
     #[test]
     fn each_rejection_has_its_fix() {
-        assert_eq!(try_bind("192.0.2.1:80".parse().unwrap()), Err(Errno::ADDRNOTAVAIL));
+        assert_eq!(
+            try_bind("192.0.2.1:80".parse().unwrap()),
+            Err(Errno::ADDRNOTAVAIL)
+        );
         let far = rejected(Errno::ADDRNOTAVAIL).fix.unwrap();
-        assert!(far.ends_with("correct snapshot of [[server]] 1 in mcomp.cfg"), "{far}");
+        assert!(
+            far.ends_with("correct snapshot of [[server]] 1 in mcomp.cfg"),
+            "{far}"
+        );
         let low = rejected(Errno::ACCESS).fix.unwrap();
-        assert!(low.ends_with("sysctl -w net.ipv4.ip_unprivileged_port_start=80"), "{low}");
+        assert!(
+            low.ends_with("sysctl -w net.ipv4.ip_unprivileged_port_start=80"),
+            "{low}"
+        );
         assert_eq!(rejected(Errno::MFILE).level, Level::Fail);
     }
 
@@ -346,7 +549,8 @@ mod tests {
     fn busy_server_is_a_warning() {
         let endpoint: HostPort = "127.0.0.1:1".parse().unwrap();
         let error = NoStatus::new("busy", "all connections are in use");
-        let finding = process(Role::Server(1), &endpoint, &error).in_use("127.0.0.1:1".parse().unwrap(), &error);
+        let finding = process(Role::Server(1), &endpoint, &error)
+            .in_use("127.0.0.1:1".parse().unwrap(), &error);
         assert_eq!(finding.level, Level::Warn);
     }
 }

@@ -1,5 +1,5 @@
-//! The check of `snapshot.backup` on a machine with a snapshot process. It writes, reads, lists and removes a small file,
-//! with the user and the credentials of this command.
+//! The check of `snapshot.backup` on a machine with a snapshot process. It writes, reads, lists and
+//! removes a small file, with the user and the credentials of this command.
 
 use std::path::Path;
 
@@ -14,13 +14,26 @@ use crate::output::shell_quoted;
 const BACKUP: &str = "backup";
 
 pub(super) fn check(environment: &Environment) -> Vec<Finding> {
-    let Some(backup) = &environment.config.snapshot().backup else { return Vec::new() };
-    let finding = if environment.locals.iter().all(|local| local.entry.snapshot.is_none()) {
-        Finding::skipped(BACKUP, backup.display(), "this machine has no snapshot process")
+    let Some(backup) = &environment.config.snapshot().backup else {
+        return Vec::new();
+    };
+    let finding = if environment
+        .locals
+        .iter()
+        .all(|local| local.entry.snapshot.is_none())
+    {
+        Finding::skipped(
+            BACKUP,
+            backup.display(),
+            "this machine has no snapshot process",
+        )
     } else if is_in_object_store(backup) || backup.symlink_metadata().is_ok() {
         existing(environment, backup)
     } else if had_copies(&environment.config, backup) {
-        let fix = format!("mount its disk; or begin a new backup: {}", create_command(backup));
+        let fix = format!(
+            "mount its disk; or begin a new backup: {}",
+            create_command(backup)
+        );
         Finding::fail(BACKUP, backup.display(), "it had copies, and is gone", fix)
     } else {
         missing(backup)
@@ -32,7 +45,11 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
 fn missing(backup: &Path) -> Finding {
     let parent = existing_parent(backup);
     match check_writable(parent) {
-        Ok(()) => Finding::ok(BACKUP, backup.display(), "it does not exist, and the first copy creates it"),
+        Ok(()) => Finding::ok(
+            BACKUP,
+            backup.display(),
+            "it does not exist, and the first copy creates it",
+        ),
         Err(error) => {
             let what = format!("it cannot be created in {}: {error}", parent.display());
             Finding::fail(BACKUP, backup.display(), what, create_command(backup))
@@ -42,15 +59,28 @@ fn missing(backup: &Path) -> Finding {
 
 fn existing(environment: &Environment, backup: &Path) -> Finding {
     match probe_backup(&environment.config, backup) {
-        Ok(Ok(())) => Finding::ok(BACKUP, backup.display(), "a file was written, read, listed and removed"),
+        Ok(Ok(())) => Finding::ok(
+            BACKUP,
+            backup.display(),
+            "a file was written, read, listed and removed",
+        ),
         Ok(Err(error)) => {
-            let what = format!("copies can be made, but old ones and the file of this check stay: {error}");
-            Finding::warn(BACKUP, backup.display(), what, "permit removals, or let the bucket expire old objects")
+            let what = format!(
+                "copies can be made, but old ones and the file of this check stay: {error}"
+            );
+            Finding::warn(
+                BACKUP,
+                backup.display(),
+                what,
+                "permit removals, or let the bucket expire old objects",
+            )
         }
         Err(error) if is_in_object_store(backup) => failed_store(environment, backup, &error),
         Err(error) => {
             let fix = match check_writable(backup) {
-                Err(errno) if errno != rustix::io::Errno::NOENT => repair_command(backup, errno, &environment.flags),
+                Err(errno) if errno != rustix::io::Errno::NOENT => {
+                    repair_command(backup, errno, &environment.flags)
+                }
                 _ => format!("df -h {}", shell_quoted(backup)),
             };
             Finding::fail(BACKUP, backup.display(), error, fix)
@@ -59,14 +89,23 @@ fn existing(environment: &Environment, backup: &Path) -> Finding {
 }
 
 fn failed_store(environment: &Environment, backup: &Path, error: &FileError) -> Finding {
-    let keys =
-        format!("backup, s3_endpoint and s3_region in [snapshot] of {}", shell_quoted(environment.config.path()));
+    let keys = format!(
+        "backup, s3_endpoint and s3_region in [snapshot] of {}",
+        shell_quoted(environment.config.path())
+    );
     if has_store_credentials() {
-        return Finding::fail(BACKUP, backup.display(), error, format!("check the store, and {keys}"));
+        return Finding::fail(
+            BACKUP,
+            backup.display(),
+            error,
+            format!("check the store, and {keys}"),
+        );
     }
     let what = format!("this command has no credentials: {error}");
-    let fix =
-        format!("set $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY as for the snapshot process, and check {keys}");
+    let fix = format!(
+        "set $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY as for the snapshot process, and check \
+         {keys}"
+    );
     // A service has its credentials from a file that the shell of an operator does not read.
     match environment.status.health.has_working_backup() {
         true => Finding::warn(BACKUP, backup.display(), what, fix),

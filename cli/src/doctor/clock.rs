@@ -1,5 +1,5 @@
-//! Checks of the clocks. Deadlines and leases use the clock that counts from the boot. The names of snapshots and the
-//! incarnations use the wall clock.
+//! Checks of the clocks. Deadlines and leases use the clock that counts from the boot. The names of
+//! snapshots and the incarnations use the wall clock.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -15,23 +15,40 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     let now = SystemTime::now();
     let newest = newest_snapshot(environment).map(|(name, at)| (format!("snapshot {name}"), at));
     let program = built().map(|at| ("this program".to_owned(), at));
-    vec![since_boot(), wall(now, newest.into_iter().chain(program).max_by_key(|(_, at)| *at))]
+    vec![
+        since_boot(),
+        wall(
+            now,
+            newest.into_iter().chain(program).max_by_key(|(_, at)| *at),
+        ),
+    ]
 }
 
 fn since_boot() -> Finding {
     match clock_gettime_dynamic(DynamicClockId::Boottime) {
         Ok(time) => {
             let up = Duration::from_secs(u64::try_from(time.tv_sec).unwrap_or(0));
-            Finding::ok(CLOCK, "boot-time clock", format!("the machine started {} ago", FormattedDuration(up)))
+            Finding::ok(
+                CLOCK,
+                "boot-time clock",
+                format!("the machine started {} ago", FormattedDuration(up)),
+            )
         }
         Err(error) => {
-            let fix = "allow clock_gettime(CLOCK_BOOTTIME) in the container or sandbox that this runs in";
-            Finding::fail(CLOCK, "boot-time clock", format!("it cannot be read: {error}"), fix)
+            let fix =
+                "allow clock_gettime(CLOCK_BOOTTIME) in the container or sandbox that this runs in";
+            Finding::fail(
+                CLOCK,
+                "boot-time clock",
+                format!("it cannot be read: {error}"),
+                fix,
+            )
         }
     }
 }
 
-/// Compares the wall clock with the latest known time in the past, and the name of the file that has this time.
+/// Compares the wall clock with the latest known time in the past, and the name of the file that
+/// has this time.
 fn wall(now: SystemTime, latest: Option<(String, SystemTime)>) -> Finding {
     let subject = "wall clock";
     match latest {
@@ -39,22 +56,36 @@ fn wall(now: SystemTime, latest: Option<(String, SystemTime)>) -> Finding {
             let what = format!("it shows {}, but {what} is from {}", shown(now), shown(at));
             Finding::warn(CLOCK, subject, what, as_root("timedatectl set-ntp true"))
         }
-        _ => Finding::ok(CLOCK, subject, format!("it shows {}, later than all files of mcomp", shown(now))),
+        _ => Finding::ok(
+            CLOCK,
+            subject,
+            format!("it shows {}, later than all files of mcomp", shown(now)),
+        ),
     }
 }
 
 /// Modification time of the executable.
 fn built() -> Option<SystemTime> {
-    crate::arguments::executable().ok()?.metadata().ok()?.modified().ok()
+    crate::arguments::executable()
+        .ok()?
+        .metadata()
+        .ok()?
+        .modified()
+        .ok()
 }
 
 /// The newest snapshot of this cluster.
 fn newest_snapshot(environment: &Environment) -> Option<(String, SystemTime)> {
     let (_, entries) = environment.snapshots.as_ref().ok()?;
-    let dated = entries.iter().filter_map(|entry| Some((&entry.name, entry.meta.as_ref()?)));
+    let dated = entries
+        .iter()
+        .filter_map(|entry| Some((&entry.name, entry.meta.as_ref()?)));
     let ours = dated.filter(|(_, meta)| meta.cluster == environment.config.name());
     let (name, meta) = ours.max_by_key(|(_, meta)| meta.number)?;
-    Some((name.clone(), UNIX_EPOCH + Duration::from_micros(u64::try_from(meta.created_us).ok()?)))
+    Some((
+        name.clone(),
+        UNIX_EPOCH + Duration::from_micros(u64::try_from(meta.created_us).ok()?),
+    ))
 }
 
 fn shown(time: SystemTime) -> String {
@@ -74,8 +105,14 @@ mod tests {
         let second = |count| UNIX_EPOCH + Duration::from_secs(count);
         let finding = wall(second(0), Some(("snapshot x".into(), second(60))));
         assert_eq!(finding.level, Level::Warn);
-        assert_eq!(finding.what, "it shows 1970-01-01 00:00:00 UTC, but snapshot x is from 1970-01-01 00:01:00 UTC");
-        assert_eq!(wall(second(60), Some(("snapshot x".into(), second(60)))).level, Level::Ok);
+        assert_eq!(
+            finding.what,
+            "it shows 1970-01-01 00:00:00 UTC, but snapshot x is from 1970-01-01 00:01:00 UTC"
+        );
+        assert_eq!(
+            wall(second(60), Some(("snapshot x".into(), second(60)))).level,
+            Level::Ok
+        );
         assert_eq!(wall(second(60), None).level, Level::Ok);
     }
 

@@ -26,34 +26,58 @@ const WRONG_CLUSTER: &str = "wrong_cluster";
 /// Kinds of errors of a process that replies, but rejects this mcomp.cfg, version or secret.
 const REJECTIONS: [&str; 4] = [WRONG_CLUSTER, "protocol", "version", "denied"];
 
-/// Checks which servers belong to this machine, and whether the addresses are valid on all machines.
+/// Checks which servers belong to this machine, and whether the addresses are valid on all
+/// machines.
 pub(super) fn check_config(environment: &Environment) -> Vec<Finding> {
     let config = &environment.config;
     let n = config.n();
     let k = format_size(config.k());
     let size = format_size(config.space());
     let valid = format!("cluster {} of {n} x {k} = {size} is valid", config.name());
-    let mut findings = vec![Finding::ok(CONFIG, config.path().display(), valid), local_servers(environment)];
+    let mut findings = vec![
+        Finding::ok(CONFIG, config.path().display(), valid),
+        local_servers(environment),
+    ];
     findings.extend(other_members(environment));
     findings.extend(unknown_hosts(config));
     findings.extend(mixed_loopback(config));
     findings
 }
 
-/// Servers of mcomp.cfg that the cluster does not have at their addresses. The file still works, because it only has seeds.
+/// Servers of mcomp.cfg that the cluster does not have at their addresses. The file still works,
+/// because it only has seeds.
 fn other_members(environment: &Environment) -> Option<Finding> {
-    let Environment { config, members, flags, .. } = environment;
-    let is_member = |(id, listed): &(usize, &ServerEntry)| members.get(*id).is_some_and(|at| *at == listed.address);
-    let (id, listed) = config.servers().iter().enumerate().find(|server| !is_member(server))?;
+    let Environment {
+        config,
+        members,
+        flags,
+        ..
+    } = environment;
+    let is_member = |(id, listed): &(usize, &ServerEntry)| {
+        members.get(*id).is_some_and(|at| *at == listed.address)
+    };
+    let (id, listed) = config
+        .servers()
+        .iter()
+        .enumerate()
+        .find(|server| !is_member(server))?;
     let subject = config.path().display();
     let address = &listed.address;
     Some(match members.get(id) {
         Some(present) => {
             let what = format!("server {id} has moved from {address} to {present}");
-            Finding::warn(CONFIG, subject, what, format!("correct [[server]] in {}", shell_quoted(config.path())))
+            Finding::warn(
+                CONFIG,
+                subject,
+                what,
+                format!("correct [[server]] in {}", shell_quoted(config.path())),
+            )
         }
         None if environment.was_removed(id as u32) => {
-            let fix = format!("delete its [[server]] in {}, and set n = {id}", shell_quoted(config.path()));
+            let fix = format!(
+                "delete its [[server]] in {}, and set n = {id}",
+                shell_quoted(config.path())
+            );
             Finding::warn(CONFIG, subject, format!("server {id} was removed"), fix)
         }
         None => {
@@ -74,72 +98,124 @@ fn local_servers(environment: &Environment) -> Finding {
     let subject = "this machine";
     match ids[..] {
         [] if environment.is_guest => {
-            let server = config.server_ids_local(mcomp_net::is_local).first().copied().unwrap_or(0);
+            let server = config
+                .server_ids_local(mcomp_net::is_local)
+                .first()
+                .copied()
+                .unwrap_or(0);
             let doctor = environment.installation.adapt("`mcomp doctor`", server);
             Finding::ok(
                 SERVERS,
                 subject,
-                format!("this user or this secret is a client of its servers; {doctor} checks them"),
+                format!(
+                    "this user or this secret is a client of its servers; {doctor} checks them"
+                ),
             )
         }
         [] if environment.has_reply() => Finding::ok(SERVERS, subject, "it has only clients"),
         [] => {
-            let addresses: Vec<&str> = config.servers().iter().map(|server| server.address.as_str()).collect();
+            let addresses: Vec<&str> = config
+                .servers()
+                .iter()
+                .map(|server| server.address.as_str())
+                .collect();
             let what = format!("no server address belongs to it: {}", addresses.join(", "));
-            let fix = format!("ip -brief address; then correct [[server]] in {}", shell_quoted(config.path()));
+            let fix = format!(
+                "ip -brief address; then correct [[server]] in {}",
+                shell_quoted(config.path())
+            );
             Finding::warn(SERVERS, subject, what, fix)
         }
         [id] => Finding::ok(SERVERS, subject, format!("it has server {id}")),
         _ => {
             let servers = id_list(&ids, "server", "servers");
-            Finding::ok(SERVERS, subject, format!("it has {servers}: `mcomp up` runs all of them"))
+            Finding::ok(
+                SERVERS,
+                subject,
+                format!("it has {servers}: `mcomp up` runs all of them"),
+            )
         }
     }
 }
 
 fn unknown_hosts(config: &Config) -> Vec<Finding> {
-    let unknown = endpoints(config).filter_map(|(key, endpoint)| Some((key, endpoint, endpoint.resolve().err()?)));
+    let unknown = endpoints(config)
+        .filter_map(|(key, endpoint)| Some((key, endpoint, endpoint.resolve().err()?)));
     let finding = |(key, endpoint, error): (String, &HostPort, _)| {
-        let host = endpoint.as_str().rsplit_once(':').map_or("", |(host, _)| host);
-        Finding::warn(SERVERS, key, error, format!("getent hosts {host}; then correct the name service or mcomp.cfg"))
+        let host = endpoint
+            .as_str()
+            .rsplit_once(':')
+            .map_or("", |(host, _)| host);
+        Finding::warn(
+            SERVERS,
+            key,
+            error,
+            format!("getent hosts {host}; then correct the name service or mcomp.cfg"),
+        )
     };
     unknown.map(finding).collect()
 }
 
 /// Finds a loopback address beside other addresses. It means another machine on each machine.
 fn mixed_loopback(config: &Config) -> Option<Finding> {
-    let literals: Vec<(String, IpAddr)> =
-        endpoints(config).filter_map(|(key, endpoint)| Some((key, endpoint.ip()?))).collect();
-    let (loopback, others): (Vec<_>, Vec<_>) = literals.iter().partition(|(_, ip)| ip.is_loopback());
+    let literals: Vec<(String, IpAddr)> = endpoints(config)
+        .filter_map(|(key, endpoint)| Some((key, endpoint.ip()?)))
+        .collect();
+    let (loopback, others): (Vec<_>, Vec<_>) =
+        literals.iter().partition(|(_, ip)| ip.is_loopback());
     let (key, ip) = loopback.first()?;
     let (other_key, other) = others.first()?;
     let what = format!(
-        "{ip} can be reached on this machine only, but {other_key} is {other}, so the cluster has several machines"
+        "{ip} can be reached on this machine only, but {other_key} is {other}, so the cluster has \
+         several machines"
     );
-    Some(Finding::warn(SERVERS, key, what, format!("give {key} an address that all machines can reach")))
+    Some(Finding::warn(
+        SERVERS,
+        key,
+        what,
+        format!("give {key} an address that all machines can reach"),
+    ))
 }
 
-/// The problems of `mcomp health`. Certificates and missing replies have checks of their own, which know more.
+/// The problems of `mcomp health`. Certificates and missing replies have checks of their own, which
+/// know more.
 pub(super) fn check_health(environment: &Environment) -> Vec<Finding> {
     use ProblemKind::{
-        Certificate, CertificateExpires, LogFailed, MemoryLost, Restoring, SegmentStranded, SegmentUnlinked,
+        Certificate, CertificateExpires, LogFailed, MemoryLost, Restoring, SegmentStranded,
+        SegmentUnlinked,
     };
-    let is_one_of =
-        |problem: &ClusterProblem, kinds: &[ProblemKind]| kinds.iter().any(|kind| kind.word() == problem.kind);
+    let is_one_of = |problem: &ClusterProblem, kinds: &[ProblemKind]| {
+        kinds.iter().any(|kind| kind.word() == problem.kind)
+    };
     let problems = environment.status.health.problems.iter();
-    let problems =
-        problems.filter(|problem| !problem.is_unresponsive() && !is_one_of(problem, &[Certificate, CertificateExpires]));
+    let problems = problems.filter(|problem| {
+        !problem.is_unresponsive() && !is_one_of(problem, &[Certificate, CertificateExpires])
+    });
     let finding = |problem: &ClusterProblem| {
         let subject = format!("server {}", problem.server);
         let what = format!("{}: {}", problem.kind, problem.text);
-        if is_one_of(problem, &[Restoring, MemoryLost, LogFailed, SegmentUnlinked, SegmentStranded]) {
+        if is_one_of(
+            problem,
+            &[
+                Restoring,
+                MemoryLost,
+                LogFailed,
+                SegmentUnlinked,
+                SegmentStranded,
+            ],
+        ) {
             Finding::fail(HEALTH, subject, what, &problem.remedy)
         } else {
             Finding::warn(HEALTH, subject, what, &problem.remedy)
         }
     };
-    let zones = environment.status.topology.zone_warning().filter(|warning| warning.problem().is_none());
-    let zones = zones.map(|warning| Finding::warn(HEALTH, "the cluster", &warning, &warning.remedy));
+    let zones = environment
+        .status
+        .topology
+        .zone_warning()
+        .filter(|warning| warning.problem().is_none());
+    let zones =
+        zones.map(|warning| Finding::warn(HEALTH, "the cluster", &warning, &warning.remedy));
     problems.map(finding).chain(zones).collect()
 }
 
@@ -147,47 +223,95 @@ pub(super) fn check_health(environment: &Environment) -> Vec<Finding> {
 pub(super) fn check_down(environment: &Environment) -> Vec<Finding> {
     let status = &environment.status;
     let is_stopped = |local: &Local| {
-        let has_run = matches!(local.found, Ok(SegmentProbe::Served { .. } | SegmentProbe::Left { clean: false }));
+        let has_run = matches!(
+            local.found,
+            Ok(SegmentProbe::Served { .. } | SegmentProbe::Left { clean: false })
+        );
         local.server_pid.is_none() && !has_run
     };
     let awaits_start = !environment.locals.is_empty() && environment.locals.iter().all(is_stopped);
-    let was_asked = status
-        .servers
-        .iter()
-        .all(|server| !server.status.as_ref().is_err_and(|error| error.kind == NoStatus::NOT_SENT));
+    let was_asked = status.servers.iter().all(|server| {
+        !server
+            .status
+            .as_ref()
+            .is_err_and(|error| error.kind == NoStatus::NOT_SENT)
+    });
     let reasons = unavailable(&status.topology, &status.servers, &[]);
-    let Some(reason) = reasons.first().filter(|_| was_asked && !awaits_start) else { return Vec::new() };
-    let fix = status.health.problems.first().map_or("", |problem| &problem.remedy);
-    vec![Finding::fail(HEALTH, "the cluster", format!("it is DOWN: {reason}"), fix)]
+    let Some(reason) = reasons.first().filter(|_| was_asked && !awaits_start) else {
+        return Vec::new();
+    };
+    let fix = status
+        .health
+        .problems
+        .first()
+        .map_or("", |problem| &problem.remedy);
+    vec![Finding::fail(
+        HEALTH,
+        "the cluster",
+        format!("it is DOWN: {reason}"),
+        fix,
+    )]
 }
 
-/// Checks the processes on other machines. A missing reply is a warning, because the fault is not on this machine. A
-/// rejection is a failure, because all requests from this machine will be rejected.
+/// Checks the processes on other machines. A missing reply is a warning, because the fault is not
+/// on this machine. A rejection is a failure, because all requests from this machine will be
+/// rejected.
 pub(super) fn check_reach(environment: &Environment) -> Vec<Finding> {
     let status = &environment.status;
-    let servers = status.servers.iter().map(|one| ("server", one.id, &one.address, one.status.as_ref().err()));
-    let snapshotters =
-        status.snapshotters.iter().map(|one| ("snapshot process", one.id, &one.address, one.status.as_ref().err()));
+    let servers = status
+        .servers
+        .iter()
+        .map(|one| ("server", one.id, &one.address, one.status.as_ref().err()));
+    let snapshotters = status.snapshotters.iter().map(|one| {
+        (
+            "snapshot process",
+            one.id,
+            &one.address,
+            one.status.as_ref().err(),
+        )
+    });
     // Without a schedule, a snapshot process may be absent.
-    let snapshotters =
-        snapshotters.filter(|(.., error)| environment.is_scheduled() || !environment.has_reply() || error.is_none());
-    let remote: Vec<_> = servers.chain(snapshotters).filter(|(_, id, ..)| environment.local(*id).is_none()).collect();
+    let snapshotters = snapshotters.filter(|(.., error)| {
+        environment.is_scheduled() || !environment.has_reply() || error.is_none()
+    });
+    let remote: Vec<_> = servers
+        .chain(snapshotters)
+        .filter(|(_, id, ..)| environment.local(*id).is_none())
+        .collect();
     if remote.is_empty() {
-        return vec![Finding::skipped(REACH, OTHER_MACHINES, "all servers belong to this machine")];
+        return vec![Finding::skipped(
+            REACH,
+            OTHER_MACHINES,
+            "all servers belong to this machine",
+        )];
     }
-    if remote.iter().any(|(.., error)| error.is_some_and(|error| error.kind == NoStatus::NOT_SENT)) {
+    if remote
+        .iter()
+        .any(|(.., error)| error.is_some_and(|error| error.kind == NoStatus::NOT_SENT))
+    {
         let what = "requests need the secret and the certificates of mcomp.cfg";
         return vec![Finding::skipped(REACH, OTHER_MACHINES, what)];
     }
-    let failed = remote.iter().filter_map(|(role, id, address, error)| Some((role, id, address, (*error)?)));
+    let failed = remote
+        .iter()
+        .filter_map(|(role, id, address, error)| Some((role, id, address, (*error)?)));
     let findings: Vec<Finding> = failed
         .map(|(role, id, address, error)| {
             let doctor = environment.installation.command("mcomp doctor", *id);
-            reach_finding(&environment.flags, &doctor, &format!("{role} {id} ({address})"), error)
+            reach_finding(
+                &environment.flags,
+                &doctor,
+                &format!("{role} {id} ({address})"),
+                error,
+            )
         })
         .collect();
     match findings.is_empty() {
-        true => vec![Finding::ok(REACH, OTHER_MACHINES, format!("all {} processes there reply", remote.len()))],
+        true => vec![Finding::ok(
+            REACH,
+            OTHER_MACHINES,
+            format!("all {} processes there reply", remote.len()),
+        )],
         false => findings,
     }
 }
@@ -195,15 +319,21 @@ pub(super) fn check_reach(environment: &Environment) -> Vec<Finding> {
 fn reach_finding(flags: &str, doctor: &str, process: &str, error: &NoStatus) -> Finding {
     match REJECTIONS.contains(&error.kind) {
         true => {
-            let fix = format!("compare `mcomp config show {flags}` with its output on that machine");
+            let fix =
+                format!("compare `mcomp config show {flags}` with its output on that machine");
             Finding::fail(REACH, process, &error.error, fix)
         }
-        false => Finding::warn(REACH, process, &error.error, format!("on that machine: {doctor}")),
+        false => Finding::warn(
+            REACH,
+            process,
+            &error.error,
+            format!("on that machine: {doctor}"),
+        ),
     }
 }
 
-/// A process that runs with another mcomp.cfg than this one. Its address is not blocked by a foreign process: either the
-/// process needs the new file, or the file is wrong.
+/// A process that runs with another mcomp.cfg than this one. Its address is not blocked by a
+/// foreign process: either the process needs the new file, or the file is wrong.
 #[derive(Debug)]
 pub(super) struct ConfigDifference {
     /// Description of the process.
@@ -212,9 +342,13 @@ pub(super) struct ConfigDifference {
 }
 
 impl ConfigDifference {
-    /// The difference according to the error of the process that should be `role`. None if the process belongs to another
-    /// cluster, or rejects the request for another reason.
-    pub(super) fn from_error(environment: &Environment, role: Role, error: &NoStatus) -> Option<ConfigDifference> {
+    /// The difference according to the error of the process that should be `role`. None if the
+    /// process belongs to another cluster, or rejects the request for another reason.
+    pub(super) fn from_error(
+        environment: &Environment,
+        role: Role,
+        error: &NoStatus,
+    ) -> Option<ConfigDifference> {
         let mismatch = Mismatch::find(&error.error).filter(|_| is_wrong_cluster(error))?;
         Some(ConfigDifference {
             process: describe(role, &mismatch)?,
@@ -235,26 +369,42 @@ fn describe(role: Role, mismatch: &Mismatch) -> Option<String> {
         Mismatch::Snapshotter { cluster, .. } if cluster.differ() => return None,
         Mismatch::Server(_) => return Some(other_process),
         Mismatch::Snapshotter { id, .. } if id.differ() => return Some(other_process),
-        Mismatch::Replicas(replicas) => {
-            (count(replicas.process as usize, "replica"), count(replicas.client as usize, "replica"))
-        }
-        Mismatch::Size(k) | Mismatch::Snapshotter { k, .. } => {
-            (format!("k = {}", format_size(k.process)), format!("k = {}", format_size(k.client)))
-        }
+        Mismatch::Replicas(replicas) => (
+            count(replicas.process as usize, "replica"),
+            count(replicas.client as usize, "replica"),
+        ),
+        Mismatch::Size(k) | Mismatch::Snapshotter { k, .. } => (
+            format!("k = {}", format_size(k.process)),
+            format!("k = {}", format_size(k.client)),
+        ),
     };
-    Some(format!("{role} with another mcomp.cfg: it has {theirs}, and this file has {ours}"))
+    Some(format!(
+        "{role} with another mcomp.cfg: it has {theirs}, and this file has {ours}"
+    ))
 }
 
 fn difference_fix(environment: &Environment, role: Role, mismatch: &Mismatch) -> String {
     let config = &environment.config;
-    // If the servers accept this file, the file is right, and only the snapshot process has an old one.
-    let servers_reject =
-        environment.status.servers.iter().any(|server| server.status.as_ref().is_err_and(is_wrong_cluster));
+    // If the servers accept this file, the file is right, and only the snapshot process has an old
+    // one.
+    let servers_reject = environment
+        .status
+        .servers
+        .iter()
+        .any(|server| server.status.as_ref().is_err_and(is_wrong_cluster));
     match (role, mismatch) {
-        (Role::Snapshotter(id), Mismatch::Snapshotter { id: ids, .. }) if !ids.differ() && !servers_reject => {
-            format!("stop that process; then run `{}`", environment.start_command(ClusterProcess::Snapshotter(id)))
+        (Role::Snapshotter(id), Mismatch::Snapshotter { id: ids, .. })
+            if !ids.differ() && !servers_reject =>
+        {
+            format!(
+                "stop that process; then run `{}`",
+                environment.start_command(ClusterProcess::Snapshotter(id))
+            )
         }
-        _ => format!("undo the changes in {}, or copy the newest mcomp.cfg there", shell_quoted(config.path())),
+        _ => format!(
+            "undo the changes in {}, or copy the newest mcomp.cfg there",
+            shell_quoted(config.path())
+        ),
     }
 }
 
@@ -272,38 +422,89 @@ mod tests {
     #[test]
     fn loopback_beside_other_addresses_is_found() {
         let mixed = |first: &str, second: &str| {
-            let servers = [first, second].map(|address| format!("[[server]]\naddress = '{address}'\n")).concat();
-            let text =
-                format!("cluster = {{ name = 'demo', k = '4KiB', n = 2 }}\nsnapshot = {{ every = 'off' }}\n{servers}");
-            mixed_loopback(&Config::parse(&text, Path::new("mcomp.cfg"), &Overrides::default()).unwrap())
+            let servers = [first, second]
+                .map(|address| format!("[[server]]\naddress = '{address}'\n"))
+                .concat();
+            let text = format!(
+                "cluster = {{ name = 'demo', k = '4KiB', n = 2 }}\nsnapshot = {{ every = 'off' \
+                 }}\n{servers}"
+            );
+            mixed_loopback(
+                &Config::parse(&text, Path::new("mcomp.cfg"), &Overrides::default()).unwrap(),
+            )
         };
         let finding = mixed("192.0.2.1:1", "127.0.0.1:1").unwrap();
         assert_eq!(finding.subject, "server.1.address");
-        assert!(finding.what.contains("server.0.address is 192.0.2.1"), "{}", finding.what);
+        assert!(
+            finding.what.contains("server.0.address is 192.0.2.1"),
+            "{}",
+            finding.what
+        );
         assert_eq!(mixed("127.0.0.1:1", "[::1]:1"), None);
         assert_eq!(mixed("192.0.2.1:1", "192.0.2.2:1"), None);
     }
 
     #[test]
     fn missing_reply_warns_and_rejection_fails() {
-        let level = |kind| reach_finding("", "", "server 1", &NoStatus::new(kind, "no reply")).level;
-        assert_eq!([level("unavailable"), level("timeout"), level("busy")], [Level::Warn; 3]);
+        let level =
+            |kind| reach_finding("", "", "server 1", &NoStatus::new(kind, "no reply")).level;
+        assert_eq!(
+            [level("unavailable"), level("timeout"), level("busy")],
+            [Level::Warn; 3]
+        );
         assert_eq!([level("wrong_cluster"), level("denied")], [Level::Fail; 2]);
     }
 
     #[test]
     fn only_processes_of_this_cluster_are_described() {
-        let names = |process: &str| Sides { process: process.to_owned(), client: "demo".to_owned() };
-        let snapshotter = |id, cluster| {
-            let id = Sides { process: id, client: 0 };
-            let k = Sides { process: 8192, client: 4096 };
-            describe(Role::Snapshotter(0), &Mismatch::Snapshotter { id, cluster: names(cluster), k })
+        let names = |process: &str| Sides {
+            process: process.to_owned(),
+            client: "demo".to_owned(),
         };
-        assert!(snapshotter(0, "demo").unwrap().ends_with("it has k = 8 KiB, and this file has k = 4 KiB"));
-        assert!(snapshotter(1, "demo").unwrap().starts_with("another process of this cluster"));
+        let snapshotter = |id, cluster| {
+            let id = Sides {
+                process: id,
+                client: 0,
+            };
+            let k = Sides {
+                process: 8192,
+                client: 4096,
+            };
+            describe(
+                Role::Snapshotter(0),
+                &Mismatch::Snapshotter {
+                    id,
+                    cluster: names(cluster),
+                    k,
+                },
+            )
+        };
+        assert!(
+            snapshotter(0, "demo")
+                .unwrap()
+                .ends_with("it has k = 8 KiB, and this file has k = 4 KiB")
+        );
+        assert!(
+            snapshotter(1, "demo")
+                .unwrap()
+                .starts_with("another process of this cluster")
+        );
         assert_eq!(snapshotter(0, "other"), None);
-        assert_eq!(describe(Role::Server(0), &Mismatch::Cluster(names("other"))), None);
-        let swapped = describe(Role::Server(0), &Mismatch::Server(Sides { process: 1, client: 0 }));
-        assert!(swapped.unwrap().starts_with("another process of this cluster"));
+        assert_eq!(
+            describe(Role::Server(0), &Mismatch::Cluster(names("other"))),
+            None
+        );
+        let swapped = describe(
+            Role::Server(0),
+            &Mismatch::Server(Sides {
+                process: 1,
+                client: 0,
+            }),
+        );
+        assert!(
+            swapped
+                .unwrap()
+                .starts_with("another process of this cluster")
+        );
     }
 }

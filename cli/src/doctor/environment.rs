@@ -1,4 +1,5 @@
-//! Input of all checks: the configuration, and the state of this machine and of the cluster at one time.
+//! Input of all checks: the configuration, and the state of this machine and of the cluster at one
+//! time.
 
 use std::net::SocketAddr;
 
@@ -19,8 +20,8 @@ pub(super) struct Environment {
     pub(super) members: Vec<HostPort>,
     /// Servers of the configuration that belong to this machine, sorted by id. Empty for a guest.
     pub(super) locals: Vec<Local>,
-    /// Whether servers of this machine run with another user or with more keys. Then this process is only their client, and
-    /// its rights say nothing about their start.
+    /// Whether servers of this machine run with another user or with more keys. Then this process
+    /// is only their client, and its rights say nothing about their start.
     pub(super) is_guest: bool,
     pub(super) installation: Installation,
     /// The secret of the configuration, or the reason why it cannot be loaded.
@@ -59,13 +60,17 @@ pub(super) struct Local {
 impl Local {
     /// Returns whether the server runs, or its next start finds the memory.
     pub(super) fn has_memory(&self) -> bool {
-        self.server_pid.is_some() || matches!(self.found, Ok(SegmentProbe::Served { .. } | SegmentProbe::Left { .. }))
+        self.server_pid.is_some()
+            || matches!(
+                self.found,
+                Ok(SegmentProbe::Served { .. } | SegmentProbe::Left { .. })
+            )
     }
 }
 
 impl Environment {
-    /// Collects the input. Fails if the configuration describes an impossible segment. `is_local` is
-    /// [`mcomp_net::is_local`], except in tests.
+    /// Collects the input. Fails if the configuration describes an impossible segment. `is_local`
+    /// is [`mcomp_net::is_local`], except in tests.
     pub(super) fn collect(
         config: Config,
         verbose: bool,
@@ -78,13 +83,26 @@ impl Environment {
             // Without the secret, all processes would reject the requests.
             Err(error) => ClusterStatus::not_sent(&config, &error.to_string()),
         };
-        let members = present.servers().iter().map(|server| server.address.clone()).collect();
+        let members = present
+            .servers()
+            .iter()
+            .map(|server| server.address.clone())
+            .collect();
         let segments = list(config.name()).map_err(|error| error.to_string());
         let installation = Installation::new(&config, &status.servers);
         let mut local_ids = config.server_ids_local(is_local);
-        local_ids.retain(|id| present.server(*id).is_ok_and(|at| at.address == config.servers()[*id as usize].address));
-        let runs_here = local_ids.iter().any(|id| status.servers[*id as usize].status.is_ok());
-        let is_client = secret.iter().flatten().any(|keyring| keyring.of(Role::Node).next().is_none());
+        local_ids.retain(|id| {
+            present
+                .server(*id)
+                .is_ok_and(|at| at.address == config.servers()[*id as usize].address)
+        });
+        let runs_here = local_ids
+            .iter()
+            .any(|id| status.servers[*id as usize].status.is_ok());
+        let is_client = secret
+            .iter()
+            .flatten()
+            .any(|keyring| keyring.of(Role::Node).next().is_none());
         let is_guest = runs_here && (is_client || installation.other_user().is_some());
         let mut locals = Vec::new();
         for id in local_ids.into_iter().filter(|_| !is_guest) {
@@ -98,8 +116,13 @@ impl Environment {
                 found: probe(&spec),
                 allocated_bytes: listed.map_or(0, |listed| listed.allocated_bytes),
                 holder: listed.and_then(|listed| listed.served_by),
-                server_pid: status.servers[id as usize].status.as_ref().ok().map(|status| status.pid),
-                snapshotter_pid: snapshotter.and_then(|process| Some(process.status.as_ref().ok()?.pid)),
+                server_pid: status.servers[id as usize]
+                    .status
+                    .as_ref()
+                    .ok()
+                    .map(|status| status.pid),
+                snapshotter_pid: snapshotter
+                    .and_then(|process| Some(process.status.as_ref().ok()?.pid)),
             });
         }
         let snapshots = Folder::open(&config.snapshot().dir).and_then(|folder| {
@@ -129,17 +152,31 @@ impl Environment {
 
     /// The command that starts a process of this machine.
     pub(super) fn start_command(&self, process: ClusterProcess) -> String {
-        self.installation.command(&self.installation.supervision(process).start_command(process), process.id())
+        self.installation.command(
+            &self
+                .installation
+                .supervision(process)
+                .start_command(process),
+            process.id(),
+        )
     }
 
     /// Whether any server has replied.
     pub(super) fn has_reply(&self) -> bool {
-        self.status.servers.iter().any(|server| server.status.is_ok())
+        self.status
+            .servers
+            .iter()
+            .any(|server| server.status.is_ok())
     }
 
     /// Whether the cluster has removed a server with this id.
     pub(super) fn was_removed(&self, id: u32) -> bool {
-        self.status.topology.list.iter().flat_map(|list| &list.removed).any(|removed| removed.server == id)
+        self.status
+            .topology
+            .list
+            .iter()
+            .flat_map(|list| &list.removed)
+            .any(|removed| removed.server == id)
     }
 
     /// Ids of the servers of this machine.
@@ -153,16 +190,21 @@ impl Environment {
     }
 }
 
-/// Requests the status of all processes. An invalid certificate prevents the requests, and is reported by its own check.
-/// `present` gets the servers of the status.
-fn request_status(config: &Config, present: &mut Config) -> Result<ClusterStatus, mcomp_client::Error> {
+/// Requests the status of all processes. An invalid certificate prevents the requests, and is
+/// reported by its own check. `present` gets the servers of the status.
+fn request_status(
+    config: &Config,
+    present: &mut Config,
+) -> Result<ClusterStatus, mcomp_client::Error> {
     match Cluster::connect(config) {
         Ok(cluster) => {
             let status = ClusterStatus::request(config, &cluster);
             *present = cluster.config_with_servers(config);
             Ok(status)
         }
-        Err(error) if config.tls().is_some() => Ok(ClusterStatus::not_sent(config, &error.to_string())),
+        Err(error) if config.tls().is_some() => {
+            Ok(ClusterStatus::not_sent(config, &error.to_string()))
+        }
         Err(error) => Err(error),
     }
 }

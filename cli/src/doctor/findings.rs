@@ -10,7 +10,8 @@ use serde::Serialize;
 use crate::output::{count, shell_quoted};
 
 /// Result of a check without local servers.
-pub(super) const NO_LOCAL_SERVER: &str = "no server of mcomp.cfg belongs to this machine and to this user";
+pub(super) const NO_LOCAL_SERVER: &str =
+    "no server of mcomp.cfg belongs to this machine and to this user";
 
 /// Severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -62,17 +63,31 @@ impl Finding {
     }
 
     /// There was no check, for the reason `what`.
-    pub(super) fn skipped(check: &'static str, subject: impl Display, what: impl Display) -> Finding {
+    pub(super) fn skipped(
+        check: &'static str,
+        subject: impl Display,
+        what: impl Display,
+    ) -> Finding {
         Finding::new(check, Level::Skipped, subject, what, None)
     }
 
     /// Something may fail without `fix`.
-    pub(super) fn warn(check: &'static str, subject: impl Display, what: impl Display, fix: impl Display) -> Finding {
+    pub(super) fn warn(
+        check: &'static str,
+        subject: impl Display,
+        what: impl Display,
+        fix: impl Display,
+    ) -> Finding {
         Finding::new(check, Level::Warn, subject, what, Some(fix.to_string()))
     }
 
     /// Something will fail without `fix`.
-    pub(super) fn fail(check: &'static str, subject: impl Display, what: impl Display, fix: impl Display) -> Finding {
+    pub(super) fn fail(
+        check: &'static str,
+        subject: impl Display,
+        what: impl Display,
+        fix: impl Display,
+    ) -> Finding {
         Finding::new(check, Level::Fail, subject, what, Some(fix.to_string()))
     }
 
@@ -83,7 +98,13 @@ impl Finding {
         what: impl Display,
         fix: Option<String>,
     ) -> Finding {
-        Finding { check, level, subject: subject.to_string(), what: what.to_string(), fix }
+        Finding {
+            check,
+            level,
+            subject: subject.to_string(),
+            what: what.to_string(),
+            fix,
+        }
     }
 }
 
@@ -97,7 +118,10 @@ pub(super) fn as_root(command: impl Display) -> String {
 
 /// The command that writes `value` to a file of the kernel, which needs root.
 pub(super) fn set_kernel_file(file: &Path, value: u64) -> String {
-    format!("echo {value} | {}", as_root(format_args!("tee {}", shell_quoted(file))))
+    format!(
+        "echo {value} | {}",
+        as_root(format_args!("tee {}", shell_quoted(file)))
+    )
 }
 
 /// Findings of all checks.
@@ -110,24 +134,45 @@ pub(super) struct DoctorReport {
 
 impl DoctorReport {
     pub(super) fn new(findings: Vec<Finding>) -> DoctorReport {
-        DoctorReport { ok: findings.iter().all(|finding| finding.level != Level::Fail), findings }
+        DoctorReport {
+            ok: findings.iter().all(|finding| finding.level != Level::Fail),
+            findings,
+        }
     }
 
     pub(super) fn is_ok(&self) -> bool {
         self.ok
     }
 
-    /// One line for each finding, with its fix below, and a summary at the end. `only_problems` leaves out findings
-    /// without a fix.
+    /// One line for each finding, with its fix below, and a summary at the end. `only_problems`
+    /// leaves out findings without a fix.
     pub(super) fn text(&self, only_problems: bool) -> String {
-        let width = |of: fn(&Finding) -> &'static str| self.findings.iter().map(|one| of(one).len()).max().unwrap_or(0);
+        let width = |of: fn(&Finding) -> &'static str| {
+            self.findings
+                .iter()
+                .map(|one| of(one).len())
+                .max()
+                .unwrap_or(0)
+        };
         let level_width = width(|one| one.level.word());
         let check_width = width(|one| one.check);
         let mut text = String::new();
-        for finding in self.findings.iter().filter(|finding| !only_problems || finding.fix.is_some()) {
-            let Finding { check, level, subject, what, fix } = finding;
+        for finding in self
+            .findings
+            .iter()
+            .filter(|finding| !only_problems || finding.fix.is_some())
+        {
+            let Finding {
+                check,
+                level,
+                subject,
+                what,
+                fix,
+            } = finding;
             let level = level.word();
-            text += &printable::line(&format!("{level:level_width$}  {check:check_width$}  {subject}: {what}"));
+            text += &printable::line(&format!(
+                "{level:level_width$}  {check:check_width$}  {subject}: {what}"
+            ));
             text.push('\n');
             if let Some(fix) = fix {
                 text += &printable::line(&format!("{:level_width$}  fix: {fix}", ""));
@@ -138,13 +183,22 @@ impl DoctorReport {
     }
 
     fn summary(&self) -> String {
-        let number = |level| self.findings.iter().filter(|finding| finding.level == level).count();
+        let number = |level| {
+            self.findings
+                .iter()
+                .filter(|finding| finding.level == level)
+                .count()
+        };
         let result = match number(Level::Fail) {
             0 => "nothing will fail".to_owned(),
             failures => format!("{} will fail", count(failures, "thing")),
         };
         let warnings = count(number(Level::Warn), "warning");
-        format!("{result}: {warnings}, {} ok, {} skipped", number(Level::Ok), number(Level::Skipped))
+        format!(
+            "{result}: {warnings}, {} ok, {} skipped",
+            number(Level::Ok),
+            number(Level::Skipped)
+        )
     }
 }
 
@@ -169,7 +223,11 @@ warn     clock  a\\u{1b}[2J: it is wrong
 skipped  reach  other machines: there are none
 nothing will fail: 1 warning, 1 ok, 1 skipped";
         assert_eq!(report().text(false), text);
-        assert_eq!(report().text(true).lines().count(), 3, "the problem, its fix, and the summary");
+        assert_eq!(
+            report().text(true).lines().count(),
+            3,
+            "the problem, its fix, and the summary"
+        );
     }
 
     #[test]
@@ -179,14 +237,24 @@ nothing will fail: 1 warning, 1 ok, 1 skipped";
         findings.push(Finding::fail("address", "server 0", "in use", "kill 7"));
         let report = DoctorReport::new(findings);
         assert!(!report.is_ok());
-        assert!(report.text(true).ends_with("\n1 thing will fail: 1 warning, 1 ok, 1 skipped"));
+        assert!(
+            report
+                .text(true)
+                .ends_with("\n1 thing will fail: 1 warning, 1 ok, 1 skipped")
+        );
     }
 
     #[test]
     fn json_has_the_same_fields_in_every_finding() {
         let json = serde_json::to_value(report()).unwrap();
         assert_eq!(json["ok"], true);
-        for (finding, fix) in json["findings"].as_array().unwrap().iter().zip([None, Some("date -s now"), None]) {
+        for (finding, fix) in
+            json["findings"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .zip([None, Some("date -s now"), None])
+        {
             let names: Vec<&String> = finding.as_object().unwrap().keys().collect();
             assert_eq!(names.len(), 5, "{names:?}");
             assert_eq!(finding["fix"].as_str(), fix);

@@ -1,4 +1,5 @@
-//! Folders of the metadata and of the snapshots: permissions, free space, and the commands that repair them.
+//! Folders of the metadata and of the snapshots: permissions, free space, and the commands that
+//! repair them.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -35,7 +36,10 @@ impl Disk {
 
 /// The nearest existing folder above `dir`, in which `dir` would be created.
 pub(super) fn existing_parent(dir: &Path) -> &Path {
-    dir.ancestors().skip(1).find(|folder| folder.symlink_metadata().is_ok()).unwrap_or(Path::new("/"))
+    dir.ancestors()
+        .skip(1)
+        .find(|folder| folder.symlink_metadata().is_ok())
+        .unwrap_or(Path::new("/"))
 }
 
 /// Fails unless this user can create, rename and delete files in a folder.
@@ -43,7 +47,12 @@ pub(super) fn check_writable(folder: &Path) -> Result<(), Errno> {
     if !folder.is_dir() {
         return Err(Errno::NOTDIR);
     }
-    accessat(CWD, folder, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS)
+    accessat(
+        CWD,
+        folder,
+        Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK,
+        AtFlags::EACCESS,
+    )
 }
 
 /// The command that creates a folder for this user, or gives it to this user.
@@ -53,11 +62,15 @@ pub(super) fn create_command(dir: &Path) -> String {
     as_root(format_args!("install -d -m 700 -o {user} {dir}"))
 }
 
-/// The command that makes an existing folder writable after `error`. `flags` are those of this command.
+/// The command that makes an existing folder writable after `error`. `flags` are those of this
+/// command.
 pub(super) fn repair_command(dir: &Path, error: Errno, flags: &str) -> String {
     match error {
         Errno::NOTDIR => format!("mv {0} {0}.old", shell_quoted(dir)),
-        Errno::ROFS => as_root(format_args!("mount -o remount,rw \"$(stat -c %m {})\"", shell_quoted(dir))),
+        Errno::ROFS => as_root(format_args!(
+            "mount -o remount,rw \"$(stat -c %m {})\"",
+            shell_quoted(dir)
+        )),
         _ => match other_owner(dir) {
             Some(owner) => doctor_as(owner, flags),
             None => create_command(dir),
@@ -70,10 +83,13 @@ pub(super) fn doctor_as(user: u32, flags: &str) -> String {
     mcomp_monitor::as_user(user, &format!("mcomp doctor {flags}"))
 }
 
-/// The owner of a folder that another user may be using. Taking it away could stop the servers of that user.
+/// The owner of a folder that another user may be using. Taking it away could stop the servers of
+/// that user.
 fn other_owner(dir: &Path) -> Option<u32> {
     let owner = dir.metadata().ok()?.uid();
-    let is_empty = dir.read_dir().is_ok_and(|mut entries| entries.next().is_none());
+    let is_empty = dir
+        .read_dir()
+        .is_ok_and(|mut entries| entries.next().is_none());
     (owner != geteuid().as_raw() && !is_empty).then_some(owner)
 }
 
@@ -83,7 +99,10 @@ mod tests {
 
     #[test]
     fn used_folder_of_another_user_has_an_owner() {
-        assert!(other_owner(Path::new("/proc/self/fd")).is_none(), "this user is the owner");
+        assert!(
+            other_owner(Path::new("/proc/self/fd")).is_none(),
+            "this user is the owner"
+        );
         let is_root = geteuid().as_raw() == 0;
         assert_eq!(other_owner(Path::new("/etc")), (!is_root).then_some(0));
     }

@@ -1,7 +1,8 @@
 //! Checks of the resource limits (`ulimit`) against mcomp.cfg.
 //!
-//! A running process is judged by its own limits. For the others, the limits of this shell count, because they would
-//! inherit them. Leaves out limits that do not matter to mcomp: no memory is locked, and no priority is raised.
+//! A running process is judged by its own limits. For the others, the limits of this shell count,
+//! because they would inherit them. Leaves out limits that do not matter to mcomp: no memory is
+//! locked, and no priority is raised.
 
 use std::fs;
 
@@ -30,12 +31,29 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
         return [OPEN_FILES, FILE_SIZE, ADDRESS_SPACE].map(skipped).into();
     }
     let servers = groups(environment, |local| Some(local.server_pid));
-    let snapshotters = groups(environment, |local| local.entry.snapshot.as_ref().map(|_| local.snapshotter_pid));
-    let mut findings: Vec<Finding> = servers.iter().map(|group| open_files(environment, group)).collect();
-    findings.extend(snapshotters.iter().map(|group| open_files_of_snapshotter(environment, group)));
+    let snapshotters = groups(environment, |local| {
+        local.entry.snapshot.as_ref().map(|_| local.snapshotter_pid)
+    });
+    let mut findings: Vec<Finding> = servers
+        .iter()
+        .map(|group| open_files(environment, group))
+        .collect();
+    findings.extend(
+        snapshotters
+            .iter()
+            .map(|group| open_files_of_snapshotter(environment, group)),
+    );
     findings.extend(servers.iter().map(|group| file_size(environment, group)));
-    findings.extend(snapshotters.iter().filter_map(|group| file_size_of_master(environment, group)));
-    findings.extend(servers.iter().map(|group| address_space(environment, group)));
+    findings.extend(
+        snapshotters
+            .iter()
+            .filter_map(|group| file_size_of_master(environment, group)),
+    );
+    findings.extend(
+        servers
+            .iter()
+            .map(|group| address_space(environment, group)),
+    );
     findings
 }
 
@@ -45,13 +63,14 @@ fn open_files(environment: &Environment, group: &ProcessGroup) -> Finding {
     let needed = max * CONNECTION_FILES + OTHER_FILES;
     let bound = group.bounds.open_files;
     let Some(limit) = bound.hard.filter(|limit| *limit < needed) else {
-        let what = format!("{max} connections need {needed} open files, and the hard limit allows them");
+        let what =
+            format!("{max} connections need {needed} open files, and the hard limit allows them");
         return Finding::ok(OPEN_FILES, group.servers(), what);
     };
     let served = limit.saturating_sub(OTHER_FILES) / CONNECTION_FILES;
     let what = format!(
-        "{max} connections (max_connections in [limits]) need {needed} open files, but the hard limit is {limit}: clients \
-         are rejected from about the {served}th connection on"
+        "{max} connections (max_connections in [limits]) need {needed} open files, but the hard \
+         limit is {limit}: clients are rejected from about the {served}th connection on"
     );
     let fix = group.raise_open_files(bound, needed);
     match served < one_client {
@@ -63,16 +82,22 @@ fn open_files(environment: &Environment, group: &ProcessGroup) -> Finding {
 /// Maximum number of connections of a server, and how many of them one client opens.
 pub(super) fn connections(environment: &Environment) -> (u64, u64) {
     let max = u64::from(environment.config.limits().max_connections);
-    (max, max.min(u64::from(environment.config.client().max_connections)))
+    (
+        max,
+        max.min(u64::from(environment.config.client().max_connections)),
+    )
 }
 
-/// A snapshot process does not raise its limit. The master connects to all servers and snapshot processes, and opens all
-/// files of a chain.
+/// A snapshot process does not raise its limit. The master connects to all servers and snapshot
+/// processes, and opens all files of a chain.
 fn open_files_of_snapshotter(environment: &Environment, group: &ProcessGroup) -> Finding {
     let subject = group.snapshotters(&group.ids);
     let snapshot = environment.config.snapshot();
     let of_master = match group.ids.contains(&snapshot.master) {
-        true => 2 * u64::from(environment.config.n()) + u64::from(snapshot.full_every).min(MAX_CHAIN_FILES as u64),
+        true => {
+            2 * u64::from(environment.config.n())
+                + u64::from(snapshot.full_every).min(MAX_CHAIN_FILES as u64)
+        }
         false => 0,
     };
     let needed = MAX_CONNECTIONS as u64 * CONNECTION_FILES + of_master + OTHER_FILES;
@@ -92,7 +117,10 @@ fn open_files_of_snapshotter(environment: &Environment, group: &ProcessGroup) ->
 /// The limit on file sizes applies to /dev/shm as well, so it can prevent new segments.
 fn file_size(environment: &Environment, group: &ProcessGroup) -> Finding {
     let locals = group.ids.iter().filter_map(|id| environment.local(*id));
-    let bytes = locals.filter(|local| !local.has_memory()).map(|local| local.sizes.file_bytes).max();
+    let bytes = locals
+        .filter(|local| !local.has_memory())
+        .map(|local| local.sizes.file_bytes)
+        .max();
     let bound = group.bounds.file_bytes;
     let Some(limit) = bound.soft else {
         return Finding::ok(FILE_SIZE, group.servers(), "file sizes are not limited");
@@ -102,9 +130,17 @@ fn file_size(environment: &Environment, group: &ProcessGroup) -> Finding {
         let what = format!("the limit on file sizes is {shown}, and all segments exist already");
         return Finding::ok(FILE_SIZE, group.servers(), what);
     };
-    let what = format!("a segment is a file of {}, and the limit on file sizes is {shown}", BinaryBytes(bytes));
+    let what = format!(
+        "a segment is a file of {}, and the limit on file sizes is {shown}",
+        BinaryBytes(bytes)
+    );
     match limit < bytes {
-        true => Finding::fail(FILE_SIZE, group.servers(), what, group.raise("fsize", bound, bytes)),
+        true => Finding::fail(
+            FILE_SIZE,
+            group.servers(),
+            what,
+            group.raise("fsize", bound, bytes),
+        ),
         false => Finding::ok(FILE_SIZE, group.servers(), what),
     }
 }
@@ -112,13 +148,25 @@ fn file_size(environment: &Environment, group: &ProcessGroup) -> Finding {
 /// A snapshot can be as large as the memory, although compression makes most of them smaller.
 fn file_size_of_master(environment: &Environment, group: &ProcessGroup) -> Option<Finding> {
     let master = environment.config.snapshot().master;
-    let limit = group.bounds.file_bytes.soft.filter(|_| group.ids.contains(&master))?;
+    let limit = group
+        .bounds
+        .file_bytes
+        .soft
+        .filter(|_| group.ids.contains(&master))?;
     let space = environment.config.space();
     let subject = group.snapshotters(&[master]);
-    let what =
-        format!("a snapshot needs up to {}, and the limit on file sizes is {}", BinaryBytes(space), BinaryBytes(limit));
+    let what = format!(
+        "a snapshot needs up to {}, and the limit on file sizes is {}",
+        BinaryBytes(space),
+        BinaryBytes(limit)
+    );
     Some(match limit < space {
-        true => Finding::warn(FILE_SIZE, subject, what, group.raise("fsize", group.bounds.file_bytes, space)),
+        true => Finding::warn(
+            FILE_SIZE,
+            subject,
+            what,
+            group.raise("fsize", group.bounds.file_bytes, space),
+        ),
         false => Finding::ok(FILE_SIZE, subject, what),
     })
 }
@@ -126,25 +174,41 @@ fn file_size_of_master(environment: &Environment, group: &ProcessGroup) -> Optio
 /// A server maps its whole segment, and each connection has a stack.
 fn address_space(environment: &Environment, group: &ProcessGroup) -> Finding {
     let locals = group.ids.iter().filter_map(|id| environment.local(*id));
-    let segment = locals.map(|local| local.sizes.file_bytes).max().unwrap_or(0);
+    let segment = locals
+        .map(|local| local.sizes.file_bytes)
+        .max()
+        .unwrap_or(0);
     let minimum = segment.saturating_add(OTHER_ADDRESSES_BYTES);
     let needed = minimum.saturating_add(connections(environment).0 * STACK_BYTES as u64);
     let bound = group.bounds.address_bytes;
     let Some(limit) = bound.soft else {
-        return Finding::ok(ADDRESS_SPACE, group.servers(), "address space is not limited");
+        return Finding::ok(
+            ADDRESS_SPACE,
+            group.servers(),
+            "address space is not limited",
+        );
     };
     let what = format!(
-        "a server needs {} of address space for its segment, {} with the stacks of max_connections, and the limit is {}",
+        "a server needs {} of address space for its segment, {} with the stacks of \
+         max_connections, and the limit is {}",
         BinaryBytes(segment),
         BinaryBytes(needed),
         BinaryBytes(limit)
     );
     match () {
         // A running server has mapped its segment already.
-        () if limit < minimum && group.pids.is_empty() => {
-            Finding::fail(ADDRESS_SPACE, group.servers(), what, group.raise("as", bound, needed))
-        }
-        () if limit < needed => Finding::warn(ADDRESS_SPACE, group.servers(), what, group.raise("as", bound, needed)),
+        () if limit < minimum && group.pids.is_empty() => Finding::fail(
+            ADDRESS_SPACE,
+            group.servers(),
+            what,
+            group.raise("as", bound, needed),
+        ),
+        () if limit < needed => Finding::warn(
+            ADDRESS_SPACE,
+            group.servers(),
+            what,
+            group.raise("as", bound, needed),
+        ),
         () => Finding::ok(ADDRESS_SPACE, group.servers(), what),
     }
 }
@@ -174,18 +238,34 @@ pub(super) struct ProcessGroup {
     pub(super) bounds: Bounds,
 }
 
-/// Groups the processes of this machine by their limits. `pid` returns none for a server without such a process, and
-/// `Some(None)` for a process that does not run.
-pub(super) fn groups(environment: &Environment, pid: impl Fn(&Local) -> Option<Option<u32>>) -> Vec<ProcessGroup> {
+/// Groups the processes of this machine by their limits. `pid` returns none for a server without
+/// such a process, and `Some(None)` for a process that does not run.
+pub(super) fn groups(
+    environment: &Environment,
+    pid: impl Fn(&Local) -> Option<Option<u32>>,
+) -> Vec<ProcessGroup> {
     let mut groups: Vec<ProcessGroup> = Vec::new();
-    for (id, pid) in environment.locals.iter().filter_map(|local| Some((local.id, pid(local)?))) {
-        let Some((pid, bounds)) = bounds_of(pid) else { continue };
-        match groups.iter_mut().find(|group| group.bounds == bounds && group.pids.is_empty() == pid.is_none()) {
+    for (id, pid) in environment
+        .locals
+        .iter()
+        .filter_map(|local| Some((local.id, pid(local)?)))
+    {
+        let Some((pid, bounds)) = bounds_of(pid) else {
+            continue;
+        };
+        match groups
+            .iter_mut()
+            .find(|group| group.bounds == bounds && group.pids.is_empty() == pid.is_none())
+        {
             Some(group) => {
                 group.ids.push(id);
                 group.pids.extend(pid);
             }
-            None => groups.push(ProcessGroup { ids: vec![id], pids: pid.into_iter().collect(), bounds }),
+            None => groups.push(ProcessGroup {
+                ids: vec![id],
+                pids: pid.into_iter().collect(),
+                bounds,
+            }),
         }
     }
     groups
@@ -193,7 +273,8 @@ pub(super) fn groups(environment: &Environment, pid: impl Fn(&Local) -> Option<O
 
 /// The limits of a process, or those of this one if the process does not run any more.
 fn bounds_of(pid: Option<u32>) -> Option<(Option<u32>, Bounds)> {
-    let read = |name: String| parse_bounds(&fs::read_to_string(format!("/proc/{name}/limits")).ok()?);
+    let read =
+        |name: String| parse_bounds(&fs::read_to_string(format!("/proc/{name}/limits")).ok()?);
     let running = pid.and_then(|pid| Some((Some(pid), read(pid.to_string())?)));
     running.or_else(|| Some((None, read("self".to_owned())?)))
 }
@@ -201,12 +282,18 @@ fn bounds_of(pid: Option<u32>) -> Option<(Option<u32>, Bounds)> {
 /// Parses /proc/PID/limits.
 fn parse_bounds(text: &str) -> Option<Bounds> {
     let bound = |name: &str| {
-        let mut fields = text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace();
+        let mut fields = text
+            .lines()
+            .find_map(|line| line.strip_prefix(name))?
+            .split_whitespace();
         let mut limit = || match fields.next()? {
             "unlimited" => Some(None),
             number => number.parse().ok().map(Some),
         };
-        Some(Bound { soft: limit()?, hard: limit()? })
+        Some(Bound {
+            soft: limit()?,
+            hard: limit()?,
+        })
     };
     Some(Bounds {
         open_files: bound("Max open files")?,
@@ -236,24 +323,36 @@ impl ProcessGroup {
     /// Like [`ProcessGroup::raise`], and first raises the maximum of the limit if necessary.
     fn raise_open_files(&self, bound: Bound, needed: u64) -> String {
         let raise = self.raise("nofile", bound, needed);
-        let max: Option<u64> = fs::read_to_string(NR_OPEN).ok().and_then(|text| text.trim().parse().ok());
+        let max: Option<u64> = fs::read_to_string(NR_OPEN)
+            .ok()
+            .and_then(|text| text.trim().parse().ok());
         match max.is_some_and(|max| max < needed) {
-            true => format!("{} && {raise}", as_root(format_args!("sysctl -w fs.nr_open={needed}"))),
+            true => format!(
+                "{} && {raise}",
+                as_root(format_args!("sysctl -w fs.nr_open={needed}"))
+            ),
             false => raise,
         }
     }
 
-    /// The commands that raise a limit of all processes of the group, or of this shell if they do not run. `flag` is that
-    /// of prlimit(1).
+    /// The commands that raise a limit of all processes of the group, or of this shell if they do
+    /// not run. `flag` is that of prlimit(1).
     pub(super) fn raise(&self, flag: &str, bound: Bound, needed: u64) -> String {
         let is_allowed = bound.hard.is_none_or(|hard| hard >= needed);
         let raise = |pid: &str| match is_allowed {
             true => format!("prlimit --pid {pid} --{flag}={needed}:"),
-            false => as_root(format_args!("prlimit --pid {pid} --{flag}={needed}:{needed}")),
+            false => as_root(format_args!(
+                "prlimit --pid {pid} --{flag}={needed}:{needed}"
+            )),
         };
         match self.pids.is_empty() {
             true => raise("$$"),
-            false => self.pids.iter().map(|pid| raise(&pid.to_string())).collect::<Vec<_>>().join(" && "),
+            false => self
+                .pids
+                .iter()
+                .map(|pid| raise(&pid.to_string()))
+                .collect::<Vec<_>>()
+                .join(" && "),
         }
     }
 }
@@ -271,15 +370,37 @@ Max address space         unlimited            unlimited            bytes
 ";
 
     fn group(pids: &[u32]) -> ProcessGroup {
-        ProcessGroup { ids: vec![0, 1], pids: pids.into(), bounds: parse_bounds(TEXT).unwrap() }
+        ProcessGroup {
+            ids: vec![0, 1],
+            pids: pids.into(),
+            bounds: parse_bounds(TEXT).unwrap(),
+        }
     }
 
     #[test]
     fn limits_of_the_kernel_are_parsed() {
         let bounds = parse_bounds(TEXT).unwrap();
-        assert_eq!(bounds.open_files, Bound { soft: Some(64), hard: Some(128) });
-        assert_eq!(bounds.file_bytes, Bound { soft: None, hard: Some(1024) });
-        assert_eq!(bounds.processes, Bound { soft: Some(5), hard: None });
+        assert_eq!(
+            bounds.open_files,
+            Bound {
+                soft: Some(64),
+                hard: Some(128)
+            }
+        );
+        assert_eq!(
+            bounds.file_bytes,
+            Bound {
+                soft: None,
+                hard: Some(1024)
+            }
+        );
+        assert_eq!(
+            bounds.processes,
+            Bound {
+                soft: Some(5),
+                hard: None
+            }
+        );
         assert_eq!(parse_bounds("Max open files lots many"), None);
         assert!(bounds_of(None).is_some(), "the limits of this process");
     }
@@ -287,10 +408,20 @@ Max address space         unlimited            unlimited            bytes
     #[test]
     fn root_is_needed_only_above_the_hard_limit() {
         let bound = parse_bounds(TEXT).unwrap().open_files;
-        assert_eq!(group(&[]).raise("nofile", bound, 100), "prlimit --pid $$ --nofile=100:");
+        assert_eq!(
+            group(&[]).raise("nofile", bound, 100),
+            "prlimit --pid $$ --nofile=100:"
+        );
         let both = group(&[7, 8]).raise("nofile", bound, 100);
-        assert_eq!(both, "prlimit --pid 7 --nofile=100: && prlimit --pid 8 --nofile=100:");
-        assert!(group(&[]).raise("nofile", bound, 500).ends_with("prlimit --pid $$ --nofile=500:500"));
+        assert_eq!(
+            both,
+            "prlimit --pid 7 --nofile=100: && prlimit --pid 8 --nofile=100:"
+        );
+        assert!(
+            group(&[])
+                .raise("nofile", bound, 500)
+                .ends_with("prlimit --pid $$ --nofile=500:500")
+        );
         assert_eq!(group(&[]).servers(), "servers 0, 1, if started from here");
         assert_eq!(group(&[7]).servers(), "servers 0, 1, running");
     }

@@ -1,5 +1,5 @@
-//! Check of the userfault level with which this user's programs can map memory. A cluster works with any userfault level, so a lower one is
-//! no warning.
+//! Check of the userfault level with which this user's programs can map memory. A cluster works
+//! with any userfault level, so a lower one is no warning.
 
 use mcomp_client::{UserfaultLevel, available_userfault};
 
@@ -10,15 +10,27 @@ const MAPPING: &str = "mapping";
 
 pub(super) fn check(_: &Environment) -> Vec<Finding> {
     vec![match available_userfault() {
-        Ok(UserfaultLevel::Full) => Finding::ok(MAPPING, "userfault", "full: mapped memory works like any other"),
+        Ok(UserfaultLevel::Full) => Finding::ok(
+            MAPPING,
+            "userfault",
+            "full: mapped memory works like any other",
+        ),
         Ok(_) => {
-            let remedy = as_root(format_args!("setfacl -m u:{}:rw /dev/userfaultfd", mcomp_net::own_user()));
-            let what = format!("user_code: system calls on mapped memory may fail; `{remedy}` gives the full userfault level");
+            let remedy = as_root(format_args!(
+                "setfacl -m u:{}:rw /dev/userfaultfd",
+                mcomp_net::own_user()
+            ));
+            let what = format!(
+                "user_code: system calls on mapped memory may fail; `{remedy}` gives the full \
+                 userfault level"
+            );
             Finding::ok(MAPPING, "userfault", what)
         }
         Err(error) if error.is_no_userfault() => {
-            let what =
-                format!("plain: only on a server's machine, and snapshots of mapped memory are not exact; {error}");
+            let what = format!(
+                "plain: only on a server's machine, and snapshots of mapped memory are not exact; \
+                 {error}"
+            );
             Finding::ok(MAPPING, "userfault", what)
         }
         Err(error) => Finding::skipped(MAPPING, "userfault", error),

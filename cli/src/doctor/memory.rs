@@ -1,10 +1,11 @@
 //! Checks that there is enough memory for the segments of this machine.
 //!
-//! The need is the sum for all servers of this machine, because `mcomp up` starts them together. The available memory is
-//! read where a starting server reads it: /dev/shm, the machine, and the memory cgroups. The cgroups are those of this
-//! process, and a service may have others.
+//! The need is the sum for all servers of this machine, because `mcomp up` starts them together.
+//! The available memory is read where a starting server reads it: /dev/shm, the machine, and the
+//! memory cgroups. The cgroups are those of this process, and a service may have others.
 //!
-//! Leaves out: memory that a snapshot needs for blocks that change meanwhile, because their number is unknown.
+//! Leaves out: memory that a snapshot needs for blocks that change meanwhile, because their number
+//! is unknown.
 
 use std::path::{Path, PathBuf};
 
@@ -28,7 +29,11 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     let need = MemoryNeed::of(environment);
     let mut findings: Vec<Finding> = folder_problem().into_iter().collect();
     let capacities = rooms();
-    if !capacities.iter().any(|capacity| capacity.limiter == Limiter::Shm) && findings.is_empty() {
+    if !capacities
+        .iter()
+        .any(|capacity| capacity.limiter == Limiter::Shm)
+        && findings.is_empty()
+    {
         findings.push(Finding::ok(SHM, FOLDER, "its size is not limited"));
     }
     findings.extend(capacities.iter().map(|capacity| need.compare(capacity)));
@@ -42,14 +47,36 @@ fn folder_problem() -> Option<Finding> {
         Ok(disk) => disk,
         Err(error) => {
             let fix = format!("{} && {mount}", as_root("mkdir -p /dev/shm"));
-            return Some(Finding::fail(SHM, FOLDER, format!("it cannot be used: {error}"), fix));
+            return Some(Finding::fail(
+                SHM,
+                FOLDER,
+                format!("it cannot be used: {error}"),
+                fix,
+            ));
         }
     };
-    if let Err(error) = accessat(CWD, FOLDER, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS) {
+    if let Err(error) = accessat(
+        CWD,
+        FOLDER,
+        Access::WRITE_OK | Access::EXEC_OK,
+        AtFlags::EACCESS,
+    ) {
         let what = format!("segments cannot be created: {error}");
-        return Some(Finding::fail(SHM, FOLDER, what, as_root("chmod 1777 /dev/shm")));
+        return Some(Finding::fail(
+            SHM,
+            FOLDER,
+            what,
+            as_root("chmod 1777 /dev/shm"),
+        ));
     }
-    (!disk.is_memory).then(|| Finding::warn(SHM, FOLDER, "it is not a tmpfs: segments would be on a disk", mount))
+    (!disk.is_memory).then(|| {
+        Finding::warn(
+            SHM,
+            FOLDER,
+            "it is not a tmpfs: segments would be on a disk",
+            mount,
+        )
+    })
 }
 
 /// Memory that the servers of this machine need.
@@ -64,9 +91,18 @@ struct MemoryNeed {
 
 impl MemoryNeed {
     fn of(environment: &Environment) -> MemoryNeed {
-        let starting: Vec<&Local> = environment.locals.iter().filter(|local| !local.has_memory()).collect();
+        let starting: Vec<&Local> = environment
+            .locals
+            .iter()
+            .filter(|local| !local.has_memory())
+            .collect();
         // A useless old segment is deleted before the new one is created.
-        let start = starting.iter().map(|local| local.sizes.start_bytes.saturating_sub(local.allocated_bytes));
+        let start = starting.iter().map(|local| {
+            local
+                .sizes
+                .start_bytes
+                .saturating_sub(local.allocated_bytes)
+        });
         MemoryNeed {
             start_bytes: start.sum(),
             starting: starting.iter().map(|local| local.id).collect(),
@@ -75,7 +111,11 @@ impl MemoryNeed {
     }
 
     fn compare(&self, capacity: &Capacity) -> Finding {
-        let check = if capacity.limiter == Limiter::Shm { SHM } else { MEMORY };
+        let check = if capacity.limiter == Limiter::Shm {
+            SHM
+        } else {
+            MEMORY
+        };
         let free = BinaryBytes(capacity.free_bytes);
         let total = BinaryBytes(capacity.total_bytes);
         let what = format!("{free} free of {total}; {}", self.words());
@@ -93,7 +133,11 @@ impl MemoryNeed {
             [] => "all servers have their memory".to_owned(),
             ref ids => {
                 let verb = if ids.len() == 1 { "needs" } else { "need" };
-                format!("{} {verb} {} to start", id_list(ids, "server", "servers"), BinaryBytes(self.start_bytes))
+                format!(
+                    "{} {verb} {} to start",
+                    id_list(ids, "server", "servers"),
+                    BinaryBytes(self.start_bytes)
+                )
             }
         }
     }
@@ -101,30 +145,42 @@ impl MemoryNeed {
     /// A command that raises the capacity, or a smaller k.
     fn fix(&self, capacity: &Capacity) -> String {
         let missing = self.start_bytes.saturating_sub(capacity.free_bytes);
-        let needed = capacity.total_bytes.saturating_add(missing).checked_next_multiple_of(MIB).unwrap_or(u64::MAX);
+        let needed = capacity
+            .total_bytes
+            .saturating_add(missing)
+            .checked_next_multiple_of(MIB)
+            .unwrap_or(u64::MAX);
         match &capacity.limiter {
-            Limiter::Shm => as_root(format_args!("mount -o remount,size={}M /dev/shm", needed / MIB)),
+            Limiter::Shm => as_root(format_args!(
+                "mount -o remount,size={}M /dev/shm",
+                needed / MIB
+            )),
             Limiter::Cgroup(folder) => set_kernel_file(&limit_file(folder), needed),
-            Limiter::Machine => self
-                .smaller_k(capacity.free_bytes)
-                .unwrap_or_else(|| "ps -eo rss,pid,args --sort=-rss | head; then stop what is not needed".to_owned()),
+            Limiter::Machine => self.smaller_k(capacity.free_bytes).unwrap_or_else(|| {
+                "ps -eo rss,pid,args --sort=-rss | head; then stop what is not needed".to_owned()
+            }),
         }
     }
 
-    /// The k with which all servers of this machine can start. Each needs k bytes, and a table of k / 64 bytes. None if some
-    /// servers have their memory already, or if k would be 0.
+    /// The k with which all servers of this machine can start. Each needs k bytes, and a table of k
+    /// / 64 bytes. None if some servers have their memory already, or if k would be 0.
     fn smaller_k(&self, free_bytes: u64) -> Option<String> {
         let each = free_bytes / self.locals.max(1);
         let k_mib = (u128::from(each) * 64 / 65 / u128::from(MIB)) as u64;
         let all_start = self.starting.len() as u64 == self.locals;
-        (all_start && k_mib > 0).then(|| format!("in [cluster] of mcomp.cfg, on every machine: k = \"{k_mib}MiB\""))
+        (all_start && k_mib > 0)
+            .then(|| format!("in [cluster] of mcomp.cfg, on every machine: k = \"{k_mib}MiB\""))
     }
 }
 
 /// The file with the limit of a memory cgroup, version 2 or 1.
 fn limit_file(folder: &Path) -> PathBuf {
     let version_2 = folder.join("memory.max");
-    if version_2.exists() { version_2 } else { folder.join("memory.limit_in_bytes") }
+    if version_2.exists() {
+        version_2
+    } else {
+        folder.join("memory.limit_in_bytes")
+    }
 }
 
 #[cfg(test)]
@@ -133,17 +189,30 @@ mod tests {
     use super::*;
 
     fn need(start_mib: u64) -> MemoryNeed {
-        let starting = if start_mib > 0 { vec![0, 1] } else { Vec::new() };
-        MemoryNeed { starting, start_bytes: start_mib * MIB, locals: 2 }
+        let starting = if start_mib > 0 {
+            vec![0, 1]
+        } else {
+            Vec::new()
+        };
+        MemoryNeed {
+            starting,
+            start_bytes: start_mib * MIB,
+            locals: 2,
+        }
     }
 
     fn capacity(limiter: Limiter, free_mib: u64) -> Capacity {
-        Capacity { limiter, free_bytes: free_mib * MIB, total_bytes: 100 * MIB }
+        Capacity {
+            limiter,
+            free_bytes: free_mib * MIB,
+            total_bytes: 100 * MIB,
+        }
     }
 
     #[test]
     fn missing_memory_for_a_start_fails() {
-        let level = |need: MemoryNeed, free_mib| need.compare(&capacity(Limiter::Shm, free_mib)).level;
+        let level =
+            |need: MemoryNeed, free_mib| need.compare(&capacity(Limiter::Shm, free_mib)).level;
         assert_eq!(level(need(10), 10), Level::Ok);
         assert_eq!(level(need(10), 9), Level::Fail);
         assert_eq!(level(need(0), 0), Level::Ok);
@@ -154,9 +223,16 @@ mod tests {
         let fix = |limiter, free_mib| need(129).compare(&capacity(limiter, free_mib)).fix.unwrap();
         assert!(fix(Limiter::Shm, 29).ends_with("mount -o remount,size=200M /dev/shm"));
         let fix = fix(Limiter::Cgroup("/sys/fs/cgroup/there is none".into()), 29);
-        assert!(fix.contains("209715200 |") && fix.contains("'/sys/fs/cgroup/there is none/memory.limit"), "{fix}");
+        assert!(
+            fix.contains("209715200 |")
+                && fix.contains("'/sys/fs/cgroup/there is none/memory.limit"),
+            "{fix}"
+        );
         // 65 MiB for two servers: each gets 32 MiB and a table of half a MiB.
-        let machine = need(1000).compare(&capacity(Limiter::Machine, 65)).fix.unwrap();
+        let machine = need(1000)
+            .compare(&capacity(Limiter::Machine, 65))
+            .fix
+            .unwrap();
         assert!(machine.ends_with("k = \"32MiB\""), "{machine}");
     }
 

@@ -1,7 +1,8 @@
-//! Checks of the files that a server needs to start: its metadata, and its operation log if one is configured.
+//! Checks of the files that a server needs to start: its metadata, and its operation log if one is
+//! configured.
 //!
-//! A server that cannot open its metadata does not start. One that lost its metadata does not vote until the others have
-//! sent a snapshot. If a majority has lost it, the cluster cannot continue.
+//! A server that cannot open its metadata does not start. One that lost its metadata does not vote
+//! until the others have sent a snapshot. If a majority has lost it, the cluster cannot continue.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -17,7 +18,9 @@ use rustix::process::geteuid;
 
 use super::environment::Environment;
 use super::findings::{Finding, NO_LOCAL_SERVER};
-use super::folders::{Disk, OTHERS_WRITE, check_writable, create_command, existing_parent, repair_command};
+use super::folders::{
+    Disk, OTHERS_WRITE, check_writable, create_command, existing_parent, repair_command,
+};
 use crate::output::shell_quoted;
 
 const METADATA: &str = "metadata";
@@ -26,7 +29,8 @@ const OP_LOG: &str = "op_log";
 /// Space that the metadata of a typical cluster needs.
 const SPACE_BYTES: u64 = 64 << 20;
 
-/// Mode bits that let other users read a file. The metadata contains the ids of leases, which allow writes.
+/// Mode bits that let other users read a file. The metadata contains the ids of leases, which allow
+/// writes.
 const OTHERS_READ: u32 = 0o077;
 
 pub(super) fn check(environment: &Environment) -> Vec<Finding> {
@@ -34,20 +38,28 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     if environment.locals.is_empty() {
         return vec![Finding::skipped(METADATA, dir.display(), NO_LOCAL_SERVER)];
     }
-    let other_disk =
-        format!("dir = \"...\" in [metadata] of {}, on another disk", shell_quoted(environment.config.path()));
+    let other_disk = format!(
+        "dir = \"...\" in [metadata] of {}, on another disk",
+        shell_quoted(environment.config.path())
+    );
     let mut findings = match dir.symlink_metadata() {
         Ok(_) => existing(dir, &other_disk, &environment.flags),
         Err(_) => missing(dir, &other_disk),
     };
     for local in &environment.locals {
         let path = environment.config.metadata_file(local.id);
-        // A running server changes its file, so only the files of stopped servers are checked for damage.
+        // A running server changes its file, so only the files of stopped servers are checked for
+        // damage.
         let is_used = local.server_pid.is_some() || local.holder.is_some();
         findings.extend(permissions(&path));
         if !is_used {
             let files = [path.clone(), path.with_extension("journal")];
-            findings.extend(files.iter().filter_map(|file| untrusted(METADATA, file)).chain(damage(&path)));
+            findings.extend(
+                files
+                    .iter()
+                    .filter_map(|file| untrusted(METADATA, file))
+                    .chain(damage(&path)),
+            );
         }
         findings.extend(wrong_folder(environment, local.id, &path));
         findings.extend(version(&path));
@@ -59,10 +71,23 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
 fn missing(dir: &Path, other_disk: &str) -> Vec<Finding> {
     let parent = existing_parent(dir);
     match check_writable(parent) {
-        Ok(()) => disk(dir, parent, "it does not exist, and the first server creates it", other_disk),
+        Ok(()) => disk(
+            dir,
+            parent,
+            "it does not exist, and the first server creates it",
+            other_disk,
+        ),
         Err(error) => {
-            let what = format!("it cannot be created in {}, so servers do not start: {error}", parent.display());
-            vec![Finding::fail(METADATA, dir.display(), what, create_command(dir))]
+            let what = format!(
+                "it cannot be created in {}, so servers do not start: {error}",
+                parent.display()
+            );
+            vec![Finding::fail(
+                METADATA,
+                dir.display(),
+                what,
+                create_command(dir),
+            )]
         }
     }
 }
@@ -72,7 +97,12 @@ fn existing(dir: &Path, other_disk: &str, flags: &str) -> Vec<Finding> {
         Ok(facts) => facts,
         Err(error) => {
             let what = format!("the metadata cannot be written, so servers do not start: {error}");
-            return vec![Finding::fail(METADATA, dir.display(), what, repair_command(dir, error, flags))];
+            return vec![Finding::fail(
+                METADATA,
+                dir.display(),
+                what,
+                repair_command(dir, error, flags),
+            )];
         }
     };
     let mode = facts.st_mode & 0o7777;
@@ -80,32 +110,65 @@ fn existing(dir: &Path, other_disk: &str, flags: &str) -> Vec<Finding> {
     let user = geteuid().as_raw();
     if owner != user && owner != 0 {
         let what = format!(
-            "it belongs to user {owner}, and servers run as user {user}: processes of user {owner} can delete the metadata"
+            "it belongs to user {owner}, and servers run as user {user}: processes of user \
+             {owner} can delete the metadata"
         );
-        return vec![Finding::warn(METADATA, dir.display(), what, repair_command(dir, Errno::ACCESS, flags))];
+        return vec![Finding::warn(
+            METADATA,
+            dir.display(),
+            what,
+            repair_command(dir, Errno::ACCESS, flags),
+        )];
     }
     if mode & OTHERS_WRITE != 0 {
         let what = format!("its mode is {mode:04o}: any user can delete the metadata");
-        return vec![Finding::warn(METADATA, dir.display(), what, format!("chmod 700 {}", shell_quoted(dir)))];
+        return vec![Finding::warn(
+            METADATA,
+            dir.display(),
+            what,
+            format!("chmod 700 {}", shell_quoted(dir)),
+        )];
     }
-    disk(dir, dir, &format!("it can be written; mode {mode:04o}"), other_disk)
+    disk(
+        dir,
+        dir,
+        &format!("it can be written; mode {mode:04o}"),
+        other_disk,
+    )
 }
 
-/// Checks the file system of `folder`, which will contain `dir`. `state` is the result without a problem.
+/// Checks the file system of `folder`, which will contain `dir`. `state` is the result without a
+/// problem.
 fn disk(dir: &Path, folder: &Path, state: &str, other_disk: &str) -> Vec<Finding> {
-    let Disk { free_bytes, is_memory } = match Disk::of(folder) {
+    let Disk {
+        free_bytes,
+        is_memory,
+    } = match Disk::of(folder) {
         Ok(disk) => disk,
-        Err(error) => return vec![Finding::fail(METADATA, dir.display(), error, create_command(dir))],
+        Err(error) => {
+            return vec![Finding::fail(
+                METADATA,
+                dir.display(),
+                error,
+                create_command(dir),
+            )];
+        }
     };
     let free = format!("{} free", BinaryBytes(free_bytes));
     let finding = match () {
-        () if free_bytes == 0 => Finding::fail(METADATA, dir.display(), "the disk is full", other_disk),
+        () if free_bytes == 0 => {
+            Finding::fail(METADATA, dir.display(), "the disk is full", other_disk)
+        }
         () if free_bytes < SPACE_BYTES => {
-            let what = format!("{free}, but the metadata may need {}", BinaryBytes(SPACE_BYTES));
+            let what = format!(
+                "{free}, but the metadata may need {}",
+                BinaryBytes(SPACE_BYTES)
+            );
             Finding::warn(METADATA, dir.display(), what, other_disk)
         }
         () if is_memory => {
-            let what = format!("it is on a tmpfs, in memory: a reboot deletes the metadata; {free}");
+            let what =
+                format!("it is on a tmpfs, in memory: a reboot deletes the metadata; {free}");
             Finding::warn(METADATA, dir.display(), what, other_disk)
         }
         () => Finding::ok(METADATA, dir.display(), format!("{state}; {free}")),
@@ -116,22 +179,47 @@ fn disk(dir: &Path, folder: &Path, state: &str, other_disk: &str) -> Vec<Finding
 /// Checks the permissions of an existing metadata file.
 fn permissions(path: &Path) -> Option<Finding> {
     let facts = path.symlink_metadata().ok()?;
-    if let Err(error) = accessat(CWD, path, Access::READ_OK | Access::WRITE_OK, AtFlags::EACCESS) {
+    if let Err(error) = accessat(
+        CWD,
+        path,
+        Access::READ_OK | Access::WRITE_OK,
+        AtFlags::EACCESS,
+    ) {
         let what = format!("it cannot be written, so its server does not start: {error}");
-        return Some(Finding::fail(METADATA, path.display(), what, format!("ls -l {}", shell_quoted(path))));
+        return Some(Finding::fail(
+            METADATA,
+            path.display(),
+            what,
+            format!("ls -l {}", shell_quoted(path)),
+        ));
     }
     let mode = facts.mode() & 0o7777;
     (mode & OTHERS_READ != 0).then(|| {
-        let what = format!("its mode is {mode:04o}: other users can read the ids of leases, and write with them");
-        Finding::warn(METADATA, path.display(), what, format!("chmod 600 {}", shell_quoted(path)))
+        let what = format!(
+            "its mode is {mode:04o}: other users can read the ids of leases, and write with them"
+        );
+        Finding::warn(
+            METADATA,
+            path.display(),
+            what,
+            format!("chmod 600 {}", shell_quoted(path)),
+        )
     })
 }
 
 /// Finds a file that another user may have put in the place of a server's own file.
 fn untrusted(check: &'static str, path: &Path) -> Option<Finding> {
     let error = check_own(&path.symlink_metadata().ok()?).err()?;
-    let what = format!("a server of user {} does not start with it: {error}", geteuid().as_raw());
-    Some(Finding::fail(check, path.display(), what, format!("ls -l {}", shell_quoted(path))))
+    let what = format!(
+        "a server of user {} does not start with it: {error}",
+        geteuid().as_raw()
+    );
+    Some(Finding::fail(
+        check,
+        path.display(),
+        what,
+        format!("ls -l {}", shell_quoted(path)),
+    ))
 }
 
 /// Finds metadata in another folder than the one that belongs to the segment.
@@ -139,7 +227,11 @@ fn wrong_folder(environment: &Environment, id: u32, path: &Path) -> Option<Findi
     let memory = SegmentReader::open(environment.config.name(), id).ok()?;
     let error = check_log_of(path, memory.log_path()).err()?;
     let folder = memory.log_path()?.parent()?.to_owned();
-    let fix = format!("dir = \"{}\" in [metadata] of {}", folder.display(), shell_quoted(environment.config.path()));
+    let fix = format!(
+        "dir = \"{}\" in [metadata] of {}",
+        folder.display(),
+        shell_quoted(environment.config.path())
+    );
     Some(Finding::fail(METADATA, path.display(), error, fix))
 }
 
@@ -148,25 +240,40 @@ fn version(path: &Path) -> Option<Finding> {
     let active = noted_version(path)?;
     let own = VersionRange::OWN;
     Some(match check_noted_version(path, own) {
-        Ok(()) => {
-            Finding::ok(METADATA, path.display(), format!("it has version {active}, and this release runs {own}"))
-        }
-        Err(error) => {
-            Finding::fail(METADATA, path.display(), error, "compare `mcomp --version` with the other machines")
-        }
+        Ok(()) => Finding::ok(
+            METADATA,
+            path.display(),
+            format!("it has version {active}, and this release runs {own}"),
+        ),
+        Err(error) => Finding::fail(
+            METADATA,
+            path.display(),
+            error,
+            "compare `mcomp --version` with the other machines",
+        ),
     })
 }
 
 /// Finds damaged metadata.
 fn damage(path: &Path) -> Option<Finding> {
-    let error = look_at_log(path).err().filter(|error| matches!(error, MetadataError::Damaged { .. }))?;
+    let error = look_at_log(path)
+        .err()
+        .filter(|error| matches!(error, MetadataError::Damaged { .. }))?;
     let file = shell_quoted(path);
-    Some(Finding::fail(METADATA, path.display(), error, format!("mv {file} {file}.damaged")))
+    Some(Finding::fail(
+        METADATA,
+        path.display(),
+        error,
+        format!("mv {file} {file}.damaged"),
+    ))
 }
 
 /// Checks the operation logs of the servers on this machine, if they are configured.
 pub(super) fn check_op_log(environment: &Environment) -> Vec<Finding> {
-    let logs = environment.locals.iter().filter_map(|local| environment.config.op_log(local.id));
+    let logs = environment
+        .locals
+        .iter()
+        .filter_map(|local| environment.config.op_log(local.id));
     logs.map(|path| op_log(&path)).collect()
 }
 
@@ -184,7 +291,12 @@ fn op_log(path: &Path) -> Finding {
         Ok(()) => Finding::ok(OP_LOG, path.display(), "it can be written"),
         Err(Errno::NOENT) => {
             let what = "its folder does not exist, so the server does not start";
-            Finding::fail(OP_LOG, path.display(), what, format!("mkdir -p {}", shell_quoted(folder)))
+            Finding::fail(
+                OP_LOG,
+                path.display(),
+                what,
+                format!("mkdir -p {}", shell_quoted(folder)),
+            )
         }
         Err(error) => {
             let what = format!("it cannot be written, so the server does not start: {error}");
@@ -207,16 +319,25 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path().join("deep/metadata");
         assert_ne!(missing(&dir, "elsewhere")[0].level, Level::Fail);
-        assert!(!dir.exists() && !folder.path().join("deep").exists(), "the check creates nothing");
+        assert!(
+            !dir.exists() && !folder.path().join("deep").exists(),
+            "the check creates nothing"
+        );
         write(folder.path().join("file"), "").unwrap();
-        assert_eq!(existing(&folder.path().join("file"), "elsewhere", "")[0].level, Level::Fail);
+        assert_eq!(
+            existing(&folder.path().join("file"), "elsewhere", "")[0].level,
+            Level::Fail
+        );
         let below = missing(&folder.path().join("file/metadata"), "elsewhere");
         assert_eq!(below[0].level, Level::Fail, "{below:?}");
         create_dir(folder.path().join("deep")).unwrap();
         set_permissions(folder.path().join("deep"), Permissions::from_mode(0o777)).unwrap();
         let open = existing(&folder.path().join("deep"), "elsewhere", "");
         assert_eq!(open[0].level, Level::Warn);
-        assert!(open[0].fix.as_deref().unwrap().starts_with("chmod 700 "), "{open:?}");
+        assert!(
+            open[0].fix.as_deref().unwrap().starts_with("chmod 700 "),
+            "{open:?}"
+        );
     }
 
     #[test]
@@ -236,7 +357,12 @@ mod tests {
 
     #[test]
     fn metadata_in_memory_is_a_problem() {
-        let finding = &disk(Path::new("/x"), Path::new("/dev/shm"), "it exists", "elsewhere")[0];
+        let finding = &disk(
+            Path::new("/x"),
+            Path::new("/dev/shm"),
+            "it exists",
+            "elsewhere",
+        )[0];
         // If /dev/shm is full or small, the finding is about that.
         assert_ne!(finding.level, Level::Ok, "{finding:?}");
     }
@@ -245,10 +371,19 @@ mod tests {
     fn operation_log_needs_its_folder() {
         let folder = tempfile::tempdir().unwrap();
         assert_eq!(op_log(&folder.path().join("ops.log.0")).level, Level::Ok);
-        assert!(!folder.path().join("ops.log.0").exists(), "the check creates nothing");
+        assert!(
+            !folder.path().join("ops.log.0").exists(),
+            "the check creates nothing"
+        );
         let finding = op_log(&folder.path().join("none/ops.log.0"));
         assert_eq!(finding.level, Level::Fail);
-        assert_eq!(finding.fix, Some(format!("mkdir -p {}", shell_quoted(&folder.path().join("none")))));
+        assert_eq!(
+            finding.fix,
+            Some(format!(
+                "mkdir -p {}",
+                shell_quoted(&folder.path().join("none"))
+            ))
+        );
         assert_eq!(op_log(folder.path()).level, Level::Fail);
     }
 }

@@ -1,6 +1,8 @@
-//! Checks of the secret and of the TLS certificate: whether they exist where needed, are private, and are valid.
+//! Checks of the secret and of the TLS certificate: whether they exist where needed, are private,
+//! and are valid.
 //!
-//! No key is printed. Whether other machines have the same keys follows from their replies, see `cluster.rs`.
+//! No key is printed. Whether other machines have the same keys follows from their replies, see
+//! `cluster.rs`.
 
 use std::io;
 use std::path::Path;
@@ -26,10 +28,17 @@ const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
 pub(super) fn check_secret(environment: &Environment) -> Vec<Finding> {
     let finding = match (environment.config.secret_file(), &environment.secret) {
         (Some(path), Ok(Some(keyring))) => keys(environment, path, keyring),
-        (Some(path), Err(_)) if secret_file::pending(&environment.config).is_some() => {
-            Finding::ok(SECRET, path.display(), "the first process of the cluster will create it")
-        }
-        (Some(path), Err(error)) => Finding::fail(SECRET, path.display(), error, secret_fix(environment, path, error)),
+        (Some(path), Err(_)) if secret_file::pending(&environment.config).is_some() => Finding::ok(
+            SECRET,
+            path.display(),
+            "the first process of the cluster will create it",
+        ),
+        (Some(path), Err(error)) => Finding::fail(
+            SECRET,
+            path.display(),
+            error,
+            secret_fix(environment, path, error),
+        ),
         _ => no_secret(environment),
     };
     vec![finding]
@@ -44,34 +53,61 @@ fn no_secret(environment: &Environment) -> Finding {
         return Finding::ok(SECRET, KEY, what);
     }
     let what = format!(
-        "it is not set, but other machines can reach {}: servers and snapshot processes do not start there",
+        "it is not set, but other machines can reach {}: servers and snapshot processes do not \
+         start there",
         open.join(", ")
     );
     let config = shell_quoted(environment.config.path());
-    Finding::fail(SECRET, KEY, what, format!("mcomp secret create {}; then {EDIT} of {config}", environment.flags))
+    Finding::fail(
+        SECRET,
+        KEY,
+        what,
+        format!(
+            "mcomp secret create {}; then {EDIT} of {config}",
+            environment.flags
+        ),
+    )
 }
 
-/// A readable secret. Machines with clients only need the client key. Servers need the keys of all roles to check them, and
-/// snapshot processes need the node key.
+/// A readable secret. Machines with clients only need the client key. Servers need the keys of all
+/// roles to check them, and snapshot processes need the node key.
 fn keys(environment: &Environment, path: &Path, keyring: &Keyring) -> Finding {
-    let (present, missing): (Vec<Role>, Vec<Role>) =
-        Role::ALL.iter().partition(|&&role| keyring.of(role).next().is_some());
+    let (present, missing): (Vec<Role>, Vec<Role>) = Role::ALL
+        .iter()
+        .partition(|&&role| keyring.of(role).next().is_some());
     if let ([missing, ..], false) = (&missing[..], environment.locals.is_empty()) {
         let servers = id_list(&environment.local_ids(), "server", "servers");
         let what = format!("it has no key for the role {missing}, which is needed by {servers}");
-        let fix = format!("copy the whole secret from the machine where it was created to {}", shell_quoted(path));
+        let fix = format!(
+            "copy the whole secret from the machine where it was created to {}",
+            shell_quoted(path)
+        );
         return Finding::fail(SECRET, path.display(), what, fix);
     }
-    let rotated: Vec<Role> = present.iter().copied().filter(|&role| keyring.of(role).count() > 1).collect();
-    let mut what = format!("mode and owner are right; it has keys for {}", words(&present));
+    let rotated: Vec<Role> = present
+        .iter()
+        .copied()
+        .filter(|&role| keyring.of(role).count() > 1)
+        .collect();
+    let mut what = format!(
+        "mode and owner are right; it has keys for {}",
+        words(&present)
+    );
     if !rotated.is_empty() {
-        what += &format!(", and old keys for {} (`mcomp secret retire` removes them)", words(&rotated));
+        what += &format!(
+            ", and old keys for {} (`mcomp secret retire` removes them)",
+            words(&rotated)
+        );
     }
     Finding::ok(SECRET, path.display(), what)
 }
 
 fn words(roles: &[Role]) -> String {
-    roles.iter().map(|role| role.word()).collect::<Vec<_>>().join(", ")
+    roles
+        .iter()
+        .map(|role| role.word())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// The fix for a secret that cannot be loaded.
@@ -81,22 +117,34 @@ fn secret_fix(environment: &Environment, path: &Path, error: &SecretError) -> St
     // The servers may need the file as it is.
     let not_owned = || match environment.installation.other_user() {
         Some(user) => doctor_as(user, flags),
-        None => format!("ls -l {file}; then run as a user that may read it, or get a secret of your own from an admin"),
+        None => format!(
+            "ls -l {file}; then run as a user that may read it, or get a secret of your own from \
+             an admin"
+        ),
     };
     // A new secret would cut this machine off.
     let is_in_use = environment.locals.len() < environment.config.n() as usize
-        || environment.locals.iter().any(|local| local.holder.is_some());
+        || environment
+            .locals
+            .iter()
+            .any(|local| local.holder.is_some());
     let copy = format!("copy the secret of the cluster to {file}");
     match error {
         SecretError::Exposed { .. } => {
-            format!("chmod 600 {file}; if other users may have read it, also mcomp secret rotate {flags}")
+            format!(
+                "chmod 600 {file}; if other users may have read it, also mcomp secret rotate \
+                 {flags}"
+            )
         }
         SecretError::ExposedBundle { .. } => format!("chmod 600 {file}"),
         SecretError::Foreign { .. } => not_owned(),
         SecretError::Io { source, .. } => match source.kind() {
             io::ErrorKind::NotFound if is_in_use => copy,
             io::ErrorKind::NotFound => {
-                format!("mcomp secret create {flags}; or copy the secret from another machine to {file}")
+                format!(
+                    "mcomp secret create {flags}; or copy the secret from another machine to \
+                     {file}"
+                )
             }
             io::ErrorKind::PermissionDenied => not_owned(),
             _ => format!("ls -l {file}"),
@@ -108,21 +156,37 @@ fn secret_fix(environment: &Environment, path: &Path, error: &SecretError) -> St
 
 /// Checks the certificate of this machine, if TLS is configured.
 pub(super) fn check_certificate(environment: &Environment) -> Vec<Finding> {
-    let Some(files) = environment.config.tls() else { return Vec::new() };
+    let Some(files) = environment.config.tls() else {
+        return Vec::new();
+    };
     let tls = match Tls::load(&files.ca, &files.cert, &files.key) {
         Ok(tls) => tls,
         Err(error) => {
-            let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|path| shell_quoted(path));
-            return vec![Finding::fail(CERTIFICATES, files.cert.display(), error, format!("ls -l {ca} {cert} {key}"))];
+            let [ca, cert, key] =
+                [&files.ca, &files.cert, &files.key].map(|path| shell_quoted(path));
+            return vec![Finding::fail(
+                CERTIFICATES,
+                files.cert.display(),
+                error,
+                format!("ls -l {ca} {cert} {key}"),
+            )];
         }
     };
     let servers = environment.locals.iter().map(|local| &local.entry.address);
-    let snapshotters = environment.locals.iter().filter_map(|local| local.entry.snapshot.as_ref());
-    let mut addresses: Vec<&str> = servers.chain(snapshotters).map(|address| address.as_str()).collect();
+    let snapshotters = environment
+        .locals
+        .iter()
+        .filter_map(|local| local.entry.snapshot.as_ref());
+    let mut addresses: Vec<&str> = servers
+        .chain(snapshotters)
+        .map(|address| address.as_str())
+        .collect();
     // The port does not matter, so each host is checked once.
     addresses.sort_unstable_by_key(|address| host(address));
     addresses.dedup_by_key(|address| host(address));
-    certificate(&files.cert, &addresses, SystemTime::now(), |address, at| tls.doubt(address, at))
+    certificate(&files.cert, &addresses, SystemTime::now(), |address, at| {
+        tls.doubt(address, at)
+    })
 }
 
 fn host(address: &str) -> &str {
@@ -137,20 +201,35 @@ fn certificate(
     problem: impl Fn(Option<&str>, SystemTime) -> Option<CertificateProblem>,
 ) -> Vec<Finding> {
     let uses = std::iter::once(None).chain(addresses.iter().copied().map(Some));
-    let mut problems: Vec<CertificateProblem> = uses.filter_map(|address| problem(address, now)).collect();
+    let mut problems: Vec<CertificateProblem> =
+        uses.filter_map(|address| problem(address, now)).collect();
     // A general problem of the certificate is reported once.
     problems.dedup();
     if problems.is_empty() && problem(None, now + EXPIRY_NOTICE).is_some() {
         let fix = format!("issue a new {}", shell_quoted(cert));
-        return vec![Finding::warn(CERTIFICATES, cert.display(), "it expires in less than two weeks", fix)];
+        return vec![Finding::warn(
+            CERTIFICATES,
+            cert.display(),
+            "it expires in less than two weeks",
+            fix,
+        )];
     }
     if problems.is_empty() {
-        return vec![Finding::ok(CERTIFICATES, cert.display(), "it is valid for peers with the same authorities")];
+        return vec![Finding::ok(
+            CERTIFICATES,
+            cert.display(),
+            "it is valid for peers with the same authorities",
+        )];
     }
-    let fix = format!("openssl x509 -noout -text -in {}; then issue a valid one", shell_quoted(cert));
+    let fix = format!(
+        "openssl x509 -noout -text -in {}; then issue a valid one",
+        shell_quoted(cert)
+    );
     let finding = |problem: CertificateProblem| match problem {
         // Peers may trust other authorities than this machine.
-        CertificateProblem::Authority(what) => Finding::warn(CERTIFICATES, cert.display(), format!("it {what}"), &fix),
+        CertificateProblem::Authority(what) => {
+            Finding::warn(CERTIFICATES, cert.display(), format!("it {what}"), &fix)
+        }
         problem => Finding::fail(CERTIFICATES, cert.display(), format!("it {problem}"), &fix),
     };
     problems.into_iter().map(finding).collect()
@@ -167,16 +246,32 @@ mod tests {
         let levels = |addresses: &[&str],
                       problem: &dyn Fn(Option<&str>, SystemTime) -> Option<CertificateProblem>|
          -> Vec<Level> {
-            certificate(Path::new("cert.pem"), addresses, now, problem).iter().map(|finding| finding.level).collect()
+            certificate(Path::new("cert.pem"), addresses, now, problem)
+                .iter()
+                .map(|finding| finding.level)
+                .collect()
         };
-        let expired = |_: Option<&str>, _: SystemTime| Some(CertificateProblem::Time("expired".into()));
-        assert_eq!(levels(&["127.0.0.1:1"], &expired), [Level::Fail], "reported once");
-        let soon = |_: Option<&str>, at: SystemTime| (at > now).then(|| CertificateProblem::Time("expired".into()));
+        let expired =
+            |_: Option<&str>, _: SystemTime| Some(CertificateProblem::Time("expired".into()));
+        assert_eq!(
+            levels(&["127.0.0.1:1"], &expired),
+            [Level::Fail],
+            "reported once"
+        );
+        let soon = |_: Option<&str>, at: SystemTime| {
+            (at > now).then(|| CertificateProblem::Time("expired".into()))
+        };
         assert_eq!(levels(&[], &soon), [Level::Warn]);
-        let foreign = |_: Option<&str>, _: SystemTime| Some(CertificateProblem::Authority("is foreign".into()));
+        let foreign = |_: Option<&str>, _: SystemTime| {
+            Some(CertificateProblem::Authority("is foreign".into()))
+        };
         assert_eq!(levels(&[], &foreign), [Level::Warn]);
-        let elsewhere =
-            |address: Option<&str>, _: SystemTime| address.map(|_| CertificateProblem::Unfit("is for another".into()));
-        assert_eq!((levels(&["a:1"], &elsewhere), levels(&[], &elsewhere)), (vec![Level::Fail], vec![Level::Ok]));
+        let elsewhere = |address: Option<&str>, _: SystemTime| {
+            address.map(|_| CertificateProblem::Unfit("is for another".into()))
+        };
+        assert_eq!(
+            (levels(&["a:1"], &elsewhere), levels(&[], &elsewhere)),
+            (vec![Level::Fail], vec![Level::Ok])
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Checks of the segments in /dev/shm: which are served, which wait for their server, which prevent its start, and whether
-//! systemd-logind deletes them.
+//! Checks of the segments in /dev/shm: which are served, which wait for their server, which prevent
+//! its start, and whether systemd-logind deletes them.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -22,8 +22,14 @@ const REMOVE_IPC: &str = "remove_ipc";
 /// The highest id of a system user.
 const SYSTEM_USER_MAX: u32 = 999;
 
-/// Folders with settings of systemd-logind. Later folders override earlier ones, and drop-ins override all main files.
-const LOGIND_FOLDERS: [&str; 4] = ["usr/lib/systemd", "usr/local/lib/systemd", "run/systemd", "etc/systemd"];
+/// Folders with settings of systemd-logind. Later folders override earlier ones, and drop-ins
+/// override all main files.
+const LOGIND_FOLDERS: [&str; 4] = [
+    "usr/lib/systemd",
+    "usr/local/lib/systemd",
+    "run/systemd",
+    "etc/systemd",
+];
 
 pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     if environment.is_guest {
@@ -33,10 +39,16 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
         Ok(segments) => segments,
         Err(error) => return vec![Finding::fail(SEGMENT, "/dev/shm", error, "ls -ld /dev/shm")],
     };
-    let mut findings: Vec<Finding> = segments.iter().map(|listed| segment(environment, listed)).collect();
+    let mut findings: Vec<Finding> = segments
+        .iter()
+        .map(|listed| segment(environment, listed))
+        .collect();
     findings.extend((0..environment.config.n()).filter_map(|id| saved_memory(environment, id)));
     if findings.is_empty() {
-        let what = format!("it has no segment of cluster {} yet", environment.config.name());
+        let what = format!(
+            "it has no segment of cluster {} yet",
+            environment.config.name()
+        );
         findings.push(Finding::ok(SEGMENT, "/dev/shm", what));
     }
     if environment.verbose {
@@ -47,19 +59,25 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
 
 fn saved_memory(environment: &Environment, id: u32) -> Option<Finding> {
     let saved = SavedMemory::beside(&environment.config.metadata_file(id));
-    let what = format!("it has the memory of server {id}, whose next start loads it: keep this file");
+    let what =
+        format!("it has the memory of server {id}, whose next start loads it: keep this file");
     let fix = || environment.start_command(ClusterProcess::Server(id));
-    saved.path().exists().then(|| Finding::warn(SEGMENT, saved.path().display(), what, fix()))
+    saved
+        .path()
+        .exists()
+        .then(|| Finding::warn(SEGMENT, saved.path().display(), what, fix()))
 }
 
 fn segment(environment: &Environment, listed: &SegmentInfo) -> Finding {
     let path = listed.path.display();
-    let Some(local) = environment.local(listed.id) else { return unexpected(environment, listed) };
+    let Some(local) = environment.local(listed.id) else {
+        return unexpected(environment, listed);
+    };
     let size = BinaryBytes(listed.allocated_bytes);
     if let Some((pid, address)) = served_elsewhere(local) {
         let what = format!(
-            "{size}, served by process {pid} at {address}: another cluster with this name runs here, so server {} cannot \
-             start at {}",
+            "{size}, served by process {pid} at {address}: another cluster with this name runs \
+             here, so server {} cannot start at {}",
             local.id, local.entry.address
         );
         let config = shell_quoted(environment.config.path());
@@ -67,50 +85,85 @@ fn segment(environment: &Environment, listed: &SegmentInfo) -> Finding {
         return Finding::fail(SEGMENT, path, what, fix);
     }
     match &local.found {
-        Ok(SegmentProbe::Served { pid }) => Finding::ok(SEGMENT, path, format!("{size}, served by process {pid}")),
-        Ok(SegmentProbe::Left { clean: true }) => {
-            Finding::ok(SEGMENT, path, format!("{size} of a stopped server; its next start uses the memory again"))
+        Ok(SegmentProbe::Served { pid }) => {
+            Finding::ok(SEGMENT, path, format!("{size}, served by process {pid}"))
         }
+        Ok(SegmentProbe::Left { clean: true }) => Finding::ok(
+            SEGMENT,
+            path,
+            format!("{size} of a stopped server; its next start uses the memory again"),
+        ),
         Ok(SegmentProbe::Left { clean: false }) => {
             let what = format!("{size} of a server that died; its next start recovers the memory");
-            Finding::warn(SEGMENT, path, what, environment.start_command(ClusterProcess::Server(local.id)))
+            Finding::warn(
+                SEGMENT,
+                path,
+                what,
+                environment.start_command(ClusterProcess::Server(local.id)),
+            )
         }
         Ok(SegmentProbe::Unfinished) => {
             let what = "its creation or deletion was interrupted; the next start creates it again";
-            Finding::warn(SEGMENT, path, what, environment.start_command(ClusterProcess::Server(local.id)))
+            Finding::warn(
+                SEGMENT,
+                path,
+                what,
+                environment.start_command(ClusterProcess::Server(local.id)),
+            )
         }
         Err(error) => Finding::fail(SEGMENT, path, error, fix_for(environment, listed, error)),
     }
 }
 
-/// Process id and address of a process that serves the segment at another address than that of mcomp.cfg. A process that
-/// does not listen yet is still starting.
+/// Process id and address of a process that serves the segment at another address than that of
+/// mcomp.cfg. A process that does not listen yet is still starting.
 fn served_elsewhere(local: &Local) -> Option<(u32, SocketAddr)> {
     let pid = local.holder.filter(|_| local.server_pid.is_none())?;
     let expected = local.entry.address.resolve().ok()?;
-    let is_expected = expected.into_iter().filter_map(holder_of_tcp).any(|holder| holder.pid == pid);
-    addresses_of(pid).into_iter().next().filter(|_| !is_expected).map(|address| (pid, address))
+    let is_expected = expected
+        .into_iter()
+        .filter_map(holder_of_tcp)
+        .any(|holder| holder.pid == pid);
+    addresses_of(pid)
+        .into_iter()
+        .next()
+        .filter(|_| !is_expected)
+        .map(|address| (pid, address))
 }
 
-/// A segment of a server that mcomp.cfg does not list on this machine. The file may be old, so the segment may be the only
-/// memory of a server that was added or moved.
+/// A segment of a server that mcomp.cfg does not list on this machine. The file may be old, so the
+/// segment may be the only memory of a server that was added or moved.
 fn unexpected(environment: &Environment, listed: &SegmentInfo) -> Finding {
-    let SegmentInfo { id, path, allocated_bytes, served_by, .. } = listed;
+    let SegmentInfo {
+        id,
+        path,
+        allocated_bytes,
+        served_by,
+        ..
+    } = listed;
     let reason = match *id < environment.config.n() {
         true => "which mcomp.cfg has on another machine",
         false => "which mcomp.cfg does not list",
     };
     let config = shell_quoted(environment.config.path());
-    let fix = format!("if the server was added or moved here, copy the newest mcomp.cfg to {config}");
-    let served = served_by.map(|pid| format!(", served by process {pid}")).unwrap_or_default();
-    let what = format!("{} of server {id}, {reason}{served}", BinaryBytes(*allocated_bytes));
+    let fix =
+        format!("if the server was added or moved here, copy the newest mcomp.cfg to {config}");
+    let served = served_by
+        .map(|pid| format!(", served by process {pid}"))
+        .unwrap_or_default();
+    let what = format!(
+        "{} of server {id}, {reason}{served}",
+        BinaryBytes(*allocated_bytes)
+    );
     Finding::warn(SEGMENT, path.display(), what, fix)
 }
 
 /// The fix for a segment that prevents the start of its server.
 fn fix_for(environment: &Environment, listed: &SegmentInfo, error: &ShmError) -> String {
     let displace = |path| format!("mv {0} {0}.displaced", shell_quoted(path));
-    let is_saved = SavedMemory::beside(&environment.config.metadata_file(listed.id)).path().exists();
+    let is_saved = SavedMemory::beside(&environment.config.metadata_file(listed.id))
+        .path()
+        .exists();
     match error {
         _ if is_saved => format!("as its owner or as root: {}", displace(&listed.path)),
         ShmError::NotAFile { path } => displace(path),
@@ -118,7 +171,8 @@ fn fix_for(environment: &Environment, listed: &SegmentInfo, error: &ShmError) ->
         ShmError::Foreign { owner, .. } => doctor_as(*owner, &environment.flags),
         ShmError::Exposed { path, .. } => format!("chmod 600 {}", shell_quoted(path)),
         ShmError::Mismatch { .. } => format!(
-            "undo the changes in {}; or delete the memory of this server on this machine: mcomp purge {} {}",
+            "undo the changes in {}; or delete the memory of this server on this machine: mcomp \
+             purge {} {}",
             shell_quoted(environment.config.path()),
             listed.id,
             environment.flags
@@ -130,7 +184,9 @@ fn fix_for(environment: &Environment, listed: &SegmentInfo, error: &ShmError) ->
 /// Segments of other clusters. They matter only because they use memory.
 fn other_clusters(environment: &Environment) -> Vec<Finding> {
     let clusters = mcomp_shm::clusters().unwrap_or_default();
-    let others = clusters.iter().filter(|cluster| *cluster != environment.config.name());
+    let others = clusters
+        .iter()
+        .filter(|cluster| *cluster != environment.config.name());
     let segments = others.flat_map(|cluster| list(cluster).unwrap_or_default());
     let finding = |listed: SegmentInfo| {
         let served = match listed.served_by {
@@ -141,14 +197,18 @@ fn other_clusters(environment: &Environment) -> Vec<Finding> {
         Finding::ok(
             SEGMENT,
             listed.path.display(),
-            format!("{size} of another cluster, of user {}, {served}", listed.owner),
+            format!(
+                "{size} of another cluster, of user {}, {served}",
+                listed.owner
+            ),
         )
     };
     segments.map(finding).collect()
 }
 
-/// Checks the setting `RemoveIPC` of systemd-logind. By default, it deletes the files of a user in /dev/shm when the last
-/// session of that user ends, even if a server uses them. The manual of PostgreSQL warns of this, too.
+/// Checks the setting `RemoveIPC` of systemd-logind. By default, it deletes the files of a user in
+/// /dev/shm when the last session of that user ends, even if a server uses them. The manual of
+/// PostgreSQL warns of this, too.
 pub(super) fn check_removal(environment: &Environment) -> Vec<Finding> {
     let subject = "systemd-logind";
     if environment.locals.is_empty() {
@@ -160,30 +220,56 @@ pub(super) fn check_removal(environment: &Environment) -> Vec<Finding> {
 fn removal(subject: &str, root: &Path, user: u32) -> Finding {
     match () {
         // This folder exists while systemd-logind runs.
-        () if !root.join("run/systemd/users").is_dir() => Finding::ok(REMOVE_IPC, subject, "it does not run here"),
-        () if user <= SYSTEM_USER_MAX => {
-            Finding::ok(REMOVE_IPC, subject, format!("it keeps the segments of user {user}, a system user"))
+        () if !root.join("run/systemd/users").is_dir() => {
+            Finding::ok(REMOVE_IPC, subject, "it does not run here")
         }
-        () if !removes(root) => Finding::ok(REMOVE_IPC, subject, "RemoveIPC=no: it keeps all segments"),
-        () if lingers(root, user) => {
-            Finding::ok(REMOVE_IPC, subject, format!("it keeps the segments of user {user}, because that user lingers"))
+        () if user <= SYSTEM_USER_MAX => Finding::ok(
+            REMOVE_IPC,
+            subject,
+            format!("it keeps the segments of user {user}, a system user"),
+        ),
+        () if !removes(root) => {
+            Finding::ok(REMOVE_IPC, subject, "RemoveIPC=no: it keeps all segments")
         }
+        () if lingers(root, user) => Finding::ok(
+            REMOVE_IPC,
+            subject,
+            format!("it keeps the segments of user {user}, because that user lingers"),
+        ),
         () => {
-            let what = format!("RemoveIPC=yes: it deletes the segments of user {user} when that user logs out");
-            Finding::warn(REMOVE_IPC, subject, what, format!("loginctl enable-linger {user}"))
+            let what = format!(
+                "RemoveIPC=yes: it deletes the segments of user {user} when that user logs out"
+            );
+            Finding::warn(
+                REMOVE_IPC,
+                subject,
+                what,
+                format!("loginctl enable-linger {user}"),
+            )
         }
     }
 }
 
-/// The value of `RemoveIPC`. Without a setting, a commented line shows the default of the installation, which is usually
-/// yes.
+/// The value of `RemoveIPC`. Without a setting, a commented line shows the default of the
+/// installation, which is usually yes.
 fn removes(root: &Path) -> bool {
-    let texts: Vec<String> = logind_files(root).iter().filter_map(|path| fs::read_to_string(path).ok()).collect();
+    let texts: Vec<String> = logind_files(root)
+        .iter()
+        .filter_map(|path| fs::read_to_string(path).ok())
+        .collect();
     let last = |key: &str| {
-        let assignments = texts.iter().flat_map(|text| text.lines()).filter_map(|line| line.split_once('='));
-        assignments.filter(|(name, _)| name.trim() == key).filter_map(|(_, value)| boolean(value.trim())).next_back()
+        let assignments = texts
+            .iter()
+            .flat_map(|text| text.lines())
+            .filter_map(|line| line.split_once('='));
+        assignments
+            .filter(|(name, _)| name.trim() == key)
+            .filter_map(|(_, value)| boolean(value.trim()))
+            .next_back()
     };
-    last("RemoveIPC").or_else(|| last("#RemoveIPC")).unwrap_or(true)
+    last("RemoveIPC")
+        .or_else(|| last("#RemoveIPC"))
+        .unwrap_or(true)
 }
 
 /// Parses a boolean of systemd.
@@ -197,18 +283,29 @@ fn boolean(text: &str) -> Option<bool> {
 
 /// Files with settings of systemd-logind. Later files override earlier ones.
 fn logind_files(root: &Path) -> Vec<PathBuf> {
-    let mut files: Vec<PathBuf> = LOGIND_FOLDERS.iter().map(|folder| root.join(folder).join("logind.conf")).collect();
+    let mut files: Vec<PathBuf> = LOGIND_FOLDERS
+        .iter()
+        .map(|folder| root.join(folder).join("logind.conf"))
+        .collect();
     let mut drop_ins: Vec<PathBuf> = Vec::new();
     for folder in LOGIND_FOLDERS {
-        let entries = fs::read_dir(root.join(folder).join("logind.conf.d")).into_iter().flatten().flatten();
-        drop_ins.extend(entries.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|e| e == "conf")));
+        let entries = fs::read_dir(root.join(folder).join("logind.conf.d"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        drop_ins.extend(
+            entries
+                .map(|entry| entry.path())
+                .filter(|path| path.extension().is_some_and(|e| e == "conf")),
+        );
     }
     drop_ins.sort_by_key(|path| path.file_name().map(ToOwned::to_owned));
     files.extend(drop_ins);
     files
 }
 
-/// Returns whether a user lingers, as set by `loginctl enable-linger`: the user's manager runs without a session.
+/// Returns whether a user lingers, as set by `loginctl enable-linger`: the user's manager runs
+/// without a session.
 fn lingers(root: &Path, user: u32) -> bool {
     let passwd = fs::read_to_string(root.join("etc/passwd")).unwrap_or_default();
     let name = passwd.lines().find_map(|line| {
@@ -242,25 +339,49 @@ mod tests {
     #[test]
     fn last_setting_counts() {
         assert_eq!(level(&[], 1000), Level::Warn);
-        assert_eq!(level(&[("etc/systemd/logind.conf", "[Login]\n#RemoveIPC=no\n")], 1000), Level::Ok);
-        let both =
-            [("etc/systemd/logind.conf", "RemoveIPC=yes\n"), ("etc/systemd/logind.conf.d/x.conf", "RemoveIPC = off")];
+        assert_eq!(
+            level(
+                &[("etc/systemd/logind.conf", "[Login]\n#RemoveIPC=no\n")],
+                1000
+            ),
+            Level::Ok
+        );
+        let both = [
+            ("etc/systemd/logind.conf", "RemoveIPC=yes\n"),
+            ("etc/systemd/logind.conf.d/x.conf", "RemoveIPC = off"),
+        ];
         assert_eq!(level(&both, 1000), Level::Ok);
         let both = [
             ("usr/lib/systemd/logind.conf.d/b.conf", "RemoveIPC=1"),
             ("etc/systemd/logind.conf.d/a.conf", "RemoveIPC=0"),
         ];
-        assert_eq!(level(&both, 1000), Level::Warn, "drop-ins are sorted by name");
+        assert_eq!(
+            level(&both, 1000),
+            Level::Warn,
+            "drop-ins are sorted by name"
+        );
     }
 
     #[test]
     fn segments_of_system_and_lingering_users_stay() {
         assert_eq!(level(&[], 0), Level::Ok);
         assert_eq!(level(&[], 999), Level::Ok);
-        let passwd = ("etc/passwd", "root:x:0:0::/:/bin/sh\nana:x:1000:1000::/home/ana:/bin/sh\n");
-        assert_eq!(level(&[passwd, ("var/lib/systemd/linger/ana", "")], 1000), Level::Ok);
-        assert_eq!(level(&[passwd, ("var/lib/systemd/linger/bob", "")], 1000), Level::Warn);
+        let passwd = (
+            "etc/passwd",
+            "root:x:0:0::/:/bin/sh\nana:x:1000:1000::/home/ana:/bin/sh\n",
+        );
+        assert_eq!(
+            level(&[passwd, ("var/lib/systemd/linger/ana", "")], 1000),
+            Level::Ok
+        );
+        assert_eq!(
+            level(&[passwd, ("var/lib/systemd/linger/bob", "")], 1000),
+            Level::Warn
+        );
         let nothing = tempfile::tempdir().unwrap();
-        assert_eq!(removal("systemd-logind", nothing.path(), 1000).level, Level::Ok);
+        assert_eq!(
+            removal("systemd-logind", nothing.path(), 1000).level,
+            Level::Ok
+        );
     }
 }

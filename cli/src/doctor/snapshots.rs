@@ -1,7 +1,8 @@
-//! Checks of the snapshot folder on the machine of the master: permissions, free space, and unusable files.
+//! Checks of the snapshot folder on the machine of the master: permissions, free space, and
+//! unusable files.
 //!
-//! The size of the next snapshot is an estimate: the size of the largest existing one, or else that of the whole memory,
-//! which compression makes smaller.
+//! The size of the next snapshot is an estimate: the size of the largest existing one, or else that
+//! of the whole memory, which compression makes smaller.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -13,7 +14,9 @@ use rustix::process::geteuid;
 
 use super::environment::Environment;
 use super::findings::{Finding, NO_LOCAL_SERVER};
-use super::folders::{Disk, OTHERS_WRITE, check_writable, create_command, existing_parent, repair_command};
+use super::folders::{
+    Disk, OTHERS_WRITE, check_writable, create_command, existing_parent, repair_command,
+};
 use crate::output::shell_quoted;
 
 const SNAPSHOT_DIR: &str = "snapshot_dir";
@@ -32,7 +35,9 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
         Some(_) if dir.symlink_metadata().is_ok() => return existing(environment, dir),
         Some(_) => return missing(environment, dir),
     };
-    [SNAPSHOT_DIR, SNAPSHOTS].map(|check| Finding::skipped(check, dir.display(), &reason)).into()
+    [SNAPSHOT_DIR, SNAPSHOTS]
+        .map(|check| Finding::skipped(check, dir.display(), &reason))
+        .into()
 }
 
 /// The folder does not exist, and the first snapshot creates it.
@@ -41,11 +46,19 @@ fn missing(environment: &Environment, dir: &Path) -> Vec<Finding> {
     match check_writable(parent) {
         Ok(()) => {
             let what = "it does not exist, and the first snapshot creates it";
-            vec![Finding::ok(SNAPSHOT_DIR, dir.display(), what), space(environment, parent, &[])]
+            vec![
+                Finding::ok(SNAPSHOT_DIR, dir.display(), what),
+                space(environment, parent, &[]),
+            ]
         }
         Err(error) => {
             let what = format!("it cannot be created in {}: {error}", parent.display());
-            vec![Finding::fail(SNAPSHOT_DIR, dir.display(), what, create_command(dir))]
+            vec![Finding::fail(
+                SNAPSHOT_DIR,
+                dir.display(),
+                what,
+                create_command(dir),
+            )]
         }
     }
 }
@@ -58,10 +71,19 @@ fn existing(environment: &Environment, dir: &Path) -> Vec<Finding> {
     }
     let (folder, entries) = match &environment.snapshots {
         Ok(found) => found,
-        Err(error) => return vec![Finding::fail(SNAPSHOT_DIR, dir.display(), error, create_command(dir))],
+        Err(error) => {
+            return vec![Finding::fail(
+                SNAPSHOT_DIR,
+                dir.display(),
+                error,
+                create_command(dir),
+            )];
+        }
     };
-    let ours: Vec<&SnapshotEntry> =
-        entries.iter().filter(|entry| may_belong_to(entry, environment.config.name())).collect();
+    let ours: Vec<&SnapshotEntry> = entries
+        .iter()
+        .filter(|entry| may_belong_to(entry, environment.config.name()))
+        .collect();
     let mut findings = permissions(dir, &environment.flags);
     findings.push(space(environment, dir, &ours));
     findings.extend(contents(environment, folder, &ours));
@@ -70,14 +92,25 @@ fn existing(environment: &Environment, dir: &Path) -> Vec<Finding> {
 
 /// A damaged file may not contain the name of its cluster. It is reported as well.
 fn may_belong_to(entry: &SnapshotEntry, cluster: &str) -> bool {
-    entry.meta.as_ref().is_none_or(|meta| meta.cluster == cluster)
+    entry
+        .meta
+        .as_ref()
+        .is_none_or(|meta| meta.cluster == cluster)
 }
 
-/// Finds other users with write access to the folder. They can delete snapshots, and without a secret also forge them.
+/// Finds other users with write access to the folder. They can delete snapshots, and without a
+/// secret also forge them.
 fn permissions(dir: &Path, flags: &str) -> Vec<Finding> {
     let facts = match dir.metadata() {
         Ok(facts) => facts,
-        Err(error) => return vec![Finding::fail(SNAPSHOT_DIR, dir.display(), error, create_command(dir))],
+        Err(error) => {
+            return vec![Finding::fail(
+                SNAPSHOT_DIR,
+                dir.display(),
+                error,
+                create_command(dir),
+            )];
+        }
     };
     let mode = facts.mode() & 0o7777;
     let owner = facts.uid();
@@ -85,7 +118,12 @@ fn permissions(dir: &Path, flags: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
     if mode & OTHERS_WRITE != 0 {
         let what = format!("its mode is {mode:04o}: any user can add and delete snapshots");
-        findings.push(Finding::warn(SNAPSHOT_DIR, dir.display(), what, format!("chmod 700 {}", shell_quoted(dir))));
+        findings.push(Finding::warn(
+            SNAPSHOT_DIR,
+            dir.display(),
+            what,
+            format!("chmod 700 {}", shell_quoted(dir)),
+        ));
     }
     if owner != user && user != 0 {
         let what = format!("its owner {owner} can add and delete snapshots");
@@ -104,11 +142,19 @@ fn space(environment: &Environment, folder: &Path, ours: &[&SnapshotEntry]) -> F
     let config = shell_quoted(environment.config.path());
     let snapshot = environment.config.snapshot();
     let dir = snapshot.dir.display();
-    let Disk { free_bytes, is_memory } = match Disk::of(folder) {
+    let Disk {
+        free_bytes,
+        is_memory,
+    } = match Disk::of(folder) {
         Ok(disk) => disk,
-        Err(error) => return Finding::fail(SNAPSHOT_DIR, dir, error, create_command(&snapshot.dir)),
+        Err(error) => {
+            return Finding::fail(SNAPSHOT_DIR, dir, error, create_command(&snapshot.dir));
+        }
     };
-    let complete: Vec<&&SnapshotEntry> = ours.iter().filter(|entry| entry.state == SnapshotState::Complete).collect();
+    let complete: Vec<&&SnapshotEntry> = ours
+        .iter()
+        .filter(|entry| entry.state == SnapshotState::Complete)
+        .collect();
     let estimate = SpaceEstimate {
         free_bytes,
         keep: u64::from(snapshot.keep),
@@ -125,10 +171,14 @@ fn space(environment: &Environment, folder: &Path, ours: &[&SnapshotEntry]) -> F
             SNAPSHOT_DIR,
             dir,
             what,
-            format!("keep = {} in [snapshot] of {config}", estimate.possible_keep()),
+            format!(
+                "keep = {} in [snapshot] of {config}",
+                estimate.possible_keep()
+            ),
         ),
         () if is_memory => {
-            let what = format!("it is on a tmpfs, in memory: a reboot deletes the snapshots; {what}");
+            let what =
+                format!("it is on a tmpfs, in memory: a reboot deletes the snapshots; {what}");
             Finding::warn(SNAPSHOT_DIR, dir, what, other_disk)
         }
         () => Finding::ok(SNAPSHOT_DIR, dir, what),
@@ -155,7 +205,10 @@ impl SpaceEstimate {
 
     /// The next snapshot is expected to be as large as the largest one.
     fn next_fails(&self) -> bool {
-        self.free_bytes == 0 || self.largest.is_some_and(|largest| self.free_bytes < largest)
+        self.free_bytes == 0
+            || self
+                .largest
+                .is_some_and(|largest| self.free_bytes < largest)
     }
 
     fn next_fits(&self) -> bool {
@@ -170,16 +223,26 @@ impl SpaceEstimate {
 
     /// The largest `keep` with which all snapshots fit.
     fn possible_keep(&self) -> u64 {
-        (self.existing + self.free_bytes / self.each()).saturating_sub(1).max(1)
+        (self.existing + self.free_bytes / self.each())
+            .saturating_sub(1)
+            .max(1)
     }
 
     fn words(&self) -> String {
-        let SpaceEstimate { free_bytes, keep, existing, .. } = self;
+        let SpaceEstimate {
+            free_bytes,
+            keep,
+            existing,
+            ..
+        } = self;
         let each = match self.largest {
             Some(largest) => format!("about {} each, like the largest", BinaryBytes(largest)),
             None => format!("up to {} each", BinaryBytes(self.memory_bytes)),
         };
-        format!("{} free; snapshots: {existing} now, keep = {keep}, {each}", BinaryBytes(*free_bytes))
+        format!(
+            "{} free; snapshots: {existing} now, keep = {keep}, {each}",
+            BinaryBytes(*free_bytes)
+        )
     }
 }
 
@@ -190,26 +253,45 @@ fn contents(environment: &Environment, folder: &Folder, ours: &[&SnapshotEntry])
     let mut findings: Vec<Finding> = Vec::new();
     for entry in ours {
         if let SnapshotState::Broken(why) = &entry.state {
-            let fix = format!("mcomp snapshot verify {} {flags}; then delete it", shell_quoted(Path::new(&entry.name)));
-            findings.push(Finding::warn(SNAPSHOTS, entry.path.display(), format!("it cannot be restored: {why}"), fix));
+            let fix = format!(
+                "mcomp snapshot verify {} {flags}; then delete it",
+                shell_quoted(Path::new(&entry.name))
+            );
+            findings.push(Finding::warn(
+                SNAPSHOTS,
+                entry.path.display(),
+                format!("it cannot be restored: {why}"),
+                fix,
+            ));
         }
     }
     match folder.leftovers() {
         Ok(unfinished) if unfinished.is_empty() => {}
         Ok(unfinished) => {
-            let sizes = unfinished.iter().filter_map(|name| dir.join(name).symlink_metadata().ok());
+            let sizes = unfinished
+                .iter()
+                .filter_map(|name| dir.join(name).symlink_metadata().ok());
             let bytes = BinaryBytes(sizes.map(|facts| facts.len()).sum());
             let what = format!(
-                "{bytes} in {} unfinished files of killed processes, which the next snapshot deletes",
+                "{bytes} in {} unfinished files of killed processes, which the next snapshot \
+                 deletes",
                 unfinished.len()
             );
             let fix = format!("mcomp snapshot create {flags}");
             findings.push(Finding::warn(SNAPSHOTS, dir.display(), what, fix));
         }
-        Err(error) => findings.push(Finding::fail(SNAPSHOTS, dir.display(), error, create_command(dir))),
+        Err(error) => findings.push(Finding::fail(
+            SNAPSHOTS,
+            dir.display(),
+            error,
+            create_command(dir),
+        )),
     }
     if findings.is_empty() {
-        let what = format!("{} of this cluster, none damaged, none unfinished", ours.len());
+        let what = format!(
+            "{} of this cluster, none damaged, none unfinished",
+            ours.len()
+        );
         findings.push(Finding::ok(SNAPSHOTS, dir.display(), what));
     }
     findings
@@ -220,18 +302,38 @@ mod tests {
     use super::*;
 
     fn estimate(free_bytes: u64, existing: u64, largest: Option<u64>) -> SpaceEstimate {
-        SpaceEstimate { free_bytes, keep: 3, existing, largest, memory_bytes: 100 }
+        SpaceEstimate {
+            free_bytes,
+            keep: 3,
+            existing,
+            largest,
+            memory_bytes: 100,
+        }
     }
 
     #[test]
     fn next_snapshot_is_as_large_as_the_largest() {
-        let result = |estimate: SpaceEstimate| (estimate.next_fails(), estimate.next_fits(), estimate.all_fit());
+        let result = |estimate: SpaceEstimate| {
+            (
+                estimate.next_fails(),
+                estimate.next_fits(),
+                estimate.all_fit(),
+            )
+        };
         assert_eq!(result(estimate(400, 0, None)), (false, true, true));
         assert_eq!(result(estimate(399, 0, None)), (false, true, false));
-        assert_eq!(result(estimate(99, 0, None)), (false, false, false), "compression may make it smaller");
+        assert_eq!(
+            result(estimate(99, 0, None)),
+            (false, false, false),
+            "compression may make it smaller"
+        );
         assert_eq!(result(estimate(0, 0, None)), (true, false, false));
         assert_eq!(result(estimate(49, 1, Some(50))), (true, false, false));
-        assert_eq!(result(estimate(50, 3, Some(50))), (false, true, true), "the oldest is deleted after the next");
+        assert_eq!(
+            result(estimate(50, 3, Some(50))),
+            (false, true, true),
+            "the oldest is deleted after the next"
+        );
         assert_eq!(result(estimate(50, 9, Some(50))), (false, true, true));
     }
 
@@ -240,7 +342,10 @@ mod tests {
         for (free_bytes, existing) in [(100, 0), (399, 0), (100, 1), (250, 2)] {
             let estimate = estimate(free_bytes, existing, None);
             let keep = estimate.possible_keep();
-            assert!(keep == 1 || SpaceEstimate { keep, ..estimate }.all_fit(), "{free_bytes} {existing}");
+            assert!(
+                keep == 1 || SpaceEstimate { keep, ..estimate }.all_fit(),
+                "{free_bytes} {existing}"
+            );
         }
     }
 }

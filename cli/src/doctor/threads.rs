@@ -1,5 +1,6 @@
-//! Checks of the limits on threads, because each connection needs one. There are limits for each user, for the whole kernel,
-//! on process ids, in cgroups, and on memory mappings, which include the stacks.
+//! Checks of the limits on threads, because each connection needs one. There are limits for each
+//! user, for the whole kernel, on process ids, in cgroups, and on memory mappings, which include
+//! the stacks.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -45,11 +46,22 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
 /// Findings for all limits that are too low, or one finding for the lowest limit.
 fn compare(limits: &[ThreadLimit]) -> Vec<Finding> {
     let problems: Vec<Finding> = limits.iter().filter_map(ThreadLimit::problem).collect();
-    let lowest = limits.iter().min_by_key(|limit| limit.limit.saturating_sub(limit.used + limit.needed));
+    let lowest = limits
+        .iter()
+        .min_by_key(|limit| limit.limit.saturating_sub(limit.used + limit.needed));
     match lowest {
         _ if !problems.is_empty() => problems,
-        Some(ThreadLimit { name, limit, used, needed, .. }) => {
-            let what = format!("up to {needed} with max_connections; {name} = {limit} with {used} in use allows them");
+        Some(ThreadLimit {
+            name,
+            limit,
+            used,
+            needed,
+            ..
+        }) => {
+            let what = format!(
+                "up to {needed} with max_connections; {name} = {limit} with {used} in use allows \
+                 them"
+            );
             vec![Finding::ok(THREADS, SUBJECT, what)]
         }
         None => vec![Finding::ok(THREADS, SUBJECT, "their number is not limited")],
@@ -58,11 +70,18 @@ fn compare(limits: &[ThreadLimit]) -> Vec<Finding> {
 
 impl ThreadLimit {
     fn problem(&self) -> Option<Finding> {
-        let ThreadLimit { name, limit, used, needed, minimum, .. } = self;
+        let ThreadLimit {
+            name,
+            limit,
+            used,
+            needed,
+            minimum,
+            ..
+        } = self;
         let free = limit.saturating_sub(*used);
         let what = format!(
-            "up to {needed} with max_connections, but {name} = {limit} with {used} in use leaves {free}: further clients \
-             are rejected"
+            "up to {needed} with max_connections, but {name} = {limit} with {used} in use leaves \
+             {free}: further clients are rejected"
         );
         let fix = (self.raise)(used.saturating_add(*needed));
         match () {
@@ -76,8 +95,13 @@ impl ThreadLimit {
 fn thread_limits(environment: &Environment) -> Vec<ThreadLimit> {
     let (max, one_client) = connections(environment);
     let servers = environment.locals.len() as u64;
-    let snapshotters = environment.locals.iter().filter(|local| local.entry.snapshot.is_some()).count() as u64;
-    let needed = servers * (max + OTHER_THREADS) + snapshotters * (MAX_CONNECTIONS as u64 + OTHER_THREADS);
+    let snapshotters = environment
+        .locals
+        .iter()
+        .filter(|local| local.entry.snapshot.is_some())
+        .count() as u64;
+    let needed =
+        servers * (max + OTHER_THREADS) + snapshotters * (MAX_CONNECTIONS as u64 + OTHER_THREADS);
     let minimum = servers * (one_client + OTHER_THREADS) + snapshotters * OTHER_THREADS;
     let threads = threads_of_machine();
     let mut limits: Vec<ThreadLimit> = Vec::new();
@@ -85,8 +109,17 @@ fn thread_limits(environment: &Environment) -> Vec<ThreadLimit> {
         limits.extend(sysctl(name, threads, needed, minimum));
     }
     let mappings = |threads: u64| threads * MAPPINGS_PER_THREAD + OTHER_MAPPINGS;
-    limits.extend(sysctl("vm.max_map_count", 0, mappings(max + OTHER_THREADS), mappings(one_client + OTHER_THREADS)));
-    limits.extend(cgroups("pids").iter().filter_map(|folder| cgroup(folder, needed, minimum)));
+    limits.extend(sysctl(
+        "vm.max_map_count",
+        0,
+        mappings(max + OTHER_THREADS),
+        mappings(one_client + OTHER_THREADS),
+    ));
+    limits.extend(
+        cgroups("pids")
+            .iter()
+            .filter_map(|folder| cgroup(folder, needed, minimum)),
+    );
     limits.extend(user_limit(environment, needed, minimum));
     limits
 }
@@ -95,7 +128,14 @@ fn sysctl(name: &str, used: u64, needed: u64, minimum: u64) -> Option<ThreadLimi
     let limit = number(Path::new(&format!("/proc/sys/{}", name.replace('.', "/"))))?;
     let key = name.to_owned();
     let raise = Box::new(move |value| as_root(format_args!("sysctl -w {key}={value}")));
-    Some(ThreadLimit { name: name.to_owned(), limit, used, needed, minimum, raise })
+    Some(ThreadLimit {
+        name: name.to_owned(),
+        limit,
+        used,
+        needed,
+        minimum,
+        raise,
+    })
 }
 
 /// The limit of a cgroup. Without a limit, the file contains "max", which is not a number.
@@ -105,19 +145,36 @@ fn cgroup(folder: &Path, needed: u64, minimum: u64) -> Option<ThreadLimit> {
     let used = number(&folder.join("pids.current"))?;
     let name = file.display().to_string();
     let raise = Box::new(move |value| set_kernel_file(&file, value));
-    Some(ThreadLimit { name, limit, used, needed, minimum, raise })
+    Some(ThreadLimit {
+        name,
+        limit,
+        used,
+        needed,
+        minimum,
+        raise,
+    })
 }
 
-/// The limit of this user, which counts the threads of all processes of the user. Root has no limit.
+/// The limit of this user, which counts the threads of all processes of the user. Root has no
+/// limit.
 fn user_limit(environment: &Environment, needed: u64, minimum: u64) -> Option<ThreadLimit> {
     let user = geteuid().as_raw();
     let groups = groups(environment, |local| Some(local.server_pid));
-    let lowest = groups.into_iter().min_by_key(|group| group.bounds.processes.soft.unwrap_or(u64::MAX))?;
+    let lowest = groups
+        .into_iter()
+        .min_by_key(|group| group.bounds.processes.soft.unwrap_or(u64::MAX))?;
     let bound = lowest.bounds.processes;
     let limit = bound.soft.filter(|_| user != 0)?;
     let name = format!("the limit of user {user} (ulimit -u)");
     let raise = Box::new(move |value| lowest.raise("nproc", bound, value));
-    Some(ThreadLimit { name, limit, used: threads_of_user(user), needed, minimum, raise })
+    Some(ThreadLimit {
+        name,
+        limit,
+        used: threads_of_user(user),
+        needed,
+        minimum,
+        raise,
+    })
 }
 
 fn number(file: &Path) -> Option<u64> {
@@ -127,18 +184,32 @@ fn number(file: &Path) -> Option<u64> {
 /// Number of threads on the machine, from the fourth field of /proc/loadavg: running/all.
 fn threads_of_machine() -> u64 {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let field = text.split_whitespace().nth(3).and_then(|field| field.split_once('/'));
+    let field = text
+        .split_whitespace()
+        .nth(3)
+        .and_then(|field| field.split_once('/'));
     field.and_then(|(_, all)| all.parse().ok()).unwrap_or(0)
 }
 
 /// Number of threads of all processes of a user.
 fn threads_of_user(user: u32) -> u64 {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let processes = entries.filter(|entry| entry.file_name().to_string_lossy().bytes().all(|b| b.is_ascii_digit()));
+    let processes = entries.filter(|entry| {
+        entry
+            .file_name()
+            .to_string_lossy()
+            .bytes()
+            .all(|b| b.is_ascii_digit())
+    });
     let own = processes.filter(|entry| entry.metadata().is_ok_and(|facts| facts.uid() == user));
     let threads = own.filter_map(|entry| {
         let status = fs::read_to_string(entry.path().join("status")).ok()?;
-        status.lines().find_map(|line| line.strip_prefix("Threads:"))?.trim().parse::<u64>().ok()
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix("Threads:"))?
+            .trim()
+            .parse::<u64>()
+            .ok()
     });
     threads.sum()
 }
@@ -150,7 +221,14 @@ mod tests {
 
     fn limit(limit: u64) -> ThreadLimit {
         let raise = Box::new(|value| format!("raise to {value}"));
-        ThreadLimit { name: "x".into(), limit, used: 100, needed: 1000, minimum: 50, raise }
+        ThreadLimit {
+            name: "x".into(),
+            limit,
+            used: 100,
+            needed: 1000,
+            minimum: 50,
+            raise,
+        }
     }
 
     #[test]
@@ -162,13 +240,24 @@ mod tests {
         );
         let finding = limit(10).problem().unwrap();
         assert_eq!(finding.fix.as_deref(), Some("raise to 1100"));
-        assert!(finding.what.contains("x = 10 with 100 in use leaves 0"), "{}", finding.what);
+        assert!(
+            finding.what.contains("x = 10 with 100 in use leaves 0"),
+            "{}",
+            finding.what
+        );
     }
 
     #[test]
     fn lowest_limit_is_named() {
-        let lowest = ThreadLimit { name: "lowest".into(), ..limit(1200) };
-        assert!(compare(&[limit(5000), lowest])[0].what.contains("lowest = 1200"));
+        let lowest = ThreadLimit {
+            name: "lowest".into(),
+            ..limit(1200)
+        };
+        assert!(
+            compare(&[limit(5000), lowest])[0]
+                .what
+                .contains("lowest = 1200")
+        );
         assert_eq!(compare(&[])[0].level, Level::Ok);
     }
 

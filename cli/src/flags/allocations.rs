@@ -12,12 +12,15 @@ use super::{SourceFlags, value};
 /// `mcomp alloc`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Prints the address. The memory is zeroed, and remains allocated until any program frees it or its lease expires. All \
-commands accept NAME, NAME+64 and NAME[0:64] in place of an address. A name that begins with a digit, or has other \
-characters than letters, digits and _ - . /, needs double quotes there: '\"2024\"'. Exits with 73 if there is no space.
+Prints the address. The memory is zeroed, and remains allocated until any program frees it or its \
+                        lease expires. All commands accept NAME, NAME+64 and NAME[0:64] in place \
+                        of an address. A name that begins with a digit, or has other characters \
+                        than letters, digits and _ - . /, needs double quotes there: '\"2024\"'. \
+                        Exits with 73 if there is no space.
 
---split divides the memory equally among servers, in blocks of 4 KiB. A split allocation has a fixed size and no address. So \
-its name is printed, or without a name ADDR:SIZE of each extent.
+--split divides the memory equally among servers, in blocks of 4 KiB. A split allocation has a \
+                        fixed size and no address. So its name is printed, or without a name \
+                        ADDR:SIZE of each extent.
 
 Examples:
   mcomp alloc 1MiB
@@ -69,8 +72,8 @@ pub(crate) struct FreeArgs {
 /// `mcomp realloc`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Prints the address. It changes if there is no space after the allocation; bytes, name and lease then move along. The size of \
-a split allocation is fixed.
+Prints the address. It changes if there is no space after the allocation; bytes, name and lease \
+                        then move along. The size of a split allocation is fixed.
 
 Examples:
   mcomp realloc results 1MiB
@@ -87,8 +90,9 @@ pub(crate) struct ReallocArgs {
 /// `mcomp stat`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Without an argument, shows the memory usage: requested and allocated bytes, and the largest free range on each server. \
-Exits with 1 if nothing is allocated at the address.
+Without an argument, shows the memory usage: requested and allocated bytes, and the largest free \
+                        range on each server. Exits with 1 if nothing is allocated at the \
+                        address.
 
 Examples:
   mcomp stat
@@ -103,8 +107,8 @@ pub(crate) struct StatArgs {
 /// `mcomp gc`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Frees orphans: allocations whose program died, and those that were leased when the memory was restored. Allocations of \
-programs that ended normally remain.
+Frees orphans: allocations whose program died, and those that were leased when the memory was \
+                        restored. Allocations of programs that ended normally remain.
 
 Examples:
   mcomp gc --dry-run
@@ -147,7 +151,10 @@ pub(crate) struct LeaseArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum LeaseCommand {
     /// Print the bytes
-    #[command(after_help = "Exits with 75 if the lease has expired.\n\nExamples:\n  mcomp lease get ID | hexdump -C")]
+    #[command(
+        after_help = "Exits with 75 if the lease has expired.\n\nExamples:\n  mcomp lease get ID \
+                      | hexdump -C"
+    )]
     Get {
         /// Id of the lease
         id: Uuid,
@@ -189,12 +196,14 @@ Examples:
 /// `mcomp lock`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Waits for the lock, runs COMMAND, and exits with its exit code. --timeout limits the wait; the default is no limit. Exits \
-with 1 if the lock was not free in time, with 126 if COMMAND cannot be run, and with 127 if it does not exist.
+Waits for the lock, runs COMMAND, and exits with its exit code. --timeout limits the wait; the \
+                        default is no limit. Exits with 1 if the lock was not free in time, with \
+                        126 if COMMAND cannot be run, and with 127 if it does not exist.
 
-COMMAND gets the fencing token of the lock in $MCOMP_FENCE. The mcomp commands that write use it: if the lock is lost, \
-they exit with 75. `mcomp lock` then exits with 75 as well, unless COMMAND failed. After a lock is lost, its old holder \
-can still write to a block until the next holder has used that block.
+COMMAND gets the fencing token of the lock in $MCOMP_FENCE. The mcomp commands that write use it: \
+                        if the lock is lost, they exit with 75. `mcomp lock` then exits with 75 \
+                        as well, unless COMMAND failed. After a lock is lost, its old holder can \
+                        still write to a block until the next holder has used that block.
 
 Examples:
   mcomp lock nightly -- ./nightly.sh
@@ -221,7 +230,10 @@ fn label(text: &str) -> Result<(String, String), String> {
 
 /// Parses a fencing token in the form of `$MCOMP_FENCE` and `--fence`: `ID:NUMBER`.
 pub(crate) fn fence(text: &str) -> Result<Fence, String> {
-    let parsed = text.split_once(':').and_then(|(id, number)| Some((id.parse().ok()?, number.parse().ok()?)));
-    let (id, number) = parsed.ok_or_else(|| format!("{text:?} is not a fencing token: write ID:NUMBER"))?;
+    let parsed = text
+        .split_once(':')
+        .and_then(|(id, number)| Some((id.parse().ok()?, number.parse().ok()?)));
+    let (id, number) =
+        parsed.ok_or_else(|| format!("{text:?} is not a fencing token: write ID:NUMBER"))?;
     Ok(Fence { id, number })
 }

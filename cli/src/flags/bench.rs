@@ -12,14 +12,17 @@ const WARM_UP: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(3
 /// `mcomp bench`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Runs every combination of --size, --depth and --connections, one after the other, and prints throughput and latencies. \
-Requests go to random addresses that are multiples of the size. The latency of a batch counts for each of its requests. \
-Latencies include one reading of the clock, whose duration is printed as well.
+Runs every combination of --size, --depth and --connections, one after the other, and prints \
+                        throughput and latencies. Requests go to random addresses that are \
+                        multiples of the size. The latency of a batch counts for each of its \
+                        requests. Latencies include one reading of the clock, whose duration is \
+                        printed as well.
 
-Reads by default, which changes nothing. With --reads below 100, random bytes overwrite the range of --at and --len.
+Reads by default, which changes nothing. With --reads below 100, random bytes overwrite the range \
+                        of --at and --len.
 
-With a depth of 1, reads of servers on this machine go directly to their memory. Writes and batches go through the \
-servers.
+With a depth of 1, reads of servers on this machine go directly to their memory. Writes and \
+                        batches go through the servers.
 
 Ctrl-C stops early and prints the results so far.
 
@@ -78,7 +81,11 @@ mod tests {
     use clap::Parser;
 
     fn parse(line: &str) -> Result<BenchArgs, clap::Error> {
-        let cli = Cli::try_parse_from(["mcomp", "bench"].into_iter().chain(line.split_whitespace()))?;
+        let cli = Cli::try_parse_from(
+            ["mcomp", "bench"]
+                .into_iter()
+                .chain(line.split_whitespace()),
+        )?;
         match cli.command {
             Command::Bench(args) => Ok(args),
             other => panic!("{other:?} is no bench"),
@@ -88,10 +95,20 @@ mod tests {
     #[test]
     fn lists_have_commas_and_defaults() {
         let args = parse("").unwrap();
-        assert_eq!((args.size, args.depth, args.connections), (vec![8, 4096], vec![], vec![1, 8]));
-        assert_eq!((args.reads, args.warm_up), (100, Duration::from_millis(500)));
-        let args = parse("--size 1,2KiB,0x10 --depth 7 --connections 64,1 --warm-up 0s --count 9").unwrap();
-        assert_eq!((args.size, args.depth, args.connections), (vec![1, 2048, 16], vec![7], vec![64, 1]));
+        assert_eq!(
+            (args.size, args.depth, args.connections),
+            (vec![8, 4096], vec![], vec![1, 8])
+        );
+        assert_eq!(
+            (args.reads, args.warm_up),
+            (100, Duration::from_millis(500))
+        );
+        let args = parse("--size 1,2KiB,0x10 --depth 7 --connections 64,1 --warm-up 0s --count 9")
+            .unwrap();
+        assert_eq!(
+            (args.size, args.depth, args.connections),
+            (vec![1, 2048, 16], vec![7], vec![64, 1])
+        );
         assert_eq!((args.warm_up, args.count), (Duration::ZERO, Some(9)));
     }
 

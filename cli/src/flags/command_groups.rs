@@ -1,4 +1,5 @@
-//! Subcommands by purpose, for `mcomp --help` and the help of the REPL. clap has no groups of subcommands.
+//! Subcommands by purpose, for `mcomp --help` and the help of the REPL. clap has no groups of
+//! subcommands.
 
 use clap::Subcommand;
 
@@ -6,13 +7,45 @@ use super::Command;
 
 /// Headings, each with its subcommands in the order of the help text.
 pub(crate) const COMMAND_GROUPS: &[(&str, &[&str])] = &[
-    ("Getting started", &["demo", "config", "up", "scratch", "status", "health", "top", "doctor", "repl"]),
-    ("Memory", &["read", "write", "fill", "copy", "compare", "cas", "add", "swap", "watch", "run"]),
-    ("Allocations and locks", &["alloc", "free", "realloc", "ls", "stat", "gc", "lease", "lock", "session", "map"]),
+    (
+        "Getting started",
+        &[
+            "demo", "config", "up", "scratch", "status", "health", "top", "doctor", "repl",
+        ],
+    ),
+    (
+        "Memory",
+        &[
+            "read", "write", "fill", "copy", "compare", "cas", "add", "swap", "watch", "run",
+        ],
+    ),
+    (
+        "Allocations and locks",
+        &[
+            "alloc", "free", "realloc", "ls", "stat", "gc", "lease", "lock", "session", "map",
+        ],
+    ),
     ("Snapshots", &["snapshot", "restore"]),
-    ("Several machines", &["init", "join", "member", "bundle", "secret", "cert"]),
-    ("Operation", &["ok-to-stop", "kill", "freeze", "thaw", "start", "purge", "bench"]),
-    ("Single processes", &["server", "snapshotter", "gateway", "pager"]),
+    (
+        "Several machines",
+        &["init", "join", "member", "bundle", "secret", "cert"],
+    ),
+    (
+        "Operation",
+        &[
+            "ok-to-stop",
+            "kill",
+            "freeze",
+            "thaw",
+            "start",
+            "purge",
+            "bench",
+        ],
+    ),
+    (
+        "Single processes",
+        &["server", "snapshotter", "gateway", "pager"],
+    ),
     ("Tools", &["shell", "completion", "man"]),
 ];
 
@@ -23,8 +56,11 @@ pub(super) fn help_template() -> String {
     for (heading, names) in COMMAND_GROUPS {
         template += &format!("{heading}:\n");
         for name in *names {
-            let about = commands.find_subcommand(name).and_then(clap::Command::get_about);
-            let about = about.unwrap_or_else(|| panic!("{name} is a subcommand with a description"));
+            let about = commands
+                .find_subcommand(name)
+                .and_then(clap::Command::get_about);
+            let about =
+                about.unwrap_or_else(|| panic!("{name} is a subcommand with a description"));
             template += &format!("  {name:<12} {about}\n");
         }
         template += "\n";
@@ -42,8 +78,15 @@ mod tests {
     #[test]
     fn each_subcommand_is_in_one_group() {
         let command = Cli::command();
-        let mut defined: Vec<&str> = command.get_subcommands().map(clap::Command::get_name).collect();
-        let mut grouped: Vec<&str> = COMMAND_GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
+        let mut defined: Vec<&str> = command
+            .get_subcommands()
+            .map(clap::Command::get_name)
+            .collect();
+        let mut grouped: Vec<&str> = COMMAND_GROUPS
+            .iter()
+            .flat_map(|(_, names)| *names)
+            .copied()
+            .collect();
         defined.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(defined, grouped);

@@ -26,7 +26,8 @@ pub(crate) struct ReadArgs {
     /// Number of bytes; optional after a name, which then gives all its bytes
     #[arg(value_name = "LEN", value_parser = value::size)]
     pub(crate) len: Option<u64>,
-    /// Write to this file, or to stdout with -; an existing file is replaced once all bytes are read
+    /// Write to this file, or to stdout with -; an existing file is replaced once all bytes are
+    /// read
     #[arg(short, long, value_name = "FILE")]
     pub(crate) output: Option<PathBuf>,
     /// Output format
@@ -37,7 +38,8 @@ pub(crate) struct ReadArgs {
 /// `mcomp watch`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Prints `ADDRESS: BEFORE -> NOW` for each change, until Ctrl-C. Several changes between two reads appear as one.
+Prints `ADDRESS: BEFORE -> NOW` for each change, until Ctrl-C. Several changes between two reads \
+                        appear as one.
 
 Examples:
   mcomp watch 4096
@@ -69,7 +71,8 @@ pub(crate) enum Format {
     Text,
 }
 
-/// `mcomp write`. The usage is written by hand because clap would put the required group before the address.
+/// `mcomp write`. The usage is written by hand because clap would put the required group before the
+/// address.
 #[derive(Args, Debug)]
 #[command(override_usage = "mcomp write [OPTIONS] <ADDR> <DATA|--hex <HEX>|--file <FILE>>")]
 #[command(after_help = "\
@@ -169,8 +172,8 @@ pub(crate) struct CopyArgs {
 /// `mcomp compare`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Exits with 0 if the bytes are equal. Otherwise prints the address of the first difference, and exits with 1. In a split \
-allocation, it prints NAME+OFFSET.
+Exits with 0 if the bytes are equal. Otherwise prints the address of the first difference, and \
+                        exits with 1. In a split allocation, it prints NAME+OFFSET.
 
 Examples:
   mcomp compare 64MiB image.bin")]
@@ -186,8 +189,9 @@ pub(crate) struct CompareArgs {
 /// `mcomp cas`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Replaces OLD with NEW and exits with 0, or changes nothing and exits with 1 if the value is not OLD. Prints the previous \
-value in both cases. Values are little-endian and unsigned.
+Replaces OLD with NEW and exits with 0, or changes nothing and exits with 1 if the value is not \
+                        OLD. Prints the previous value in both cases. Values are little-endian \
+                        and unsigned.
 
 Examples:
   mcomp cas 64 0 1")]

@@ -46,7 +46,8 @@ pub(crate) struct GatewayArgs {
     /// File with the token that every request must send
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// Add buttons to the web page; they need the token in the printed address, or that of --token-file
+    /// Add buttons to the web page; they need the token in the printed address, or that of
+    /// --token-file
     #[arg(long, value_name = "BUTTONS", value_delimiter = ',')]
     pub(crate) allow: Vec<Buttons>,
     /// Leave out the web page, and the polling of servers for it
@@ -68,10 +69,13 @@ pub(crate) enum Buttons {
 
 /// Checks that a text is `HOST:PORT`. The host name is resolved later.
 fn listen(text: &str) -> Result<String, String> {
-    let is_port = |port: &str| port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok();
+    let is_port =
+        |port: &str| port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok();
     match text.rsplit_once(':') {
         Some((host, port)) if !host.is_empty() && is_port(port) => Ok(text.to_owned()),
-        _ => Err(format!("{text:?} is not host:port: write for instance 127.0.0.1:8080")),
+        _ => Err(format!(
+            "{text:?} is not host:port: write for instance 127.0.0.1:8080"
+        )),
     }
 }
 

@@ -15,13 +15,17 @@ const FIRST_PORT: u16 = 7401;
 /// `mcomp init`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Writes mcomp.cfg, the secret, the authority in certs, a private HOST.bundle for each host, and client.bundle. Then prints \
-the commands for the hosts. Exits with 1, and changes nothing, if one of these files exists.
+Writes mcomp.cfg, the secret, the authority in certs, a private HOST.bundle for each host, and \
+                        client.bundle. Then prints the commands for the hosts. Exits with 1, and \
+                        changes nothing, if one of these files exists.
 
-The servers of a host listen on the ports from 7401 on, and their snapshot processes on those from 7501 on. The order of \
-the servers keeps the copies of each block in different zones. For other settings, edit mcomp.cfg and run `mcomp bundle`.
+The servers of a host listen on the ports from 7401 on, and their snapshot processes on those from \
+                        7501 on. The order of the servers keeps the copies of each block in \
+                        different zones. For other settings, edit mcomp.cfg and run `mcomp \
+                        bundle`.
 
-Keep the folder private and safe. Commands that run in it use the cluster, and `mcomp member add` needs its authority.
+Keep the folder private and safe. Commands that run in it use the cluster, and `mcomp member add` \
+                        needs its authority.
 
 Examples:
   mcomp init --hosts 10.0.0.1,10.0.0.2,10.0.0.3
@@ -56,12 +60,16 @@ pub(crate) struct InitArgs {
 /// `mcomp join`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Checks a bundle of `mcomp init`, `mcomp bundle` or `mcomp member`, and writes its files to /etc/mcomp. Then enables and \
-starts the units of this host. Without systemd, it prints the commands that start the servers. For other users than root, \
-the folder is ~/.config/mcomp. Commands and programs find both folders. The bundle of clients starts nothing.
+Checks a bundle of `mcomp init`, `mcomp bundle` or `mcomp member`, and writes its files to \
+                        /etc/mcomp. Then enables and starts the units of this host. Without \
+                        systemd, it prints the commands that start the servers. For other users \
+                        than root, the folder is ~/.config/mcomp. Commands and programs find \
+                        both folders. The bundle of clients starts nothing.
 
-The command may be repeated. A later bundle of the same cluster replaces the files and reloads the units. It restarts \
-those whose [[server]] or snapshot master has changed. Exits with 65 for a damaged bundle, with 78 for one of another host or cluster, and with 75 if another process has its ports.
+The command may be repeated. A later bundle of the same cluster replaces the files and reloads the \
+                        units. It restarts those whose [[server]] or snapshot master has \
+                        changed. Exits with 65 for a damaged bundle, with 78 for one of another \
+                        host or cluster, and with 75 if another process has its ports.
 
 Examples:
   sudo mcomp join 10.0.0.1.bundle
@@ -81,8 +89,9 @@ pub(crate) struct JoinArgs {
 /// `mcomp bundle`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Run this command in the folder of `mcomp init`: after a change of mcomp.cfg or of the secret, and before the certificates \
-expire. It prints the files. Install each with `mcomp join`, on one machine after the other.
+Run this command in the folder of `mcomp init`: after a change of mcomp.cfg or of the secret, and \
+                        before the certificates expire. It prints the files. Install each with \
+                        `mcomp join`, on one machine after the other.
 
 Examples:
   mcomp bundle
@@ -107,12 +116,14 @@ pub(crate) struct ValidityFlag {
 /// `mcomp cert`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Writes ca.pem, cert.pem and key.pem to DIR/HOST for each host, and prints these folders. Copy each folder to its machine, \
-and name the files as tls_ca, tls_cert and tls_key in [security] of mcomp.cfg. A machine that runs only clients may have \
-any name.
+Writes ca.pem, cert.pem and key.pem to DIR/HOST for each host, and prints these folders. Copy each \
+                        folder to its machine, and name the files as tls_ca, tls_cert and \
+                        tls_key in [security] of mcomp.cfg. A machine that runs only clients may \
+                        have any name.
 
-The first run also creates the authority of the cluster: DIR/ca.pem and DIR/ca.key. Keep ca.key off the servers. Later \
-runs use this authority and the existing keys, so a renewal changes only cert.pem. SIGHUP makes a process read it.
+The first run also creates the authority of the cluster: DIR/ca.pem and DIR/ca.key. Keep ca.key \
+                        off the servers. Later runs use this authority and the existing keys, so \
+                        a renewal changes only cert.pem. SIGHUP makes a process read it.
 
 Examples:
   mcomp cert
@@ -130,25 +141,34 @@ pub(crate) struct CertArgs {
 }
 
 fn host(text: &str) -> Result<String, String> {
-    let address = with_first_port(text).ok_or("write a host name or an IP address, without a port")?;
+    let address =
+        with_first_port(text).ok_or("write a host name or an IP address, without a port")?;
     Ok(address.host())
 }
 
 /// A host with a port, which by default is that of its first server.
 pub(super) fn host_arg(text: &str) -> Result<HostPort, String> {
     let address = with_first_port(text).or_else(|| text.parse().ok());
-    address.ok_or_else(|| "write the name or the IP address of one machine, such as node7 or 10.0.0.7:7401".to_owned())
+    address.ok_or_else(|| {
+        "write the name or the IP address of one machine, such as node7 or 10.0.0.7:7401".to_owned()
+    })
 }
 
 fn with_first_port(host: &str) -> Option<HostPort> {
     let is_bare_ipv6 = host.contains(':') && !host.starts_with('[');
-    let text = if is_bare_ipv6 { format!("[{host}]:{FIRST_PORT}") } else { format!("{host}:{FIRST_PORT}") };
+    let text = if is_bare_ipv6 {
+        format!("[{host}]:{FIRST_PORT}")
+    } else {
+        format!("{host}:{FIRST_PORT}")
+    };
     text.parse().ok()
 }
 
 /// `mcomp man`.
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  mcomp man ~/.local/share/man/man1 && man mcomp-snapshot-create")]
+#[command(
+    after_help = "Examples:\n  mcomp man ~/.local/share/man/man1 && man mcomp-snapshot-create"
+)]
 pub(crate) struct ManArgs {
     /// Folder for the pages
     #[arg(value_name = "DIR")]

@@ -19,7 +19,8 @@ Examples:
   mcomp run --share 'sim*' -- python producer.py
   mcomp run --heap 64GiB -- python analyse.py")]
 pub(crate) struct RunArgs {
-    /// Put the objects of shm_open and sem_open with matching names into the cluster; may be repeated
+    /// Put the objects of shm_open and sem_open with matching names into the cluster; may be
+    /// repeated
     #[arg(long, value_name = "PATTERN", value_parser = pattern)]
     pub(crate) share: Vec<String>,
     /// Put blocks of 256 KiB and more into this much memory of the cluster
@@ -47,14 +48,16 @@ pub(crate) enum HeapFork {
 
 fn pattern(text: &str) -> Result<String, String> {
     match text.trim_start_matches('/') {
-        name if name.is_empty() || name.contains('/') => {
-            Err(format!("{text:?} matches no name of shm_open: write a pattern without folders, such as 'sim*'"))
-        }
+        name if name.is_empty() || name.contains('/') => Err(format!(
+            "{text:?} matches no name of shm_open: write a pattern without folders, such as 'sim*'"
+        )),
         name => Ok(name.to_owned()),
     }
 }
 
 fn heap_size(text: &str) -> Result<u64, String> {
-    let size = value::size(text)?.checked_next_multiple_of(BLOCK_SIZE).filter(|size| *size > 0);
+    let size = value::size(text)?
+        .checked_next_multiple_of(BLOCK_SIZE)
+        .filter(|size| *size > 0);
     size.ok_or_else(|| format!("{text:?} is no size of a heap: write one such as 64GiB"))
 }

@@ -1,4 +1,5 @@
-//! Arguments of `mcomp scratch`. The hidden ones are for its own processes, and for the Python package.
+//! Arguments of `mcomp scratch`. The hidden ones are for its own processes, and for the Python
+//! package.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -10,20 +11,24 @@ use super::value;
 /// `mcomp scratch`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Starts a temporary cluster, runs COMMAND with its configuration in $MCOMP_CONFIG, and removes the cluster. COMMAND gets the \
-terminal and the signals. The exit code is that of COMMAND, 126 if it cannot be run, and 127 if it does not exist.
+Starts a temporary cluster, runs COMMAND with its configuration in $MCOMP_CONFIG, and removes the \
+                        cluster. COMMAND gets the terminal and the signals. The exit code is \
+                        that of COMMAND, 126 if it cannot be run, and 127 if it does not exist.
 
-The cluster needs neither root nor a configuration, and has a secret of its own. It also ends if this process is killed, \
-or if its machine fails. Its configuration has the same path on all machines.
+The cluster needs neither root nor a configuration, and has a secret of its own. It also ends if \
+                        this process is killed, or if its machine fails. Its configuration has \
+                        the same path on all machines.
 
---on slurm works inside sbatch or salloc. Other hosts need ssh without a prompt, and mcomp at the same path or on their PATH.
+--on slurm works inside sbatch or salloc. Other hosts need ssh without a prompt, and mcomp at the \
+                        same path or on their PATH.
 
 Examples:
   mcomp scratch -- sh -c 'mcomp write 0 hello && mcomp read 0 5'
   mcomp scratch --on slurm --size 8GiB -- srun ./simulate
   mcomp scratch --on a,b,c --replicas 3 --snapshots saved -- ./job.sh")]
 pub(crate) struct ScratchArgs {
-    /// Machines: `slurm` for those of the job, or ssh hosts with commas between them [default: this one]
+    /// Machines: `slurm` for those of the job, or ssh hosts with commas between them [default: this
+    /// one]
     #[arg(long, value_name = "MACHINES", value_parser = machines)]
     pub(crate) on: Option<Machines>,
     /// Number of servers [default: one for each machine of --on, otherwise 3]
@@ -45,7 +50,13 @@ pub(crate) struct ScratchArgs {
     #[arg(long, value_name = "PID", hide = true, conflicts_with = "command")]
     pub(crate) owner: Option<i32>,
     /// Let the owner start the node daemon of this machine; may be repeated
-    #[arg(long, value_name = "NAME", hide = true, requires = "owner", conflicts_with = "on")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        hide = true,
+        requires = "owner",
+        conflicts_with = "on"
+    )]
     pub(crate) machine: Vec<String>,
     /// Add these sections to the configuration
     #[arg(long, value_name = "TOML", hide = true, default_value = "")]
@@ -71,13 +82,19 @@ pub(crate) enum Machines {
 fn machines(text: &str) -> Result<Machines, String> {
     match text {
         "slurm" => return Ok(Machines::Slurm),
-        "dask" | "ray" => return Err(format!("{text} needs Python: call mcomp.scratch(on=...) there")),
+        "dask" | "ray" => {
+            return Err(format!(
+                "{text} needs Python: call mcomp.scratch(on=...) there"
+            ));
+        }
         _ => {}
     }
     let mut hosts: Vec<String> = Vec::new();
     for host in text.strip_suffix(',').unwrap_or(text).split(',') {
         if host.is_empty() || host.starts_with('-') || host.contains(char::is_whitespace) {
-            return Err(format!("{host:?} is not a host: write `slurm`, or hosts such as a,user@b"));
+            return Err(format!(
+                "{host:?} is not a host: write `slurm`, or hosts such as a,user@b"
+            ));
         }
         if !hosts.iter().any(|known| known == host) {
             hosts.push(host.to_owned());
@@ -92,8 +109,14 @@ mod tests {
 
     #[test]
     fn hosts_count_once_and_are_never_options() {
-        assert_eq!(machines("b,a,b"), Ok(Machines::Hosts(vec!["b".into(), "a".into()])));
-        assert_eq!(machines("slurm,"), Ok(Machines::Hosts(vec!["slurm".into()])));
+        assert_eq!(
+            machines("b,a,b"),
+            Ok(Machines::Hosts(vec!["b".into(), "a".into()]))
+        );
+        assert_eq!(
+            machines("slurm,"),
+            Ok(Machines::Hosts(vec!["slurm".into()]))
+        );
         for wrong in ["", ",", "a,,b", "-oProxyCommand=x", "a b", "ray"] {
             assert!(machines(wrong).is_err(), "{wrong}");
         }

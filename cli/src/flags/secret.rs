@@ -7,9 +7,10 @@ use clap::{Args, Subcommand, ValueEnum};
 /// `mcomp secret`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-A secret is a file with keys for three roles: client (uses the memory), node (servers and snapshot processes) and admin \
-(takes snapshots and restores them). Set secret_file in [security] of mcomp.cfg, and copy the file to every machine of \
-the cluster.
+A secret is a file with keys for three roles: client (uses the memory), node (servers and snapshot \
+                        processes) and admin (takes snapshots and restores them). Set \
+                        secret_file in [security] of mcomp.cfg, and copy the file to every \
+                        machine of the cluster.
 
 FILE defaults to secret_file of mcomp.cfg, or else to mcomp.secret in the folder of mcomp.cfg.
 
@@ -26,12 +27,15 @@ pub(crate) struct SecretArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum SecretCommand {
     /// Create a file with new keys
-    #[command(after_help = "Examples:\n  mcomp secret create\n  mcomp secret create /etc/mcomp/mcomp.secret")]
+    #[command(
+        after_help = "Examples:\n  mcomp secret create\n  mcomp secret create \
+                      /etc/mcomp/mcomp.secret"
+    )]
     Create(SecretFile),
     /// Add new keys, and still accept the old ones
     #[command(after_help = "\
-Copy the file to every machine, and send SIGHUP to servers and snapshot processes. Clients with the old file keep \
-working until `mcomp secret retire`.
+Copy the file to every machine, and send SIGHUP to servers and snapshot processes. Clients with \
+                            the old file keep working until `mcomp secret retire`.
 
 Examples:
   mcomp secret rotate
@@ -39,7 +43,8 @@ Examples:
     Rotate(SecretFile),
     /// Remove the keys from before the last rotation
     #[command(after_help = "\
-Run this command when all machines have the rotated file. After the next SIGHUP or restart, servers reject the old keys.
+Run this command when all machines have the rotated file. After the next SIGHUP or restart, \
+                            servers reject the old keys.
 
 Examples:
   mcomp secret retire")]
@@ -51,7 +56,9 @@ Examples:
   mcomp secret export --role client --role admin -o operator.secret")]
     Export(SecretExport),
     /// Show the fingerprints of the keys of each role
-    #[command(after_help = "Examples:\n  mcomp secret show\n  mcomp secret show client.secret --json")]
+    #[command(
+        after_help = "Examples:\n  mcomp secret show\n  mcomp secret show client.secret --json"
+    )]
     Show(SecretFile),
 }
 

@@ -19,8 +19,8 @@ pub(crate) struct SessionArgs {
 pub(crate) enum SessionCommand {
     /// List sessions with origin, allocations and locks
     #[command(after_help = "\
-Each program that allocates memory or takes locks has a session. Its origin is a network address, or a user of a server's \
-machine.
+Each program that allocates memory or takes locks has a session. Its origin is a network address, \
+                            or a user of a server's machine.
 
 Examples:
   mcomp session ls
@@ -28,7 +28,8 @@ Examples:
     Ls,
     /// End sessions, and release their locks
     #[command(after_help = "\
-The programs of these sessions get errors. Their allocations become orphans: `mcomp gc` frees those without a lease.
+The programs of these sessions get errors. Their allocations become orphans: `mcomp gc` frees \
+                            those without a lease.
 
 Examples:
   mcomp session end 0b4ad3f1-6b0c-4f2e-8a3c-5d1f0e9b7c21")]

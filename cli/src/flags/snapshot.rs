@@ -35,9 +35,10 @@ pub(crate) struct FolderFlag {
 pub(crate) enum SnapshotCommand {
     /// Take a snapshot now and print its path
     #[command(after_help = "\
-The file stays until you delete it, or run `mcomp snapshot prune --all`. With snapshot.backup in mcomp.cfg, the \
-command also waits for a verified copy, in an outage for 3 minutes. It exits with 69 if that fails, and the copy is \
-made later. Blocks that are torn or lost are saved with a mark.\n
+The file stays until you delete it, or run `mcomp snapshot prune --all`. With snapshot.backup in \
+                            mcomp.cfg, the command also waits for a verified copy, in an outage \
+                            for 3 minutes. It exits with 69 if that fails, and the copy is made \
+                            later. Blocks that are torn or lost are saved with a mark.\n
 Examples:\n  mcomp snapshot create\n  mcomp snapshot create --incremental --json")]
     Create(CreateArgs),
     /// List the files of the snapshot folder
@@ -52,22 +53,26 @@ Examples:\n  mcomp snapshot show FILE")]
     Show(FileArgs),
     /// Check every byte of a file and of the files that it builds on
     #[command(after_help = "\
-Exits with 65 if a file is damaged or its MAC is wrong. With a secret in mcomp.cfg, exits with 77 if a file is not \
-signed with one of its keys.\n
+Exits with 65 if a file is damaged or its MAC is wrong. With a secret in mcomp.cfg, exits with 77 \
+                            if a file is not signed with one of its keys.\n
 Examples:\n  mcomp snapshot verify FILE")]
     Verify(VerifyArgs),
     /// Delete old files of the schedule; the last restorable snapshot always stays
     #[command(after_help = "\
-Prints the names of the deleted files. First checks every byte of the files to keep; damaged files do not count, stay, \
-and are named. Files that a kept snapshot builds on stay as well. So does the last snapshot of lost memory, for a week \
-or until a restore, and the last one without poisoned blocks. Snapshots that a rollback has passed over stay, and so do \
-those of other clusters. Unfinished files of killed processes are deleted.\n
+Prints the names of the deleted files. First checks every byte of the files to keep; damaged files \
+                            do not count, stay, and are named. Files that a kept snapshot builds \
+                            on stay as well. So does the last snapshot of lost memory, for a \
+                            week or until a restore, and the last one without poisoned blocks. \
+                            Snapshots that a rollback has passed over stay, and so do those of \
+                            other clusters. Unfinished files of killed processes are deleted.\n
 Examples:\n  mcomp snapshot prune\n  mcomp snapshot prune --all --keep 3")]
     Prune(PruneArgs),
     /// Write the saved memory to one flat image
     #[command(after_help = "\
-An existing file is replaced once the image is complete. Exits with 65 if the snapshot has poisoned blocks.\n
-Examples:\n  mcomp snapshot export FILE -o memory.img\n  mcomp snapshot export FILE -o - | sha256sum")]
+An existing file is replaced once the image is complete. Exits with 65 if the snapshot has \
+                            poisoned blocks.\n
+Examples:\n  mcomp snapshot export FILE -o memory.img\n  mcomp snapshot export FILE -o - | \
+                            sha256sum")]
     Export(ExportArgs),
 }
 
@@ -122,7 +127,8 @@ pub(crate) struct PruneArgs {
     /// Delete also snapshots that `mcomp snapshot create` made
     #[arg(long)]
     pub(crate) all: bool,
-    /// Delete also snapshots that a rollback has passed over, and those of other clusters with this name
+    /// Delete also snapshots that a rollback has passed over, and those of other clusters with this
+    /// name
     #[arg(long, requires = "all")]
     pub(crate) unreplaced: bool,
 }
@@ -148,16 +154,20 @@ pub(crate) struct ExportArgs {
 /// `mcomp restore`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Checks the whole file first. Then replaces all memory; the servers reject other requests until the restore is complete. \
-Needs all servers, also in a replicated cluster. Allocations are restored, but all leases and locks end: `mcomp gc` frees \
-the allocations that were leased. Poisoned blocks of the snapshot become lost blocks.
+Checks the whole file first. Then replaces all memory; the servers reject other requests until the \
+                        restore is complete. Needs all servers, also in a replicated cluster. \
+                        Allocations are restored, but all leases and locks end: `mcomp gc` frees \
+                        the allocations that were leased. Poisoned blocks of the snapshot become \
+                        lost blocks.
 
-With --prefix, restores only the names that begin with it, and prints them. They are replaced at one instant, and all else \
-continues. The cluster needs room for both versions. Names that the snapshot lacks stay. Exits with 1 if no name has the \
-prefix, and with 65 if one has poisoned blocks or changed during the cut.
+With --prefix, restores only the names that begin with it, and prints them. They are replaced at \
+                        one instant, and all else continues. The cluster needs room for both \
+                        versions. Names that the snapshot lacks stay. Exits with 1 if no name \
+                        has the prefix, and with 65 if one has poisoned blocks or changed during \
+                        the cut.
 
-`latest` is the newest complete snapshot in the folders of all snapshot processes and in the backup. Exits with 69 while \
-one of these places does not reply.
+`latest` is the newest complete snapshot in the folders of all snapshot processes and in the \
+                        backup. Exits with 69 while one of these places does not reply.
 
 Examples:
   mcomp restore latest
@@ -174,7 +184,8 @@ pub(crate) struct RestoreArgs {
     /// Begin the restored names with this text instead of the prefix
     #[arg(long, value_name = "PREFIX", requires = "prefix")]
     pub(crate) to: Option<String>,
-    /// Restore `latest` without the places that do not reply, although they may have a newer snapshot
+    /// Restore `latest` without the places that do not reply, although they may have a newer
+    /// snapshot
     #[arg(long)]
     pub(crate) skip_unavailable: bool,
     /// Check the file and print the plan, but change nothing

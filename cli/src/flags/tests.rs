@@ -23,32 +23,60 @@ fn definition_is_consistent() {
 
 #[test]
 fn global_flags_may_follow_the_subcommand() {
-    for line in ["--json -q --config x.cfg --timeout 3s status", "status --json -q --config x.cfg --timeout 3s"] {
+    for line in [
+        "--json -q --config x.cfg --timeout 3s status",
+        "status --json -q --config x.cfg --timeout 3s",
+    ] {
         let global = parse(line).unwrap().global;
         assert!(global.json && global.quiet, "{line}");
         assert_eq!(global.config, Some("x.cfg".into()), "{line}");
         assert_eq!(global.timeout, Some(Duration::from_secs(3)), "{line}");
     }
     assert_eq!(parse("-v config show -vv").unwrap().global.verbose, 2);
-    assert_eq!(parse("snapshot create --incremental --base-dir x").unwrap().global.base_dir, Some("x".into()));
+    assert_eq!(
+        parse("snapshot create --incremental --base-dir x")
+            .unwrap()
+            .global
+            .base_dir,
+        Some("x".into())
+    );
 }
 
 #[test]
 fn a_write_has_exactly_one_source() {
-    assert_eq!(source("write 0 hello"), InputSource::Bytes(b"hello".to_vec()));
-    assert_eq!(source("write 0 --hex 00ff"), InputSource::Bytes(vec![0, 255]));
+    assert_eq!(
+        source("write 0 hello"),
+        InputSource::Bytes(b"hello".to_vec())
+    );
+    assert_eq!(
+        source("write 0 --hex 00ff"),
+        InputSource::Bytes(vec![0, 255])
+    );
     assert_eq!(source("write 0 --file a"), InputSource::File("a".into()));
     assert_eq!(source("write 0 -"), InputSource::Stdin);
     assert_eq!(source("write 0 --file -"), InputSource::Stdin);
-    assert_eq!(source("write 0 -- --dashes"), InputSource::Bytes(b"--dashes".to_vec()));
-    for line in ["write 0", "write 0 a --hex 00", "write 0 a --file b", "write 0 --hex 0", "write"] {
+    assert_eq!(
+        source("write 0 -- --dashes"),
+        InputSource::Bytes(b"--dashes".to_vec())
+    );
+    for line in [
+        "write 0",
+        "write 0 a --hex 00",
+        "write 0 a --file b",
+        "write 0 --hex 0",
+        "write",
+    ] {
         assert!(parse(line).is_err(), "{line}");
     }
 }
 
 #[test]
 fn a_delta_may_be_negative() {
-    for (line, delta) in [("add 0 -1", u64::MAX), ("add 0 0x10", 16), ("add 0 -- -2", u64::MAX - 1)] {
+    for (line, delta) in [
+        ("add 0 -1", u64::MAX),
+        ("add 0 0x10", 16),
+        ("add 0 -- -2", u64::MAX - 1),
+    ] {
         match parse(line).unwrap().command {
             Command::Add(args) => assert_eq!(args.delta, delta, "{line}"),
             other => panic!("{other:?} is no add"),
@@ -82,15 +110,25 @@ fn wrong_arguments_are_rejected() {
         "",
     ] {
         let kind = parse(line).unwrap_err().kind();
-        assert!(!matches!(kind, ErrorKind::DisplayHelp | ErrorKind::DisplayVersion), "{line}");
+        assert!(
+            !matches!(kind, ErrorKind::DisplayHelp | ErrorKind::DisplayVersion),
+            "{line}"
+        );
     }
 }
 
 #[test]
 fn each_subcommand_has_examples() {
     fn check(command: &clap::Command) {
-        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-        assert!(help.contains("Examples:"), "{} has none", command.get_name());
+        let help = command
+            .get_after_help()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        assert!(
+            help.contains("Examples:"),
+            "{} has none",
+            command.get_name()
+        );
         command.get_subcommands().for_each(check);
     }
     check(&Cli::command());
@@ -101,8 +139,13 @@ fn each_subcommand_has_examples() {
 fn examples_fit_into_80_columns() {
     let mut commands = vec![Cli::command()];
     while let Some(command) = commands.pop() {
-        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-        let (_, examples) = help.split_once("Examples:").expect("every command has some");
+        let help = command
+            .get_after_help()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        let (_, examples) = help
+            .split_once("Examples:")
+            .expect("every command has some");
         for line in examples.lines().filter(|line| line.starts_with("  ")) {
             assert!(line.len() <= 80, "{}: {line}", command.get_name());
         }
@@ -115,12 +158,22 @@ fn examples_fit_into_80_columns() {
 fn help_is_not_wrapped_by_hand() {
     let mut commands = vec![Cli::command()];
     while let Some(command) = commands.pop() {
-        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-        let prose = help.split("Examples:").next().expect("split gives one part");
+        let help = command
+            .get_after_help()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        let prose = help
+            .split("Examples:")
+            .next()
+            .expect("split gives one part");
         for paragraph in prose.split("\n\n") {
             let lines: Vec<&str> = paragraph.trim().lines().collect();
             let is_set_apart = |pair: &[&str]| pair.iter().any(|line| line.starts_with("  "));
-            assert!(lines.windows(2).all(is_set_apart), "{}: {paragraph}", command.get_name());
+            assert!(
+                lines.windows(2).all(is_set_apart),
+                "{}: {paragraph}",
+                command.get_name()
+            );
         }
         commands.extend(command.get_subcommands().cloned());
     }

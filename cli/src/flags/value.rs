@@ -16,7 +16,9 @@ const TIMEOUT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::f
 pub(crate) fn address(text: &str) -> Result<u64, String> {
     match place(text)? {
         AddressArg::Addr(addr) => Ok(addr),
-        AddressArg::Named { .. } => Err(format!("{text:?} is a name: write an address, such as 4096, 0x1000 or 64MiB")),
+        AddressArg::Named { .. } => Err(format!(
+            "{text:?} is a name: write an address, such as 4096, 0x1000 or 64MiB"
+        )),
     }
 }
 
@@ -29,8 +31,12 @@ pub(crate) fn place(text: &str) -> Result<AddressArg, String> {
 pub(crate) fn name(text: &str) -> Result<String, String> {
     match text.len() {
         _ if is_name(text) => Ok(text.to_owned()),
-        length if length > MAX_NAME => Err(format!("a name has at most {MAX_NAME} characters, not {length}")),
-        _ => Err(format!("{text:?} is not a name: use at least one byte, and no control characters")),
+        length if length > MAX_NAME => Err(format!(
+            "a name has at most {MAX_NAME} characters, not {length}"
+        )),
+        _ => Err(format!(
+            "{text:?} is not a name: use at least one byte, and no control characters"
+        )),
     }
 }
 
@@ -47,10 +53,9 @@ pub(crate) enum WhichServer {
 pub(crate) fn which_server(text: &str) -> Result<WhichServer, String> {
     match text {
         "all" => Ok(WhichServer::All),
-        id => id
-            .parse()
-            .map(WhichServer::One)
-            .map_err(|_| format!("{text:?} is not a server id: write a number, such as 0, or `all`")),
+        id => id.parse().map(WhichServer::One).map_err(|_| {
+            format!("{text:?} is not a server id: write a number, such as 0, or `all`")
+        }),
     }
 }
 
@@ -62,9 +67,14 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
 /// An unsigned 64-bit number.
 pub(crate) fn number(text: &str) -> Result<u64, String> {
     magnitude(text).ok_or_else(|| match delta(text) {
-        Ok(wrapped) => format!("{text:?} is negative, but values are unsigned: write {wrapped} for the same 64 bits"),
+        Ok(wrapped) => format!(
+            "{text:?} is negative, but values are unsigned: write {wrapped} for the same 64 bits"
+        ),
         Err(_) => {
-            format!("{text:?} is not a 64-bit number: write a decimal or 0x number from 0 to 18446744073709551615")
+            format!(
+                "{text:?} is not a 64-bit number: write a decimal or 0x number from 0 to \
+                 18446744073709551615"
+            )
         }
     })
 }
@@ -72,12 +82,15 @@ pub(crate) fn number(text: &str) -> Result<u64, String> {
 /// A 64-bit number to add modulo 2^64: -1 becomes 2^64 - 1.
 pub(crate) fn delta(text: &str) -> Result<u64, String> {
     let wrapped = match text.strip_prefix('-') {
-        Some(rest) => magnitude(rest).filter(|m| *m <= 1 << 63).map(u64::wrapping_neg),
+        Some(rest) => magnitude(rest)
+            .filter(|m| *m <= 1 << 63)
+            .map(u64::wrapping_neg),
         None => magnitude(text),
     };
     wrapped.ok_or_else(|| {
         format!(
-            "{text:?} cannot be added: write a decimal or 0x number from -9223372036854775808 to 18446744073709551615"
+            "{text:?} cannot be added: write a decimal or 0x number from -9223372036854775808 to \
+             18446744073709551615"
         )
     })
 }
@@ -88,13 +101,18 @@ pub(crate) fn byte(text: &str) -> Result<u8, String> {
     byte.ok_or_else(|| format!("{text:?} is not a byte: write 0 to 255 or 0x00 to 0xff"))
 }
 
-/// Bytes typed as hexadecimal digits. This is a type of its own, because clap takes a `Vec` for a repeated argument.
+/// Bytes typed as hexadecimal digits. This is a type of its own, because clap takes a `Vec` for a
+/// repeated argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HexBytes(pub(crate) Vec<u8>);
 
 /// Pairs of hexadecimal digits, optionally separated by spaces or colons.
 pub(crate) fn hex(text: &str) -> Result<HexBytes, String> {
-    let malformed = || format!("{text:?} is not hexadecimal: write pairs of digits, such as deadbeef or 'de ad be ef'");
+    let malformed = || {
+        format!(
+            "{text:?} is not hexadecimal: write pairs of digits, such as deadbeef or 'de ad be ef'"
+        )
+    };
     let pairs = text.split([' ', ':']);
     let pairs: Option<Vec<Vec<u8>>> = pairs.map(hex_pairs).collect();
     Ok(HexBytes(pairs.ok_or_else(malformed)?.concat()))
@@ -107,11 +125,18 @@ pub(crate) fn timeout(text: &str) -> Result<Duration, String> {
 
 /// The duration of a lease.
 pub(crate) fn lease(text: &str) -> Result<Duration, String> {
-    duration_within(Duration::from_millis(*LEASE_MS.start())..=Duration::from_millis(*LEASE_MS.end()), text)
+    duration_within(
+        Duration::from_millis(*LEASE_MS.start())..=Duration::from_millis(*LEASE_MS.end()),
+        text,
+    )
 }
 
-/// A duration within `range`. On the command line, a number without a unit means seconds, as in `sleep` and `timeout`.
-pub(super) fn duration_within(range: RangeInclusive<Duration>, text: &str) -> Result<Duration, String> {
+/// A duration within `range`. On the command line, a number without a unit means seconds, as in
+/// `sleep` and `timeout`.
+pub(super) fn duration_within(
+    range: RangeInclusive<Duration>,
+    text: &str,
+) -> Result<Duration, String> {
     let duration = match parse_duration(text) {
         Err(QuantityError::NoUnit { .. }) => parse_duration(&format!("{}s", text.trim())),
         parsed => parsed,
@@ -133,7 +158,11 @@ fn magnitude(text: &str) -> Option<u64> {
 }
 
 fn hex_pairs(text: &str) -> Option<Vec<u8>> {
-    let digit = |c: u8| char::from(c).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+    let digit = |c: u8| {
+        char::from(c)
+            .to_digit(16)
+            .and_then(|digit| u8::try_from(digit).ok())
+    };
     let pair = |pair: &[u8]| match pair {
         [high, low] => Some(digit(*high)? << 4 | digit(*low)?),
         _ => None,
@@ -147,10 +176,25 @@ mod tests {
 
     #[test]
     fn addresses_are_numbers_or_sizes() {
-        for (text, value) in [("0", 0), ("4096", 4096), ("0x1000", 4096), ("64MiB", 64 << 20), ("1k", 1024)] {
+        for (text, value) in [
+            ("0", 0),
+            ("4096", 4096),
+            ("0x1000", 4096),
+            ("64MiB", 64 << 20),
+            ("1k", 1024),
+        ] {
             assert_eq!(address(text), Ok(value), "{text}");
         }
-        for text in ["", "-1", "64KB", "1.5M", "0x", "0x1M", "18446744073709551616", "abc"] {
+        for text in [
+            "",
+            "-1",
+            "64KB",
+            "1.5M",
+            "0x",
+            "0x1M",
+            "18446744073709551616",
+            "abc",
+        ] {
             let message = address(text).unwrap_err();
             assert!(message.contains(&format!("{text:?}")), "{message}");
         }
@@ -165,7 +209,11 @@ mod tests {
         let long = "n".repeat(513);
         let longest = "n".repeat(512);
         assert_eq!(name(&longest), Ok(longest));
-        assert!(name(&long).unwrap_err().contains("at most 512 characters, not 513"));
+        assert!(
+            name(&long)
+                .unwrap_err()
+                .contains("at most 512 characters, not 513")
+        );
         assert!(name("a\nb").unwrap_err().contains("no control characters"));
     }
 
@@ -181,12 +229,28 @@ mod tests {
         ] {
             assert_eq!(number(text), Ok(value), "{text}");
         }
-        for text in ["", "+5", "-5", "0x", "0x+5", "1_", "_1", "18446744073709551616", "ten"] {
+        for text in [
+            "",
+            "+5",
+            "-5",
+            "0x",
+            "0x+5",
+            "1_",
+            "_1",
+            "18446744073709551616",
+            "ten",
+        ] {
             assert!(number(text).unwrap_err().contains(&format!("{text:?}")));
         }
-        for (text, same) in [("-1", "18446744073709551615"), ("-0x10", "18446744073709551600")] {
+        for (text, same) in [
+            ("-1", "18446744073709551615"),
+            ("-0x10", "18446744073709551600"),
+        ] {
             let message = number(text).unwrap_err();
-            assert!(message.contains("unsigned") && message.contains(same), "{message}");
+            assert!(
+                message.contains("unsigned") && message.contains(same),
+                "{message}"
+            );
         }
     }
 
@@ -219,7 +283,11 @@ mod tests {
     #[test]
     fn hex_is_pairs_of_digits() {
         for text in ["deadbeef", "DE AD BE EF", "de:ad:be:ef", "dead beef"] {
-            assert_eq!(hex(text), Ok(HexBytes(vec![0xde, 0xad, 0xbe, 0xef])), "{text}");
+            assert_eq!(
+                hex(text),
+                Ok(HexBytes(vec![0xde, 0xad, 0xbe, 0xef])),
+                "{text}"
+            );
         }
         assert_eq!(hex(""), Ok(HexBytes(Vec::new())));
         for text in ["d", "dea", "d ead", "zz", "0xff", "é1"] {
@@ -229,13 +297,22 @@ mod tests {
 
     #[test]
     fn durations_have_limits_and_default_to_seconds() {
-        for (text, ms) in [("500ms", 500), ("5", 5000), (" 1.5 ", 1500), ("2min", 120_000)] {
+        for (text, ms) in [
+            ("500ms", 500),
+            ("5", 5000),
+            (" 1.5 ", 1500),
+            ("2min", 120_000),
+        ] {
             assert_eq!(timeout(text), Ok(Duration::from_millis(ms)), "{text}");
         }
         for text in ["0", "0s", "0.5ms", "25h", "86401", "soon", "", "-5", "5x"] {
             assert!(timeout(text).is_err(), "{text}");
         }
-        assert!(timeout("99999999999h").unwrap_err().ends_with("write 1ms to 24h"));
+        assert!(
+            timeout("99999999999h")
+                .unwrap_err()
+                .ends_with("write 1ms to 24h")
+        );
         assert_eq!(lease("720h"), Ok(Duration::from_secs(30 * 86_400)));
         assert!(lease("721h").unwrap_err().ends_with("write 1ms to 720h"));
     }

@@ -1,6 +1,7 @@
 //! Streaming hexdump in the format of `hexdump -C`.
 //!
-//! It has its own code because it shows memory addresses, keeps the width of their column, and prints repeated rows once.
+//! It has its own code because it shows memory addresses, keeps the width of their column, and
+//! prints repeated rows once.
 
 use std::io::{self, Write};
 
@@ -22,7 +23,13 @@ pub(crate) struct Hexdump<W> {
 impl<W: Write> Hexdump<W> {
     /// `addr` is the address of the first byte.
     pub(crate) fn new(out: W, addr: u64) -> Hexdump<W> {
-        Hexdump { out, addr, row: Vec::with_capacity(ROW_LEN), last: None, starred: false }
+        Hexdump {
+            out,
+            addr,
+            row: Vec::with_capacity(ROW_LEN),
+            last: None,
+            starred: false,
+        }
     }
 
     /// Prints the incomplete row, and the address after the last byte.
@@ -60,7 +67,13 @@ impl<W: Write> Hexdump<W> {
                 None => line.push_str("   "),
             }
         }
-        let shown = |byte: &u8| if matches!(byte, b' '..=b'~') { char::from(*byte) } else { '.' };
+        let shown = |byte: &u8| {
+            if matches!(byte, b' '..=b'~') {
+                char::from(*byte)
+            } else {
+                '.'
+            }
+        };
         let ascii: String = row.iter().map(shown).collect();
         self.addr += row.len() as u64;
         writeln!(self.out, "{line} |{ascii}|")
@@ -94,14 +107,17 @@ mod tests {
     fn dump(addr: u64, parts: &[&[u8]]) -> String {
         let mut text = Vec::new();
         let mut hexdump = Hexdump::new(&mut text, addr);
-        parts.iter().for_each(|part| hexdump.write_all(part).unwrap());
+        parts
+            .iter()
+            .for_each(|part| hexdump.write_all(part).unwrap());
         hexdump.finish().unwrap();
         String::from_utf8(text).unwrap()
     }
 
     #[test]
     fn incomplete_row_is_padded() {
-        let row = "00001000  68 65 6c 6c 6f 00                                 |hello.|\n00001006\n";
+        let row =
+            "00001000  68 65 6c 6c 6f 00                                 |hello.|\n00001006\n";
         assert_eq!(dump(0x1000, &[b"hel", b"lo\0"]), row);
         assert_eq!(dump(0, &[]), "");
     }
@@ -111,6 +127,9 @@ mod tests {
         let zeros = "00 00 00 00 00 00 00 00  00 00 00 00 00 00 00 00  |................|";
         let text = dump(0, &[&[0; 64], &[1; 16], &[0; 16]]);
         let ones = "01 01 01 01 01 01 01 01  01 01 01 01 01 01 01 01  |................|";
-        assert_eq!(text, format!("00000000  {zeros}\n*\n00000040  {ones}\n00000050  {zeros}\n00000060\n"));
+        assert_eq!(
+            text,
+            format!("00000000  {zeros}\n*\n00000040  {ones}\n00000050  {zeros}\n00000060\n")
+        );
     }
 }

@@ -1,8 +1,9 @@
-//! The log of the pagers that the library starts. Their stderr leads to their first program, which reads it only during the start.
+//! The log of the pagers that the library starts. Their stderr leads to their first program, which
+//! reads it only during the start.
 //!
-//! All pagers of a user append to one file in the folder for temporary files, or in that of their scratch cluster.
-//! The first line creates it, so quiet pagers leave nothing behind. A full file begins anew.
-//! Any user can take its name first, and the lines are dropped then.
+//! All pagers of a user append to one file in the folder for temporary files, or in that of their
+//! scratch cluster. The first line creates it, so quiet pagers leave nothing behind. A full file
+//! begins anew. Any user can take its name first, and the lines are dropped then.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -27,10 +28,13 @@ pub(crate) struct LogFile {
 }
 
 impl LogFile {
-    /// Sends all further log events and messages of this process to the file of its user in `folder`.
+    /// Sends all further log events and messages of this process to the file of its user in
+    /// `folder`.
     pub(crate) fn replace_stderr(folder: PathBuf, prefix: String) {
         let folder = Some(folder).filter(|folder| folder.is_absolute());
-        let path = folder.unwrap_or_else(|| "/tmp".into()).join(format!("mcomp-pager.{}.log", own_user()));
+        let path = folder
+            .unwrap_or_else(|| "/tmp".into())
+            .join(format!("mcomp-pager.{}.log", own_user()));
         LOG_FILE.get_or_init(|| LogFile { path, prefix });
     }
 
@@ -39,7 +43,8 @@ impl LogFile {
         LOG_FILE.get()
     }
 
-    /// Appends a line with its newline. It opens the file each time, because the system removes old temporary files.
+    /// Appends a line with its newline. It opens the file each time, because the system removes old
+    /// temporary files.
     pub(crate) fn append(&self, line: &[u8]) -> io::Result<()> {
         let line = [self.prefix.as_bytes(), line].concat();
         let mut file = open_private(&self.path)?;
@@ -71,7 +76,10 @@ mod tests {
     use super::*;
 
     fn log_at(path: PathBuf) -> LogFile {
-        LogFile { path, prefix: "pager: ".to_owned() }
+        LogFile {
+            path,
+            prefix: "pager: ".to_owned(),
+        }
     }
 
     #[test]
@@ -81,19 +89,26 @@ mod tests {
         log.append(&vec![b'x'; MAX_BYTES as usize - 10]).unwrap();
         log.append(b"one\n").unwrap();
         log.append(b"two\n").unwrap();
-        assert_eq!(fs::read_to_string(&log.path).unwrap(), "pager: one\npager: two\n");
+        assert_eq!(
+            fs::read_to_string(&log.path).unwrap(),
+            "pager: one\npager: two\n"
+        );
     }
 
     #[test]
     fn links_and_public_files_get_no_line() {
         let folder = tempfile::tempdir().unwrap();
-        let [target, soft, hard, public] = ["target", "soft", "hard", "public"].map(|name| folder.path().join(name));
+        let [target, soft, hard, public] =
+            ["target", "soft", "hard", "public"].map(|name| folder.path().join(name));
         open_private(&target).unwrap();
         symlink(&target, &soft).unwrap();
         assert!(log_at(soft).append(b"line\n").is_err());
         fs::hard_link(&target, &hard).unwrap();
         assert!(log_at(hard).append(b"line\n").is_err());
-        open_private(&public).unwrap().set_permissions(fs::Permissions::from_mode(0o644)).unwrap();
+        open_private(&public)
+            .unwrap()
+            .set_permissions(fs::Permissions::from_mode(0o644))
+            .unwrap();
         assert!(log_at(public).append(b"line\n").is_err());
     }
 }

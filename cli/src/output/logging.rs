@@ -1,7 +1,7 @@
 //! Log events on stderr, one on each line.
 //!
-//! Leaves out the messages of libraries that use the crate `log`. Strangers can make rustls log as often as they like, and
-//! ureq logs the headers of requests.
+//! Leaves out the messages of libraries that use the crate `log`. Strangers can make rustls log as
+//! often as they like, and ureq logs the headers of requests.
 
 use std::env;
 use std::fmt;
@@ -25,8 +25,8 @@ const VARIABLE: &str = "MCOMP_LOG";
 /// The filter, unless a flag or the variable has chosen it.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
-/// Starts logging to stderr. `$MCOMP_LOG` overrides `-q` and `-v` for the targets that it names, or for all if it has a
-/// bare level.
+/// Starts logging to stderr. `$MCOMP_LOG` overrides `-q` and `-v` for the targets that it names, or
+/// for all if it has a bare level.
 pub(crate) fn start(globals: &Globals) {
     let level = match (globals.quiet, globals.verbose) {
         (true, _) => "error",
@@ -35,35 +35,53 @@ pub(crate) fn start(globals: &Globals) {
         (_, 2) => "debug",
         _ => "trace",
     };
-    let of_variable = env::var(VARIABLE).ok().and_then(|filter| parse(&filter, level));
+    let of_variable = env::var(VARIABLE)
+        .ok()
+        .and_then(|filter| parse(&filter, level));
     let is_default = of_variable.is_none() && !globals.quiet && globals.verbose == 0;
     let (filter, handle) = reload::Layer::new(of_variable.unwrap_or_else(|| from_level(level)));
     if is_default {
         FILTER.get_or_init(|| handle);
     }
     let colours = io::stderr().is_terminal() && env::var_os("NO_COLOR").is_none();
-    let log = tracing_subscriber::fmt::layer().with_writer(|| LossyStderr).with_ansi(colours);
-    // By default, tracing prints failed writes with eprintln, which panics, for example if the disk of the log is full.
+    let log = tracing_subscriber::fmt::layer()
+        .with_writer(|| LossyStderr)
+        .with_ansi(colours);
+    // By default, tracing prints failed writes with eprintln, which panics, for example if the disk
+    // of the log is full.
     let log = log.log_internal_errors(false);
     match globals.log_format {
-        LogFormat::Text => Registry::default().with(filter).with(log.fmt_fields(PrintableFields)).init(),
-        LogFormat::Json => Registry::default().with(filter).with(log.json().with_writer(|| PrintableJson)).init(),
+        LogFormat::Text => Registry::default()
+            .with(filter)
+            .with(log.fmt_fields(PrintableFields))
+            .init(),
+        LogFormat::Json => Registry::default()
+            .with(filter)
+            .with(log.json().with_writer(|| PrintableJson))
+            .init(),
     }
 }
 
 /// Sets the level of mcomp.cfg. Flags and the variable have precedence.
 pub(crate) fn set_level(level: &str) {
     if let Some(filter) = FILTER.get() {
-        filter.reload(from_level(level)).expect("the subscriber lives as long as the process");
+        filter
+            .reload(from_level(level))
+            .expect("the subscriber lives as long as the process");
     }
 }
 
 /// Parses the variable. `None` if it is empty or invalid.
 ///
-/// `level` applies to the targets that the variable does not name. So a misspelled level, which reads as a target, hides no warning.
+/// `level` applies to the targets that the variable does not name. So a misspelled level, which
+/// reads as a target, hides no warning.
 fn parse(filter: &str, level: &str) -> Option<Targets> {
     // `Targets` would take an empty part for the level `error`.
-    let parts: Vec<&str> = filter.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();
+    let parts: Vec<&str> = filter
+        .split(',')
+        .map(str::trim)
+        .filter(|part| !part.is_empty())
+        .collect();
     if parts.is_empty() {
         return None;
     }
@@ -72,7 +90,11 @@ fn parse(filter: &str, level: &str) -> Option<Targets> {
 }
 
 fn from_level(level: &str) -> Targets {
-    Targets::new().with_default(level.parse::<tracing::Level>().expect("the name of a level"))
+    Targets::new().with_default(
+        level
+            .parse::<tracing::Level>()
+            .expect("the name of a level"),
+    )
 }
 
 /// The message and the fields of an event as one line. The colours around them stay.
@@ -108,10 +130,18 @@ mod tests {
 
     #[test]
     fn only_an_explicit_level_hides_warnings() {
-        let shows = |filter, level| parse(filter, "warn").unwrap().would_enable("mcomp_server::accept", &level);
+        let shows = |filter, level| {
+            parse(filter, "warn")
+                .unwrap()
+                .would_enable("mcomp_server::accept", &level)
+        };
         assert!(shows("warning", Level::WARN) && shows("mcomp_net=trace", Level::WARN));
         assert!(shows("debug,", Level::DEBUG) && shows("error, mcomp_server=info", Level::INFO));
         assert!(!shows("error", Level::WARN) && !shows("mcomp_server=off", Level::ERROR));
-        assert!([parse("", "warn"), parse(" ,", "warn"), parse("a=b", "warn")].iter().all(Option::is_none));
+        assert!(
+            [parse("", "warn"), parse(" ,", "warn"), parse("a=b", "warn")]
+                .iter()
+                .all(Option::is_none)
+        );
     }
 }

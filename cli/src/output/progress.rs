@@ -5,7 +5,8 @@ use rustix::termios::tcgetwinsize;
 
 use crate::globals::Globals;
 
-const TEMPLATE: &str = "{msg} {bar:24} {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {eta}";
+const TEMPLATE: &str =
+    "{msg} {bar:24} {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {eta}";
 const SHARE_TEMPLATE: &str = "{msg} {bar:24} {percent:>3} % {eta}";
 /// Template for narrow terminals: a bar that wraps cannot be erased.
 const NARROW_TEMPLATE: &str = "{msg} {percent:>3} %";
@@ -16,12 +17,14 @@ const COLUMNS_WANTED: u16 = 80;
 /// Length of a bar that shows a fraction.
 const SHARES: u64 = 1000;
 
-/// Returns a function that draws a bar from the numbers of finished and of all bytes. The bar is erased when the function
-/// is dropped. Without a terminal, and with `--quiet` or `--json`, nothing is drawn.
+/// Returns a function that draws a bar from the numbers of finished and of all bytes. The bar is
+/// erased when the function is dropped. Without a terminal, and with `--quiet` or `--json`, nothing
+/// is drawn.
 pub(crate) fn bar(label: &str, globals: &Globals) -> impl FnMut(u64, u64) + use<> {
     let bar = new_bar(TEMPLATE, label, None, globals);
     move |done, total| {
-        // The closure must own the whole guard, not only its field, so that dropping it erases the bar.
+        // The closure must own the whole guard, not only its field, so that dropping it erases the
+        // bar.
         let ErasedBar(bar) = &bar;
         // A bar without a length looks full.
         if total > 0 {
@@ -31,7 +34,8 @@ pub(crate) fn bar(label: &str, globals: &Globals) -> impl FnMut(u64, u64) + use<
     }
 }
 
-/// Returns a function that draws a bar from a label and the finished fraction, from 0 to 1. Otherwise like [`bar`].
+/// Returns a function that draws a bar from a label and the finished fraction, from 0 to 1.
+/// Otherwise like [`bar`].
 pub(crate) fn share(globals: &Globals) -> impl FnMut(&str, f64) + use<> {
     let bar = new_bar(SHARE_TEMPLATE, "", Some(SHARES), globals);
     move |label, part| {
@@ -47,9 +51,17 @@ fn new_bar(template: &str, label: &str, len: Option<u64>, globals: &Globals) -> 
         true => ProgressDrawTarget::stderr(),
         false => ProgressDrawTarget::hidden(),
     };
-    let template = if columns() < COLUMNS_WANTED { NARROW_TEMPLATE } else { template };
-    let style = ProgressStyle::with_template(template).expect("the template is right").progress_chars("=> ");
-    let bar = ProgressBar::with_draw_target(len, target).with_style(style).with_message(label.to_owned());
+    let template = if columns() < COLUMNS_WANTED {
+        NARROW_TEMPLATE
+    } else {
+        template
+    };
+    let style = ProgressStyle::with_template(template)
+        .expect("the template is right")
+        .progress_chars("=> ");
+    let bar = ProgressBar::with_draw_target(len, target)
+        .with_style(style)
+        .with_message(label.to_owned());
     ErasedBar(bar)
 }
 

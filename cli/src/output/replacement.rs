@@ -1,8 +1,8 @@
 //! Replaces a file as a whole or not at all.
 //!
-//! Bytes go to a temporary file in the same folder, which is renamed at the end. After an error or a signal, the temporary
-//! file is deleted and an old file is unchanged. Devices and pipes, such as `/dev/null`, are written directly. The new file
-//! has the owner, group and mode of the old one.
+//! Bytes go to a temporary file in the same folder, which is renamed at the end. After an error or
+//! a signal, the temporary file is deleted and an old file is unchanged. Devices and pipes, such as
+//! `/dev/null`, are written directly. The new file has the owner, group and mode of the old one.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -39,15 +39,26 @@ impl Replacement {
         let old = fs::metadata(&target).ok();
         if old.as_ref().is_some_and(|old| !old.is_file()) {
             let file = File::options().write(true).open(&target)?;
-            return Ok(Replacement { file, temporary: None });
+            return Ok(Replacement {
+                file,
+                temporary: None,
+            });
         }
         // Other users must not open the file before it has the mode of the old one.
         let (file, path) = create_new_beside(&target, if old.is_some() { 0o600 } else { 0o666 })?;
         let unfinished = path.clone();
-        let _signals = SignalCleanup::new(move || remove(&unfinished)).inspect_err(|_| remove(&path))?;
-        let temporary = Temporary { path, target, _signals };
+        let _signals =
+            SignalCleanup::new(move || remove(&unfinished)).inspect_err(|_| remove(&path))?;
+        let temporary = Temporary {
+            path,
+            target,
+            _signals,
+        };
         inherit_access(&file, &temporary.target)?;
-        Ok(Replacement { file, temporary: Some(temporary) })
+        Ok(Replacement {
+            file,
+            temporary: Some(temporary),
+        })
     }
 
     /// Like [`Replacement::finish`], but a power failure leaves the old or the new contents.
@@ -85,13 +96,24 @@ impl Write for Replacement {
 }
 
 fn create_new_beside(target: &Path, mode: u32) -> io::Result<(File, PathBuf)> {
-    let name = target.file_name().ok_or(io::ErrorKind::IsADirectory)?.to_string_lossy().into_owned();
+    let name = target
+        .file_name()
+        .ok_or(io::ErrorKind::IsADirectory)?
+        .to_string_lossy()
+        .into_owned();
     let mut tries = 0;
     loop {
         let path = target.with_file_name(format!(".{name}.{:08x}.part", fastrand::u32(..)));
-        match File::options().write(true).create_new(true).mode(mode).open(&path) {
+        match File::options()
+            .write(true)
+            .create_new(true)
+            .mode(mode)
+            .open(&path)
+        {
             Ok(file) => return Ok((file, path)),
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && tries < NAMES_MAX => tries += 1,
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && tries < NAMES_MAX => {
+                tries += 1
+            }
             Err(error) => return Err(error),
         }
     }
@@ -108,7 +130,9 @@ mod tests {
 
     fn names(folder: &Path) -> Vec<String> {
         let entries = fs::read_dir(folder).unwrap();
-        entries.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned()).collect()
+        entries
+            .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned())
+            .collect()
     }
 
     #[test]

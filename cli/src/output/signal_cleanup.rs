@@ -16,12 +16,14 @@ impl SignalCleanup {
     pub(crate) fn new(cleanup: impl Fn() + Send + 'static) -> io::Result<SignalCleanup> {
         let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM])?;
         let handle = signals.handle();
-        thread::Builder::new().name("signals".into()).spawn(move || {
-            for signal in signals.forever() {
-                cleanup();
-                let _ = emulate_default_handler(signal);
-            }
-        })?;
+        thread::Builder::new()
+            .name("signals".into())
+            .spawn(move || {
+                for signal in signals.forever() {
+                    cleanup();
+                    let _ = emulate_default_handler(signal);
+                }
+            })?;
         Ok(SignalCleanup(handle))
     }
 }

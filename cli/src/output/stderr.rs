@@ -1,7 +1,8 @@
 //! Lines on stderr for which no thread waits.
 //!
-//! A reader of stderr may be stuck, for example a pipe to a frozen program. A thread that waits for it would hold the
-//! lock of stderr, so every thread with a line would wait, and a server would not even stop.
+//! A reader of stderr may be stuck, for example a pipe to a frozen program. A thread that waits for
+//! it would hold the lock of stderr, so every thread with a line would wait, and a server would not
+//! even stop.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +17,8 @@ const PART_BYTES: usize = 4096;
 /// Lines that were dropped since the last one that was written. Relaxed: it is a count.
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
-/// Stderr for log events and messages of a server. Each write is one line. It is dropped if stderr is full, and counted.
+/// Stderr for log events and messages of a server. Each write is one line. It is dropped if stderr
+/// is full, and counted.
 #[derive(Debug)]
 pub(crate) struct LossyStderr;
 
@@ -29,7 +31,10 @@ impl Write for LossyStderr {
         let mut stderr = io::stderr().lock();
         let dropped = DROPPED.swap(0, Ordering::Relaxed);
         let note = format!("mcomp: {dropped} lines are missing here, because stderr was full\n");
-        let parts = Some(note.as_bytes()).filter(|_| dropped > 0).into_iter().chain(line.chunks(PART_BYTES));
+        let parts = Some(note.as_bytes())
+            .filter(|_| dropped > 0)
+            .into_iter()
+            .chain(line.chunks(PART_BYTES));
         for part in parts {
             if !is_ready(&stderr) {
                 DROPPED.fetch_add(dropped + 1, Ordering::Relaxed);
@@ -47,6 +52,9 @@ impl Write for LossyStderr {
 
 /// Whether a write succeeds or fails at once.
 fn is_ready(stderr: &io::StderrLock<'_>) -> bool {
-    let now = Timespec { tv_sec: 0, tv_nsec: 0 };
+    let now = Timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
     poll(&mut [PollFd::new(stderr, PollFlags::OUT)], Some(&now)).is_ok_and(|ready| ready > 0)
 }

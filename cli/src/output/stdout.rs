@@ -16,15 +16,20 @@ pub(crate) fn suppress(yes: bool) {
     SUPPRESSED.store(yes, Ordering::Relaxed);
 }
 
-/// Returns whether `path` is stdout: `-`, or the file to which stdout is redirected. Replacing that file would lose other
-/// output.
+/// Returns whether `path` is stdout: `-`, or the file to which stdout is redirected. Replacing that
+/// file would lose other output.
 pub(crate) fn is_stdout(path: &Path) -> bool {
     let id = |stat: rustix::fs::Stat| (stat.st_dev, stat.st_ino);
-    let same = || Ok::<_, rustix::io::Errno>(id(rustix::fs::stat(path)?) == id(rustix::fs::fstat(io::stdout())?));
+    let same = || {
+        Ok::<_, rustix::io::Errno>(
+            id(rustix::fs::stat(path)?) == id(rustix::fs::fstat(io::stdout())?),
+        )
+    };
     path.as_os_str() == "-" || same().unwrap_or_default()
 }
 
-/// Inner error of an [`io::Error`] of [`Stdout`] if the reader has closed stdout, as after `| head`.
+/// Inner error of an [`io::Error`] of [`Stdout`] if the reader has closed stdout, as after
+/// `| head`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReaderGone;
 
@@ -36,8 +41,8 @@ impl fmt::Display for ReaderGone {
 
 impl std::error::Error for ReaderGone {}
 
-/// Locked standard output without a buffer, so that no old output follows the next prompt of the REPL. Its errors name
-/// stdout.
+/// Locked standard output without a buffer, so that no old output follows the next prompt of the
+/// REPL. Its errors name stdout.
 #[derive(Debug)]
 pub(crate) struct Stdout(StdoutLock<'static>);
 
@@ -83,11 +88,15 @@ pub(crate) struct OkReply<T> {
 
 impl<T: Serialize> OkReply<T> {
     pub(crate) fn with(fields: T) -> OkReply<T> {
-        OkReply { outcome: "ok", fields }
+        OkReply {
+            outcome: "ok",
+            fields,
+        }
     }
 }
 
-/// Prints text and a newline. Its newlines stay, so foreign parts of it must come from [`printable::line`] or a table.
+/// Prints text and a newline. Its newlines stay, so foreign parts of it must come from
+/// [`printable::line`] or a table.
 pub(crate) fn line(text: impl fmt::Display) -> io::Result<()> {
     Stdout::lock().write_all(printable::lines(&format!("{text}\n")).as_bytes())
 }

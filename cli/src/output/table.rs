@@ -6,13 +6,23 @@ use mcomp_wire::printable;
 /// A table without trailing spaces and without a newline at its end.
 pub(crate) fn table(headers: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table
+        .load_preset(presets::NOTHING)
+        .set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(headers.iter().copied());
-    table.add_rows(rows.into_iter().map(|row| row.iter().map(|cell| printable::line(cell)).collect::<Vec<_>>()));
+    table.add_rows(rows.into_iter().map(|row| {
+        row.iter()
+            .map(|cell| printable::line(cell))
+            .collect::<Vec<_>>()
+    }));
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
-    table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
+    table
+        .lines()
+        .map(|line| line.trim_end().to_owned())
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 #[cfg(test)]
@@ -21,12 +31,18 @@ mod tests {
 
     #[test]
     fn columns_are_aligned_without_trailing_spaces() {
-        let rows = [vec!["0".to_owned(), "serving".to_owned()], vec!["10".to_owned(), String::new()]];
+        let rows = [
+            vec!["0".to_owned(), "serving".to_owned()],
+            vec!["10".to_owned(), String::new()],
+        ];
         assert_eq!(table(&["ID", "STATE"], rows), "ID  STATE\n0   serving\n10");
     }
 
     #[test]
     fn control_characters_are_escaped() {
-        assert_eq!(table(&["LABELS"], [vec!["é=\x1b[2J\n".to_owned()]]), "LABELS\né=\\u{1b}[2J\\n");
+        assert_eq!(
+            table(&["LABELS"], [vec!["é=\x1b[2J\n".to_owned()]]),
+            "LABELS\né=\\u{1b}[2J\\n"
+        );
     }
 }

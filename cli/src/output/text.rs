@@ -1,6 +1,7 @@
 //! Streaming conversion of bytes to text that is safe for a terminal.
 //!
-//! UTF-8 is unchanged, including newlines and tabs. Unsafe characters and invalid bytes become `\xNN`.
+//! UTF-8 is unchanged, including newlines and tabs. Unsafe characters and invalid bytes become
+//! `\xNN`.
 
 use std::io::{self, Write};
 
@@ -17,7 +18,11 @@ pub(crate) struct Text<W> {
 
 impl<W: Write> Text<W> {
     pub(crate) fn new(out: W) -> Text<W> {
-        Text { out, incomplete: Vec::new(), ends_line: true }
+        Text {
+            out,
+            incomplete: Vec::new(),
+            ends_line: true,
+        }
     }
 
     /// Prints an incomplete character as `\xNN`. With `end_line`, also ends the last line.
@@ -34,7 +39,9 @@ impl<W: Write> Text<W> {
 
 impl<W: Write> Write for Text<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let Some(last) = bytes.last() else { return Ok(0) };
+        let Some(last) = bytes.last() else {
+            return Ok(0);
+        };
         self.ends_line = *last == b'\n';
         let mut all = std::mem::take(&mut self.incomplete);
         all.extend_from_slice(bytes);
@@ -43,7 +50,9 @@ impl<W: Write> Write for Text<W> {
         while let Some(chunk) = chunks.next() {
             chunk.valid().chars().for_each(|c| push(&mut text, c));
             match chunks.peek() {
-                None if is_incomplete(chunk.invalid()) => self.incomplete = chunk.invalid().to_vec(),
+                None if is_incomplete(chunk.invalid()) => {
+                    self.incomplete = chunk.invalid().to_vec()
+                }
                 _ => text.push_str(&escaped(chunk.invalid())),
             }
         }
@@ -59,7 +68,9 @@ impl<W: Write> Write for Text<W> {
 fn push(text: &mut String, c: char) {
     match c {
         '\n' | '\t' => text.push(c),
-        c if printable::is_unsafe(c) => text.push_str(&escaped(c.encode_utf8(&mut [0; 4]).as_bytes())),
+        c if printable::is_unsafe(c) => {
+            text.push_str(&escaped(c.encode_utf8(&mut [0; 4]).as_bytes()))
+        }
         c => text.push(c),
     }
 }
@@ -88,14 +99,21 @@ mod tests {
     #[test]
     fn control_characters_are_escaped() {
         assert_eq!(text(&["memória\n\t1".as_bytes()], false), "memória\n\t1");
-        assert_eq!(text(&[b"a\0\x1b[2J\xff\x7f"], false), "a\\x00\\x1b[2J\\xff\\x7f");
+        assert_eq!(
+            text(&[b"a\0\x1b[2J\xff\x7f"], false),
+            "a\\x00\\x1b[2J\\xff\\x7f"
+        );
     }
 
     #[test]
     fn characters_may_be_split_between_writes() {
         let whole = "é€𝄞".as_bytes();
         for at in 0..=whole.len() {
-            assert_eq!(text(&[&whole[..at], &whole[at..]], false), "é€𝄞", "cut at {at}");
+            assert_eq!(
+                text(&[&whole[..at], &whole[at..]], false),
+                "é€𝄞",
+                "cut at {at}"
+            );
         }
         assert_eq!(text(&[b"a\xe2\x82"], false), "a\\xe2\\x82");
     }

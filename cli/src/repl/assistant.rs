@@ -1,10 +1,12 @@
 //! Completion, hints and colours for the line editor.
 //!
 //! Promises
-//! - TAB completes commands, subcommands, flags, names of allocations, ids of servers, and files. Only TAB sends requests to
-//!   the servers.
-//! - A hint shows the arguments of a command, or the rest of a line from the history, which the right arrow key accepts.
-//! - With `$NO_COLOR`, there are no colours and no hints from the history, because they would look like typed text.
+//! - TAB completes commands, subcommands, flags, names of allocations, ids of servers, and files.
+//!   Only TAB sends requests to the servers.
+//! - A hint shows the arguments of a command, or the rest of a line from the history, which the
+//!   right arrow key accepts.
+//! - With `$NO_COLOR`, there are no colours and no hints from the history, because they would look
+//!   like typed text.
 
 use std::borrow::Cow;
 
@@ -45,24 +47,42 @@ impl Assistant {
         let mut parser = Cli::command();
         parser.build();
         let is_coloured = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        Assistant { cluster: cluster.clone(), parser, history: HistoryHinter::new(), is_coloured }
+        Assistant {
+            cluster: cluster.clone(),
+            parser,
+            history: HistoryHinter::new(),
+            is_coloured,
+        }
     }
 
     /// Words that start with `begun` or not, for the position after the words `before`.
     fn candidates(&self, before: &[&str], begun: &str) -> Vec<String> {
-        let Some(first) = before.first() else { return self.commands() };
+        let Some(first) = before.first() else {
+            return self.commands();
+        };
         let (command, depth) = self.command_of(before);
         if begun.starts_with('-') {
-            let flags = command.into_iter().flat_map(clap::Command::get_arguments).filter(|flag| !flag.is_hide_set());
-            return flags.filter_map(Arg::get_long).map(|long| format!("--{long}")).collect();
+            let flags = command
+                .into_iter()
+                .flat_map(clap::Command::get_arguments)
+                .filter(|flag| !flag.is_hide_set());
+            return flags
+                .filter_map(Arg::get_long)
+                .map(|long| format!("--{long}"))
+                .collect();
         }
-        if let Some(command) = command.filter(|command| command.has_subcommands() && depth == before.len()) {
-            return command.get_subcommands().map(|sub| sub.get_name().to_owned()).collect();
+        if let Some(command) =
+            command.filter(|command| command.has_subcommands() && depth == before.len())
+        {
+            return command
+                .get_subcommands()
+                .map(|sub| sub.get_name().to_owned())
+                .collect();
         }
         match *first {
-            "kill" | "freeze" | "thaw" | "start" | "revive" => {
-                (0..self.cluster.space().n()).map(|id| id.to_string()).collect()
-            }
+            "kill" | "freeze" | "thaw" | "start" | "revive" => (0..self.cluster.space().n())
+                .map(|id| id.to_string())
+                .collect(),
             "d" => [vec!["net".to_owned()], self.names()].concat(),
             "f" | "w" | "r" if before.len() == 1 => self.names(),
             _ if command.is_some_and(has_address) => self.names(),
@@ -71,23 +91,34 @@ impl Assistant {
     }
 
     fn commands(&self) -> Vec<String> {
-        let long = self.parser.get_subcommands().map(|command| command.get_name().to_owned());
+        let long = self
+            .parser
+            .get_subcommands()
+            .map(|command| command.get_name().to_owned());
         let long = long.filter(|name| super::help::is_allowed(name));
-        SHORT.iter().map(|(name, _)| (*name).to_owned()).chain(long).collect()
+        SHORT
+            .iter()
+            .map(|(name, _)| (*name).to_owned())
+            .chain(long)
+            .collect()
     }
 
     /// The innermost command of the words, and the number of words that name it.
     fn command_of(&self, words: &[&str]) -> (Option<&clap::Command>, usize) {
         let mut command = &self.parser;
         let mut depth = 0;
-        while let Some(next) = words.get(depth).and_then(|word| command.find_subcommand(word)) {
+        while let Some(next) = words
+            .get(depth)
+            .and_then(|word| command.find_subcommand(word))
+        {
             command = next;
             depth = depth + 1;
         }
         ((depth > 0).then_some(command), depth)
     }
 
-    /// Names of allocations that need no quotes; none if no server replies. Other names could add words to the line.
+    /// Names of allocations that need no quotes; none if no server replies. Other names could add
+    /// words to the line.
     fn names(&self) -> Vec<String> {
         let allocations = self.cluster.allocations().unwrap_or_default();
         allocations
@@ -106,13 +137,21 @@ impl Assistant {
         if command.has_subcommands() {
             return Some("COMMAND".to_owned());
         }
-        Some(command.get_positionals().map(ToString::to_string).collect::<Vec<_>>().join(" "))
+        Some(
+            command
+                .get_positionals()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(" "),
+        )
     }
 }
 
 /// Returns whether a command has an address as an argument.
 fn has_address(command: &clap::Command) -> bool {
-    let mut names = command.get_positionals().flat_map(|word| word.get_value_names().unwrap_or_default());
+    let mut names = command
+        .get_positionals()
+        .flat_map(|word| word.get_value_names().unwrap_or_default());
     names.any(|name| ["ADDR", "ADDR|NAME", "FROM", "TO"].contains(&name.as_str()))
 }
 
@@ -128,9 +167,16 @@ fn is_file_next(before: &[&str]) -> bool {
 impl Completer for Assistant {
     type Candidate = Pair;
 
-    fn complete(&self, line: &str, pos: usize, _: &Context<'_>) -> rustyline::Result<(usize, Vec<Pair>)> {
+    fn complete(
+        &self,
+        line: &str,
+        pos: usize,
+        _: &Context<'_>,
+    ) -> rustyline::Result<(usize, Vec<Pair>)> {
         let typed = &line[..pos];
-        let start = typed.rfind(char::is_whitespace).map_or(0, |blank| blank + 1);
+        let start = typed
+            .rfind(char::is_whitespace)
+            .map_or(0, |blank| blank + 1);
         let begun = &typed[start..];
         let mut before: Vec<&str> = typed[..start].split_whitespace().collect();
         if before.first() == Some(&"mcomp") {
@@ -141,8 +187,14 @@ impl Completer for Assistant {
             files.retain(|file| !file.replacement.contains(printable::is_unsafe));
             return Ok((start, files));
         }
-        let pair = |word: String| Pair { replacement: format!("{word} "), display: word };
-        let fitting = self.candidates(&before, begun).into_iter().filter(|word| word.starts_with(begun));
+        let pair = |word: String| Pair {
+            replacement: format!("{word} "),
+            display: word,
+        };
+        let fitting = self
+            .candidates(&before, begun)
+            .into_iter()
+            .filter(|word| word.starts_with(begun));
         Ok((start, fitting.map(pair).collect()))
     }
 }
@@ -170,13 +222,24 @@ impl Hinter for Assistant {
         if pos < line.len() {
             return None;
         }
-        let arguments = self.arguments(line.trim_end()).filter(|arguments| !arguments.is_empty());
+        let arguments = self
+            .arguments(line.trim_end())
+            .filter(|arguments| !arguments.is_empty());
         if let Some(arguments) = arguments.filter(|_| !line.ends_with("  ")) {
             let blank = if line.ends_with(' ') { "" } else { " " };
-            return Some(LineHint { text: format!("{blank}{arguments}"), is_completion: false });
+            return Some(LineHint {
+                text: format!("{blank}{arguments}"),
+                is_completion: false,
+            });
         }
-        let text = self.is_coloured.then(|| self.history.hint(line, pos, ctx)).flatten()?;
-        Some(LineHint { text, is_completion: true })
+        let text = self
+            .is_coloured
+            .then(|| self.history.hint(line, pos, ctx))
+            .flatten()?;
+        Some(LineHint {
+            text,
+            is_completion: true,
+        })
     }
 }
 
@@ -210,14 +273,24 @@ mod tests {
             + &["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]
                 .map(|at| format!("[[server]]\naddress = \"{at}\"\n"))
                 .concat();
-        let config = mcomp_config::Config::parse(&config, "mcomp.cfg".as_ref(), &Default::default()).unwrap();
-        Assistant { is_coloured: false, ..Assistant::new(&Cluster::connect(&config).unwrap()) }
+        let config =
+            mcomp_config::Config::parse(&config, "mcomp.cfg".as_ref(), &Default::default())
+                .unwrap();
+        Assistant {
+            is_coloured: false,
+            ..Assistant::new(&Cluster::connect(&config).unwrap())
+        }
     }
 
     fn completed(line: &str) -> Vec<String> {
         let history = MemHistory::new();
-        let (start, pairs) = assistant().complete(line, line.len(), &Context::new(&history)).unwrap();
-        pairs.into_iter().map(|pair| format!("{}{}", &line[..start], pair.replacement)).collect()
+        let (start, pairs) = assistant()
+            .complete(line, line.len(), &Context::new(&history))
+            .unwrap();
+        pairs
+            .into_iter()
+            .map(|pair| format!("{}{}", &line[..start], pair.replacement))
+            .collect()
     }
 
     #[test]
@@ -229,17 +302,34 @@ mod tests {
         assert_eq!(completed("start "), ["start 0 ", "start 1 ", "start 2 "]);
         assert_eq!(completed("frobnicate x"), [""; 0]);
         let all = completed("");
-        assert!(["w ", "exit ", "status "].iter().all(|word| all.iter().any(|found| found == word)), "{all:?}");
-        assert!(!all.iter().any(|found| found == "server "), "excluded commands are not completed: {all:?}");
+        assert!(
+            ["w ", "exit ", "status "]
+                .iter()
+                .all(|word| all.iter().any(|found| found == word)),
+            "{all:?}"
+        );
+        assert!(
+            !all.iter().any(|found| found == "server "),
+            "excluded commands are not completed: {all:?}"
+        );
     }
 
     #[test]
     fn hint_shows_the_arguments() {
         let history = MemHistory::new();
         let assistant = assistant();
-        let hint = |line: &str| Some(assistant.hint(line, line.len(), &Context::new(&history))?.text);
+        let hint = |line: &str| {
+            Some(
+                assistant
+                    .hint(line, line.len(), &Context::new(&history))?
+                    .text,
+            )
+        };
         assert_eq!(hint("f").as_deref(), Some(" ADDR"));
-        assert_eq!(hint("w ").as_deref(), Some("ADDR SIZE DATA, or ADDR FILE [SIZE]"));
+        assert_eq!(
+            hint("w ").as_deref(),
+            Some("ADDR SIZE DATA, or ADDR FILE [SIZE]")
+        );
         assert_eq!(hint("realloc").as_deref(), Some(" <ADDR|NAME> <SIZE>"));
         for line in ["", "t", "f 0", "frob"] {
             assert_eq!(hint(line), None, "{line}");

@@ -20,11 +20,17 @@ const DUMP_LEN: u64 = 256;
 /// Runs a short command.
 pub(super) fn run(globals: &Globals, command: ReplCommand) -> anyhow::Result<Exit> {
     match command {
-        ReplCommand::Write { place, data } => write::store(globals, &place, InputSource::Bytes(data), None),
-        ReplCommand::WriteFile { place, path, len } => write::store(globals, &place, InputSource::File(path), len),
-        ReplCommand::Read { place, len } => {
-            read::show(globals, place.open(&globals.cluster()?, Some(len))?, Format::Text)
+        ReplCommand::Write { place, data } => {
+            write::store(globals, &place, InputSource::Bytes(data), None)
         }
+        ReplCommand::WriteFile { place, path, len } => {
+            write::store(globals, &place, InputSource::File(path), len)
+        }
+        ReplCommand::Read { place, len } => read::show(
+            globals,
+            place.open(&globals.cluster()?, Some(len))?,
+            Format::Text,
+        ),
         ReplCommand::ReadFile { place, path, len } => {
             let place = open_for_file(&globals.cluster()?, &place, len)?;
             let len = place.len;
@@ -32,35 +38,58 @@ pub(super) fn run(globals: &Globals, command: ReplCommand) -> anyhow::Result<Exi
             globals.note_on_terminal(format_args!("read {len} bytes to {}", path.display()));
             Ok(exit)
         }
-        ReplCommand::Dump { place } => read::show(globals, open_for_dump(&globals.cluster()?, &place)?, Format::Hex),
+        ReplCommand::Dump { place } => read::show(
+            globals,
+            open_for_dump(&globals.cluster()?, &place)?,
+            Format::Hex,
+        ),
         ReplCommand::Net => net(globals),
         other => unreachable!("the main loop handles {other:?}"),
     }
 }
 
 /// Opens `len` bytes of a place. Without `len`, an address ends with its allocation.
-fn open_for_file(cluster: &Cluster, place: &AddressArg, len: Option<u64>) -> anyhow::Result<OpenPlace> {
-    let (&AddressArg::Addr(addr), None) = (place, len) else { return Ok(place.open(cluster, len)?) };
-    let found = cluster.allocation_at(addr)?.and_then(|allocation| Some((offset_in(&allocation, addr)?, allocation)));
+fn open_for_file(
+    cluster: &Cluster,
+    place: &AddressArg,
+    len: Option<u64>,
+) -> anyhow::Result<OpenPlace> {
+    let (&AddressArg::Addr(addr), None) = (place, len) else {
+        return Ok(place.open(cluster, len)?);
+    };
+    let found = cluster
+        .allocation_at(addr)?
+        .and_then(|allocation| Some((offset_in(&allocation, addr)?, allocation)));
     let Some((offset, allocation)) = found else {
-        return Err(CliError::usage(format!("nothing is allocated at address {addr}, so add the SIZE")).into());
+        return Err(CliError::usage(format!(
+            "nothing is allocated at address {addr}, so add the SIZE"
+        ))
+        .into());
     };
     // An address in the padding of an allocation is behind its end.
     let len = allocation.size.saturating_sub(offset);
-    Ok(OpenPlace { memory: cluster.open_allocation(&allocation)?, offset, len })
+    Ok(OpenPlace {
+        memory: cluster.open_allocation(&allocation)?,
+        offset,
+        len,
+    })
 }
 
 /// Opens the bytes of a dump. An address stands for the whole allocation that contains it.
 fn open_for_dump(cluster: &Cluster, place: &AddressArg) -> Result<OpenPlace, Error> {
-    let AddressArg::Addr(addr) = *place else { return place.open(cluster, None) };
+    let AddressArg::Addr(addr) = *place else {
+        return place.open(cluster, None);
+    };
     if addr >= cluster.size() && addr >= cluster.present_size()? {
         // The read returns the error.
         return place.open(cluster, Some(DUMP_LEN));
     }
     match cluster.allocation_at(addr)? {
-        Some(allocation) => {
-            Ok(OpenPlace { memory: cluster.open_allocation(&allocation)?, offset: 0, len: allocation.size })
-        }
+        Some(allocation) => Ok(OpenPlace {
+            memory: cluster.open_allocation(&allocation)?,
+            offset: 0,
+            len: allocation.size,
+        }),
         None => place.open(cluster, Some(DUMP_LEN.min(cluster.size() - addr))),
     }
 }
@@ -76,28 +105,49 @@ fn net(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let mut present = PresentServers::listed(&config, config.client().timeout)?;
     let statuses = present.request_statuses();
-    let servers: Vec<ServerRow> = statuses.into_iter().map(|server| ServerRow::of(present.cluster(), server)).collect();
-    let errors = servers.iter().filter_map(|server| server.status.as_ref().err());
+    let servers: Vec<ServerRow> = statuses
+        .into_iter()
+        .map(|server| ServerRow::of(present.cluster(), server))
+        .collect();
+    let errors = servers
+        .iter()
+        .filter_map(|server| server.status.as_ref().err());
     if globals.json {
-        let servers: Vec<Value> = (0..).zip(&servers).map(|(id, server)| server.json(id)).collect();
+        let servers: Vec<Value> = (0..)
+            .zip(&servers)
+            .map(|(id, server)| server.json(id))
+            .collect();
         output::json(&json!({"outcome": "ok", "servers": servers}))?;
     } else {
         let rows = (0..).zip(&servers).map(|(id, server)| server.row(id));
         output::line(table(&["SERVER", "ADDRESS", "STATE", "LEADER"], rows))?;
-        errors.clone().try_for_each(|no_status| output::line(&no_status.error))?;
+        errors
+            .clone()
+            .try_for_each(|no_status| output::line(&no_status.error))?;
     }
-    Ok(if errors.count() == 0 { Exit::DONE } else { Exit::UNAVAILABLE })
+    Ok(if errors.count() == 0 {
+        Exit::DONE
+    } else {
+        Exit::UNAVAILABLE
+    })
 }
 
 impl ServerRow {
     fn of(cluster: &Cluster, server: ProcessStatus<ServerStatus>) -> ServerRow {
-        let status = server.status.and_then(|status| Ok((status, cluster.consensus(server.id)?.leader)));
-        ServerRow { address: server.address, status }
+        let status = server
+            .status
+            .and_then(|status| Ok((status, cluster.consensus(server.id)?.leader)));
+        ServerRow {
+            address: server.address,
+            status,
+        }
     }
 
     fn row(&self, id: u32) -> Vec<String> {
         let (state, leader) = match &self.status {
-            Ok((status, Some(leader))) if *leader == id => (status.state.clone(), "itself".to_owned()),
+            Ok((status, Some(leader))) if *leader == id => {
+                (status.state.clone(), "itself".to_owned())
+            }
             Ok((status, Some(leader))) => (status.state.clone(), format!("server {leader}")),
             Ok((status, None)) => (status.state.clone(), "none".to_owned()),
             Err(_) => (UNREACHABLE.to_owned(), "-".to_owned()),
@@ -108,7 +158,9 @@ impl ServerRow {
     fn json(&self, id: u32) -> Value {
         let address = &self.address;
         match &self.status {
-            Ok((status, leader)) => json!({"id": id, "address": address, "state": status.state, "leader": leader}),
+            Ok((status, leader)) => {
+                json!({"id": id, "address": address, "state": status.state, "leader": leader})
+            }
             Err(NoStatus { kind, error, .. }) => {
                 json!({"id": id, "address": address, "state": UNREACHABLE, "kind": kind, "error": error})
             }

@@ -3,7 +3,8 @@
 //! Promises
 //! - Ctrl-C clears the line; Ctrl-Y brings it back. On an empty line, Ctrl-D ends the REPL.
 //! - Lines that arrive together run one after the other.
-//! - A line is saved in the history file before it runs. A line that starts with a space is not saved.
+//! - A line is saved in the history file before it runs. A line that starts with a space is not
+//!   saved.
 //! - On a terminal that cannot move the cursor, lines are read without editing.
 
 use std::collections::VecDeque;
@@ -13,8 +14,8 @@ use mcomp_client::Cluster;
 use rustyline::error::ReadlineError;
 use rustyline::history::{FileHistory, History};
 use rustyline::{
-    Cmd, CompletionType, ConditionalEventHandler, Config, Event, EventContext, EventHandler, KeyEvent, Movement,
-    RepeatCount,
+    Cmd, CompletionType, ConditionalEventHandler, Config, Event, EventContext, EventHandler,
+    KeyEvent, Movement, RepeatCount,
 };
 
 use super::assistant::Assistant;
@@ -53,13 +54,21 @@ impl Editor {
             .completion_show_all_if_ambiguous(true)
             .build();
         let history = FileHistory::with_config(&config);
-        let mut editor = rustyline::Editor::with_history(config, history).map_err(|error| failure(&error))?;
+        let mut editor =
+            rustyline::Editor::with_history(config, history).map_err(|error| failure(&error))?;
         editor.set_helper(Some(Assistant::new(cluster)));
-        editor.bind_sequence(KeyEvent::ctrl('C'), EventHandler::Conditional(Box::new(Clear)));
+        editor.bind_sequence(
+            KeyEvent::ctrl('C'),
+            EventHandler::Conditional(Box::new(Clear)),
+        );
         // The terminal turns a Ctrl-D during a command into a zero byte.
         editor.bind_sequence(KeyEvent::ctrl('@'), Cmd::EndOfFile);
         let history = history::file().filter(|path| is_usable(editor.load_history(path)));
-        Ok(Editor { editor, history, pasted: VecDeque::new() })
+        Ok(Editor {
+            editor,
+            history,
+            pasted: VecDeque::new(),
+        })
     }
 
     /// Reads the next line.
@@ -74,7 +83,8 @@ impl Editor {
         Ok(input)
     }
 
-    /// Drops the input that has arrived with an earlier line. Only a new editor has an empty buffer of keys.
+    /// Drops the input that has arrived with an earlier line. Only a new editor has an empty buffer
+    /// of keys.
     pub(super) fn drop_waiting(&mut self, cluster: &Cluster) -> Result<(), CliError> {
         let mut old = std::mem::replace(self, Editor::new(cluster)?);
         std::mem::swap(self.editor.history_mut(), old.editor.history_mut());
@@ -89,7 +99,9 @@ impl Editor {
             Err(error) => return Err(failure(&error)),
         };
         self.pasted.extend(text.lines().map(str::to_owned));
-        Ok(EditorInput::Line(self.pasted.pop_front().unwrap_or_default()))
+        Ok(EditorInput::Line(
+            self.pasted.pop_front().unwrap_or_default(),
+        ))
     }
 
     fn remember(&mut self, line: &str) {
@@ -111,7 +123,10 @@ fn is_usable(loaded: rustyline::Result<()>) -> bool {
 }
 
 fn failure(error: &ReadlineError) -> CliError {
-    CliError::io("read a line from the terminal", &std::io::Error::other(error.to_string()))
+    CliError::io(
+        "read a line from the terminal",
+        &std::io::Error::other(error.to_string()),
+    )
 }
 
 /// Shows a pasted line as if it were typed now.
@@ -125,7 +140,17 @@ fn echo(line: String) -> EditorInput {
 struct Clear;
 
 impl ConditionalEventHandler for Clear {
-    fn handle(&self, _: &Event, _: RepeatCount, _: bool, context: &EventContext<'_>) -> Option<Cmd> {
-        Some(if context.line().is_empty() { Cmd::Repaint } else { Cmd::Kill(Movement::WholeBuffer) })
+    fn handle(
+        &self,
+        _: &Event,
+        _: RepeatCount,
+        _: bool,
+        context: &EventContext<'_>,
+    ) -> Option<Cmd> {
+        Some(if context.line().is_empty() {
+            Cmd::Repaint
+        } else {
+            Cmd::Kill(Movement::WholeBuffer)
+        })
     }
 }

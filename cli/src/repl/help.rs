@@ -6,7 +6,8 @@ use crate::flags::{COMMAND_GROUPS, Command};
 const SHORT_COMMANDS: &str = "\
 h [COMMAND]           show this list, or the help of a command
 t                     list all allocations
-m SIZE                allocate memory and print its address (with the flags of alloc, such as --name)
+m SIZE                allocate memory and print its address (with the flags of alloc, such as \
+                              --name)
 f ADDR                free an allocation
 w ADDR SIZE DATA      write DATA, followed by zeros up to SIZE
 w ADDR FILE [SIZE]    write a file, or its first SIZE bytes
@@ -17,21 +18,38 @@ d net                 list the servers with address, state and leader
 kill ID, revive ID    kill a server of the running `mcomp up`, start it again
 exit                  end the REPL, like Ctrl-D
 
-ADDR is a number, NAME, NAME+64 or NAME[0:64]. SIZE is a number, also with K, M, G, KiB, MiB or GiB. For a file with such a
+ADDR is a number, NAME, NAME+64 or NAME[0:64]. SIZE is a number, also with K, M, G, KiB, MiB or \
+                              GiB. For a file with such a
 name, write ./64. Quote words with spaces.
 
 Commands with the same flags as outside of the REPL:
 ";
 
 /// Commands that cannot run in the REPL.
-const EXCLUDED: &[&str] =
-    &["repl", "shell", "up", "server", "snapshotter", "gateway", "pager", "top", "demo", "scratch", "watch", "run"];
+const EXCLUDED: &[&str] = &[
+    "repl",
+    "shell",
+    "up",
+    "server",
+    "snapshotter",
+    "gateway",
+    "pager",
+    "top",
+    "demo",
+    "scratch",
+    "watch",
+    "run",
+];
 
 /// The output of `h`.
 pub(super) fn text() -> String {
     let mut text = SHORT_COMMANDS.to_owned();
     for (heading, names) in COMMAND_GROUPS {
-        let names: Vec<&str> = names.iter().copied().filter(|name| is_allowed(name)).collect();
+        let names: Vec<&str> = names
+            .iter()
+            .copied()
+            .filter(|name| is_allowed(name))
+            .collect();
         if !names.is_empty() {
             text += &format!("  {heading}: {}\n", names.join(" "));
         }
@@ -50,16 +68,22 @@ pub(super) fn rejection(command: &Command) -> Option<&'static str> {
         Command::Repl => "`repl` does not work in the REPL",
         Command::Shell => "`shell` reads its own lines: run `mcomp shell` outside of the REPL",
         // `up --restart` only sends a request.
-        Command::Up(args) if args.restart.is_empty() => "`up` does not end: run `mcomp up` in another terminal",
+        Command::Up(args) if args.restart.is_empty() => {
+            "`up` does not end: run `mcomp up` in another terminal"
+        }
         Command::Watch(_) => "`watch` does not end: run `mcomp watch` in another terminal",
         Command::Server(_) => "`server` does not end: run `mcomp server` in another terminal",
-        Command::Snapshotter(_) => "`snapshotter` does not end: run `mcomp snapshotter` in another terminal",
+        Command::Snapshotter(_) => {
+            "`snapshotter` does not end: run `mcomp snapshotter` in another terminal"
+        }
         Command::Pager(_) => "`pager` does not end: run `mcomp pager` in another terminal",
         Command::Gateway(_) => "`gateway` does not end: run `mcomp gateway` in another terminal",
         Command::Top => "`top` takes the whole terminal: run `mcomp top` in another one",
         Command::Demo(_) => "`demo` uses its own cluster: run `mcomp demo` outside of the REPL",
         Command::Run(_) => "`run` ends as its program does: run `mcomp run` outside of the REPL",
-        Command::Scratch(_) => "`scratch` uses its own cluster: run `mcomp scratch` outside of the REPL",
+        Command::Scratch(_) => {
+            "`scratch` uses its own cluster: run `mcomp scratch` outside of the REPL"
+        }
         _ => return None,
     })
 }
@@ -71,7 +95,9 @@ mod tests {
     #[test]
     fn help_lists_all_allowed_commands() {
         let text = text();
-        let (_, long) = text.split_once("outside of the REPL:").expect("a list of commands");
+        let (_, long) = text
+            .split_once("outside of the REPL:")
+            .expect("a list of commands");
         let words: Vec<&str> = long.split_whitespace().collect();
         for name in COMMAND_GROUPS.iter().flat_map(|(_, names)| *names) {
             assert_eq!(words.contains(name), is_allowed(name), "{name}");

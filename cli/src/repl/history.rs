@@ -11,14 +11,19 @@ pub(super) const LINES_MAX: usize = 1000;
 /// Creates the folder, and returns the path of the file. None if this is impossible.
 pub(super) fn file() -> Option<PathBuf> {
     let path = path_of(std::env::var_os("XDG_STATE_HOME"), std::env::var_os("HOME"))?;
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(path.parent()?);
+    let made = DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path.parent()?);
     made.is_ok().then_some(path)
 }
 
 /// The path according to the XDG Base Directory Specification, which ignores relative paths.
 fn path_of(state: Option<OsString>, home: Option<OsString>) -> Option<PathBuf> {
     let absolute = |path: OsString| Some(PathBuf::from(path)).filter(|path| path.is_absolute());
-    let state = state.and_then(absolute).or_else(|| Some(home.and_then(absolute)?.join(".local/state")))?;
+    let state = state
+        .and_then(absolute)
+        .or_else(|| Some(home.and_then(absolute)?.join(".local/state")))?;
     Some(state.join("mcomp/history"))
 }
 
@@ -32,7 +37,11 @@ mod tests {
             (Some("/s"), Some("/h"), Some("/s/mcomp/history")),
             (None, Some("/h"), Some("/h/.local/state/mcomp/history")),
             (Some(""), Some("/h"), Some("/h/.local/state/mcomp/history")),
-            (Some("here"), Some("/h"), Some("/h/.local/state/mcomp/history")),
+            (
+                Some("here"),
+                Some("/h"),
+                Some("/h/.local/state/mcomp/history"),
+            ),
             (Some("/s"), None, Some("/s/mcomp/history")),
             (None, None, None),
             (None, Some("here"), None),

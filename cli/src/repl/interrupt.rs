@@ -1,12 +1,13 @@
-//! Ctrl-C while a command runs. While a line is typed, the editor handles it, see [`super::editor`].
+//! Ctrl-C while a command runs. While a line is typed, the editor handles it, see
+//! [`super::editor`].
 //!
 //! Promises
-//! - The first Ctrl-C suppresses the output of the command, so that a long dump ends at once. A command that waits for
-//!   servers continues within its time limit, so that its outcome is known.
+//! - The first Ctrl-C suppresses the output of the command, so that a long dump ends at once. A
+//!   command that waits for servers continues within its time limit, so that its outcome is known.
 //! - The second Ctrl-C ends the REPL with exit code 2, because the outcome is unknown.
 //!
-//! Commands with an [`InterruptGuard`](crate::commands) of their own, such as write and restore, end the REPL with the first
-//! one.
+//! Commands with an [`InterruptGuard`](crate::commands) of their own, such as write and restore,
+//! end the REPL with the first one.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -44,7 +45,12 @@ impl Interrupts {
         let shared = Arc::clone(&state);
         let listen = move || {
             for _ in signals.forever() {
-                match shared.compare_exchange(RUNNING, SUPPRESSED, Ordering::Relaxed, Ordering::Relaxed) {
+                match shared.compare_exchange(
+                    RUNNING,
+                    SUPPRESSED,
+                    Ordering::Relaxed,
+                    Ordering::Relaxed,
+                ) {
                     Ok(_) => output::suppress(true),
                     Err(SUPPRESSED) => end(repl.upgrade()),
                     // Another program has sent the signal: the editor turns Ctrl-C into a key.
@@ -52,7 +58,10 @@ impl Interrupts {
                 }
             }
         };
-        std::thread::Builder::new().name("interrupts".into()).spawn(listen).map_err(failed)?;
+        std::thread::Builder::new()
+            .name("interrupts".into())
+            .spawn(listen)
+            .map_err(failed)?;
         Ok(Interrupts { state, handle })
     }
 
@@ -82,7 +91,10 @@ impl RunningCommand<'_> {
 }
 
 fn end(repl: Option<Arc<RenewedSession>>) {
-    let _ = writeln!(io::stderr(), "\nmcomp: interrupted before the reply: the outcome of the command is unknown");
+    let _ = writeln!(
+        io::stderr(),
+        "\nmcomp: interrupted before the reply: the outcome of the command is unknown"
+    );
     // A command may still use the session. The session expires then.
     if let Some(repl) = repl {
         close_before_exit(repl);

@@ -1,7 +1,7 @@
 //! Parses the lines of the REPL.
 //!
-//! Words have the same meaning as in other commands. The word after the address of `w` and `r` is a SIZE if it can be parsed
-//! as one, and otherwise a FILE; `./64` is a file in any case.
+//! Words have the same meaning as in other commands. The word after the address of `w` and `r` is a
+//! SIZE if it can be parsed as one, and otherwise a FILE; `./64` is a file in any case.
 
 use std::path::PathBuf;
 
@@ -28,11 +28,19 @@ pub(super) enum ReplCommand {
     /// `w ADDR SIZE DATA`, with the data padded to SIZE.
     Write { place: AddressArg, data: Vec<u8> },
     /// `w ADDR FILE [SIZE]`.
-    WriteFile { place: AddressArg, path: PathBuf, len: Option<u64> },
+    WriteFile {
+        place: AddressArg,
+        path: PathBuf,
+        len: Option<u64>,
+    },
     /// `r ADDR SIZE`.
     Read { place: AddressArg, len: u64 },
     /// `r ADDR FILE [SIZE]`.
-    ReadFile { place: AddressArg, path: PathBuf, len: Option<u64> },
+    ReadFile {
+        place: AddressArg,
+        path: PathBuf,
+        len: Option<u64>,
+    },
     /// `d ADDR`.
     Dump { place: AddressArg },
     /// `d net`.
@@ -50,7 +58,9 @@ impl ReplCommand {
             words.remove(0);
         }
         let typed: Vec<&str> = words.iter().map(String::as_str).collect();
-        let Some((first, rest)) = typed.split_first() else { return Ok(ReplCommand::Empty) };
+        let Some((first, rest)) = typed.split_first() else {
+            return Ok(ReplCommand::Empty);
+        };
         match (*first, rest) {
             ("h" | "help" | "?", []) => Ok(ReplCommand::Help),
             ("exit" | "quit", []) => Ok(ReplCommand::Exit),
@@ -58,7 +68,9 @@ impl ReplCommand {
             ("w", rest) => write(rest),
             ("r", rest) => read(rest),
             ("d", ["net"]) => Ok(ReplCommand::Net),
-            ("d", [place]) => Ok(ReplCommand::Dump { place: parsed(value::place, place)? }),
+            ("d", [place]) => Ok(ReplCommand::Dump {
+                place: parsed(value::place, place)?,
+            }),
             ("d", _) => Err(wrong_arguments(D)),
             _ => Ok(ReplCommand::Command(long(words))),
         }
@@ -82,37 +94,67 @@ fn long(mut words: Vec<String>) -> Vec<String> {
 }
 
 fn write(words: &[&str]) -> Result<ReplCommand, CliError> {
-    let [place, second, rest @ ..] = words else { return Err(wrong_arguments(W)) };
+    let [place, second, rest @ ..] = words else {
+        return Err(wrong_arguments(W));
+    };
     let place = parsed(value::place, place)?;
     match (value::size(second), rest) {
-        (Ok(len), [data]) => Ok(ReplCommand::Write { place, data: padded(data, len)? }),
+        (Ok(len), [data]) => Ok(ReplCommand::Write {
+            place,
+            data: padded(data, len)?,
+        }),
         (Ok(_), []) => {
-            let text = format!("{second:?} is a size, and the data is missing: write {W}; for a file, ./{second}");
+            let text = format!(
+                "{second:?} is a size, and the data is missing: write {W}; for a file, ./{second}"
+            );
             Err(CliError::usage(text))
         }
-        (Ok(_), _) => Err(CliError::usage(format!("data with spaces needs quotes, such as 'a b': write {W}"))),
-        (Err(_), []) => Ok(ReplCommand::WriteFile { place, path: second.into(), len: None }),
+        (Ok(_), _) => Err(CliError::usage(format!(
+            "data with spaces needs quotes, such as 'a b': write {W}"
+        ))),
+        (Err(_), []) => Ok(ReplCommand::WriteFile {
+            place,
+            path: second.into(),
+            len: None,
+        }),
         (Err(_), [size]) => {
             let len = parse_size(second, size, W)?;
-            Ok(ReplCommand::WriteFile { place, path: second.into(), len: Some(len) })
+            Ok(ReplCommand::WriteFile {
+                place,
+                path: second.into(),
+                len: Some(len),
+            })
         }
         (Err(_), _) => Err(wrong_arguments(W)),
     }
 }
 
 fn read(words: &[&str]) -> Result<ReplCommand, CliError> {
-    let [place, second, rest @ ..] = words else { return Err(wrong_arguments(R)) };
+    let [place, second, rest @ ..] = words else {
+        return Err(wrong_arguments(R));
+    };
     let place = parsed(value::place, place)?;
     match (value::size(second), rest) {
         (Ok(len), []) => Ok(ReplCommand::Read { place, len }),
         (Ok(_), _) => {
-            let text = format!("{second:?} is a size, so it must be the last word: write {R}; for a file, ./{second}");
+            let text = format!(
+                "{second:?} is a size, so it must be the last word: write {R}; for a file, \
+                 ./{second}"
+            );
             Err(CliError::usage(text))
         }
-        (Err(_), []) => Ok(ReplCommand::ReadFile { place, path: second.into(), len: None }),
+        (Err(_), []) => Ok(ReplCommand::ReadFile {
+            place,
+            path: second.into(),
+            len: None,
+        }),
         (Err(_), [size]) => {
             let len = parse_size(second, size, R)?;
-            Ok(ReplCommand::ReadFile { place, path: second.into(), len: Some(len) })
+            Ok(ReplCommand::ReadFile {
+                place,
+                path: second.into(),
+                len: Some(len),
+            })
         }
         (Err(_), _) => Err(wrong_arguments(R)),
     }
@@ -120,7 +162,9 @@ fn read(words: &[&str]) -> Result<ReplCommand, CliError> {
 
 /// Parses the size after a file.
 fn parse_size(file: &str, size: &str, form: &str) -> Result<u64, CliError> {
-    value::size(size).map_err(|message| CliError::usage(format!("{file:?} is a file, and {message}: write {form}")))
+    value::size(size).map_err(|message| {
+        CliError::usage(format!("{file:?} is a file, and {message}: write {form}"))
+    })
 }
 
 /// Data with zeros up to a length.
@@ -128,11 +172,16 @@ fn padded(data: &str, len: u64) -> Result<Vec<u8>, CliError> {
     let mut data = data.as_bytes().to_vec();
     let too_large = |text| CliError::new(Exit::USAGE, "too_large", text);
     if len > DATA_LEN_MAX {
-        let text = format!("{len} bytes are too many for one line (at most {DATA_LEN_MAX}): use a file or fill");
+        let text = format!(
+            "{len} bytes are too many for one line (at most {DATA_LEN_MAX}): use a file or fill"
+        );
         return Err(too_large(text));
     }
     if data.len() as u64 > len {
-        return Err(too_large(format!("the data has {} bytes, but SIZE is {len}", data.len())));
+        return Err(too_large(format!(
+            "the data has {} bytes, but SIZE is {len}",
+            data.len()
+        )));
     }
     data.resize(len as usize, 0);
     Ok(data)
@@ -143,7 +192,9 @@ fn parsed<T>(parse: fn(&str) -> Result<T, String>, text: &str) -> Result<T, CliE
 }
 
 fn wrong_arguments(form: &str) -> CliError {
-    CliError::usage(format!("the arguments are wrong: write {form}; h lists all commands"))
+    CliError::usage(format!(
+        "the arguments are wrong: write {form}; h lists all commands"
+    ))
 }
 
 #[cfg(test)]
@@ -155,7 +206,11 @@ mod tests {
     }
 
     fn named(name: &str) -> AddressArg {
-        AddressArg::Named { name: name.to_owned(), from: 0, to: None }
+        AddressArg::Named {
+            name: name.to_owned(),
+            from: 0,
+            to: None,
+        }
     }
 
     #[test]
@@ -186,19 +241,89 @@ mod tests {
         let place = || AddressArg::Addr(4096);
         let data = b"a b".to_vec();
         for (line, request) in [
-            ("w 0x1000 3 'a b'", ReplCommand::Write { place: place(), data: data.clone() }),
-            ("w 4KiB 5 'a b'", ReplCommand::Write { place: place(), data: [&data[..], &[0, 0]].concat() }),
-            ("w 4096 2 64", ReplCommand::Write { place: place(), data: b"64".to_vec() }),
-            ("w 4096 0 ''", ReplCommand::Write { place: place(), data: Vec::new() }),
-            ("w a a.bin", ReplCommand::WriteFile { place: named("a"), path: "a.bin".into(), len: None }),
-            ("w 4096 ./64", ReplCommand::WriteFile { place: place(), path: "./64".into(), len: None }),
-            ("w 4096 a.bin 1K", ReplCommand::WriteFile { place: place(), path: "a.bin".into(), len: Some(1024) }),
-            ("r 4096 1K", ReplCommand::Read { place: place(), len: 1024 }),
-            ("r 4096 'a b'", ReplCommand::ReadFile { place: place(), path: "a b".into(), len: None }),
-            ("r a a.bin 7", ReplCommand::ReadFile { place: named("a"), path: "a.bin".into(), len: Some(7) }),
+            (
+                "w 0x1000 3 'a b'",
+                ReplCommand::Write {
+                    place: place(),
+                    data: data.clone(),
+                },
+            ),
+            (
+                "w 4KiB 5 'a b'",
+                ReplCommand::Write {
+                    place: place(),
+                    data: [&data[..], &[0, 0]].concat(),
+                },
+            ),
+            (
+                "w 4096 2 64",
+                ReplCommand::Write {
+                    place: place(),
+                    data: b"64".to_vec(),
+                },
+            ),
+            (
+                "w 4096 0 ''",
+                ReplCommand::Write {
+                    place: place(),
+                    data: Vec::new(),
+                },
+            ),
+            (
+                "w a a.bin",
+                ReplCommand::WriteFile {
+                    place: named("a"),
+                    path: "a.bin".into(),
+                    len: None,
+                },
+            ),
+            (
+                "w 4096 ./64",
+                ReplCommand::WriteFile {
+                    place: place(),
+                    path: "./64".into(),
+                    len: None,
+                },
+            ),
+            (
+                "w 4096 a.bin 1K",
+                ReplCommand::WriteFile {
+                    place: place(),
+                    path: "a.bin".into(),
+                    len: Some(1024),
+                },
+            ),
+            (
+                "r 4096 1K",
+                ReplCommand::Read {
+                    place: place(),
+                    len: 1024,
+                },
+            ),
+            (
+                "r 4096 'a b'",
+                ReplCommand::ReadFile {
+                    place: place(),
+                    path: "a b".into(),
+                    len: None,
+                },
+            ),
+            (
+                "r a a.bin 7",
+                ReplCommand::ReadFile {
+                    place: named("a"),
+                    path: "a.bin".into(),
+                    len: Some(7),
+                },
+            ),
             ("d a", ReplCommand::Dump { place: named("a") }),
             ("d net", ReplCommand::Net),
-            ("d net+0", ReplCommand::Dump { place: named("net") }),
+            (
+                "d net+0",
+                ReplCommand::Dump {
+                    place: named("net"),
+                },
+            ),
         ] {
             assert_eq!(ReplCommand::parse(line).unwrap(), request, "{line}");
         }

@@ -1,5 +1,5 @@
-//! Splits a line into words like a shell: spaces separate words, quotes keep them together, a backslash escapes the next
-//! character, and `#` at the start of a word begins a comment.
+//! Splits a line into words like a shell: spaces separate words, quotes keep them together, a
+//! backslash escapes the next character, and `#` at the start of a word begins a comment.
 //!
 //! Leaves out variables, patterns, pipes and redirections.
 
@@ -77,7 +77,10 @@ mod tests {
             ("t # all of them", &["t"]),
             ("# nothing", &[]),
             ("a#b 'c # d'", &["a#b", "c # d"]),
-            ("$HOME *.bin > x | y", &["$HOME", "*.bin", ">", "x", "|", "y"]),
+            (
+                "$HOME *.bin > x | y",
+                &["$HOME", "*.bin", ">", "x", "|", "y"],
+            ),
             ("w 0 4 ä𝄞", &["w", "0", "4", "ä𝄞"]),
         ] {
             assert_eq!(words(line).unwrap(), expected, "{line}");

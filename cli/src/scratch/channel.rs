@@ -1,9 +1,11 @@
 //! The connection between the controller and a node daemon, whose end is the end of the cluster.
 //!
-//! Each side first sends a line with a nonce. Each further line is a MAC, a space and a message in JSON. The MAC covers both
-//! nonces, the direction and the number of the line, so the first message proves the secret.
+//! Each side first sends a line with a nonce. Each further line is a MAC, a space and a message in
+//! JSON. The MAC covers both nonces, the direction and the number of the line, so the first message
+//! proves the secret.
 //!
-//! The kernels test an idle connection with keepalive. So a dead machine ends it, and a stopped process does not.
+//! The kernels test an idle connection with keepalive. So a dead machine ends it, and a stopped
+//! process does not.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, TcpStream};
@@ -29,7 +31,11 @@ const LINE_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Order {
     /// Create the folder, and reserve ports at an address.
-    Prepare { cluster: String, ip: IpAddr, ports: usize },
+    Prepare {
+        cluster: String,
+        ip: IpAddr,
+        ports: usize,
+    },
     /// Write mcomp.cfg, and start these servers.
     Start { config: String, ids: Vec<u32> },
     /// Kill this process of the controller's machine if the controller dies.
@@ -71,16 +77,35 @@ pub(super) struct Outgoing(Direction);
 pub(super) struct Incoming(Direction);
 
 /// Proves the secret, and checks the proof of the other side.
-pub(super) fn open(stream: TcpStream, keyring: &Keyring, side: Side) -> io::Result<(Outgoing, Incoming)> {
-    let key = keyring.of(Role::Admin).next().ok_or(io::ErrorKind::PermissionDenied)?;
+pub(super) fn open(
+    stream: TcpStream,
+    keyring: &Keyring,
+    side: Side,
+) -> io::Result<(Outgoing, Incoming)> {
+    let key = keyring
+        .of(Role::Admin)
+        .next()
+        .ok_or(io::ErrorKind::PermissionDenied)?;
     configure(&stream)?;
     let deadline = Some(Instant::now() + TIMEOUT);
     let own = Key::random()?.to_hex();
     (&stream).write_all(format!("{own}\n").as_bytes())?;
     let other = read_line(&stream, UNPROVEN_BYTES_MAX, deadline)?;
-    let peer = if side == Side::Controller { Side::NodeDaemon } else { Side::Controller };
-    let direction = |stream, context| Direction { stream, key: key.clone(), context, count: 0 };
-    let mut outgoing = Outgoing(direction(stream.try_clone()?, format!("{side:?} {own} {other}")));
+    let peer = if side == Side::Controller {
+        Side::NodeDaemon
+    } else {
+        Side::Controller
+    };
+    let direction = |stream, context| Direction {
+        stream,
+        key: key.clone(),
+        context,
+        count: 0,
+    };
+    let mut outgoing = Outgoing(direction(
+        stream.try_clone()?,
+        format!("{side:?} {own} {other}"),
+    ));
     let mut incoming = Incoming(direction(stream, format!("{peer:?} {other} {own}")));
     outgoing.send(&())?;
     incoming.read::<()>(UNPROVEN_BYTES_MAX, deadline)?;
@@ -93,14 +118,21 @@ fn configure(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, PROBE_INTERVAL)?;
     sockopt::set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
-    Ok(sockopt::set_tcp_user_timeout(stream, SILENCE_MAX.as_millis() as u32)?)
+    Ok(sockopt::set_tcp_user_timeout(
+        stream,
+        SILENCE_MAX.as_millis() as u32,
+    )?)
 }
 
 impl Direction {
     fn next_mac(&mut self, message: &str) -> String {
         self.count += 1;
         let signed = format!("{} {} {message}", self.context, self.count);
-        self.key.derive("mcomp scratch", signed.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect()
+        self.key
+            .derive("mcomp scratch", signed.as_bytes())
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect()
     }
 }
 
@@ -122,19 +154,31 @@ impl Incoming {
         self.read(LINE_BYTES_MAX, None)
     }
 
-    fn read<T: DeserializeOwned>(&mut self, bytes_max: usize, deadline: Option<Instant>) -> io::Result<T> {
+    fn read<T: DeserializeOwned>(
+        &mut self,
+        bytes_max: usize,
+        deadline: Option<Instant>,
+    ) -> io::Result<T> {
         let line = read_line(&self.0.stream, bytes_max, deadline)?;
         let (mac, message) = line.split_once(' ').unwrap_or_default();
-        // The time of the comparison reveals nothing of use, because a wrong MAC ends the connection with its nonces.
+        // The time of the comparison reveals nothing of use, because a wrong MAC ends the
+        // connection with its nonces.
         if mac != self.0.next_mac(message) {
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the peer does not know the secret"));
+            return Err(io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                "the peer does not know the secret",
+            ));
         }
         Ok(serde_json::from_str(message)?)
     }
 }
 
 /// Reads one byte at a time, which is fast enough for the few messages of a connection.
-fn read_line(mut stream: &TcpStream, bytes_max: usize, deadline: Option<Instant>) -> io::Result<String> {
+fn read_line(
+    mut stream: &TcpStream,
+    bytes_max: usize,
+    deadline: Option<Instant>,
+) -> io::Result<String> {
     let mut line = Vec::new();
     while line.len() < bytes_max {
         let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
@@ -144,14 +188,26 @@ fn read_line(mut stream: &TcpStream, bytes_max: usize, deadline: Option<Instant>
         stream.set_read_timeout(left)?;
         let mut byte = [0];
         match stream.read(&mut byte) {
-            Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed")),
+            Ok(0) => {
+                return Err(io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    "the connection was closed",
+                ));
+            }
             Ok(_) if byte == *b"\n" => return String::from_utf8(line).map_err(io::Error::other),
             Ok(_) => line.extend(byte),
-            Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock) => {}
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock
+                ) => {}
             Err(error) => return Err(error),
         }
     }
-    Err(io::Error::new(io::ErrorKind::InvalidData, "a line is too long"))
+    Err(io::Error::new(
+        io::ErrorKind::InvalidData,
+        "a line is too long",
+    ))
 }
 
 #[cfg(test)]
@@ -161,7 +217,8 @@ mod tests {
 
     use super::*;
 
-    /// Opens a connection to a node daemon, and returns whether each end has accepted the other one.
+    /// Opens a connection to a node daemon, and returns whether each end has accepted the other
+    /// one.
     fn accepted(node_daemon: &Keyring, peer: &Keyring, side: Side) -> [bool; 2] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

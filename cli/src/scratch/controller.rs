@@ -1,7 +1,8 @@
 //! The controller's side of a scratch cluster: the start of all node daemons, and their end.
 //!
-//! Each machine has a thread that connects to its node daemon and receives its reports. All that happens is an [`Event`] for the
-//! main thread, so a signal ends any wait. Dropping the [`Controller`] returns when all machines that reply are clean.
+//! Each machine has a thread that connects to its node daemon and receives its reports. All that
+//! happens is an [`Event`] for the main thread, so a signal ends any wait. Dropping the
+//! [`Controller`] returns when all machines that reply are clean.
 
 use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
@@ -25,7 +26,8 @@ use crate::up::{LaunchError, wait_for_servers};
 
 /// Time limit for the start of all node daemons, and for their folders.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time limit for the start of the servers. A node daemon has a shorter one, which depends on their memory.
+/// Time limit for the start of the servers. A node daemon has a shorter one, which depends on their
+/// memory.
 const START_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Time limit for a connection to one address of a node daemon.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -41,7 +43,8 @@ pub(super) enum Event {
     /// A node daemon has proved the secret.
     Connected(usize, Outgoing),
     Reported(usize, Report),
-    /// A node daemon has ended or cannot be reached, for this reason. No event of its connection follows.
+    /// A node daemon has ended or cannot be reached, for this reason. No event of its connection
+    /// follows.
     Left(usize, String),
     /// A launcher or its node daemon has printed a line.
     Printed(usize, String),
@@ -80,9 +83,25 @@ impl Controller {
         sender: Sender<Event>,
         events: Receiver<Event>,
     ) -> io::Result<Controller> {
-        let node_daemon = |machine| NodeDaemon { machine, process: None, connection: None, report: None, left: None };
-        let node_daemons = machines.into_iter().chain([Machine::of_controller()]).map(node_daemon).collect();
-        Ok(Controller { plan, keyring: Keyring::random()?, node_daemons, sender, events })
+        let node_daemon = |machine| NodeDaemon {
+            machine,
+            process: None,
+            connection: None,
+            report: None,
+            left: None,
+        };
+        let node_daemons = machines
+            .into_iter()
+            .chain([Machine::of_controller()])
+            .map(node_daemon)
+            .collect();
+        Ok(Controller {
+            plan,
+            keyring: Keyring::random()?,
+            node_daemons,
+            sender,
+            events,
+        })
     }
 
     pub(super) fn sender(&self) -> Sender<Event> {
@@ -91,7 +110,10 @@ impl Controller {
 
     /// The line for the stdin of the node daemons that the owner starts, if there are any.
     pub(super) fn launch_spec(&self) -> Option<String> {
-        let is_needed = self.node_daemons.iter().any(|node_daemon| node_daemon.machine.launcher == Launcher::Owner);
+        let is_needed = self
+            .node_daemons
+            .iter()
+            .any(|node_daemon| node_daemon.machine.launcher == Launcher::Owner);
         is_needed.then(|| launch_spec::invite(Launcher::Owner, &self.keyring))
     }
 
@@ -105,23 +127,37 @@ impl Controller {
         self.launch()?;
         let endpoints = self.prepare()?;
         // A program can read the snapshots only on the machine of the master.
-        let master = endpoints.iter().position(|[server, _]| is_local(*server)).unwrap_or(0);
+        let master = endpoints
+            .iter()
+            .position(|[server, _]| is_local(*server))
+            .unwrap_or(0);
         let text = self.plan.text(&endpoints, master as u32);
         let config = self.plan.parse(&text)?;
-        let orders = (0..self.node_daemons.len()).map(|at| Order::Start { config: text.clone(), ids: self.plan.ids_of(at) });
+        let orders = (0..self.node_daemons.len()).map(|at| Order::Start {
+            config: text.clone(),
+            ids: self.plan.ids_of(at),
+        });
         self.order(orders.collect(), START_TIMEOUT)?;
         let sender = self.sender();
         let check = move || drop(sender.send(Event::Checked(wait_for_servers(&config))));
-        thread::Builder::new().name("wait-ready".into()).spawn(check)?;
+        thread::Builder::new()
+            .name("wait-ready".into())
+            .spawn(check)?;
         self.await_check()?;
         Ok(self.plan.folder.config())
     }
 
     /// Lets the node daemon of this machine kill the job if this process is killed.
     pub(super) fn watch(&mut self, job: Pid) {
-        if let Some(connection) = self.node_daemons.last_mut().and_then(|node_daemon| node_daemon.connection.as_mut()) {
+        if let Some(connection) = self
+            .node_daemons
+            .last_mut()
+            .and_then(|node_daemon| node_daemon.connection.as_mut())
+        {
             // The end of that node daemon is an event of its own.
-            let _ = connection.send(&Order::Watch { pid: job.as_raw_pid() });
+            let _ = connection.send(&Order::Watch {
+                pid: job.as_raw_pid(),
+            });
         }
     }
 
@@ -135,11 +171,16 @@ impl Controller {
         }
     }
 
-    /// Connects to all node daemons. A failure waits for the other machines, because only a connection ends their node daemons at once.
+    /// Connects to all node daemons. A failure waits for the other machines, because only a
+    /// connection ends their node daemons at once.
     fn launch(&mut self) -> anyhow::Result<()> {
-        let program = crate::arguments::executable().map_err(|error| CliError::io("find this executable", &error))?;
+        let program = crate::arguments::executable()
+            .map_err(|error| CliError::io("find this executable", &error))?;
         for at in 0..self.node_daemons.len() {
-            match self.node_daemons[at].machine.launch(&program, &self.keyring) {
+            match self.node_daemons[at]
+                .machine
+                .launch(&program, &self.keyring)
+            {
                 Ok(Some((process, output))) => {
                     self.node_daemons[at].process = Some(process);
                     self.follow(at, output);
@@ -148,7 +189,9 @@ impl Controller {
                 Err(error) => self.node_daemons[at].left = Some(error.to_string()),
             }
         }
-        Ok(self.await_all(LAUNCH_TIMEOUT, |node_daemon| node_daemon.connection.is_some())?)
+        Ok(self.await_all(LAUNCH_TIMEOUT, |node_daemon| {
+            node_daemon.connection.is_some()
+        })?)
     }
 
     /// Starts the thread of a machine.
@@ -162,59 +205,111 @@ impl Controller {
             };
             let _ = events.send(Event::Left(at, reason));
         };
-        if let Err(error) = thread::Builder::new().name("node-daemon".into()).spawn(follow) {
+        if let Err(error) = thread::Builder::new()
+            .name("node-daemon".into())
+            .spawn(follow)
+        {
             self.node_daemons[at].left = Some(error.to_string());
         }
     }
 
-    /// Creates the folders, and returns the addresses of all servers. The name of the folder is unknown to any machine before.
+    /// Creates the folders, and returns the addresses of all servers. The name of the folder is
+    /// unknown to any machine before.
     fn prepare(&mut self) -> anyhow::Result<Vec<Endpoints>> {
         let ips = self.server_ips()?;
         let cluster = self.plan.folder.cluster();
-        let order = |at| Order::Prepare { cluster: cluster.into(), ip: ips[at], ports: 2 * self.plan.ids_of(at).len() };
+        let order = |at| Order::Prepare {
+            cluster: cluster.into(),
+            ip: ips[at],
+            ports: 2 * self.plan.ids_of(at).len(),
+        };
         self.order((0..ips.len()).map(order).collect(), LAUNCH_TIMEOUT)?;
         let mut endpoints = Vec::new();
         for at in (0..self.plan.servers).map(|id| self.plan.machine_of(id)) {
             let mut next = || match &mut self.node_daemons[at].report {
-                Some(Report::Prepared { ports }) => ports.pop().map(|port| SocketAddr::new(ips[at], port)),
+                Some(Report::Prepared { ports }) => {
+                    ports.pop().map(|port| SocketAddr::new(ips[at], port))
+                }
                 _ => None,
             };
-            let pair = next().zip(next()).ok_or_else(|| failure(self.name(at), "its node daemon has sent too few ports"))?;
+            let pair = next()
+                .zip(next())
+                .ok_or_else(|| failure(self.name(at), "its node daemon has sent too few ports"))?;
             endpoints.push(pair.into());
         }
         Ok(endpoints)
     }
 
-    /// The address of each machine: the one at which its node daemon was reached. Other machines cannot reach loopback, so it is
-    /// replaced by the address from which this machine reaches them.
+    /// The address of each machine: the one at which its node daemon was reached. Other machines
+    /// cannot reach loopback, so it is replaced by the address from which this machine reaches
+    /// them.
     fn server_ips(&self) -> io::Result<Vec<IpAddr>> {
-        let streams = self.node_daemons.iter().flat_map(|node_daemon| &node_daemon.connection).map(Outgoing::stream);
-        let ends =
-            streams.map(|stream| Ok((stream.local_addr()?, stream.peer_addr()?))).collect::<io::Result<Vec<_>>>()?;
-        let outward = ends.iter().find(|(_, far)| !is_local(*far)).map(|(near, _)| near.ip());
-        Ok(ends.iter().map(|(_, far)| outward.filter(|_| far.ip().is_loopback()).unwrap_or(far.ip())).collect())
+        let streams = self
+            .node_daemons
+            .iter()
+            .flat_map(|node_daemon| &node_daemon.connection)
+            .map(Outgoing::stream);
+        let ends = streams
+            .map(|stream| Ok((stream.local_addr()?, stream.peer_addr()?)))
+            .collect::<io::Result<Vec<_>>>()?;
+        let outward = ends
+            .iter()
+            .find(|(_, far)| !is_local(*far))
+            .map(|(near, _)| near.ip());
+        Ok(ends
+            .iter()
+            .map(|(_, far)| {
+                outward
+                    .filter(|_| far.ip().is_loopback())
+                    .unwrap_or(far.ip())
+            })
+            .collect())
     }
 
     /// Sends an order to each node daemon, and waits for their reports.
     fn order(&mut self, orders: Vec<Order>, timeout: Duration) -> Result<(), CliError> {
         for (node_daemon, order) in self.node_daemons.iter_mut().zip(orders) {
             node_daemon.report = None;
-            let connection = node_daemon.connection.as_mut().expect("all node daemons are connected");
-            connection.send(&order).map_err(|error| failure(&node_daemon.machine.name, error))?;
+            let connection = node_daemon
+                .connection
+                .as_mut()
+                .expect("all node daemons are connected");
+            connection
+                .send(&order)
+                .map_err(|error| failure(&node_daemon.machine.name, error))?;
         }
         self.await_all(timeout, |node_daemon| node_daemon.report.is_some())
     }
 
     /// Waits until each node daemon is done or has left. Fails unless all are done.
-    fn await_all(&mut self, timeout: Duration, is_done: fn(&NodeDaemon) -> bool) -> Result<(), CliError> {
+    fn await_all(
+        &mut self,
+        timeout: Duration,
+        is_done: fn(&NodeDaemon) -> bool,
+    ) -> Result<(), CliError> {
         let deadline = Instant::now() + timeout;
-        while self.node_daemons.iter().any(|node_daemon| !is_done(node_daemon) && node_daemon.left.is_none()) {
-            let Some(event) = self.receive(deadline) else { break };
-            self.apply(event).as_ref().map_or(Ok(()), check_interruption)?;
+        while self
+            .node_daemons
+            .iter()
+            .any(|node_daemon| !is_done(node_daemon) && node_daemon.left.is_none())
+        {
+            let Some(event) = self.receive(deadline) else {
+                break;
+            };
+            self.apply(event)
+                .as_ref()
+                .map_or(Ok(()), check_interruption)?;
         }
         self.check_left()?;
-        match self.node_daemons.iter().find(|node_daemon| !is_done(node_daemon)) {
-            Some(late) => Err(failure(&late.machine.name, format_args!("no reply within {} s", timeout.as_secs()))),
+        match self
+            .node_daemons
+            .iter()
+            .find(|node_daemon| !is_done(node_daemon))
+        {
+            Some(late) => Err(failure(
+                &late.machine.name,
+                format_args!("no reply within {} s", timeout.as_secs()),
+            )),
             None => Ok(()),
         }
     }
@@ -227,7 +322,10 @@ impl Controller {
                 Event::Checked(Err(problem)) => {
                     let place = |id| format!("{id} on {}", self.name(self.plan.machine_of(id)));
                     let places: Vec<String> = (0..self.plan.servers).map(place).collect();
-                    let text = format!("the cluster of the servers {} does not work: {problem}", places.join(", "));
+                    let text = format!(
+                        "the cluster of the servers {} does not work: {problem}",
+                        places.join(", ")
+                    );
                     return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text));
                 }
                 event => check_interruption(&event).and_then(|()| self.check_left())?,
@@ -236,12 +334,19 @@ impl Controller {
     }
 
     fn check_left(&self) -> Result<(), CliError> {
-        let left = self.node_daemons.iter().find_map(|node_daemon| Some(failure(&node_daemon.machine.name, node_daemon.left.as_ref()?)));
+        let left = self.node_daemons.iter().find_map(|node_daemon| {
+            Some(failure(
+                &node_daemon.machine.name,
+                node_daemon.left.as_ref()?,
+            ))
+        });
         left.map_or(Ok(()), Err)
     }
 
     fn receive(&self, deadline: Instant) -> Option<Event> {
-        self.events.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
+        self.events
+            .recv_timeout(deadline.saturating_duration_since(Instant::now()))
+            .ok()
     }
 
     /// Updates the state of the node daemons. Returns the event if it may concern the caller.
@@ -264,8 +369,13 @@ impl Controller {
     fn end_node_daemons(&mut self) {
         let deadline = Instant::now() + END_TIMEOUT;
         loop {
-            let living = self.node_daemons.iter().filter(|node_daemon| node_daemon.left.is_none());
-            let open: Vec<&Outgoing> = living.flat_map(|node_daemon| &node_daemon.connection).collect();
+            let living = self
+                .node_daemons
+                .iter()
+                .filter(|node_daemon| node_daemon.left.is_none());
+            let open: Vec<&Outgoing> = living
+                .flat_map(|node_daemon| &node_daemon.connection)
+                .collect();
             if open.is_empty() {
                 return;
             }
@@ -273,22 +383,31 @@ impl Controller {
                 // This fails only for a connection that has ended.
                 let _ = connection.stream().shutdown(Shutdown::Write);
             }
-            let Some(event) = self.receive(deadline) else { return };
+            let Some(event) = self.receive(deadline) else {
+                return;
+            };
             self.apply(event);
         }
     }
 
-    /// Reaps the launchers. Those without a connection may still wait for their machine, and have created nothing.
+    /// Reaps the launchers. Those without a connection may still wait for their machine, and have
+    /// created nothing.
     fn end_launchers(&mut self) {
         for node_daemon in &mut self.node_daemons {
-            let Some(process) = &mut node_daemon.process else { continue };
+            let Some(process) = &mut node_daemon.process else {
+                continue;
+            };
             drop(process.stdin.take());
             if node_daemon.connection.is_none() {
                 let _ = kill_process(Pid::from_child(process), Signal::TERM);
             }
         }
         let deadline = Instant::now() + EXIT_TIMEOUT;
-        for process in self.node_daemons.iter_mut().flat_map(|node_daemon| &mut node_daemon.process) {
+        for process in self
+            .node_daemons
+            .iter_mut()
+            .flat_map(|node_daemon| &mut node_daemon.process)
+        {
             while matches!(process.try_wait(), Ok(None)) && Instant::now() < deadline {
                 thread::sleep(POLL_INTERVAL);
             }
@@ -308,11 +427,19 @@ impl Drop for Controller {
 }
 
 /// Connects to the first announced address at which the node daemon proves the secret.
-fn connect(at: usize, mut output: Output, keyring: &Keyring, events: &Sender<Event>) -> Result<Incoming, String> {
+fn connect(
+    at: usize,
+    mut output: Output,
+    keyring: &Keyring,
+    events: &Sender<Event>,
+) -> Result<Incoming, String> {
     let addresses = output.addresses()?;
     let printed = events.clone();
     let forward = move || output.for_each(|line| drop(printed.send(Event::Printed(at, line))));
-    thread::Builder::new().name("output".into()).spawn(forward).map_err(|error| error.to_string())?;
+    thread::Builder::new()
+        .name("output".into())
+        .spawn(forward)
+        .map_err(|error| error.to_string())?;
     let mut errors = Vec::new();
     for address in addresses {
         let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
@@ -324,7 +451,10 @@ fn connect(at: usize, mut output: Output, keyring: &Keyring, events: &Sender<Eve
             Err(error) => errors.push(format!("{address} ({error})")),
         }
     }
-    Err(format!("cannot connect to {}: allow TCP between the machines", errors.join(" or ")))
+    Err(format!(
+        "cannot connect to {}: allow TCP between the machines",
+        errors.join(" or ")
+    ))
 }
 
 /// Passes the reports on, and returns the reason for the end of the node daemon.
@@ -345,11 +475,19 @@ fn check_interruption(event: &Event) -> Result<(), CliError> {
             let text = CliError::from(LaunchError::Signal { signal }).to_string();
             Err(CliError::new(Exit::of_signal(signal), "interrupted", text))
         }
-        Event::Finished => Err(CliError::new(Exit::TRY_AGAIN, "interrupted", "the program has given up the start")),
+        Event::Finished => Err(CliError::new(
+            Exit::TRY_AGAIN,
+            "interrupted",
+            "the program has given up the start",
+        )),
         _ => Ok(()),
     }
 }
 
 fn failure(machine: &str, reason: impl std::fmt::Display) -> CliError {
-    CliError::new(Exit::UNAVAILABLE, "unavailable", format!("the cluster did not start on {machine}: {reason}"))
+    CliError::new(
+        Exit::UNAVAILABLE,
+        "unavailable",
+        format!("the cluster did not start on {machine}: {reason}"),
+    )
 }

@@ -1,4 +1,5 @@
-//! The command that `mcomp scratch` runs. It shares the terminal and the process group, and gets the signals of the controller.
+//! The command that `mcomp scratch` runs. It shares the terminal and the process group, and gets
+//! the signals of the controller.
 
 use std::ffi::OsString;
 use std::io;
@@ -22,16 +23,26 @@ pub(super) fn catch_signals(events: Sender<Event>) -> io::Result<()> {
 }
 
 /// Starts the cluster, runs the job to its end, and returns its exit code.
-pub(super) fn run(globals: &Globals, controller: &mut Controller, words: &[OsString]) -> anyhow::Result<Exit> {
+pub(super) fn run(
+    globals: &Globals,
+    controller: &mut Controller,
+    words: &[OsString],
+) -> anyhow::Result<Exit> {
     let config = controller.start()?;
     let (program, arguments) = words.split_first().expect("a command is required");
     let mut command = Command::new(program);
     // A fencing token or a seed belongs to another cluster.
-    command.args(arguments).env("MCOMP_CONFIG", config).env_remove("MCOMP_FENCE").env_remove(SEEDS_VARIABLE);
+    command
+        .args(arguments)
+        .env("MCOMP_CONFIG", config)
+        .env_remove("MCOMP_FENCE")
+        .env_remove(SEEDS_VARIABLE);
     if std::env::var_os("MCOMP_PROGRAM").is_none() {
         command.env("MCOMP_PROGRAM", crate::arguments::executable()?);
     }
-    let mut job = command.spawn().map_err(|error| CliError::cannot_run(program, &error))?;
+    let mut job = command
+        .spawn()
+        .map_err(|error| CliError::cannot_run(program, &error))?;
     let pid = Pid::from_child(&job);
     controller.watch(pid);
     let events = controller.sender();
@@ -42,7 +53,9 @@ pub(super) fn run(globals: &Globals, controller: &mut Controller, words: &[OsStr
     };
     thread::Builder::new().name("job".into()).spawn(wait)?;
     attend(globals, controller, pid);
-    let status = job.wait().map_err(|error| CliError::io("wait for the command", &error))?;
+    let status = job
+        .wait()
+        .map_err(|error| CliError::io("wait for the command", &error))?;
     Ok(Exit::of_command(status))
 }
 
@@ -53,7 +66,10 @@ fn attend(globals: &Globals, controller: &mut Controller, job: Pid) {
             Event::Finished => return,
             Event::Signal(caught) => caught.pass_to(job),
             Event::Left(at, text) | Event::Printed(at, text) => {
-                globals.note(format_args!("mcomp scratch: {}: {text}", controller.name(at)));
+                globals.note(format_args!(
+                    "mcomp scratch: {}: {text}",
+                    controller.name(at)
+                ));
             }
             _ => {}
         }

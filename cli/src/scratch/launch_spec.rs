@@ -1,4 +1,5 @@
-//! The two lines that pass through a launcher: the launch spec to a node daemon's stdin, and the announcement from its stdout.
+//! The two lines that pass through a launcher: the launch spec to a node daemon's stdin, and the
+//! announcement from its stdout.
 
 use std::net::SocketAddr;
 
@@ -9,7 +10,8 @@ use crate::exit::{CliError, Exit};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Beginning of an announcement. Login scripts and banners print to the same stream, also without a newline.
+/// Beginning of an announcement. Login scripts and banners print to the same stream, also without a
+/// newline.
 const MARKER: &str = "mcomp node daemon listens at ";
 
 /// The program that starts a node daemon.
@@ -20,7 +22,8 @@ pub(super) enum Launcher {
     Controller,
     Ssh,
     Slurm,
-    /// The Python program, through Dask or Ray. The standard streams of the node daemon are one socket.
+    /// The Python program, through Dask or Ray. The standard streams of the node daemon are one
+    /// socket.
     Owner,
 }
 
@@ -34,16 +37,28 @@ struct LaunchSpec {
 
 /// Formats a launch spec, with its newline.
 pub(super) fn invite(launcher: Launcher, keyring: &Keyring) -> String {
-    let launch_spec = LaunchSpec { version: VERSION.to_owned(), launcher, secret: keyring.to_text() };
+    let launch_spec = LaunchSpec {
+        version: VERSION.to_owned(),
+        launcher,
+        secret: keyring.to_text(),
+    };
     serde_json::to_string(&launch_spec).expect("strings are valid JSON") + "\n"
 }
 
 /// Parses a launch spec. An error shows no part of the secret.
 pub(super) fn accept(line: &str) -> Result<(Launcher, Keyring), CliError> {
-    let invalid = || CliError::usage("stdin has no launch spec: run `mcomp scratch` without --node-daemon");
-    let LaunchSpec { version, launcher, secret } = serde_json::from_str(line).map_err(|_| invalid())?;
+    let invalid =
+        || CliError::usage("stdin has no launch spec: run `mcomp scratch` without --node-daemon");
+    let LaunchSpec {
+        version,
+        launcher,
+        secret,
+    } = serde_json::from_str(line).map_err(|_| invalid())?;
     if version != VERSION {
-        let text = format!("mcomp has version {VERSION} here, and {version} at the controller: install the same one");
+        let text = format!(
+            "mcomp has version {VERSION} here, and {version} at the controller: install the same \
+             one"
+        );
         return Err(CliError::new(Exit::VERSION, "version", text));
     }
     Ok((launcher, Keyring::parse(&secret).map_err(|_| invalid())?))
@@ -58,7 +73,10 @@ pub(super) fn announce(addresses: &[SocketAddr]) -> String {
 /// The addresses in a line, if it is an announcement.
 pub(super) fn announced(line: &str) -> Option<Vec<SocketAddr>> {
     let (_, words) = line.split_once(MARKER)?;
-    words.split_whitespace().map(|word| word.parse().ok()).collect()
+    words
+        .split_whitespace()
+        .map(|word| word.parse().ok())
+        .collect()
 }
 
 #[cfg(test)]
@@ -67,8 +85,12 @@ mod tests {
 
     #[test]
     fn an_announcement_is_found_behind_a_banner() {
-        let addresses: Vec<SocketAddr> = vec!["192.0.2.1:7".parse().unwrap(), "[::1]:8".parse().unwrap()];
-        assert_eq!(announced(&format!("Welcome!{}\r", announce(&addresses))), Some(addresses));
+        let addresses: Vec<SocketAddr> =
+            vec!["192.0.2.1:7".parse().unwrap(), "[::1]:8".parse().unwrap()];
+        assert_eq!(
+            announced(&format!("Welcome!{}\r", announce(&addresses))),
+            Some(addresses)
+        );
         assert_eq!(announced("Welcome to 192.0.2.1:7"), None);
     }
 }

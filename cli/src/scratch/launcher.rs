@@ -1,7 +1,7 @@
 //! The machines of a scratch cluster, and the commands that start their node daemons.
 //!
-//! Each machine has a process of its own, also under Slurm. So each message belongs to one machine, and a failed node ends no
-//! other node daemon.
+//! Each machine has a process of its own, also under Slurm. So each message belongs to one machine,
+//! and a failed node ends no other node daemon.
 
 use std::env;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -20,13 +20,15 @@ use crate::flags::{Machines, ScratchArgs};
 
 const NODE_DAEMON: [&str; 2] = ["scratch", "--node-daemon"];
 
-/// Runs the node daemon through a login shell. The program is at the controller's path, or on the `PATH`. The first argument is the
-/// owner of the controller's program. Another user's file at that path is passed over, because the node daemon gets the secret.
+/// Runs the node daemon through a login shell. The program is at the controller's path, or on the
+/// `PATH`. The first argument is the owner of the controller's program. Another user's file at that
+/// path is passed over, because the node daemon gets the secret.
 const SSH_SCRIPT: &str = concat!(
     r#"owner=$1; shift; test -x "$0" && case $(stat -Lc %u "$0") in 0|"$owner"|"$(id -u)") exec "$0" "$@";; esac; "#,
     r#"exec mcomp "$@""#
 );
-/// Runs the node daemon, or its ssh, inside a job. Slurm sends these signals to all its processes, for example to ask for a checkpoint.
+/// Runs the node daemon, or its ssh, inside a job. Slurm sends these signals to all its processes,
+/// for example to ask for a checkpoint.
 const JOB_SCRIPT: &str = r#"trap "" USR1 USR2; exec "$0" "$@""#;
 
 /// Maximum length of a line of a launcher; longer ones are split.
@@ -48,18 +50,30 @@ pub(super) fn machines(args: &ScratchArgs) -> Result<Vec<Machine>, CliError> {
         Some(Machines::Hosts(hosts)) => (Launcher::Ssh, hosts.clone()),
         None => (Launcher::Owner, args.machine.clone()),
     };
-    Ok(names.into_iter().map(|name| Machine { name, launcher }).collect())
+    Ok(names
+        .into_iter()
+        .map(|name| Machine { name, launcher })
+        .collect())
 }
 
 fn slurm_nodes() -> Result<Vec<String>, CliError> {
-    let outside = || CliError::usage("this process is in no Slurm job: start it with sbatch or salloc");
+    let outside =
+        || CliError::usage("this process is in no Slurm job: start it with sbatch or salloc");
     let list = env::var_os("SLURM_JOB_NODELIST").ok_or_else(outside)?;
-    let output = Command::new("scontrol").args(["show", "hostnames"]).arg(&list).output();
+    let output = Command::new("scontrol")
+        .args(["show", "hostnames"])
+        .arg(&list)
+        .output();
     let output = output.map_err(|error| CliError::io("run scontrol", &error))?;
-    let nodes: Vec<String> = String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect();
+    let nodes: Vec<String> = String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .map(str::to_owned)
+        .collect();
     if !output.status.success() || nodes.is_empty() {
-        let text =
-            format!("scontrol cannot list the nodes {list:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
+        let text = format!(
+            "scontrol cannot list the nodes {list:?}: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
         return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text));
     }
     Ok(nodes)
@@ -67,24 +81,45 @@ fn slurm_nodes() -> Result<Vec<String>, CliError> {
 
 impl Machine {
     pub(super) fn of_controller() -> Machine {
-        let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        Machine { name, launcher: Launcher::Controller }
+        let name = rustix::system::uname()
+            .nodename()
+            .to_string_lossy()
+            .into_owned();
+        Machine {
+            name,
+            launcher: Launcher::Controller,
+        }
     }
 
-    /// Starts the node daemon, unless that is the owner's task. Returns the process, whose stdin stays open, and its output.
-    pub(super) fn launch(&self, program: &Path, keyring: &Keyring) -> io::Result<Option<(Child, Output)>> {
-        let Some(mut command) = self.command(program) else { return Ok(None) };
-        // The settings of another cluster must not reach the node daemon. A binding to cores may not fit its step.
+    /// Starts the node daemon, unless that is the owner's task. Returns the process, whose stdin
+    /// stays open, and its output.
+    pub(super) fn launch(
+        &self,
+        program: &Path,
+        keyring: &Keyring,
+    ) -> io::Result<Option<(Child, Output)>> {
+        let Some(mut command) = self.command(program) else {
+            return Ok(None);
+        };
+        // The settings of another cluster must not reach the node daemon. A binding to cores may
+        // not fit its step.
         for (name, _) in env::vars_os() {
-            if ["MCOMP_", "SLURM_CPU_BIND"].iter().any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes()))
+            if ["MCOMP_", "SLURM_CPU_BIND"]
+                .iter()
+                .any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes()))
             {
                 command.env_remove(name);
             }
         }
         let (reader, writer) = io::pipe()?;
-        command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
+        command
+            .stdin(Stdio::piped())
+            .stdout(writer.try_clone()?)
+            .stderr(writer);
         let name = command.get_program().display().to_string();
-        let mut child = command.spawn().map_err(|error| io::Error::other(format!("cannot run {name}: {error}")))?;
+        let mut child = command
+            .spawn()
+            .map_err(|error| io::Error::other(format!("cannot run {name}: {error}")))?;
         let stdin = child.stdin.as_mut().expect("stdin is a pipe");
         // The output of a process that has ended explains more than this error.
         let _ = stdin.write_all(launch_spec::invite(self.launcher, keyring).as_bytes());
@@ -98,20 +133,53 @@ impl Machine {
             Launcher::Owner => return None,
             Launcher::Controller => {
                 command = Command::new("/bin/sh");
-                command.args(["-c", JOB_SCRIPT]).arg(program).current_dir("/");
+                command
+                    .args(["-c", JOB_SCRIPT])
+                    .arg(program)
+                    .current_dir("/");
             }
             Launcher::Ssh => {
                 command = Command::new("/bin/sh");
                 command.args(["-c", JOB_SCRIPT, "ssh"]);
-                command.args(["-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=30", &self.name]).process_group(0);
-                command.args(["sh", "-c", &shell_word(SSH_SCRIPT), &shell_word(&program.to_string_lossy())]);
+                command
+                    .args([
+                        "-T",
+                        "-o",
+                        "BatchMode=yes",
+                        "-o",
+                        "ConnectTimeout=30",
+                        &self.name,
+                    ])
+                    .process_group(0);
+                command.args([
+                    "sh",
+                    "-c",
+                    &shell_word(SSH_SCRIPT),
+                    &shell_word(&program.to_string_lossy()),
+                ]);
                 command.arg(program.metadata().map_or(0, |file| file.uid()).to_string());
             }
             Launcher::Slurm => {
                 command = Command::new("srun");
-                command.args(["--overlap", "--nodes=1", "--ntasks=1", "--ntasks-per-node=1", "--nodelist", &self.name]);
-                command.args(["--cpu-bind=none", "--mpi=none", "--input=all", "--chdir=/", "--job-name=mcomp"]);
-                command.args(["/bin/sh", "-c", JOB_SCRIPT]).arg(program).process_group(0);
+                command.args([
+                    "--overlap",
+                    "--nodes=1",
+                    "--ntasks=1",
+                    "--ntasks-per-node=1",
+                    "--nodelist",
+                    &self.name,
+                ]);
+                command.args([
+                    "--cpu-bind=none",
+                    "--mpi=none",
+                    "--input=all",
+                    "--chdir=/",
+                    "--job-name=mcomp",
+                ]);
+                command
+                    .args(["/bin/sh", "-c", JOB_SCRIPT])
+                    .arg(program)
+                    .process_group(0);
             }
         }
         command.args(NODE_DAEMON);
@@ -137,7 +205,11 @@ impl Output {
             last.push(line);
             last.drain(..last.len().saturating_sub(REASON_LINES));
         }
-        Err(if last.is_empty() { "its node daemon has ended without a message".to_owned() } else { last.join(" ") })
+        Err(if last.is_empty() {
+            "its node daemon has ended without a message".to_owned()
+        } else {
+            last.join(" ")
+        })
     }
 }
 
@@ -146,7 +218,12 @@ impl Iterator for Output {
 
     fn next(&mut self) -> Option<String> {
         let mut line = Vec::new();
-        let length = self.0.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).ok()?;
+        let length = self
+            .0
+            .by_ref()
+            .take(LINE_BYTES_MAX)
+            .read_until(b'\n', &mut line)
+            .ok()?;
         (length > 0).then(|| String::from_utf8_lossy(&line).trim().to_owned())
     }
 }
@@ -157,11 +234,15 @@ mod tests {
 
     #[test]
     fn ssh_passes_over_the_program_of_a_stranger() {
-        // Functions take the place of the programs, because only root can give a file to another user.
+        // Functions take the place of the programs, because only root can give a file to another
+        // user.
         let is_run = |file_owner: u32| {
-            let script = format!("stat() {{ echo {file_owner}; }}; id() {{ echo 8; }}; {SSH_SCRIPT}");
+            let script =
+                format!("stat() {{ echo {file_owner}; }}; id() {{ echo 8; }}; {SSH_SCRIPT}");
             let mut shell = Command::new("/bin/sh");
-            shell.args(["-c", &script, "/bin/echo", "7", "node daemon"]).env("PATH", "/nonexistent");
+            shell
+                .args(["-c", &script, "/bin/echo", "7", "node daemon"])
+                .env("PATH", "/nonexistent");
             shell.output().unwrap().stdout == b"node daemon\n"
         };
         assert_eq!([0, 7, 8, 9].map(is_run), [true, true, true, false]);

@@ -1,7 +1,8 @@
-//! The node daemon: runs the part of a scratch cluster on one machine, as long as the controller's connection lasts.
+//! The node daemon: runs the part of a scratch cluster on one machine, as long as the controller's
+//! connection lasts.
 //!
-//! It creates no file before the controller has proved the secret. Its connection closes after the removal, so the controller
-//! knows when the machine is clean.
+//! It creates no file before the controller has proved the secret. Its connection closes after the
+//! removal, so the controller knows when the machine is clean.
 
 use std::collections::HashMap;
 use std::fs;
@@ -37,20 +38,26 @@ const LAUNCH_SPEC_BYTES_MAX: u64 = 4096;
 
 pub(super) fn run(globals: &Globals, host: Option<&str>) -> anyhow::Result<Exit> {
     let mut line = String::new();
-    io::stdin().lock().take(LAUNCH_SPEC_BYTES_MAX).read_line(&mut line)?;
+    io::stdin()
+        .lock()
+        .take(LAUNCH_SPEC_BYTES_MAX)
+        .read_line(&mut line)?;
     let (launcher, keyring) = launch_spec::accept(&line)?;
     if launcher == Launcher::Controller {
-        // Signals to the controller's terminal or group must not reach the node daemon. A child is no leader, so this succeeds.
+        // Signals to the controller's terminal or group must not reach the node daemon. A child is
+        // no leader, so this succeeds.
         let _ = rustix::process::setsid();
     }
     ScratchFolder::remove_all_dead();
-    let listeners =
-        addresses::listen(launcher, host).map_err(|error| CliError::io("listen for the controller", &error))?;
+    let listeners = addresses::listen(launcher, host)
+        .map_err(|error| CliError::io("listen for the controller", &error))?;
     announce(&listeners, launcher)?;
     let (mut controller, incoming) = await_controller(listeners, &keyring, launcher)?;
     if let Err(error) = serve(globals, &keyring, &mut controller, incoming) {
         // Without the controller, no process needs the reason.
-        let _ = controller.send(&Report::Failed { reason: ErrorReport::of(&error).sentence });
+        let _ = controller.send(&Report::Failed {
+            reason: ErrorReport::of(&error).sentence,
+        });
     }
     // The connection closes with this process, so the controller waits for that too.
     std::mem::forget(controller);
@@ -58,7 +65,10 @@ pub(super) fn run(globals: &Globals, host: Option<&str>) -> anyhow::Result<Exit>
 }
 
 fn announce(listeners: &[TcpListener], launcher: Launcher) -> io::Result<()> {
-    let addresses = listeners.iter().map(TcpListener::local_addr).collect::<io::Result<Vec<_>>>()?;
+    let addresses = listeners
+        .iter()
+        .map(TcpListener::local_addr)
+        .collect::<io::Result<Vec<_>>>()?;
     output::line(launch_spec::announce(&addresses))?;
     if launcher == Launcher::Owner {
         // The launcher reads up to the end, and returns.
@@ -67,19 +77,25 @@ fn announce(listeners: &[TcpListener], launcher: Launcher) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the first connection with a proof. Each has a thread, so that a silent stranger does not delay the controller.
+/// Returns the first connection with a proof. Each has a thread, so that a silent stranger does not
+/// delay the controller.
 fn await_controller(
     listeners: Vec<TcpListener>,
     keyring: &Keyring,
     launcher: Launcher,
 ) -> anyhow::Result<(Outgoing, Incoming)> {
-    listeners.iter().try_for_each(|listener| listener.set_nonblocking(true))?;
+    listeners
+        .iter()
+        .try_for_each(|listener| listener.set_nonblocking(true))?;
     let (sender, proven) = channel();
     let mut counts: HashMap<IpAddr, usize> = HashMap::new();
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     // The stdin of the other node daemons ends with the controller.
     while Instant::now() < deadline && (launcher == Launcher::Owner || !has_stdin_ended()) {
-        for (stream, peer) in listeners.iter().filter_map(|listener| listener.accept().ok()) {
+        for (stream, peer) in listeners
+            .iter()
+            .filter_map(|listener| listener.accept().ok())
+        {
             let count = counts.entry(peer.ip()).or_default();
             *count += 1;
             if *count <= CONNECTIONS_MAX {
@@ -98,31 +114,58 @@ fn await_controller(
             return Ok(connection);
         }
     }
-    Err(CliError::new(Exit::UNAVAILABLE, "unavailable", "the controller has not connected").into())
+    Err(CliError::new(
+        Exit::UNAVAILABLE,
+        "unavailable",
+        "the controller has not connected",
+    )
+    .into())
 }
 
 /// No bytes follow the launch spec, so any event is the end.
 fn has_stdin_ended() -> bool {
-    poll(&mut [PollFd::new(&io::stdin(), PollFlags::IN)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+    poll(
+        &mut [PollFd::new(&io::stdin(), PollFlags::IN)],
+        Some(&Timespec::default()),
+    )
+    .is_ok_and(|ready| ready > 0)
 }
 
 /// Executes the orders, and returns when the cluster is removed from this machine.
-fn serve(globals: &Globals, keyring: &Keyring, controller: &mut Outgoing, incoming: Incoming) -> anyhow::Result<()> {
+fn serve(
+    globals: &Globals,
+    keyring: &Keyring,
+    controller: &mut Outgoing,
+    incoming: Incoming,
+) -> anyhow::Result<()> {
     let events = Events::listen(&stop_signals())?;
     let (sender, orders) = channel();
     let stop = events.sender();
-    thread::Builder::new().name("controller".into()).spawn(move || receive_orders(incoming, &sender, &stop))?;
+    thread::Builder::new()
+        .name("controller".into())
+        .spawn(move || receive_orders(incoming, &sender, &stop))?;
 
-    let Some(Order::Prepare { cluster, ip, ports }) = next_order(&orders, &events) else { return Ok(()) };
-    let folder = ScratchFolder::of(&cluster).ok_or_else(|| CliError::usage(format!("{cluster:?} is no valid name")))?;
+    let Some(Order::Prepare { cluster, ip, ports }) = next_order(&orders, &events) else {
+        return Ok(());
+    };
+    let folder = ScratchFolder::of(&cluster)
+        .ok_or_else(|| CliError::usage(format!("{cluster:?} is no valid name")))?;
     let presence = folder.enter();
-    let presence =
-        presence.map_err(|error| CliError::io(format_args!("create {}", folder.path().display()), &error))?;
-    let reserved = (0..ports).map(|_| ReservedPort::new(ip)).collect::<io::Result<Vec<_>>>();
-    let reserved = reserved.map_err(|error| CliError::io(format_args!("find free ports at {ip}"), &error))?;
-    controller.send(&Report::Prepared { ports: reserved.iter().map(|reserved| reserved.port).collect() })?;
+    let presence = presence.map_err(|error| {
+        CliError::io(format_args!("create {}", folder.path().display()), &error)
+    })?;
+    let reserved = (0..ports)
+        .map(|_| ReservedPort::new(ip))
+        .collect::<io::Result<Vec<_>>>();
+    let reserved =
+        reserved.map_err(|error| CliError::io(format_args!("find free ports at {ip}"), &error))?;
+    controller.send(&Report::Prepared {
+        ports: reserved.iter().map(|reserved| reserved.port).collect(),
+    })?;
 
-    let Some(Order::Start { config: text, ids }) = next_order(&orders, &events) else { return Ok(()) };
+    let Some(Order::Start { config: text, ids }) = next_order(&orders, &events) else {
+        return Ok(());
+    };
     let config = Config::parse(&text, &folder.config(), &Overrides::default())?;
     ids.iter().try_for_each(|id| config.server(*id).map(drop))?;
     presence.configure(keyring, &text)?;
@@ -130,15 +173,20 @@ fn serve(globals: &Globals, keyring: &Keyring, controller: &mut Outgoing, incomi
         prepare_snapshots(&presence, &config)?;
     }
     // A lost connection ends the run by itself.
-    Ok(run_servers(globals, &config, ids, &events, || drop(controller.send(&Report::Started)))?)
+    Ok(run_servers(globals, &config, ids, &events, || {
+        drop(controller.send(&Report::Started))
+    })?)
 }
 
-/// Passes the orders on. The end of the connection kills the job, and stops the node daemon like a signal.
+/// Passes the orders on. The end of the connection kills the job, and stops the node daemon like a
+/// signal.
 fn receive_orders(mut incoming: Incoming, orders: &Sender<Order>, stop: &Sender<ProcessEvent>) {
     let mut job = None;
     while let Ok(order) = incoming.receive() {
         match order {
-            Order::Watch { pid } => job = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()),
+            Order::Watch { pid } => {
+                job = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok())
+            }
             order => drop(orders.send(order)),
         }
     }
@@ -166,6 +214,8 @@ fn prepare_snapshots(presence: &Presence, config: &Config) -> Result<(), CliErro
         let created = presence.create_snapshots();
         return created.map_err(|error| CliError::io("create a folder in $TMPDIR", &error));
     }
-    let created = fs::create_dir_all(dir).and_then(|()| Ok(rustix::fs::access(dir, Access::WRITE_OK)?));
-    created.map_err(|error| CliError::io(format_args!("use {} for snapshots", dir.display()), &error))
+    let created =
+        fs::create_dir_all(dir).and_then(|()| Ok(rustix::fs::access(dir, Access::WRITE_OK)?));
+    created
+        .map_err(|error| CliError::io(format_args!("use {} for snapshots", dir.display()), &error))
 }

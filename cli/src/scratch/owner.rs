@@ -1,4 +1,5 @@
-//! `mcomp scratch --owner`: a cluster for a program that runs already, such as `mcomp.scratch()` in Python.
+//! `mcomp scratch --owner`: a cluster for a program that runs already, such as `mcomp.scratch()` in
+//! Python.
 //!
 //! The program and the controller exchange lines of JSON:
 //!
@@ -8,7 +9,8 @@
 //! | stdin | `{"machine": 0, "output": …}` | for each `--machine`: all that its node daemon has printed, or the reason for a failure |
 //! | stdout | `{"config": …}`, or an error | when the start has ended |
 //!
-//! The cluster ends with stdin, or with the process of the program. Its forked children may keep stdin open.
+//! The cluster ends with stdin, or with the process of the program. Its forked children may keep
+//! stdin open.
 
 use std::io::{self, Cursor};
 use std::os::fd::OwnedFd;
@@ -36,16 +38,24 @@ struct Launched {
 /// Starts the cluster, and keeps it until the end of the parent process `pid`.
 pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exit> {
     // Before Linux 5.3, only the end of stdin shows the end of the program.
-    let process = Pid::from_raw(pid.max(0)).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+    let process =
+        Pid::from_raw(pid.max(0)).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
     if getppid().map(Pid::as_raw_pid) != Some(pid) {
-        return Err(CliError::usage(format!("process {pid} of --owner is not the parent of this process")).into());
+        return Err(CliError::usage(format!(
+            "process {pid} of --owner is not the parent of this process"
+        ))
+        .into());
     }
     if let Some(process) = process {
         let events = controller.sender();
-        thread::Builder::new().name("owner".into()).spawn(move || await_exit(&process, &events))?;
+        thread::Builder::new()
+            .name("owner".into())
+            .spawn(move || await_exit(&process, &events))?;
     }
     let events = controller.sender();
-    thread::Builder::new().name("stdin".into()).spawn(move || read_lines(&events))?;
+    thread::Builder::new()
+        .name("stdin".into())
+        .spawn(move || read_lines(&events))?;
     if let Some(launch_spec) = controller.launch_spec() {
         output::json(&json!({"launch spec": launch_spec}))?;
     }
@@ -60,7 +70,9 @@ fn await_exit(process: &OwnedFd, events: &Sender<Event>) {
 }
 
 fn read_lines(events: &Sender<Event>) {
-    let lines = io::stdin().lines().map_while(|line| serde_json::from_str(&line.ok()?).ok());
+    let lines = io::stdin()
+        .lines()
+        .map_while(|line| serde_json::from_str(&line.ok()?).ok());
     for Launched { machine, output } in lines {
         let _ = events.send(Event::Launched(machine, Output::new(Cursor::new(output))));
     }

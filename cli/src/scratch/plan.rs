@@ -1,4 +1,5 @@
-//! The plan of a scratch cluster: the servers of each machine, and mcomp.cfg. It is checked before any process starts.
+//! The plan of a scratch cluster: the servers of each machine, and mcomp.cfg. It is checked before
+//! any process starts.
 
 use std::fmt::Write;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,7 +17,8 @@ const LOCAL_SERVERS: u32 = 3;
 /// Addresses of a server and of its snapshot process.
 pub(super) type Endpoints = [SocketAddr; 2];
 
-/// All settings except the addresses. The machines are those of the launcher, and then that of the controller.
+/// All settings except the addresses. The machines are those of the launcher, and then that of the
+/// controller.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) folder: ScratchFolder,
@@ -31,15 +33,30 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// `launched` is the number of the launcher's machines. Without any, the controller's machine gets the servers.
+    /// `launched` is the number of the launcher's machines. Without any, the controller's machine
+    /// gets the servers.
     pub(super) fn new(args: &ScratchArgs, launched: usize) -> anyhow::Result<Plan> {
         let folder = ScratchFolder::random()?;
-        let servers = args.servers.unwrap_or(if launched == 0 { LOCAL_SERVERS } else { launched as u32 });
+        let servers = args.servers.unwrap_or(if launched == 0 {
+            LOCAL_SERVERS
+        } else {
+            launched as u32
+        });
         let snapshots = quoted(&args.snapshots.clone().unwrap_or_else(|| folder.snapshots()))?;
         let hosts = launched.max(1);
         let sections = args.sections.clone();
-        let plan = Plan { folder, servers, hosts, size_bytes: args.size, replicas: args.replicas, snapshots, sections };
-        let any = |id: u16| [2 * id + 1, 2 * id + 2].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+        let plan = Plan {
+            folder,
+            servers,
+            hosts,
+            size_bytes: args.size,
+            replicas: args.replicas,
+            snapshots,
+            sections,
+        };
+        let any = |id: u16| {
+            [2 * id + 1, 2 * id + 2].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
+        };
         plan.parse(&plan.text(&(0..servers as u16).map(any).collect::<Vec<_>>(), 0))?;
         Ok(plan)
     }
@@ -51,21 +68,43 @@ impl Plan {
 
     /// The servers of a machine.
     pub(super) fn ids_of(&self, machine: usize) -> Vec<u32> {
-        (0..self.servers).filter(|id| self.machine_of(*id) == machine).collect()
+        (0..self.servers)
+            .filter(|id| self.machine_of(*id) == machine)
+            .collect()
     }
 
     /// The text of mcomp.cfg. Its paths are absolute, so that a copy of the file works too.
     pub(super) fn text(&self, endpoints: &[Endpoints], master: u32) -> String {
-        let Plan { folder, servers, size_bytes, replicas, snapshots, sections, .. } = self;
+        let Plan {
+            folder,
+            servers,
+            size_bytes,
+            replicas,
+            snapshots,
+            sections,
+            ..
+        } = self;
         let name = folder.cluster();
         let secret = folder.secret();
-        let mut text =
-            format!("[cluster]\nname = \"{name}\"\nk = {size_bytes}\nn = {servers}\nreplicas = {replicas}\n");
+        let mut text = format!(
+            "[cluster]\nname = \"{name}\"\nk = {size_bytes}\nn = {servers}\nreplicas = \
+             {replicas}\n"
+        );
         for [server, snapshot] in endpoints {
-            let _ = write!(text, "\n[[server]]\naddress = \"{server}\"\nsnapshot = \"{snapshot}\"\n");
+            let _ = write!(
+                text,
+                "\n[[server]]\naddress = \"{server}\"\nsnapshot = \"{snapshot}\"\n"
+            );
         }
-        let _ = write!(text, "\n[snapshot]\nmaster = {master}\nevery = \"off\"\ndir = {snapshots}\n");
-        let _ = write!(text, "\n[security]\nsecret_file = \"{}\"\n{sections}", secret.display());
+        let _ = write!(
+            text,
+            "\n[snapshot]\nmaster = {master}\nevery = \"off\"\ndir = {snapshots}\n"
+        );
+        let _ = write!(
+            text,
+            "\n[security]\nsecret_file = \"{}\"\n{sections}",
+            secret.display()
+        );
         text
     }
 
@@ -74,8 +113,10 @@ impl Plan {
         match Config::parse(text, &self.folder.config(), &Overrides::default()) {
             Err(ConfigError::Invalid(problems)) => {
                 let describe = |key: &str, text| format!("{}: {text}", argument_of(key));
-                let problems: Vec<String> =
-                    problems.iter().map(|problem| describe(&problem.key, &problem.text)).collect();
+                let problems: Vec<String> = problems
+                    .iter()
+                    .map(|problem| describe(&problem.key, &problem.text))
+                    .collect();
                 Err(CliError::usage(problems.join("; ")).into())
             }
             parsed => Ok(parsed?),
@@ -95,6 +136,12 @@ fn argument_of(key: &str) -> &str {
 
 /// An absolute path as a string of TOML, which has the escapes of JSON.
 fn quoted(path: &Path) -> Result<String, CliError> {
-    let quoted = std::path::absolute(path).ok().and_then(|path| serde_json::to_string(&path).ok());
-    quoted.ok_or_else(|| CliError::usage(format!("snapshots: {path:?} is empty or not UTF-8: choose another folder")))
+    let quoted = std::path::absolute(path)
+        .ok()
+        .and_then(|path| serde_json::to_string(&path).ok());
+    quoted.ok_or_else(|| {
+        CliError::usage(format!(
+            "snapshots: {path:?} is empty or not UTF-8: choose another folder"
+        ))
+    })
 }

@@ -15,11 +15,17 @@ pub(super) fn text() -> String {
             let name = field.name;
             let kind = <&str>::from(field.kind);
             let meaning = field.meaning;
-            let default = field.default.map(|default| format!("; default: {default}")).unwrap_or_default();
+            let default = field
+                .default
+                .map(|default| format!("; default: {default}"))
+                .unwrap_or_default();
             text += &format!("\n  {name} ({kind}): {meaning}{default}");
         }
         for field in operation.reply {
-            text += &format!("\n  reply {} ({}): {}", field.name, field.kind, field.meaning);
+            text += &format!(
+                "\n  reply {} ({}): {}",
+                field.name, field.kind, field.meaning
+            );
         }
         text += &format!("\n  {}", operation.example);
     }
@@ -62,13 +68,19 @@ mod tests {
             for field in operation.fields {
                 let default = field.default.unwrap_or("(required)");
                 let kind = <&str>::from(field.kind);
-                page += &format!("| `{}` | {kind} | {default} | {} |\n", field.name, field.meaning);
+                page += &format!(
+                    "| `{}` | {kind} | {default} | {} |\n",
+                    field.name, field.meaning
+                );
             }
             if !operation.reply.is_empty() {
                 page += "\n| reply | type | meaning |\n|---|---|---|\n";
             }
             for field in operation.reply {
-                page += &format!("| `{}` | {} | {} |\n", field.name, field.kind, field.meaning);
+                page += &format!(
+                    "| `{}` | {} | {} |\n",
+                    field.name, field.kind, field.meaning
+                );
             }
             page += &format!("\n```json\n{}\n```\n", operation.example);
         }
@@ -85,7 +97,8 @@ mod tests {
             fs::write(&path, format!("{introduction}{MARK}{}", page())).unwrap();
             return;
         }
-        let advice = "docs/shell.md is out of date: run `MCOMP_TEST_UPDATE=1 cargo test -p mcomp-cli --lib document`";
+        let advice = "docs/shell.md is out of date: run `MCOMP_TEST_UPDATE=1 cargo test -p \
+                      mcomp-cli --lib document`";
         assert!(found == page(), "{advice}");
     }
 }

@@ -24,14 +24,24 @@ pub(crate) struct LineReader<R> {
 
 impl<R: BufRead> LineReader<R> {
     pub(crate) fn new(reader: R) -> LineReader<R> {
-        LineReader { reader, len_max: LINE_LEN_MAX, line: Vec::new() }
+        LineReader {
+            reader,
+            len_max: LINE_LEN_MAX,
+            line: Vec::new(),
+        }
     }
 
     /// Reads the next line. Returns `None` at the end of the input.
     pub(crate) fn next(&mut self) -> io::Result<Option<Line<'_>>> {
         self.line.clear();
         let max = self.len_max as u64 + 1;
-        if self.reader.by_ref().take(max).read_until(b'\n', &mut self.line)? == 0 {
+        if self
+            .reader
+            .by_ref()
+            .take(max)
+            .read_until(b'\n', &mut self.line)?
+            == 0
+        {
             return Ok(None);
         }
         if self.line.last() == Some(&b'\n') {
@@ -50,8 +60,17 @@ mod tests {
 
     #[test]
     fn long_lines_are_skipped() {
-        let mut lines = LineReader { len_max: 4, ..LineReader::new(&b"abcd\n\nabcde\nabcdefghij\nx"[..]) };
-        for expected in [Line::Whole(b"abcd"), Line::Whole(b""), Line::TooLong, Line::TooLong, Line::Whole(b"x")] {
+        let mut lines = LineReader {
+            len_max: 4,
+            ..LineReader::new(&b"abcd\n\nabcde\nabcdefghij\nx"[..])
+        };
+        for expected in [
+            Line::Whole(b"abcd"),
+            Line::Whole(b""),
+            Line::TooLong,
+            Line::TooLong,
+            Line::Whole(b"x"),
+        ] {
             assert_eq!(lines.next().unwrap(), Some(expected));
         }
         assert_eq!(lines.next().unwrap(), None);

@@ -1,6 +1,7 @@
 //! The table of all operations of the shell, with their fields, replies and examples.
 //!
-//! The parser checks requests with this table. `{"op":"help"}`, `mcomp shell --help` and docs/shell.md are made from it.
+//! The parser checks requests with this table. `{"op":"help"}`, `mcomp shell --help` and
+//! docs/shell.md are made from it.
 
 use serde::Serialize;
 
@@ -73,7 +74,8 @@ impl FieldType {
     pub(super) fn form(self) -> &'static str {
         match self {
             FieldType::Place => {
-                "an integer from 0 to 18446744073709551615, or a named place: \"NAME\", \"NAME+64\", \"NAME[0:64]\""
+                "an integer from 0 to 18446744073709551615, or a named place: \"NAME\", \
+                 \"NAME+64\", \"NAME[0:64]\""
             }
             FieldType::Number => "an integer from 0 to 18446744073709551615",
             FieldType::Integer => "an integer from -9223372036854775808 to 18446744073709551615",
@@ -82,13 +84,18 @@ impl FieldType {
             FieldType::Name | FieldType::Text => "a string",
             FieldType::Base64 => "a string of base64 with padding",
             FieldType::Lease => "the id of a lease",
-            FieldType::Fence => "{\"id\": id of a lease or lock, or name of a lock, \"number\": fencing token}",
+            FieldType::Fence => {
+                "{\"id\": id of a lease or lock, or name of a lock, \"number\": fencing token}"
+            }
         }
     }
 
     /// Whether `null` means that an optional field is missing.
     pub(super) fn accepts_null(self) -> bool {
-        !matches!(self, FieldType::Boolean | FieldType::Text | FieldType::Base64)
+        !matches!(
+            self,
+            FieldType::Boolean | FieldType::Text | FieldType::Base64
+        )
     }
 }
 
@@ -98,25 +105,60 @@ pub(super) fn find(op: &str) -> Option<&'static Operation> {
 }
 
 const fn required(name: &'static str, kind: FieldType, meaning: &'static str) -> Field {
-    Field { name, kind, default: None, meaning }
+    Field {
+        name,
+        kind,
+        default: None,
+        meaning,
+    }
 }
 
-const fn optional(name: &'static str, kind: FieldType, default: &'static str, meaning: &'static str) -> Field {
-    Field { name, kind, default: Some(default), meaning }
+const fn optional(
+    name: &'static str,
+    kind: FieldType,
+    default: &'static str,
+    meaning: &'static str,
+) -> Field {
+    Field {
+        name,
+        kind,
+        default: Some(default),
+        meaning,
+    }
 }
 
 const fn reply(name: &'static str, kind: &'static str, meaning: &'static str) -> ReplyField {
-    ReplyField { name, kind, meaning }
+    ReplyField {
+        name,
+        kind,
+        meaning,
+    }
 }
 
 const ADDR: Field = required("addr", FieldType::Place, "first byte");
-const ADDR_8: Field = required("addr", FieldType::Place, "address of 8 bytes, a multiple of 8");
+const ADDR_8: Field = required(
+    "addr",
+    FieldType::Place,
+    "address of 8 bytes, a multiple of 8",
+);
 const LEN: Field = required("len", FieldType::Number, "number of bytes");
-const LEN_OF_PLACE: Field =
-    optional("len", FieldType::Number, "all bytes of the place", "number of bytes; required if addr is a number");
-const FENCE: Field =
-    optional("fence", FieldType::Fence, "that of --fence", "lease or lock that must be held for the change");
-const ALLOCATION: Field = required("addr", FieldType::Place, "first address or name of the allocation");
+const LEN_OF_PLACE: Field = optional(
+    "len",
+    FieldType::Number,
+    "all bytes of the place",
+    "number of bytes; required if addr is a number",
+);
+const FENCE: Field = optional(
+    "fence",
+    FieldType::Fence,
+    "that of --fence",
+    "lease or lock that must be held for the change",
+);
+const ALLOCATION: Field = required(
+    "addr",
+    FieldType::Place,
+    "first address or name of the allocation",
+);
 const LEASE: Field = required("lease", FieldType::Lease, "id from the reply to alloc");
 const LOCK: Field = required("name", FieldType::Name, "name of the lock");
 
@@ -126,20 +168,49 @@ const LOCK_TOKEN: ReplyField = reply("fence", "number", "fencing token of the lo
 const EXTENTS: ReplyField = reply(
     "extents",
     "list",
-    "server, addr and size of each extent, in the order of the contents; empty unless the allocation is split",
+    "server, addr and size of each extent, in the order of the contents; empty unless the \
+     allocation is split",
 );
 const ALLOCATED: &[ReplyField] = &[
-    reply("addr", "number or null", "first address; null if the allocation is split"),
+    reply(
+        "addr",
+        "number or null",
+        "first address; null if the allocation is split",
+    ),
     reply("size", "number", "number of bytes"),
-    reply("capacity", "number", "number of reserved bytes, at least size"),
-    reply("generation", "number", "number that no other allocation has"),
+    reply(
+        "capacity",
+        "number",
+        "number of reserved bytes, at least size",
+    ),
+    reply(
+        "generation",
+        "number",
+        "number that no other allocation has",
+    ),
     reply("name", "string or null", "name of the allocation"),
-    reply("owner", "string or null", "session that owns the allocation, or \"orphaned\""),
+    reply(
+        "owner",
+        "string or null",
+        "session that owns the allocation, or \"orphaned\"",
+    ),
     reply("lease", "string or null", "id of the lease"),
     reply("fence", "number or null", "fencing token of the lease"),
-    reply("remaining_ms", "number or null", "remaining time of the lease"),
-    reply("shared", "boolean or null", "whether writes without the lease are allowed"),
-    reply("created_ms", "number", "time of the allocation, in milliseconds of the cluster's time"),
+    reply(
+        "remaining_ms",
+        "number or null",
+        "remaining time of the lease",
+    ),
+    reply(
+        "shared",
+        "boolean or null",
+        "whether writes without the lease are allowed",
+    ),
+    reply(
+        "created_ms",
+        "number",
+        "time of the allocation, in milliseconds of the cluster's time",
+    ),
     reply("labels", "object", "labels with their values"),
     reply("servers", "list", "home servers of the memory"),
     EXTENTS,
@@ -159,8 +230,18 @@ pub(super) const OPERATIONS: &[Operation] = &[
         effect: "Writes bytes, which are either data or text.",
         fields: &[
             ADDR,
-            optional("data", FieldType::Base64, "none", "the bytes, instead of text"),
-            optional("text", FieldType::Text, "none", "the bytes as UTF-8, instead of data"),
+            optional(
+                "data",
+                FieldType::Base64,
+                "none",
+                "the bytes, instead of text",
+            ),
+            optional(
+                "text",
+                FieldType::Text,
+                "none",
+                "the bytes as UTF-8, instead of data",
+            ),
             FENCE,
         ],
         reply: &[],
@@ -169,7 +250,12 @@ pub(super) const OPERATIONS: &[Operation] = &[
     Operation {
         op: "fill",
         effect: "Sets all bytes of a range to one value.",
-        fields: &[ADDR, LEN, required("byte", FieldType::Byte, "the value"), FENCE],
+        fields: &[
+            ADDR,
+            LEN,
+            required("byte", FieldType::Byte, "the value"),
+            FENCE,
+        ],
         reply: &[],
         example: r#"{"op":"fill","addr":0,"len":1024,"byte":255}"#,
     },
@@ -201,20 +287,31 @@ pub(super) const OPERATIONS: &[Operation] = &[
             required("new", FieldType::Number, "new value"),
             FENCE,
         ],
-        reply: &[reply("swapped", "boolean", "whether the number was replaced"), OLD_VALUE],
+        reply: &[
+            reply("swapped", "boolean", "whether the number was replaced"),
+            OLD_VALUE,
+        ],
         example: r#"{"op":"cas","addr":64,"old":0,"new":7}"#,
     },
     Operation {
         op: "add",
         effect: "Adds to the number in 8 bytes, modulo 2^64.",
-        fields: &[ADDR_8, required("delta", FieldType::Integer, "number to add"), FENCE],
+        fields: &[
+            ADDR_8,
+            required("delta", FieldType::Integer, "number to add"),
+            FENCE,
+        ],
         reply: &[OLD_VALUE],
         example: r#"{"op":"add","addr":64,"delta":-1}"#,
     },
     Operation {
         op: "swap",
         effect: "Replaces the number in 8 bytes.",
-        fields: &[ADDR_8, required("new", FieldType::Number, "new value"), FENCE],
+        fields: &[
+            ADDR_8,
+            required("new", FieldType::Number, "new value"),
+            FENCE,
+        ],
         reply: &[OLD_VALUE],
         example: r#"{"op":"swap","addr":64,"new":0}"#,
     },
@@ -237,7 +334,10 @@ pub(super) const OPERATIONS: &[Operation] = &[
     Operation {
         op: "realloc",
         effect: "Changes the size of an allocation, and moves it if necessary.",
-        fields: &[ALLOCATION, required("size", FieldType::Number, "new number of bytes")],
+        fields: &[
+            ALLOCATION,
+            required("size", FieldType::Number, "new number of bytes"),
+        ],
         reply: ALLOCATED,
         example: r#"{"op":"realloc","addr":"results","size":2000}"#,
     },
@@ -245,42 +345,104 @@ pub(super) const OPERATIONS: &[Operation] = &[
         op: "ls",
         effect: "Lists all allocations, like `mcomp ls --json`.",
         fields: &[],
-        reply: &[reply("allocations", "list", "objects with the fields of the reply to stat with addr")],
+        reply: &[reply(
+            "allocations",
+            "list",
+            "objects with the fields of the reply to stat with addr",
+        )],
         example: r#"{"op":"ls"}"#,
     },
     Operation {
         op: "stat",
-        effect: "Describes an allocation, or the use of the whole memory, like `mcomp stat --json`.",
-        fields: &[optional("addr", FieldType::Place, "the whole memory", "address in the allocation, or its name")],
+        effect: "Describes an allocation, or the use of the whole memory, like `mcomp stat \
+                 --json`.",
+        fields: &[optional(
+            "addr",
+            FieldType::Place,
+            "the whole memory",
+            "address in the allocation, or its name",
+        )],
         reply: &[
-            reply("addr", "number or null", "first address; null if the allocation is split"),
-            reply("size", "number", "number of bytes; without addr, that of the whole memory"),
-            reply("capacity", "number", "number of reserved bytes, at least size"),
-            reply("generation", "number", "number that no other allocation has"),
+            reply(
+                "addr",
+                "number or null",
+                "first address; null if the allocation is split",
+            ),
+            reply(
+                "size",
+                "number",
+                "number of bytes; without addr, that of the whole memory",
+            ),
+            reply(
+                "capacity",
+                "number",
+                "number of reserved bytes, at least size",
+            ),
+            reply(
+                "generation",
+                "number",
+                "number that no other allocation has",
+            ),
             reply("name", "string or null", "name of the allocation"),
-            reply("owner", "string or null", "session that owns the allocation, or \"orphaned\""),
+            reply(
+                "owner",
+                "string or null",
+                "session that owns the allocation, or \"orphaned\"",
+            ),
             reply("lease", "string or null", "id of the lease"),
             reply("fence", "number or null", "fencing token of the lease"),
-            reply("remaining_ms", "number or null", "remaining time of the lease"),
-            reply("shared", "boolean or null", "whether writes without the lease are allowed"),
-            reply("created_ms", "number", "time of the allocation, in milliseconds of the cluster's time"),
+            reply(
+                "remaining_ms",
+                "number or null",
+                "remaining time of the lease",
+            ),
+            reply(
+                "shared",
+                "boolean or null",
+                "whether writes without the lease are allowed",
+            ),
+            reply(
+                "created_ms",
+                "number",
+                "time of the allocation, in milliseconds of the cluster's time",
+            ),
             reply("labels", "object", "labels with their values"),
             EXTENTS,
             reply("requested", "number", "without addr: sum of all sizes"),
             reply("allocated", "number", "without addr: sum of all capacities"),
             reply("free", "number", "without addr: free bytes"),
-            reply("retained", "number", "without addr: freed bytes that are still mapped"),
-            reply("largest_free", "number", "without addr: bytes of the largest free range"),
-            reply("internal_fragmentation", "number", "without addr: unused share of allocated, from 0 to 1"),
+            reply(
+                "retained",
+                "number",
+                "without addr: freed bytes that are still mapped",
+            ),
+            reply(
+                "largest_free",
+                "number",
+                "without addr: bytes of the largest free range",
+            ),
+            reply(
+                "internal_fragmentation",
+                "number",
+                "without addr: unused share of allocated, from 0 to 1",
+            ),
             reply(
                 "external_fragmentation",
                 "number",
                 "without addr: share of free outside the largest range, from 0 to 1",
             ),
-            reply("allocations", "number", "without addr: number of allocations"),
+            reply(
+                "allocations",
+                "number",
+                "without addr: number of allocations",
+            ),
             reply("leases", "number", "without addr: number of leases"),
             reply("sessions", "number", "without addr: number of sessions"),
-            reply("servers", "list", "home servers of the memory; without addr: free and largest_free of each server"),
+            reply(
+                "servers",
+                "list",
+                "home servers of the memory; without addr: free and largest_free of each server",
+            ),
         ],
         example: r#"{"op":"stat","addr":"results"}"#,
     },
@@ -294,7 +456,10 @@ pub(super) const OPERATIONS: &[Operation] = &[
     Operation {
         op: "renew",
         effect: "Extends a lease.",
-        fields: &[LEASE, required("lease_ms", FieldType::Number, "new remaining time")],
+        fields: &[
+            LEASE,
+            required("lease_ms", FieldType::Number, "new remaining time"),
+        ],
         reply: &[
             reply("deadline_ms", "number", DEADLINE),
             reply("remaining_ms", "number", "remaining time of the lease"),
@@ -305,13 +470,24 @@ pub(super) const OPERATIONS: &[Operation] = &[
         op: "release",
         effect: "Ends a lease, and frees its memory.",
         fields: &[LEASE],
-        reply: &[reply("deadline_ms", "number", "always 0"), reply("size", "number", "number of freed bytes")],
+        reply: &[
+            reply("deadline_ms", "number", "always 0"),
+            reply("size", "number", "number of freed bytes"),
+        ],
         example: r#"{"op":"release","lease":"6c1de4d5-0c58-4d0b-9a3e-4a8f6f0a2b11"}"#,
     },
     Operation {
         op: "lock",
         effect: "Takes a lock. The shell holds it until unlock, or until the shell ends.",
-        fields: &[LOCK, optional("wait_ms", FieldType::Number, "0", "time to wait for the lock")],
+        fields: &[
+            LOCK,
+            optional(
+                "wait_ms",
+                FieldType::Number,
+                "0",
+                "time to wait for the lock",
+            ),
+        ],
         reply: &[LOCK_TOKEN],
         example: r#"{"op":"lock","name":"leader","wait_ms":1000}"#,
     },
@@ -325,20 +501,53 @@ pub(super) const OPERATIONS: &[Operation] = &[
     Operation {
         op: "snapshot",
         effect: "Saves the whole memory to a file.",
-        fields: &[optional("incremental", FieldType::Boolean, "false", "save only changes since the last snapshot")],
+        fields: &[optional(
+            "incremental",
+            FieldType::Boolean,
+            "false",
+            "save only changes since the last snapshot",
+        )],
         reply: &[
-            reply("path", "string", "path of the file on the machine that wrote it"),
+            reply(
+                "path",
+                "string",
+                "path of the file on the machine that wrote it",
+            ),
             reply("name", "string", "name of the file"),
             reply("cut", "string", "id of the snapshot"),
             reply("full", "boolean", "whether the snapshot is full"),
             reply("bytes", "number", "bytes of memory in the file"),
             reply("file_bytes", "number", "size of the file"),
-            reply("hold_us", "number", "longest time for which a server withheld replies, in microseconds"),
-            reply("took_us", "number", "time from the request to the finished file, in microseconds"),
-            reply("allocations", "number or null", "saved allocations; null if the metadata was unavailable"),
-            reply("missing_count", "number", "allocations that are left out, because they changed during the cut"),
-            reply("missing", "list", "names or addresses of the first 64 of them"),
-            reply("poisoned_blocks", "number", "blocks that were torn or lost at the cut"),
+            reply(
+                "hold_us",
+                "number",
+                "longest time for which a server withheld replies, in microseconds",
+            ),
+            reply(
+                "took_us",
+                "number",
+                "time from the request to the finished file, in microseconds",
+            ),
+            reply(
+                "allocations",
+                "number or null",
+                "saved allocations; null if the metadata was unavailable",
+            ),
+            reply(
+                "missing_count",
+                "number",
+                "allocations that are left out, because they changed during the cut",
+            ),
+            reply(
+                "missing",
+                "list",
+                "names or addresses of the first 64 of them",
+            ),
+            reply(
+                "poisoned_blocks",
+                "number",
+                "blocks that were torn or lost at the cut",
+            ),
         ],
         example: r#"{"op":"snapshot"}"#,
     },
@@ -352,20 +561,49 @@ pub(super) const OPERATIONS: &[Operation] = &[
             reply("n", "number", "number of servers"),
             reply("replicas", "number", "number of copies of each block"),
             reply("servers", "list", "state and counters of each server"),
-            reply("snapshotters", "list", "state and counters of each snapshot process"),
-            reply("health", "string", "`OK`, `DEGRADED` or `DOWN`, as in `mcomp health`"),
-            reply("problems", "list", "reasons for the health, each with its remedy"),
+            reply(
+                "snapshotters",
+                "list",
+                "state and counters of each snapshot process",
+            ),
+            reply(
+                "health",
+                "string",
+                "`OK`, `DEGRADED` or `DOWN`, as in `mcomp health`",
+            ),
+            reply(
+                "problems",
+                "list",
+                "reasons for the health, each with its remedy",
+            ),
             reply(
                 "pagers",
                 "object",
-                "`expired_machines`, and `oldest_store_ms`: age of the oldest store that no server has",
+                "`expired_machines`, and `oldest_store_ms`: age of the oldest store that no \
+                 server has",
             ),
-            reply("voters", "list or null", "ids of the servers that vote on the metadata, if they are known"),
+            reply(
+                "voters",
+                "list or null",
+                "ids of the servers that vote on the metadata, if they are known",
+            ),
             reply("learners", "list or null", "ids of all other servers"),
             reply("zones", "object", "ids of the servers of each zone"),
-            reply("cluster_version", "number or null", "the active cluster version, if it is known"),
-            reply("changes", "list", "moves, additions and removals in progress"),
-            reply("snapshot_age_ms", "number or null", "age of the newest snapshot in milliseconds, if one is known"),
+            reply(
+                "cluster_version",
+                "number or null",
+                "the active cluster version, if it is known",
+            ),
+            reply(
+                "changes",
+                "list",
+                "moves, additions and removals in progress",
+            ),
+            reply(
+                "snapshot_age_ms",
+                "number or null",
+                "age of the newest snapshot in milliseconds, if one is known",
+            ),
         ],
         example: r#"{"op":"status"}"#,
     },
@@ -376,7 +614,8 @@ pub(super) const OPERATIONS: &[Operation] = &[
         reply: &[reply(
             "ops",
             "list",
-            "objects with op, effect, fields, reply and example; a field whose default is null is required",
+            "objects with op, effect, fields, reply and example; a field whose default is null is \
+             required",
         )],
         example: r#"{"op":"help"}"#,
     },

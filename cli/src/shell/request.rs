@@ -1,7 +1,7 @@
 //! Parser of requests: from a line to a request that is ready to run.
 //!
-//! Promises: a request with a missing, unknown or malformed field is rejected, so that a typing error never changes
-//! memory.
+//! Promises: a request with a missing, unknown or malformed field is rejected, so that a typing
+//! error never changes memory.
 
 use mcomp_client::Place;
 use mcomp_client::meta::Fence;
@@ -95,7 +95,10 @@ pub(super) struct RequestError {
 
 impl RequestError {
     pub(super) fn usage(text: impl Into<String>) -> RequestError {
-        RequestError { kind: "usage", text: text.into() }
+        RequestError {
+            kind: "usage",
+            text: text.into(),
+        }
     }
 }
 
@@ -109,13 +112,22 @@ impl ShellRequest {
         let bytes = match line {
             Line::Whole(bytes) => bytes,
             Line::TooLong => {
-                let text = format!("the line is longer than {LINE_LEN_MAX} bytes: split the request");
-                return (no_id(), Err(RequestError { kind: "too_large", text }));
+                let text =
+                    format!("the line is longer than {LINE_LEN_MAX} bytes: split the request");
+                return (
+                    no_id(),
+                    Err(RequestError {
+                        kind: "too_large",
+                        text,
+                    }),
+                );
             }
         };
         match serde_json::from_slice(bytes) {
             Ok(Value::Object(mut fields)) => {
-                let id = fields.remove("id").map_or_else(no_id, |id| id_of(bytes, &id));
+                let id = fields
+                    .remove("id")
+                    .map_or_else(no_id, |id| id_of(bytes, &id));
                 (id, ShellRequest::of_object(fields))
             }
             Ok(_) => (no_id(), Err(RequestError::usage(NO_OBJECT))),
@@ -126,9 +138,14 @@ impl ShellRequest {
     fn of_object(mut fields: Map<String, Value>) -> Result<ShellRequest, RequestError> {
         let op = fields.remove("op");
         let Some(operation) = op.as_ref().and_then(Value::as_str).and_then(ops::find) else {
-            let problem = op.map_or("\"op\" is missing".to_owned(), |op| format!("unknown \"op\" {}", shown(&op)));
+            let problem = op.map_or("\"op\" is missing".to_owned(), |op| {
+                format!("unknown \"op\" {}", shown(&op))
+            });
             let known: Vec<&str> = OPERATIONS.iter().map(|operation| operation.op).collect();
-            return Err(RequestError::usage(format!("{problem}: use one of {}", known.join(", "))));
+            return Err(RequestError::usage(format!(
+                "{problem}: use one of {}",
+                known.join(", ")
+            )));
         };
         ShellRequest::of_fields(operation.op, &mut RequestFields::check(operation, fields)?)
     }
@@ -148,21 +165,40 @@ impl ShellRequest {
                 name: fields.optional("name"),
                 lease_ms: fields.optional("lease_ms"),
             },
-            "realloc" => ShellRequest::Realloc { addr: fields.required("addr"), size: fields.required("size") },
+            "realloc" => ShellRequest::Realloc {
+                addr: fields.required("addr"),
+                size: fields.required("size"),
+            },
             "ls" => ShellRequest::Ls,
-            "stat" => ShellRequest::Stat { addr: fields.optional("addr") },
-            "free" => ShellRequest::Free { addr: fields.required("addr") },
-            "renew" => ShellRequest::Renew { lease: fields.required("lease"), lease_ms: fields.required("lease_ms") },
-            "release" => ShellRequest::Release { lease: fields.required("lease") },
+            "stat" => ShellRequest::Stat {
+                addr: fields.optional("addr"),
+            },
+            "free" => ShellRequest::Free {
+                addr: fields.required("addr"),
+            },
+            "renew" => ShellRequest::Renew {
+                lease: fields.required("lease"),
+                lease_ms: fields.required("lease_ms"),
+            },
+            "release" => ShellRequest::Release {
+                lease: fields.required("lease"),
+            },
             "lock" => ShellRequest::Lock {
                 name: fields.required("name"),
                 wait_ms: fields.optional("wait_ms").unwrap_or_default(),
             },
-            "unlock" => ShellRequest::Unlock { name: fields.required("name") },
-            "snapshot" => ShellRequest::Snapshot { incremental: fields.optional("incremental").unwrap_or_default() },
+            "unlock" => ShellRequest::Unlock {
+                name: fields.required("name"),
+            },
+            "snapshot" => ShellRequest::Snapshot {
+                incremental: fields.optional("incremental").unwrap_or_default(),
+            },
             "status" => ShellRequest::Status,
             "help" => ShellRequest::Help,
-            _ => ShellRequest::Change { change: MemoryChange::of_fields(op, fields)?, fence: fields.optional("fence") },
+            _ => ShellRequest::Change {
+                change: MemoryChange::of_fields(op, fields)?,
+                fence: fields.optional("fence"),
+            },
         })
     }
 }
@@ -170,7 +206,10 @@ impl ShellRequest {
 impl MemoryChange {
     fn of_fields(op: &str, fields: &mut RequestFields) -> Result<MemoryChange, RequestError> {
         Ok(match op {
-            "write" => MemoryChange::Write { addr: fields.required("addr"), data: data_of(fields)? },
+            "write" => MemoryChange::Write {
+                addr: fields.required("addr"),
+                data: data_of(fields)?,
+            },
             "fill" => MemoryChange::Fill {
                 addr: fields.required("addr"),
                 len: fields.required("len"),
@@ -186,8 +225,14 @@ impl MemoryChange {
                 old: fields.required("old"),
                 new: fields.required("new"),
             },
-            "add" => MemoryChange::Add { addr: fields.required("addr"), delta: fields.required("delta") },
-            "swap" => MemoryChange::Swap { addr: fields.required("addr"), new: fields.required("new") },
+            "add" => MemoryChange::Add {
+                addr: fields.required("addr"),
+                delta: fields.required("delta"),
+            },
+            "swap" => MemoryChange::Swap {
+                addr: fields.required("addr"),
+                new: fields.required("new"),
+            },
             _ => unreachable!("{op} is in the table of operations, but has no request"),
         })
     }
@@ -206,21 +251,30 @@ fn data_of(fields: &mut RequestFields) -> Result<Vec<u8>, RequestError> {
     match (fields.optional("data"), fields.optional::<String>("text")) {
         (Some(data), None) => Ok(data),
         (None, Some(text)) => Ok(text.into_bytes()),
-        _ => Err(RequestError::usage("write: the bytes are either \"data\" or \"text\": send one of them")),
+        _ => Err(RequestError::usage(
+            "write: the bytes are either \"data\" or \"text\": send one of them",
+        )),
     }
 }
 
-/// The id of a request, exactly as it was written, because a number may not fit into 64 bits. Only carriage returns
-/// between its parts are removed, because some readers take them for the end of a line.
+/// The id of a request, exactly as it was written, because a number may not fit into 64 bits. Only
+/// carriage returns between its parts are removed, because some readers take them for the end of a
+/// line.
 fn id_of(line: &[u8], id: &Value) -> Id {
     #[derive(Deserialize)]
     struct RawId {
         id: Box<RawValue>,
     }
     let is_exact = id.is_null() || id.is_string() || id.is_u64() || id.is_i64();
-    let written = if is_exact { None } else { serde_json::from_slice(line).ok() };
+    let written = if is_exact {
+        None
+    } else {
+        serde_json::from_slice(line).ok()
+    };
     let written = match written {
-        Some(RawId { id }) if id.get().contains('\r') => RawValue::from_string(id.get().replace('\r', "")),
+        Some(RawId { id }) if id.get().contains('\r') => {
+            RawValue::from_string(id.get().replace('\r', ""))
+        }
         Some(RawId { id }) => Ok(id),
         None => to_raw_value(id),
     };
@@ -231,7 +285,8 @@ fn invalid_json(line: &[u8], error: &serde_json::Error) -> RequestError {
     RequestError::usage(if line.trim_ascii().is_empty() {
         format!("the line is empty, but every line must be a request: {NO_OBJECT}")
     } else if line.starts_with(BYTE_ORDER_MARK) {
-        "the line begins with a byte order mark (BOM), so it is not JSON: save the input as UTF-8 without a mark"
+        "the line begins with a byte order mark (BOM), so it is not JSON: save the input as UTF-8 \
+         without a mark"
             .to_owned()
     } else {
         format!("the line is not JSON: {error}")
@@ -245,7 +300,11 @@ mod tests {
     use super::*;
 
     fn named(name: &str, from: u64, to: Option<u64>) -> Place {
-        Place::Named { name: name.to_owned(), from, to }
+        Place::Named {
+            name: name.to_owned(),
+            from,
+            to,
+        }
     }
 
     fn parse(line: &str) -> (String, Result<ShellRequest, RequestError>) {
@@ -256,27 +315,85 @@ mod tests {
     #[test]
     fn requests_are_parsed() {
         for (line, request) in [
-            (r#"{"op":"read","addr":1,"len":2}"#, ShellRequest::Read { addr: Addr(1), len: Some(2) }),
-            (r#"{"op":"read","addr":"n","len":2}"#, ShellRequest::Read { addr: named("n", 0, None), len: Some(2) }),
-            (r#"{"op":"read","addr":"n+4"}"#, ShellRequest::Read { addr: named("n", 4, None), len: None }),
-            (r#"{"op":"checksum","addr":1,"len":2}"#, ShellRequest::Checksum { addr: Addr(1), len: Some(2) }),
+            (
+                r#"{"op":"read","addr":1,"len":2}"#,
+                ShellRequest::Read {
+                    addr: Addr(1),
+                    len: Some(2),
+                },
+            ),
+            (
+                r#"{"op":"read","addr":"n","len":2}"#,
+                ShellRequest::Read {
+                    addr: named("n", 0, None),
+                    len: Some(2),
+                },
+            ),
+            (
+                r#"{"op":"read","addr":"n+4"}"#,
+                ShellRequest::Read {
+                    addr: named("n", 4, None),
+                    len: None,
+                },
+            ),
+            (
+                r#"{"op":"checksum","addr":1,"len":2}"#,
+                ShellRequest::Checksum {
+                    addr: Addr(1),
+                    len: Some(2),
+                },
+            ),
             (
                 r#"{"op":"checksum","addr":"n[4:8]"}"#,
-                ShellRequest::Checksum { addr: named("n", 4, Some(8)), len: None },
+                ShellRequest::Checksum {
+                    addr: named("n", 4, Some(8)),
+                    len: None,
+                },
             ),
             (r#" {"op":"status"} "#, ShellRequest::Status),
-            (r#"{"op":"alloc","size":5}"#, ShellRequest::Alloc { size: 5, name: None, lease_ms: None }),
+            (
+                r#"{"op":"alloc","size":5}"#,
+                ShellRequest::Alloc {
+                    size: 5,
+                    name: None,
+                    lease_ms: None,
+                },
+            ),
             (
                 r#"{"op":"alloc","size":5,"name":"n","lease_ms":7}"#,
-                ShellRequest::Alloc { size: 5, name: Some("n".into()), lease_ms: Some(7) },
+                ShellRequest::Alloc {
+                    size: 5,
+                    name: Some("n".into()),
+                    lease_ms: Some(7),
+                },
             ),
-            (r#"{"op":"free","addr":5}"#, ShellRequest::Free { addr: Addr(5) }),
+            (
+                r#"{"op":"free","addr":5}"#,
+                ShellRequest::Free { addr: Addr(5) },
+            ),
             (r#"{"op":"ls"}"#, ShellRequest::Ls),
             (r#"{"op":"stat"}"#, ShellRequest::Stat { addr: None }),
-            (r#"{"op":"stat","addr":"n"}"#, ShellRequest::Stat { addr: Some(named("n", 0, None)) }),
-            (r#"{"op":"lock","name":"n"}"#, ShellRequest::Lock { name: "n".into(), wait_ms: 0 }),
-            (r#"{"op":"snapshot"}"#, ShellRequest::Snapshot { incremental: false }),
-            (r#"{"op":"snapshot","incremental":true}"#, ShellRequest::Snapshot { incremental: true }),
+            (
+                r#"{"op":"stat","addr":"n"}"#,
+                ShellRequest::Stat {
+                    addr: Some(named("n", 0, None)),
+                },
+            ),
+            (
+                r#"{"op":"lock","name":"n"}"#,
+                ShellRequest::Lock {
+                    name: "n".into(),
+                    wait_ms: 0,
+                },
+            ),
+            (
+                r#"{"op":"snapshot"}"#,
+                ShellRequest::Snapshot { incremental: false },
+            ),
+            (
+                r#"{"op":"snapshot","incremental":true}"#,
+                ShellRequest::Snapshot { incremental: true },
+            ),
         ] {
             assert_eq!(parse(line).1.unwrap(), request, "{line}");
         }
@@ -285,25 +402,83 @@ mod tests {
     #[test]
     fn changes_of_memory_may_have_a_fence() {
         for (fields, change) in [
-            (r#""op":"write","addr":1,"text":"é""#, MemoryChange::Write { addr: Addr(1), data: "é".into() }),
-            (r#""op":"write","addr":1,"data":"AP8=""#, MemoryChange::Write { addr: Addr(1), data: vec![0, 255] }),
-            (r#""op":"fill","addr":1,"len":2,"byte":255"#, MemoryChange::Fill { addr: Addr(1), len: 2, byte: 255 }),
-            (r#""op":"copy","from":1,"to":2,"len":3"#, MemoryChange::Copy { from: Addr(1), to: Addr(2), len: 3 }),
+            (
+                r#""op":"write","addr":1,"text":"é""#,
+                MemoryChange::Write {
+                    addr: Addr(1),
+                    data: "é".into(),
+                },
+            ),
+            (
+                r#""op":"write","addr":1,"data":"AP8=""#,
+                MemoryChange::Write {
+                    addr: Addr(1),
+                    data: vec![0, 255],
+                },
+            ),
+            (
+                r#""op":"fill","addr":1,"len":2,"byte":255"#,
+                MemoryChange::Fill {
+                    addr: Addr(1),
+                    len: 2,
+                    byte: 255,
+                },
+            ),
+            (
+                r#""op":"copy","from":1,"to":2,"len":3"#,
+                MemoryChange::Copy {
+                    from: Addr(1),
+                    to: Addr(2),
+                    len: 3,
+                },
+            ),
             (
                 r#""op":"cas","addr":8,"old":0,"new":18446744073709551615"#,
-                MemoryChange::Cas { addr: Addr(8), old: 0, new: u64::MAX },
+                MemoryChange::Cas {
+                    addr: Addr(8),
+                    old: 0,
+                    new: u64::MAX,
+                },
             ),
-            (r#""op":"add","addr":8,"delta":-1"#, MemoryChange::Add { addr: Addr(8), delta: u64::MAX }),
-            (r#""op":"swap","addr":8,"new":1"#, MemoryChange::Swap { addr: Addr(8), new: 1 }),
+            (
+                r#""op":"add","addr":8,"delta":-1"#,
+                MemoryChange::Add {
+                    addr: Addr(8),
+                    delta: u64::MAX,
+                },
+            ),
+            (
+                r#""op":"swap","addr":8,"new":1"#,
+                MemoryChange::Swap {
+                    addr: Addr(8),
+                    new: 1,
+                },
+            ),
         ] {
             let bare = parse(&format!("{{{fields}}}")).1.unwrap();
             let id = "00000000-0000-0000-0000-000000000009";
-            let fenced = parse(&format!(r#"{{{fields},"fence":{{"id":"{id}","number":2}}}}"#)).1.unwrap();
-            let ShellRequest::Change { change: same, fence: None } = bare else { panic!("{fields}: {bare:?}") };
+            let fenced = parse(&format!(
+                r#"{{{fields},"fence":{{"id":"{id}","number":2}}}}"#
+            ))
+            .1
+            .unwrap();
+            let ShellRequest::Change {
+                change: same,
+                fence: None,
+            } = bare
+            else {
+                panic!("{fields}: {bare:?}")
+            };
             assert_eq!(same, change);
             assert_eq!(
                 fenced,
-                ShellRequest::Change { change, fence: Some(Fence { id: Uuid::from_u128(9), number: 2 }) }
+                ShellRequest::Change {
+                    change,
+                    fence: Some(Fence {
+                        id: Uuid::from_u128(9),
+                        number: 2
+                    })
+                }
             );
         }
     }
@@ -342,27 +517,63 @@ mod tests {
             ("[1]", "JSON object"),
             ("{}", "\"op\" is missing"),
             (r#"{"op":5}"#, "unknown \"op\" 5"),
-            (r#"{"op":"nope"}"#, "unknown \"op\" \"nope\": use one of read, write"),
+            (
+                r#"{"op":"nope"}"#,
+                "unknown \"op\" \"nope\": use one of read, write",
+            ),
             (r#"{"op":"read","addr":0}"#, "read: \"len\" is missing"),
-            (r#"{"op":"read","addr":0,"len":1,"extra":2}"#, "read: unknown field \"extra\": use addr, len"),
-            (r#"{"op":"read","addr":-1,"len":1}"#, "read: \"addr\" is -1, and must be an integer"),
+            (
+                r#"{"op":"read","addr":0,"len":1,"extra":2}"#,
+                "read: unknown field \"extra\": use addr, len",
+            ),
+            (
+                r#"{"op":"read","addr":-1,"len":1}"#,
+                "read: \"addr\" is -1, and must be an integer",
+            ),
             (r#"{"op":"read","addr":1.5,"len":1}"#, "\"addr\" is 1.5"),
-            (r#"{"op":"read","addr":"0","len":1}"#, "read: \"addr\" is \"0\", and must be an integer"),
-            (r#"{"op":"read","addr":"n[0:4","len":1}"#, "read: \"addr\" is \"n[0:4\", and must be an integer"),
+            (
+                r#"{"op":"read","addr":"0","len":1}"#,
+                "read: \"addr\" is \"0\", and must be an integer",
+            ),
+            (
+                r#"{"op":"read","addr":"n[0:4","len":1}"#,
+                "read: \"addr\" is \"n[0:4\", and must be an integer",
+            ),
             (
                 r#"{"op":"read","addr":18446744073709551616,"len":1}"#,
                 "must be an integer from 0 to 18446744073709551615",
             ),
-            (r#"{"op":"fill","addr":0,"len":1,"byte":256}"#, "\"byte\" is 256, and must be"),
+            (
+                r#"{"op":"fill","addr":0,"len":1,"byte":256}"#,
+                "\"byte\" is 256, and must be",
+            ),
             (r#"{"op":"add","addr":0,"delta":1.5}"#, "\"delta\" is 1.5"),
             (r#"{"op":"write","addr":0}"#, "one of them"),
-            (r#"{"op":"write","addr":0,"text":"a","data":"AA=="}"#, "one of them"),
-            (r#"{"op":"write","addr":0,"data":"!"}"#, "write: \"data\" is \"!\", and must be a string of base64"),
-            (r#"{"op":"write","addr":0,"text":"a","fence":{"id":1,"number":2}}"#, "\"fence\" is"),
-            (r#"{"op":"write","addr":0,"text":"a","fence":{"id":"x"}}"#, "\"fence\" is"),
+            (
+                r#"{"op":"write","addr":0,"text":"a","data":"AA=="}"#,
+                "one of them",
+            ),
+            (
+                r#"{"op":"write","addr":0,"data":"!"}"#,
+                "write: \"data\" is \"!\", and must be a string of base64",
+            ),
+            (
+                r#"{"op":"write","addr":0,"text":"a","fence":{"id":1,"number":2}}"#,
+                "\"fence\" is",
+            ),
+            (
+                r#"{"op":"write","addr":0,"text":"a","fence":{"id":"x"}}"#,
+                "\"fence\" is",
+            ),
             (r#"{"op":"lock"}"#, "lock: \"name\" is missing"),
-            (r#"{"op":"renew","lease":"x","lease_ms":5}"#, "renew: \"lease\" is \"x\", and must be the id of a lease"),
-            (r#"{"op":"status","verbose":true}"#, "status: unknown field \"verbose\": it has no fields"),
+            (
+                r#"{"op":"renew","lease":"x","lease_ms":5}"#,
+                "renew: \"lease\" is \"x\", and must be the id of a lease",
+            ),
+            (
+                r#"{"op":"status","verbose":true}"#,
+                "status: unknown field \"verbose\": it has no fields",
+            ),
         ] {
             let error = parse(line).1.unwrap_err();
             assert_eq!(error.kind, "usage", "{line}");
@@ -372,13 +583,22 @@ mod tests {
 
     #[test]
     fn long_lines_are_too_large() {
-        assert_eq!(ShellRequest::parse(Line::TooLong).1.unwrap_err().kind, "too_large");
+        assert_eq!(
+            ShellRequest::parse(Line::TooLong).1.unwrap_err().kind,
+            "too_large"
+        );
     }
 
     #[test]
     fn examples_of_all_operations_are_valid() {
         for operation in OPERATIONS {
-            assert!(operation.example.starts_with(&format!("{{\"op\":\"{}\"", operation.op)), "{}", operation.example);
+            assert!(
+                operation
+                    .example
+                    .starts_with(&format!("{{\"op\":\"{}\"", operation.op)),
+                "{}",
+                operation.example
+            );
             let request = parse(operation.example).1;
             assert!(request.is_ok(), "{}: {request:?}", operation.example);
         }

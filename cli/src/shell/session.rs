@@ -18,8 +18,8 @@ use super::request::{MemoryChange, ShellRequest};
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 use crate::operations::{
-    self, AllocationReply, ExchangeReply, FreeReply, ListReply, ReleaseReply, RenewReply, SnapshotReply, SpaceReply,
-    ValueReply, WholeAllocation,
+    self, AllocationReply, ExchangeReply, FreeReply, ListReply, ReleaseReply, RenewReply,
+    SnapshotReply, SpaceReply, ValueReply, WholeAllocation,
 };
 
 /// Maximum length of one read in bytes.
@@ -53,7 +53,8 @@ pub(super) struct ShellState {
     cluster: Cluster,
     /// Fencing token of `--fence`, which `cluster` carries.
     fence: Option<Fence>,
-    /// Locks that the shell holds, by name. Declared before the session, so that they are released first.
+    /// Locks that the shell holds, by name. Declared before the session, so that they are released
+    /// first.
     locks: BTreeMap<String, Lock>,
     /// Id of the session that has taken the locks.
     holder: Uuid,
@@ -66,13 +67,28 @@ impl ShellState {
         let config = globals.config()?;
         let cluster = globals.cluster()?;
         let session = RenewedSession::new(cluster.clone());
-        Ok(ShellState { config, cluster, fence: globals.fence, locks: BTreeMap::new(), holder: Uuid::nil(), session })
+        Ok(ShellState {
+            config,
+            cluster,
+            fence: globals.fence,
+            locks: BTreeMap::new(),
+            holder: Uuid::nil(),
+            session,
+        })
     }
 
-    /// Runs one request. If it fails because the memory was restored, later requests use the restored memory.
+    /// Runs one request. If it fails because the memory was restored, later requests use the
+    /// restored memory.
     pub(super) fn run(&mut self, request: ShellRequest) -> anyhow::Result<ShellReply> {
-        let reply = if needs_session(&request) { self.run_in_session(request) } else { self.run_alone(request) };
-        if reply.as_ref().is_err_and(|error| matches!(error.downcast_ref(), Some(Error::StaleEpoch { .. }))) {
+        let reply = if needs_session(&request) {
+            self.run_in_session(request)
+        } else {
+            self.run_alone(request)
+        };
+        if reply
+            .as_ref()
+            .is_err_and(|error| matches!(error.downcast_ref(), Some(Error::StaleEpoch { .. })))
+        {
             self.cluster.reconnect();
         }
         reply
@@ -90,8 +106,17 @@ impl ShellState {
 
     fn run_in_session(&mut self, request: ShellRequest) -> anyhow::Result<ShellReply> {
         Ok(match request {
-            ShellRequest::Alloc { size, name, lease_ms } => {
-                let spec = AllocationSpec { size, name, lease_ms, ..AllocationSpec::default() };
+            ShellRequest::Alloc {
+                size,
+                name,
+                lease_ms,
+            } => {
+                let spec = AllocationSpec {
+                    size,
+                    name,
+                    lease_ms,
+                    ..AllocationSpec::default()
+                };
                 ShellReply::Allocation(operations::alloc(&*self.session()?, spec)?)
             }
             ShellRequest::Free { addr } => {
@@ -105,9 +130,13 @@ impl ShellState {
             ShellRequest::Renew { lease, lease_ms } => {
                 ShellReply::Renewed(operations::renew(&*self.session()?, lease, lease_ms)?)
             }
-            ShellRequest::Release { lease } => ShellReply::Released(operations::release(&*self.session()?, lease)?),
+            ShellRequest::Release { lease } => {
+                ShellReply::Released(operations::release(&*self.session()?, lease)?)
+            }
             ShellRequest::Lock { name, wait_ms } => {
-                let lock = self.session()?.lock(&name, Duration::from_millis(wait_ms))?;
+                let lock = self
+                    .session()?
+                    .lock(&name, Duration::from_millis(wait_ms))?;
                 let fence = lock.fence().number;
                 self.locks.insert(name, lock);
                 ShellReply::Fence { fence }
@@ -115,7 +144,10 @@ impl ShellState {
             ShellRequest::Unlock { name } => {
                 let message = format!("this shell does not hold {name:?}");
                 let lock = self.locks.remove(&name);
-                let lock = lock.ok_or(Error::Metadata { status: Status::NotFound, message })?;
+                let lock = lock.ok_or(Error::Metadata {
+                    status: Status::NotFound,
+                    message,
+                })?;
                 let fence = lock.fence().number;
                 lock.unlock()?;
                 ShellReply::Fence { fence }
@@ -128,26 +160,54 @@ impl ShellState {
         let cluster = &self.cluster;
         Ok(match request {
             ShellRequest::Read { addr, len } => {
-                let OpenPlace { memory, offset, len } = addr.open(cluster, len)?;
+                let OpenPlace {
+                    memory,
+                    offset,
+                    len,
+                } = addr.open(cluster, len)?;
                 if len > READ_LEN_MAX {
-                    let text = format!("one read returns at most {READ_LEN_MAX} bytes, not {len}: split the request");
+                    let text = format!(
+                        "one read returns at most {READ_LEN_MAX} bytes, not {len}: split the \
+                         request"
+                    );
                     return Err(CliError::new(Exit::USAGE, "too_large", text).into());
                 }
-                ShellReply::Data { data: STANDARD.encode(memory.read_vec(offset, len)?) }
+                ShellReply::Data {
+                    data: STANDARD.encode(memory.read_vec(offset, len)?),
+                }
             }
             ShellRequest::Checksum { addr, len } => {
-                let OpenPlace { memory, offset, len } = addr.open(cluster, len)?;
-                ShellReply::Checksum { crc32: memory.checksum(offset, len)? }
+                let OpenPlace {
+                    memory,
+                    offset,
+                    len,
+                } = addr.open(cluster, len)?;
+                ShellReply::Checksum {
+                    crc32: memory.checksum(offset, len)?,
+                }
             }
-            ShellRequest::Change { change, fence: None } => change_memory(cluster, change)?,
-            ShellRequest::Change { change, fence: Some(fence) } => change_memory(&cluster.fenced(fence), change)?,
+            ShellRequest::Change {
+                change,
+                fence: None,
+            } => change_memory(cluster, change)?,
+            ShellRequest::Change {
+                change,
+                fence: Some(fence),
+            } => change_memory(&cluster.fenced(fence), change)?,
             ShellRequest::Help => ShellReply::Help { ops: OPERATIONS },
-            ShellRequest::Status => ShellReply::Status(Box::new(ClusterStatus::request(&self.config, cluster))),
-            ShellRequest::Ls => ShellReply::List(ListReply::of(&cluster.allocations()?, cluster.space().k())),
-            ShellRequest::Stat { addr: None } => ShellReply::Space(SpaceReply::of(&cluster.space_report()?)),
-            ShellRequest::Stat { addr: Some(addr) } => {
-                ShellReply::Allocation(AllocationReply::of(&addr.allocation(cluster)?, cluster.space().k()))
+            ShellRequest::Status => {
+                ShellReply::Status(Box::new(ClusterStatus::request(&self.config, cluster)))
             }
+            ShellRequest::Ls => {
+                ShellReply::List(ListReply::of(&cluster.allocations()?, cluster.space().k()))
+            }
+            ShellRequest::Stat { addr: None } => {
+                ShellReply::Space(SpaceReply::of(&cluster.space_report()?))
+            }
+            ShellRequest::Stat { addr: Some(addr) } => ShellReply::Allocation(AllocationReply::of(
+                &addr.allocation(cluster)?,
+                cluster.space().k(),
+            )),
             ShellRequest::Snapshot { incremental } => {
                 let created = mcomp_snapshot::create(&self.config, incremental, &mut |_| ())?;
                 ShellReply::Snapshot(SnapshotReply::of(&created))
@@ -169,13 +229,20 @@ fn change_memory(cluster: &Cluster, change: MemoryChange) -> anyhow::Result<Shel
         }
         MemoryChange::Copy { from, to, len } => {
             let (from, to) = from.open_with(&to, cluster, len)?;
-            from.memory.copy_into(from.offset, &to.memory, to.offset, len)?;
+            from.memory
+                .copy_into(from.offset, &to.memory, to.offset, len)?;
         }
         MemoryChange::Cas { addr, old, new } => {
-            return Ok(ShellReply::Exchanged(operations::cas(cluster, &addr, old, new)?));
+            return Ok(ShellReply::Exchanged(operations::cas(
+                cluster, &addr, old, new,
+            )?));
         }
-        MemoryChange::Add { addr, delta } => return Ok(ShellReply::Value(operations::add(cluster, &addr, delta)?)),
-        MemoryChange::Swap { addr, new } => return Ok(ShellReply::Value(operations::swap(cluster, &addr, new)?)),
+        MemoryChange::Add { addr, delta } => {
+            return Ok(ShellReply::Value(operations::add(cluster, &addr, delta)?));
+        }
+        MemoryChange::Swap { addr, new } => {
+            return Ok(ShellReply::Value(operations::swap(cluster, &addr, new)?));
+        }
     }
     Ok(ShellReply::Nothing {})
 }
@@ -185,6 +252,12 @@ fn needs_session(request: &ShellRequest) -> bool {
     use ShellRequest::{Alloc, Free, Lock, Realloc, Release, Renew, Unlock};
     matches!(
         request,
-        Alloc { .. } | Free { .. } | Realloc { .. } | Renew { .. } | Release { .. } | Lock { .. } | Unlock { .. }
+        Alloc { .. }
+            | Free { .. }
+            | Realloc { .. }
+            | Renew { .. }
+            | Release { .. }
+            | Lock { .. }
+            | Unlock { .. }
     )
 }

@@ -1,13 +1,13 @@
 //! One child process: this executable as a memory server or a snapshot process.
 //!
 //! Promises
-//! - The child dies when this process ends, for any reason. It has its own process group: Ctrl-C on a terminal reaches only
-//!   the parent, which then stops its children in order.
-//! - Signals are never sent to a process that reuses the id of a dead child, because one lock guards the use and the release
-//!   of the id.
+//! - The child dies when this process ends, for any reason. It has its own process group: Ctrl-C on
+//!   a terminal reaches only the parent, which then stops its children in order.
+//! - Signals are never sent to a process that reuses the id of a dead child, because one lock
+//!   guards the use and the release of the id.
 //!
-//! Start children from the main thread only: the kernel sends the parent-death signal when the thread that started the child
-//! ends.
+//! Start children from the main thread only: the kernel sends the parent-death signal when the
+//! thread that started the child ends.
 
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -21,7 +21,8 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, getppid, kill_process, set_parent_process_death_signal, waitid,
+    Pid, Signal, WaitId, WaitIdOptions, getppid, kill_process, set_parent_process_death_signal,
+    waitid,
 };
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +39,12 @@ const LINE_BYTES_MAX: u64 = 4096;
 
 /// Kind and id of a process. In JSON it has two fields, as in `"role":"server","id":1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "role", content = "id", rename_all = "lowercase", deny_unknown_fields)]
+#[serde(
+    tag = "role",
+    content = "id",
+    rename_all = "lowercase",
+    deny_unknown_fields
+)]
 pub(crate) enum Role {
     /// The memory server with this id.
     Server(u32),
@@ -114,8 +120,8 @@ pub(crate) struct Child {
     process: SharedChild,
 }
 
-/// The process, or none after it was reaped. Reaping frees the process id, so signals are sent under the same lock. No other
-/// lock is taken under this one, and nothing waits under it.
+/// The process, or none after it was reaped. Reaping frees the process id, so signals are sent
+/// under the same lock. No other lock is taken under this one, and nothing waits under it.
 type SharedChild = Arc<Mutex<Option<process::Child>>>;
 
 impl Child {
@@ -126,13 +132,21 @@ impl Child {
         messages: Messages,
         events: Sender<ProcessEvent>,
     ) -> io::Result<Child> {
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .process_group(0);
         let mut process = command.spawn()?;
         let stdout = process.stdout.take().expect("stdout is a pipe");
         let stderr = process.stderr.take().expect("stderr is a pipe");
         let pid = process.id();
         let process: SharedChild = Arc::new(Mutex::new(Some(process)));
-        let child = Child { role, pid, process: Arc::clone(&process) };
+        let child = Child {
+            role,
+            pid,
+            process: Arc::clone(&process),
+        };
         let watch = move || {
             let reader = thread::Builder::new()
                 .name(format!("stderr of {role}"))
@@ -140,9 +154,15 @@ impl Child {
             let departure = read_stdout(stdout, pid, &events);
             // All messages must be handled before the exit event.
             let _ = reader.map(thread::JoinHandle::join);
-            let _ = events.send(ProcessEvent::Exited { pid, status: reap(pid, &process), departure });
+            let _ = events.send(ProcessEvent::Exited {
+                pid,
+                status: reap(pid, &process),
+                departure,
+            });
         };
-        let watcher = thread::Builder::new().name(format!("watch {role}")).spawn(watch);
+        let watcher = thread::Builder::new()
+            .name(format!("watch {role}"))
+            .spawn(watch);
         watcher.inspect_err(|_| child.signal(Signal::KILL))?;
         Ok(child)
     }
@@ -170,11 +190,15 @@ pub(crate) fn end_with(parent: u32) -> anyhow::Result<()> {
     set_parent_process_death_signal(Some(Signal::TERM))
         .map_err(|errno| CliError::io("tie this process to its parent", &io::Error::from(errno)))?;
     // If the parent ended before the call above, the kernel sends no signal.
-    let is_parent = getppid().map(Pid::as_raw_nonzero).is_some_and(|pid| u32::try_from(pid.get()) == Ok(parent));
+    let is_parent = getppid()
+        .map(Pid::as_raw_nonzero)
+        .is_some_and(|pid| u32::try_from(pid.get()) == Ok(parent));
     match is_parent {
         true => Ok(()),
         false => {
-            let text = format!("process {parent} of --die-with is not the parent of this process, or it has ended");
+            let text = format!(
+                "process {parent} of --die-with is not the parent of this process, or it has ended"
+            );
             Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
         }
     }
@@ -183,20 +207,27 @@ pub(crate) fn end_with(parent: u32) -> anyhow::Result<()> {
 /// Waits until a child has ended, without reaping it, so that its id is not used again.
 pub(crate) fn wait_for_exit(pid: Pid) -> io::Result<()> {
     loop {
-        match waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT) {
+        match waitid(
+            WaitId::Pid(pid),
+            WaitIdOptions::EXITED | WaitIdOptions::NOWAIT,
+        ) {
             Err(Errno::INTR) => {}
             result => return result.map(drop).map_err(io::Error::from),
         }
     }
 }
 
-/// Reports the first line, and reads the rest so that the child never waits for a full pipe. Returns the reason why the
-/// child has left.
+/// Reports the first line, and reads the rest so that the child never waits for a full pipe.
+/// Returns the reason why the child has left.
 fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> Option<Departure> {
     let mut stdout = BufReader::new(stdout);
     let mut next_line = || {
         let mut line = Vec::new();
-        let length = stdout.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).unwrap_or(0);
+        let length = stdout
+            .by_ref()
+            .take(LINE_BYTES_MAX)
+            .read_until(b'\n', &mut line)
+            .unwrap_or(0);
         (length > 0).then(|| String::from_utf8_lossy(&line).into_owned())
     };
     if let Some(line) = next_line() {
@@ -241,10 +272,16 @@ pub(crate) struct ChildExit {
 
 impl fmt::Display for ChildExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ChildExit { role, pid, status, .. } = self;
+        let ChildExit {
+            role, pid, status, ..
+        } = self;
         match (status.code(), status.signal()) {
             (Some(code), _) => write!(f, "{role} (pid {pid}) ended with exit code {code}"),
-            (None, Some(signal)) => write!(f, "{role} (pid {pid}) was killed by {}", signal_name(signal)),
+            (None, Some(signal)) => write!(
+                f,
+                "{role} (pid {pid}) was killed by {}",
+                signal_name(signal)
+            ),
             (None, None) => write!(f, "{role} (pid {pid}) ended: {status}"),
         }
     }
@@ -271,7 +308,11 @@ pub(crate) enum LaunchError {
     /// A child ended. Its own messages contain the reason.
     Exited(ChildExit),
     /// A child was not ready within the time limit.
-    Timeout { role: Role, pid: u32, after: Duration },
+    Timeout {
+        role: Role,
+        pid: u32,
+        after: Duration,
+    },
     /// A signal asked this process to stop.
     Signal { signal: i32 },
 }
@@ -280,7 +321,9 @@ impl LaunchError {
     /// Exit code of the child that ended.
     pub(crate) fn exit_code_of_child(&self) -> Option<u8> {
         match self {
-            LaunchError::Exited(exit) => exit.status.code().and_then(|code| u8::try_from(code).ok()),
+            LaunchError::Exited(exit) => {
+                exit.status.code().and_then(|code| u8::try_from(code).ok())
+            }
             _ => None,
         }
     }
@@ -290,30 +333,40 @@ impl From<LaunchError> for CliError {
     fn from(error: LaunchError) -> CliError {
         let child_code = error.exit_code_of_child();
         match error {
-            LaunchError::Spawn { role, program, source } => {
-                CliError::io(format_args!("start {role} as {}", program.display()), &source)
-            }
+            LaunchError::Spawn {
+                role,
+                program,
+                source,
+            } => CliError::io(
+                format_args!("start {role} as {}", program.display()),
+                &source,
+            ),
             LaunchError::Exited(child) => {
                 // A child that ends with 0 before it is ready was stopped by another program.
-                let exit = child_code.filter(|code| *code != 0).map_or(Exit::UNAVAILABLE, Exit::from_code);
+                let exit = child_code
+                    .filter(|code| *code != 0)
+                    .map_or(Exit::UNAVAILABLE, Exit::from_code);
                 let text = format!(
-                    "{child} before it was ready, so all processes were stopped: see its message for the reason"
+                    "{child} before it was ready, so all processes were stopped: see its message \
+                     for the reason"
                 );
                 CliError::new(exit, "start", text)
             }
             LaunchError::Timeout { role, pid, after } => {
                 let text = format!(
-                    "{role} (pid {pid}) was not ready within {} s, so all processes were stopped: run `mcomp {} --id {} \
-                     -vv` to find the reason",
+                    "{role} (pid {pid}) was not ready within {} s, so all processes were stopped: \
+                     run `mcomp {} --id {} -vv` to find the reason",
                     after.as_secs(),
                     role.subcommand(),
                     role.id()
                 );
                 CliError::new(Exit::UNAVAILABLE, "start", text)
             }
-            LaunchError::Signal { signal } => {
-                CliError::new(Exit::TRY_AGAIN, "interrupted", format!("stopped by {}", signal_name(signal)))
-            }
+            LaunchError::Signal { signal } => CliError::new(
+                Exit::TRY_AGAIN,
+                "interrupted",
+                format!("stopped by {}", signal_name(signal)),
+            ),
         }
     }
 }
@@ -324,7 +377,12 @@ mod tests {
 
     fn ended(wait_status: i32) -> ChildExit {
         let status = ExitStatus::from_raw(wait_status);
-        ChildExit { role: Role::Server(1), pid: 7, status, departure: None }
+        ChildExit {
+            role: Role::Server(1),
+            pid: 7,
+            status,
+            departure: None,
+        }
     }
 
     #[test]
@@ -340,7 +398,13 @@ mod tests {
 
     #[test]
     fn exit_is_described() {
-        assert_eq!(ended(9).to_string(), "server 1 (pid 7) was killed by SIGKILL (9)");
-        assert_eq!(ended(73 << 8).to_string(), "server 1 (pid 7) ended with exit code 73");
+        assert_eq!(
+            ended(9).to_string(),
+            "server 1 (pid 7) was killed by SIGKILL (9)"
+        );
+        assert_eq!(
+            ended(73 << 8).to_string(),
+            "server 1 (pid 7) ended with exit code 73"
+        );
     }
 }

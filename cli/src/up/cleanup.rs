@@ -1,9 +1,10 @@
 //! Deletes the memory of a failed start.
 //!
-//! Otherwise a second attempt with a smaller k would lack the space, or reject the old size. A segment is deleted only if it
-//! did not exist before the start, its server did not report an existing one, and no process serves it. If the whole
-//! cluster is new, its metadata is deleted too. Otherwise memory that the metadata has recorded stays, because the next
-//! start would report its loss.
+//! Otherwise a second attempt with a smaller k would lack the space, or reject the old size. A
+//! segment is deleted only if it did not exist before the start, its server did not report an
+//! existing one, and no process serves it. If the whole cluster is new, its metadata is deleted
+//! too. Otherwise memory that the metadata has recorded stays, because the next start would report
+//! its loss.
 
 use std::fs;
 use std::path::PathBuf;
@@ -34,21 +35,38 @@ pub(super) struct CleanupReport {
 
 impl ExistingSegments {
     pub(super) fn find(config: &Config) -> Result<ExistingSegments, ShmError> {
-        let saved = (0..config.n()).filter(|id| SavedMemory::beside(&config.metadata_file(*id)).path().exists());
-        let ids = list(config.name())?.into_iter().map(|listed| listed.id).chain(saved).collect();
+        let saved = (0..config.n()).filter(|id| {
+            SavedMemory::beside(&config.metadata_file(*id))
+                .path()
+                .exists()
+        });
+        let ids = list(config.name())?
+            .into_iter()
+            .map(|listed| listed.id)
+            .chain(saved)
+            .collect();
         let has_metadata = (0..config.n()).any(|id| config.metadata_file(id).exists());
-        Ok(ExistingSegments { config: config.clone(), ids, has_metadata })
+        Ok(ExistingSegments {
+            config: config.clone(),
+            ids,
+            has_metadata,
+        })
     }
 
-    /// Deletes the segments that the servers of `roles` have created. Call this after the end of these servers.
+    /// Deletes the segments that the servers of `roles` have created. Call this after the end of
+    /// these servers.
     pub(super) fn delete_new(&self, roles: &[Role], supervisor: &Supervisor<'_>) -> CleanupReport {
         let cluster = self.config.name();
         let is_whole = (0..self.config.n()).all(|id| roles.contains(&Role::Server(id)));
         let is_new_cluster = is_whole && self.ids.is_empty() && !self.has_metadata;
         let is_new = |id: u32| {
-            let ready_line = supervisor.ready_line(Role::Server(id)).and_then(ReadyLine::parse);
-            let is_taken_over = ready_line.is_some_and(|line| line.segment == SegmentOrigin::TakenOver);
-            let is_recorded = SegmentReader::open(cluster, id).is_ok_and(|segment| segment.is_accepted());
+            let ready_line = supervisor
+                .ready_line(Role::Server(id))
+                .and_then(ReadyLine::parse);
+            let is_taken_over =
+                ready_line.is_some_and(|line| line.segment == SegmentOrigin::TakenOver);
+            let is_recorded =
+                SegmentReader::open(cluster, id).is_ok_and(|segment| segment.is_accepted());
             let is_of_start = !self.ids.contains(&id) && !is_taken_over;
             roles.contains(&Role::Server(id)) && is_of_start && (is_new_cluster || !is_recorded)
         };

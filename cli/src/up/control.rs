@@ -1,8 +1,9 @@
 //! The control socket of `mcomp up`: requests, replies and both ends.
 //!
-//! It is an abstract Unix socket, named after the cluster and the user, and takes one JSON object on each line. Any user of
-//! the machine can connect, so both sides ask the kernel for the user of the other one, and reject other users. Lines have a
-//! maximum length and time. The thread that owns the children executes the requests, one after the other.
+//! It is an abstract Unix socket, named after the cluster and the user, and takes one JSON object
+//! on each line. Any user of the machine can connect, so both sides ask the kernel for the user of
+//! the other one, and reject other users. Lines have a maximum length and time. The thread that
+//! owns the children executes the requests, one after the other.
 //!
 //! docs/protocol.md describes the lines.
 
@@ -115,7 +116,11 @@ pub(crate) enum ProcessState {
 
 impl ControlReply {
     pub(super) fn fail(exit: Exit, kind: &str, error: impl Into<String>) -> ControlReply {
-        ControlReply::Fail { kind: kind.to_owned(), error: error.into(), exit: exit.code() }
+        ControlReply::Fail {
+            kind: kind.to_owned(),
+            error: error.into(),
+            exit: exit.code(),
+        }
     }
 }
 
@@ -149,9 +154,17 @@ impl fmt::Display for ControlResult {
 
 impl fmt::Display for Restarted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Restarted { id, pid, was, down_ms } = self;
+        let Restarted {
+            id,
+            pid,
+            was,
+            down_ms,
+        } = self;
         match was {
-            Some(was) => write!(f, "server {id} restarted in {down_ms} ms: process {pid} after {was}"),
+            Some(was) => write!(
+                f,
+                "server {id} restarted in {down_ms} ms: process {pid} after {was}"
+            ),
             None => write!(f, "server {id} started in {down_ms} ms: process {pid}"),
         }
     }
@@ -159,7 +172,12 @@ impl fmt::Display for Restarted {
 
 impl fmt::Display for ProcessReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ProcessReport { role, pid, state, changed } = self;
+        let ProcessReport {
+            role,
+            pid,
+            state,
+            changed,
+        } = self;
         let state = match (state, changed) {
             (ProcessState::Dead, true) => "was killed",
             (ProcessState::Dead, false) => "is already dead",
@@ -179,8 +197,14 @@ mod tests {
     #[test]
     fn lines_are_as_documented() {
         let request = ControlRequest::Restart { id: 3 };
-        assert_eq!(serde_json::to_string(&request).unwrap(), r#"{"op":"restart","id":3}"#);
-        assert_eq!(serde_json::from_str::<ControlRequest>(r#"{"id":3,"op":"restart"}"#).unwrap(), request);
+        assert_eq!(
+            serde_json::to_string(&request).unwrap(),
+            r#"{"op":"restart","id":3}"#
+        );
+        assert_eq!(
+            serde_json::from_str::<ControlRequest>(r#"{"id":3,"op":"restart"}"#).unwrap(),
+            request
+        );
         let wrong = [
             r#"{"op":"restart"}"#,
             r#"{"op":"restart","id":-1}"#,
@@ -192,9 +216,17 @@ mod tests {
             "[]",
         ];
         for wrong in wrong {
-            assert!(serde_json::from_str::<ControlRequest>(wrong).is_err(), "{wrong}");
+            assert!(
+                serde_json::from_str::<ControlRequest>(wrong).is_err(),
+                "{wrong}"
+            );
         }
-        let done = ControlReply::Ok(ControlResult::Restarted(Restarted { id: 3, pid: 8, was: Some(7), down_ms: 21 }));
+        let done = ControlReply::Ok(ControlResult::Restarted(Restarted {
+            id: 3,
+            pid: 8,
+            was: Some(7),
+            down_ms: 21,
+        }));
         let line = r#"{"outcome":"ok","id":3,"pid":8,"was":7,"down_ms":21}"#;
         assert_eq!(serde_json::to_string(&done).unwrap(), line);
         assert_eq!(serde_json::from_str::<ControlReply>(line).unwrap(), done);
@@ -209,16 +241,37 @@ mod tests {
         let server = Role::Server(1);
         let snapshotter = Role::Snapshotter(0);
         for (request, line) in [
-            (ControlRequest::Kill(server), r#"{"op":"kill","role":"server","id":1}"#),
-            (ControlRequest::Freeze(server), r#"{"op":"freeze","role":"server","id":1}"#),
-            (ControlRequest::Thaw(snapshotter), r#"{"op":"thaw","role":"snapshotter","id":0}"#),
-            (ControlRequest::Start(snapshotter), r#"{"op":"start","role":"snapshotter","id":0}"#),
+            (
+                ControlRequest::Kill(server),
+                r#"{"op":"kill","role":"server","id":1}"#,
+            ),
+            (
+                ControlRequest::Freeze(server),
+                r#"{"op":"freeze","role":"server","id":1}"#,
+            ),
+            (
+                ControlRequest::Thaw(snapshotter),
+                r#"{"op":"thaw","role":"snapshotter","id":0}"#,
+            ),
+            (
+                ControlRequest::Start(snapshotter),
+                r#"{"op":"start","role":"snapshotter","id":0}"#,
+            ),
         ] {
             assert_eq!(serde_json::to_string(&request).unwrap(), line);
-            assert_eq!(serde_json::from_str::<ControlRequest>(line).unwrap(), request);
+            assert_eq!(
+                serde_json::from_str::<ControlRequest>(line).unwrap(),
+                request
+            );
         }
-        let killed = ProcessReport { role: server, pid: 7, state: ProcessState::Dead, changed: true };
-        let line = r#"{"outcome":"ok","role":"server","id":1,"pid":7,"state":"dead","changed":true}"#;
+        let killed = ProcessReport {
+            role: server,
+            pid: 7,
+            state: ProcessState::Dead,
+            changed: true,
+        };
+        let line =
+            r#"{"outcome":"ok","role":"server","id":1,"pid":7,"state":"dead","changed":true}"#;
         let reply = ControlReply::Ok(ControlResult::Is(killed));
         assert_eq!(serde_json::to_string(&reply).unwrap(), line);
         assert_eq!(serde_json::from_str::<ControlReply>(line).unwrap(), reply);

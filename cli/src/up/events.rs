@@ -1,4 +1,5 @@
-//! Events of a process with children: exits of children, signals, and control requests, in one channel.
+//! Events of a process with children: exits of children, signals, and control requests, in one
+//! channel.
 
 use std::fs;
 use std::io;
@@ -15,8 +16,8 @@ use signal_hook::iterator::{Handle, Signals};
 use super::control::PendingControl;
 use super::server_line::Departure;
 
-/// Signals that stop a process normally. SIGHUP arrives when the terminal is closed. It is left out if it is ignored, as
-/// `nohup` arranges.
+/// Signals that stop a process normally. SIGHUP arrives when the terminal is closed. It is left out
+/// if it is ignored, as `nohup` arranges.
 pub(crate) fn stop_signals() -> Vec<i32> {
     let mut signals = vec![SIGINT, SIGTERM];
     if !is_ignored(SIGHUP) {
@@ -33,8 +34,8 @@ pub(crate) fn is_ignored(signal: i32) -> bool {
     mask.is_some_and(|mask| mask >> (signal - 1) & 1 == 1)
 }
 
-/// An event. Process ids are those of children, and are not used again before the exit event, which is the last event of a
-/// child.
+/// An event. Process ids are those of children, and are not used again before the exit event, which
+/// is the last event of a child.
 #[derive(Debug)]
 pub(crate) enum ProcessEvent {
     /// A child has printed its first line.
@@ -75,14 +76,27 @@ impl Events {
             let stop_signal = Arc::clone(&stop_signal);
             move || {
                 for signal in signals.forever() {
-                    let _ = stop_signal.compare_exchange(0, signal, Ordering::Relaxed, Ordering::Relaxed);
+                    let _ = stop_signal.compare_exchange(
+                        0,
+                        signal,
+                        Ordering::Relaxed,
+                        Ordering::Relaxed,
+                    );
                     // This fails only if the process is ending anyway.
                     let _ = sender.send(ProcessEvent::Signal { signal });
                 }
             }
         };
-        let thread = std::thread::Builder::new().name("signals".into()).spawn(forward)?;
-        Ok(Events { sender, receiver, stop_signal, signals: handle, thread: Some(thread) })
+        let thread = std::thread::Builder::new()
+            .name("signals".into())
+            .spawn(forward)?;
+        Ok(Events {
+            sender,
+            receiver,
+            stop_signal,
+            signals: handle,
+            thread: Some(thread),
+        })
     }
 
     /// The first signal that asked this process to stop.

@@ -1,10 +1,11 @@
 //! Kills, freezes, thaws and starts one child on request, while the others continue.
 //!
 //! Promises
-//! - The faults are real: SIGKILL, SIGSTOP, SIGCONT, and a new process. The reply is sent when they are complete: a killed
-//!   child is reaped, all threads of a frozen one have stopped, and a started one is ready.
-//! - A child that already has the requested state is not changed, and the reply says so. A killed child stays dead until it
-//!   is started on request.
+//! - The faults are real: SIGKILL, SIGSTOP, SIGCONT, and a new process. The reply is sent when they
+//!   are complete: a killed child is reaped, all threads of a frozen one have stopped, and a
+//!   started one is ready.
+//! - A child that already has the requested state is not changed, and the reply says so. A killed
+//!   child stays dead until it is started on request.
 //! - When this process stops, it thaws the children that it has frozen, so that they stop normally.
 
 use std::time::{Duration, Instant};
@@ -26,7 +27,12 @@ impl Supervisor<'_> {
         if changed {
             self.end(pid, Signal::KILL)?;
         }
-        Ok(ProcessReport { role, pid, state: ProcessState::Dead, changed })
+        Ok(ProcessReport {
+            role,
+            pid,
+            state: ProcessState::Dead,
+            changed,
+        })
     }
 
     /// Freezes a child, unless it is frozen already.
@@ -35,11 +41,17 @@ impl Supervisor<'_> {
         let changed = !self.is_frozen(pid);
         if changed {
             self.send(pid, Signal::STOP);
-            // The state must change first: if this process stops during the wait, it has to thaw the child.
+            // The state must change first: if this process stops during the wait, it has to thaw
+            // the child.
             self.set_state(pid, ChildState::Frozen);
             self.wait_frozen(pid)?;
         }
-        Ok(ProcessReport { role, pid, state: ProcessState::Frozen, changed })
+        Ok(ProcessReport {
+            role,
+            pid,
+            state: ProcessState::Frozen,
+            changed,
+        })
     }
 
     /// Thaws a child, even if another program has frozen it.
@@ -48,21 +60,41 @@ impl Supervisor<'_> {
         let changed = self.is_frozen(pid);
         self.send(pid, Signal::CONT);
         self.set_state(pid, ChildState::Ready);
-        Ok(ProcessReport { role, pid, state: ProcessState::Running, changed })
+        Ok(ProcessReport {
+            role,
+            pid,
+            state: ProcessState::Running,
+            changed,
+        })
     }
 
-    /// Starts a dead child. `timeout` limits the time until it is ready. Call this from the main thread.
-    pub(super) fn start_role(&mut self, role: Role, timeout: Duration) -> Result<ProcessReport, ControlError> {
+    /// Starts a dead child. `timeout` limits the time until it is ready. Call this from the main
+    /// thread.
+    pub(super) fn start_role(
+        &mut self,
+        role: Role,
+        timeout: Duration,
+    ) -> Result<ProcessReport, ControlError> {
         let (pid, state) = self.last_of(role)?;
         if state != ChildState::Gone {
             return match self.is_frozen(pid) {
                 true => Err(ControlError::Frozen { pid }),
-                false => Ok(ProcessReport { role, pid, state: ProcessState::Running, changed: false }),
+                false => Ok(ProcessReport {
+                    role,
+                    pid,
+                    state: ProcessState::Running,
+                    changed: false,
+                }),
             };
         }
         self.check_program()?;
         let pid = self.start_again(role, timeout)?;
-        Ok(ProcessReport { role, pid, state: ProcessState::Running, changed: true })
+        Ok(ProcessReport {
+            role,
+            pid,
+            state: ProcessState::Running,
+            changed: true,
+        })
     }
 
     fn living_of(&self, role: Role) -> Result<u32, ControlError> {
@@ -72,7 +104,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Waits until all threads of a child have stopped. If it dies meanwhile, the exit event is handled later.
+    /// Waits until all threads of a child have stopped. If it dies meanwhile, the exit event is
+    /// handled later.
     fn wait_frozen(&mut self, pid: u32) -> Result<(), ControlError> {
         let deadline = Instant::now() + STOP_TIMEOUT;
         while !self.is_frozen(pid) {
@@ -81,7 +114,10 @@ impl Supervisor<'_> {
                 return Err(ControlError::Dead);
             }
             if Instant::now() >= deadline {
-                return Err(ControlError::NoReaction { pid, signal: Signal::STOP });
+                return Err(ControlError::NoReaction {
+                    pid,
+                    signal: Signal::STOP,
+                });
             }
         }
         Ok(())

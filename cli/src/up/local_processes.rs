@@ -22,16 +22,23 @@ pub(crate) struct LocalProcesses<'c> {
 }
 
 impl<'c> LocalProcesses<'c> {
-    /// Finds the processes. A snapshot process maps the memory of its server, so it runs on the same machine. `is_local` is
-    /// [`mcomp_net::is_local`], except in tests.
+    /// Finds the processes. A snapshot process maps the memory of its server, so it runs on the
+    /// same machine. `is_local` is [`mcomp_net::is_local`], except in tests.
     pub(crate) fn find(
         config: &'c Config,
         is_local: impl Fn(SocketAddr) -> bool,
     ) -> Result<LocalProcesses<'c>, ConfigError> {
         let servers = config.server_ids_local(is_local);
         if servers.is_empty() {
-            let addresses = config.servers().iter().map(|server| server.address.to_string()).collect();
-            return Err(ConfigError::NoneLocal { path: config.path().to_path_buf(), addresses });
+            let addresses = config
+                .servers()
+                .iter()
+                .map(|server| server.address.to_string())
+                .collect();
+            return Err(ConfigError::NoneLocal {
+                path: config.path().to_path_buf(),
+                addresses,
+            });
         }
         Ok(LocalProcesses::of_servers(config, servers))
     }
@@ -40,7 +47,12 @@ impl<'c> LocalProcesses<'c> {
     pub(super) fn of_servers(config: &'c Config, servers: Vec<u32>) -> LocalProcesses<'c> {
         let has_snapshotter = |id: &u32| config.servers()[*id as usize].snapshot.is_some();
         let snapshotters = servers.iter().copied().filter(has_snapshotter).collect();
-        LocalProcesses { config, n: config.n(), servers, snapshotters }
+        LocalProcesses {
+            config,
+            n: config.n(),
+            servers,
+            snapshotters,
+        }
     }
 
     /// Returns whether all servers of mcomp.cfg belong to this machine.
@@ -62,7 +74,9 @@ impl<'c> LocalProcesses<'c> {
     /// Roles of all processes.
     pub(crate) fn roles(&self) -> Vec<Role> {
         let servers = self.servers.iter().copied().map(Role::Server);
-        servers.chain(self.snapshotters.iter().copied().map(Role::Snapshotter)).collect()
+        servers
+            .chain(self.snapshotters.iter().copied().map(Role::Snapshotter))
+            .collect()
     }
 
     /// Memory of all servers.
@@ -72,7 +86,8 @@ impl<'c> LocalProcesses<'c> {
 
     /// The ready line as JSON, with the process ids and addresses.
     pub(crate) fn json(&self, running: impl Iterator<Item = (Role, u32)>) -> Value {
-        let (servers, snapshotters): (Vec<_>, Vec<_>) = running.partition(|(role, _)| role.is_server());
+        let (servers, snapshotters): (Vec<_>, Vec<_>) =
+            running.partition(|(role, _)| role.is_server());
         let list = |processes: Vec<(Role, u32)>| -> Vec<Value> {
             let entry = |(role, pid)| json!({ "id": Role::id(role), "pid": pid, "address": self.address(role) });
             processes.into_iter().map(entry).collect()
@@ -103,7 +118,11 @@ impl fmt::Display for LocalProcesses<'_> {
         let memory = format_size(self.memory_bytes());
         let name = self.config.name();
         write!(f, "{} ({memory}) and ", count(servers, "server"))?;
-        write!(f, "{} of cluster {name}", count_of(snapshotters, "snapshot process", "snapshot processes"))
+        write!(
+            f,
+            "{} of cluster {name}",
+            count_of(snapshotters, "snapshot process", "snapshot processes")
+        )
     }
 }
 
@@ -140,14 +159,23 @@ mod tests {
     fn local_processes_are_found() {
         let config = config();
         let processes = local(&config, "10.0.0.2").unwrap();
-        assert_eq!(processes.roles(), [Role::Server(1), Role::Server(2), Role::Snapshotter(1)]);
-        assert_eq!(processes.to_string(), "2 servers (128 MiB) and 1 snapshot process of cluster demo");
+        assert_eq!(
+            processes.roles(),
+            [Role::Server(1), Role::Server(2), Role::Snapshotter(1)]
+        );
+        assert_eq!(
+            processes.to_string(),
+            "2 servers (128 MiB) and 1 snapshot process of cluster demo"
+        );
     }
 
     #[test]
     fn error_lists_the_configured_addresses() {
         let message = local(&config(), "10.0.0.9").unwrap_err().to_string();
-        assert!(message.contains("10.0.0.1:7401, 10.0.0.2:7401, 10.0.0.2:7402"), "{message}");
+        assert!(
+            message.contains("10.0.0.1:7401, 10.0.0.2:7401, 10.0.0.2:7402"),
+            "{message}"
+        );
     }
 
     #[test]
@@ -156,7 +184,13 @@ mod tests {
         let processes = local(&config, "10.0.0.1").unwrap();
         let running = [(Role::Server(0), 41), (Role::Snapshotter(0), 42)].into_iter();
         let json = processes.json(running);
-        assert_eq!(json["servers"], json!([{ "id": 0, "pid": 41, "address": "10.0.0.1:7401" }]));
-        assert_eq!(json["snapshotters"], json!([{ "id": 0, "pid": 42, "address": "10.0.0.1:7501" }]));
+        assert_eq!(
+            json["servers"],
+            json!([{ "id": 0, "pid": 41, "address": "10.0.0.1:7401" }])
+        );
+        assert_eq!(
+            json["snapshotters"],
+            json!([{ "id": 0, "pid": 42, "address": "10.0.0.1:7501" }])
+        );
     }
 }

@@ -1,8 +1,8 @@
 //! Restarts one server while the other children continue.
 //!
 //! Promises
-//! - A running server is stopped only if the executable can be run, and if the server can react to a signal; a frozen one is
-//!   not changed. It is never killed, so its memory stays clean.
+//! - A running server is stopped only if the executable can be run, and if the server can react to
+//!   a signal; a frozen one is not changed. It is never killed, so its memory stays clean.
 //! - Other events during the restart are handled afterwards, in order.
 
 use std::time::{Duration, Instant};
@@ -16,9 +16,13 @@ use super::program;
 use super::supervisor::{ChildState, StopDeadline, Supervisor, SupervisorEvent};
 
 impl Supervisor<'_> {
-    /// Restarts server `id`, or starts it if it is dead. `timeout` limits the time until it is ready. Call this from the main
-    /// thread.
-    pub(super) fn restart(&mut self, id: u32, timeout: Duration) -> Result<Restarted, ControlError> {
+    /// Restarts server `id`, or starts it if it is dead. `timeout` limits the time until it is
+    /// ready. Call this from the main thread.
+    pub(super) fn restart(
+        &mut self,
+        id: u32,
+        timeout: Duration,
+    ) -> Result<Restarted, ControlError> {
         let role = Role::Server(id);
         let (pid, state) = self.last_of(role)?;
         self.check_program()?;
@@ -28,31 +32,49 @@ impl Supervisor<'_> {
             self.stop_child(pid)?;
         }
         let pid = self.start_again(role, timeout)?;
-        Ok(Restarted { id, pid, was, down_ms: since.elapsed().as_millis() as u64 })
+        Ok(Restarted {
+            id,
+            pid,
+            was,
+            down_ms: since.elapsed().as_millis() as u64,
+        })
     }
 
     /// Process id and state of the newest child with this role.
     pub(super) fn last_of(&self, role: Role) -> Result<(u32, ChildState), ControlError> {
         let found = self.children.iter().find(|(child, _)| child.role() == role);
-        found.map(|(child, state)| (child.pid(), *state)).ok_or_else(|| {
-            let roles = self.children.iter().map(|(child, _)| child.role());
-            ControlError::NotFound {
-                ids: roles.filter(|other| other.is_server() == role.is_server()).map(Role::id).collect(),
-            }
-        })
+        found
+            .map(|(child, state)| (child.pid(), *state))
+            .ok_or_else(|| {
+                let roles = self.children.iter().map(|(child, _)| child.role());
+                ControlError::NotFound {
+                    ids: roles
+                        .filter(|other| other.is_server() == role.is_server())
+                        .map(Role::id)
+                        .collect(),
+                }
+            })
     }
 
     /// Fails if the executable cannot be run.
     pub(super) fn check_program(&self) -> Result<(), ControlError> {
         let path = &self.launch.program;
-        program::check(path).map_err(|source| ControlError::Program { path: path.clone(), source })
+        program::check(path).map_err(|source| ControlError::Program {
+            path: path.clone(),
+            source,
+        })
     }
 
     /// Starts a new child for a role whose child has ended, and waits until it is ready.
-    pub(super) fn start_again(&mut self, role: Role, timeout: Duration) -> Result<u32, ControlError> {
+    pub(super) fn start_again(
+        &mut self,
+        role: Role,
+        timeout: Duration,
+    ) -> Result<u32, ControlError> {
         let pid = self.spawn(role).map_err(ControlError::Launch)?;
         // The old child and its ready line are not needed any more.
-        self.children.retain(|(child, _)| child.role() != role || child.pid() == pid);
+        self.children
+            .retain(|(child, _)| child.role() != role || child.pid() == pid);
         self.ready_lines.retain(|(ready, _)| *ready != role);
         self.wait_ready_again(role, pid, timeout)?;
         Ok(pid)
@@ -78,8 +100,14 @@ impl Supervisor<'_> {
         Ok(())
     }
 
-    /// Waits until a new child is ready. After the time limit it is killed, because its state is unknown.
-    fn wait_ready_again(&mut self, role: Role, pid: u32, timeout: Duration) -> Result<(), ControlError> {
+    /// Waits until a new child is ready. After the time limit it is killed, because its state is
+    /// unknown.
+    fn wait_ready_again(
+        &mut self,
+        role: Role,
+        pid: u32,
+        timeout: Duration,
+    ) -> Result<(), ControlError> {
         let deadline = Instant::now() + timeout;
         while self.state_of(pid) == Some(ChildState::Starting) {
             match self.step(pid, deadline)? {
@@ -88,7 +116,11 @@ impl Supervisor<'_> {
                 None => {
                     // If the child does not end, the time limit is reported anyway.
                     let _ = self.end(pid, Signal::KILL);
-                    return Err(ControlError::Launch(LaunchError::Timeout { role, pid, after: timeout }));
+                    return Err(ControlError::Launch(LaunchError::Timeout {
+                        role,
+                        pid,
+                        after: timeout,
+                    }));
                 }
             }
         }
@@ -108,15 +140,26 @@ impl Supervisor<'_> {
     }
 
     fn child_of(&self, pid: u32) -> Option<&Child> {
-        self.children.iter().find(|(child, _)| child.pid() == pid).map(|(child, _)| child)
+        self.children
+            .iter()
+            .find(|(child, _)| child.pid() == pid)
+            .map(|(child, _)| child)
     }
 
-    /// Handles one event, if one arrives before `deadline`. Returns the exit of child `pid`, and stores other events for
-    /// [`Supervisor::next`]. Fails if a signal asks this process to stop.
-    pub(super) fn step(&mut self, pid: u32, deadline: Instant) -> Result<Option<Option<ChildExit>>, ControlError> {
-        let Some(event) = self.events.next_before(deadline) else { return Ok(None) };
+    /// Handles one event, if one arrives before `deadline`. Returns the exit of child `pid`, and
+    /// stores other events for [`Supervisor::next`]. Fails if a signal asks this process to stop.
+    pub(super) fn step(
+        &mut self,
+        pid: u32,
+        deadline: Instant,
+    ) -> Result<Option<Option<ChildExit>>, ControlError> {
+        let Some(event) = self.events.next_before(deadline) else {
+            return Ok(None);
+        };
         match self.apply(event) {
-            Some(SupervisorEvent::Exited(child)) if child.pid == pid => return Ok(Some(Some(child))),
+            Some(SupervisorEvent::Exited(child)) if child.pid == pid => {
+                return Ok(Some(Some(child)));
+            }
             Some(event) => {
                 let is_signal = matches!(event, SupervisorEvent::Signal { .. });
                 self.pending.push_back(event);

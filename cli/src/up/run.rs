@@ -1,4 +1,5 @@
-//! The main loop of `mcomp up`: reports dead processes, executes control requests, and waits for a signal.
+//! The main loop of `mcomp up`: reports dead processes, executes control requests, and waits for a
+//! signal.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,7 +7,9 @@ use std::time::Duration;
 use mcomp_config::Config;
 
 use super::child::ChildExit;
-use super::control::{ControlError, ControlReply, ControlRequest, ControlResult, ProcessReport, ProcessState};
+use super::control::{
+    ControlError, ControlReply, ControlRequest, ControlResult, ProcessReport, ProcessState,
+};
 use super::server_line::Departure;
 use super::supervisor::{Supervisor, SupervisorEvent};
 use super::{Role, command, print_line};
@@ -26,8 +29,8 @@ pub(super) struct RunLoop<'a> {
 }
 
 impl RunLoop<'_> {
-    /// Returns the signal that stops `mcomp up`, or `None` when its last server was removed or has moved. Fails when no server
-    /// is left for another reason.
+    /// Returns the signal that stops `mcomp up`, or `None` when its last server was removed or has
+    /// moved. Fails when no server is left for another reason.
     pub(super) fn run(&mut self, supervisor: &mut Supervisor<'_>) -> Result<Option<i32>, CliError> {
         loop {
             let mut has_departed = false;
@@ -42,19 +45,25 @@ impl RunLoop<'_> {
                     pending.reply(reply);
                 }
             }
-            let has_server = !self.killed.is_empty() || supervisor.running().any(|(role, _)| role.is_server());
+            let has_server =
+                !self.killed.is_empty() || supervisor.running().any(|(role, _)| role.is_server());
             if !has_server && has_departed {
                 return Ok(None);
             }
             if !has_server {
                 let up = self.command("up");
-                let text = format!("no server is running; the memory stays: start them again with {up}");
+                let text =
+                    format!("no server is running; the memory stays: start them again with {up}");
                 return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text));
             }
         }
     }
 
-    fn execute_and_report(&mut self, supervisor: &mut Supervisor<'_>, request: ControlRequest) -> ControlReply {
+    fn execute_and_report(
+        &mut self,
+        supervisor: &mut Supervisor<'_>,
+        request: ControlRequest,
+    ) -> ControlReply {
         let role = request.role();
         match self.execute(supervisor, request) {
             Ok(result) => {
@@ -77,8 +86,12 @@ impl RunLoop<'_> {
     ) -> Result<ControlResult, ControlError> {
         let role = request.role();
         let result = match request {
-            ControlRequest::Restart { id } => supervisor.restart(id, self.timeout).map(ControlResult::Restarted)?,
-            ControlRequest::Start(role) => supervisor.start_role(role, self.timeout).map(ControlResult::Is)?,
+            ControlRequest::Restart { id } => supervisor
+                .restart(id, self.timeout)
+                .map(ControlResult::Restarted)?,
+            ControlRequest::Start(role) => supervisor
+                .start_role(role, self.timeout)
+                .map(ControlResult::Is)?,
             ControlRequest::Kill(role) => supervisor.kill(role).map(ControlResult::Is)?,
             ControlRequest::Freeze(role) => supervisor.freeze(role).map(ControlResult::Is)?,
             ControlRequest::Thaw(role) => supervisor.thaw(role).map(ControlResult::Is)?,
@@ -88,7 +101,13 @@ impl RunLoop<'_> {
     }
 
     fn update_killed(&mut self, role: Role, result: &ControlResult) {
-        let is_dead = matches!(result, ControlResult::Is(ProcessReport { state: ProcessState::Dead, .. }));
+        let is_dead = matches!(
+            result,
+            ControlResult::Is(ProcessReport {
+                state: ProcessState::Dead,
+                ..
+            })
+        );
         match role {
             Role::Server(id) if is_dead => _ = self.killed.insert(id),
             Role::Server(id) => _ = self.killed.remove(&id),
@@ -96,18 +115,27 @@ impl RunLoop<'_> {
         }
     }
 
-    /// Prints the result of a request also here, so that it is visible in the terminal of `mcomp up`.
+    /// Prints the result of a request also here, so that it is visible in the terminal of
+    /// `mcomp up`.
     fn report(&self, result: &ControlResult) {
         match result {
-            ControlResult::Restarted(restarted) => self.globals.note(format_args!("mcomp up: {restarted}")),
+            ControlResult::Restarted(restarted) => {
+                self.globals.note(format_args!("mcomp up: {restarted}"))
+            }
             ControlResult::Is(process) if process.changed => {
                 let argument = process.role.argument();
                 let next = match process.state {
-                    ProcessState::Dead => format!("; {} starts it again", self.command(&format!("start {argument}"))),
-                    ProcessState::Frozen => format!("; {} resumes it", self.command(&format!("thaw {argument}"))),
+                    ProcessState::Dead => format!(
+                        "; {} starts it again",
+                        self.command(&format!("start {argument}"))
+                    ),
+                    ProcessState::Frozen => {
+                        format!("; {} resumes it", self.command(&format!("thaw {argument}")))
+                    }
                     ProcessState::Running => String::new(),
                 };
-                self.globals.note(format_args!("mcomp up: {process} on request{next}"));
+                self.globals
+                    .note(format_args!("mcomp up: {process} on request{next}"));
             }
             ControlResult::Is(_) => {}
         }

@@ -1,4 +1,5 @@
-//! Lines that a server or a snapshot process prints on stdout and `mcomp up` reads. Each type writes and reads its line, so the two sides agree.
+//! Lines that a server or a snapshot process prints on stdout and `mcomp up` reads. Each type
+//! writes and reads its line, so the two sides agree.
 
 use std::fmt;
 
@@ -54,11 +55,20 @@ pub(crate) enum Departure {
 
 impl fmt::Display for ReadyLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ReadyLine { id, address, size, segment, problem } = self;
+        let ReadyLine {
+            id,
+            address,
+            size,
+            segment,
+            problem,
+        } = self;
         let place = format!("on {address} ({size}, segment {})", segment.word());
         match problem {
             None => write!(f, "mcomp server {id} ready {place}"),
-            Some(problem) => write!(f, "mcomp server {id} runs {place}, but is not ready: {problem}"),
+            Some(problem) => write!(
+                f,
+                "mcomp server {id} runs {place}, but is not ready: {problem}"
+            ),
         }
     }
 }
@@ -73,7 +83,13 @@ impl ReadyLine {
         let origins = [SegmentOrigin::Created, SegmentOrigin::TakenOver];
         let segment = origins.into_iter().find(|origin| origin.word() == word)?;
         let problem = rest.strip_prefix(", but is not ready: ").map(str::to_owned);
-        Some(ReadyLine { id, address: address.to_owned(), size: size.to_owned(), segment, problem })
+        Some(ReadyLine {
+            id,
+            address: address.to_owned(),
+            size: size.to_owned(),
+            segment,
+            problem,
+        })
     }
 }
 
@@ -109,14 +125,22 @@ impl Departure {
     pub(super) fn parse(line: &str) -> Option<Departure> {
         // The first words are the program, the subcommand and the id.
         let rest = line.splitn(4, ' ').nth(3)?;
-        let all = [(REMOVED, Departure::Removed), (MOVED, Departure::Moved), (ORPHANED, Departure::Orphaned)];
-        all.into_iter().find_map(|(words, departure)| rest.starts_with(words).then_some(departure))
+        let all = [
+            (REMOVED, Departure::Removed),
+            (MOVED, Departure::Moved),
+            (ORPHANED, Departure::Orphaned),
+        ];
+        all.into_iter()
+            .find_map(|(words, departure)| rest.starts_with(words).then_some(departure))
     }
 }
 
 /// The id of the server, and the rest of its line without the newline.
 fn split_id(line: &str) -> Option<(u32, &str)> {
-    let (id, rest) = line.trim_end().strip_prefix("mcomp server ")?.split_once(' ')?;
+    let (id, rest) = line
+        .trim_end()
+        .strip_prefix("mcomp server ")?
+        .split_once(' ')?;
     Some((id.parse().ok()?, rest))
 }
 
@@ -127,13 +151,37 @@ mod tests {
     #[test]
     fn lines_are_read_as_they_were_written() {
         let problem = Some("its log was taken over (by process 9)".to_owned());
-        for (segment, problem) in [(SegmentOrigin::TakenOver, None), (SegmentOrigin::Created, problem)] {
-            let line = ReadyLine { id: 2, address: "[::1]:7401".into(), size: "64 MiB".into(), segment, problem };
+        for (segment, problem) in [
+            (SegmentOrigin::TakenOver, None),
+            (SegmentOrigin::Created, problem),
+        ] {
+            let line = ReadyLine {
+                id: 2,
+                address: "[::1]:7401".into(),
+                size: "64 MiB".into(),
+                segment,
+                problem,
+            };
             assert_eq!(Departure::parse(&line.to_string()), None);
             assert_eq!(ReadyLine::parse(&format!("{line}\n")), Some(line));
         }
-        assert_eq!(Departure::parse(&RemovedLine { id: 2 }.to_string()), Some(Departure::Removed));
-        assert_eq!(Departure::parse(&MovedLine { id: 2, address: "h:1" }.to_string()), Some(Departure::Moved));
-        assert_eq!(Departure::parse(&OrphanedLine { id: 2 }.to_string()), Some(Departure::Orphaned));
+        assert_eq!(
+            Departure::parse(&RemovedLine { id: 2 }.to_string()),
+            Some(Departure::Removed)
+        );
+        assert_eq!(
+            Departure::parse(
+                &MovedLine {
+                    id: 2,
+                    address: "h:1"
+                }
+                .to_string()
+            ),
+            Some(Departure::Moved)
+        );
+        assert_eq!(
+            Departure::parse(&OrphanedLine { id: 2 }.to_string()),
+            Some(Departure::Orphaned)
+        );
     }
 }

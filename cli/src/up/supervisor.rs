@@ -6,8 +6,8 @@
 //! - Dropping a [`Supervisor`] kills its children, also during a panic.
 //! - Servers start before the snapshot processes, which map their memory, and stop after them.
 //!
-//! Leaves out automatic restarts. A dead server keeps its memory, and a person should find the reason before starting it
-//! again (`restart.rs`, `faults.rs`).
+//! Leaves out automatic restarts. A dead server keeps its memory, and a person should find the
+//! reason before starting it again (`restart.rs`, `faults.rs`).
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -25,7 +25,8 @@ use super::events::{Events, ProcessEvent};
 
 /// Time for snapshot processes to stop, and then for servers, before they are killed.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time in which a server that saves its memory must make progress. A sync of a busy disk can take long.
+/// Time in which a server that saves its memory must make progress. A sync of a busy disk can take
+/// long.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Settings for the start of children.
@@ -62,8 +63,8 @@ impl Launch {
     }
 }
 
-/// Time limit of a stop. It begins again while a segment or saved memory grows, because a kill would lose memory that is being
-/// moved.
+/// Time limit of a stop. It begins again while a segment or saved memory grows, because a kill
+/// would lose memory that is being moved.
 pub(super) struct StopDeadline {
     pub(super) at: Instant,
     /// Bytes of all segments, and of the memory that is being saved, at the last look.
@@ -74,16 +75,35 @@ impl StopDeadline {
     pub(super) fn new(launch: &Launch) -> StopDeadline {
         let segments = mcomp_shm::list(&launch.cluster).unwrap_or_default();
         // The file of another user must not delay the stop.
-        let own = segments.iter().filter(|segment| segment.owner == mcomp_net::own_user());
+        let own = segments
+            .iter()
+            .filter(|segment| segment.owner == mcomp_net::own_user());
         let segment_bytes = own.map(|segment| segment.file_bytes).sum();
-        let files = launch.metadata_dir.read_dir().into_iter().flatten().flatten();
-        let parts = files.filter(|file| file.path().extension() == Some(SavedMemory::PART_EXTENSION.as_ref()));
-        let saved_bytes = parts.filter_map(|part| part.metadata().ok()).map(|stat| stat.len()).sum();
-        let timeout = if saved_bytes > 0 { SAVE_TIMEOUT } else { STOP_TIMEOUT };
-        StopDeadline { at: Instant::now() + timeout, bytes: (segment_bytes, saved_bytes) }
+        let files = launch
+            .metadata_dir
+            .read_dir()
+            .into_iter()
+            .flatten()
+            .flatten();
+        let parts = files
+            .filter(|file| file.path().extension() == Some(SavedMemory::PART_EXTENSION.as_ref()));
+        let saved_bytes = parts
+            .filter_map(|part| part.metadata().ok())
+            .map(|stat| stat.len())
+            .sum();
+        let timeout = if saved_bytes > 0 {
+            SAVE_TIMEOUT
+        } else {
+            STOP_TIMEOUT
+        };
+        StopDeadline {
+            at: Instant::now() + timeout,
+            bytes: (segment_bytes, saved_bytes),
+        }
     }
 
-    /// Begins again after the limit has passed. Returns false if the files have not changed meanwhile.
+    /// Begins again after the limit has passed. Returns false if the files have not changed
+    /// meanwhile.
     pub(super) fn extend(&mut self, launch: &Launch) -> bool {
         let before = self.bytes;
         *self = StopDeadline::new(launch);
@@ -142,11 +162,15 @@ impl<'e> Supervisor<'e> {
         }
     }
 
-    /// Starts `roles`, servers first, and waits until all are ready. Call this from the main thread.
+    /// Starts `roles`, servers first, and waits until all are ready. Call this from the main
+    /// thread.
     pub(crate) fn start(&mut self, roles: &[Role], timeout: Duration) -> Result<(), LaunchError> {
-        let (servers, snapshotters): (Vec<Role>, Vec<Role>) = roles.iter().partition(|role| role.is_server());
+        let (servers, snapshotters): (Vec<Role>, Vec<Role>) =
+            roles.iter().partition(|role| role.is_server());
         let started = [servers, snapshotters].iter().try_for_each(|roles| {
-            roles.iter().try_for_each(|role| self.spawn(*role).map(drop))?;
+            roles
+                .iter()
+                .try_for_each(|role| self.spawn(*role).map(drop))?;
             self.wait_ready(timeout)
         });
         // `stop` ends servers normally, so that they mark their memory as clean.
@@ -155,13 +179,19 @@ impl<'e> Supervisor<'e> {
 
     /// Roles and process ids of the running children.
     pub(crate) fn running(&self) -> impl Iterator<Item = (Role, u32)> {
-        let running = self.children.iter().filter(|(_, state)| *state != ChildState::Gone);
+        let running = self
+            .children
+            .iter()
+            .filter(|(_, state)| *state != ChildState::Gone);
         running.map(|(child, _)| (child.role(), child.pid()))
     }
 
     /// The first line of a child, if it became ready.
     pub(crate) fn ready_line(&self, role: Role) -> Option<&str> {
-        self.ready_lines.iter().find(|(ready, _)| *ready == role).map(|(_, line)| line.as_str())
+        self.ready_lines
+            .iter()
+            .find(|(ready, _)| *ready == role)
+            .map(|(_, line)| line.as_str())
     }
 
     /// Roles and process ids of the children that did not stop in time.
@@ -195,14 +225,16 @@ impl<'e> Supervisor<'e> {
         }
     }
 
-    /// Stops all children, snapshot processes first. Kills those that do not stop in time. A signal during the wait kills them
-    /// at once.
+    /// Stops all children, snapshot processes first. Kills those that do not stop in time. A signal
+    /// during the wait kills them at once.
     pub(crate) fn stop(&mut self) {
         for is_server in [false, true] {
             self.signal(is_server, Signal::TERM);
             self.thaw_all(is_server);
             if !self.wait_gone(is_server) {
-                let left = self.running().filter(|(role, _)| role.is_server() == is_server);
+                let left = self
+                    .running()
+                    .filter(|(role, _)| role.is_server() == is_server);
                 let left: Vec<(Role, u32)> = left.collect();
                 self.killed.extend(left);
                 self.signal(is_server, Signal::KILL);
@@ -217,9 +249,18 @@ impl<'e> Supervisor<'e> {
     }
 
     fn spawn_as(&mut self, role: Role, command: Command) -> Result<u32, LaunchError> {
-        let child = Child::spawn(role, command, self.launch.messages.clone(), self.events.sender());
+        let child = Child::spawn(
+            role,
+            command,
+            self.launch.messages.clone(),
+            self.events.sender(),
+        );
         let program = || self.launch.program.clone();
-        let child = child.map_err(|source| LaunchError::Spawn { role, program: program(), source })?;
+        let child = child.map_err(|source| LaunchError::Spawn {
+            role,
+            program: program(),
+            source,
+        })?;
         let pid = child.pid();
         self.children.push((child, ChildState::Starting));
         Ok(pid)
@@ -227,25 +268,38 @@ impl<'e> Supervisor<'e> {
 
     /// State of a child.
     pub(super) fn state_of(&self, pid: u32) -> Option<ChildState> {
-        self.children.iter().find(|(child, _)| child.pid() == pid).map(|(_, state)| *state)
+        self.children
+            .iter()
+            .find(|(child, _)| child.pid() == pid)
+            .map(|(_, state)| *state)
     }
 
     fn wait_ready(&mut self, timeout: Duration) -> Result<(), LaunchError> {
         let deadline = Instant::now() + timeout;
-        while let Some((child, _)) = self.children.iter().find(|(_, state)| *state == ChildState::Starting) {
-            let timeout_error = LaunchError::Timeout { role: child.role(), pid: child.pid(), after: timeout };
+        while let Some((child, _)) = self
+            .children
+            .iter()
+            .find(|(_, state)| *state == ChildState::Starting)
+        {
+            let timeout_error = LaunchError::Timeout {
+                role: child.role(),
+                pid: child.pid(),
+                after: timeout,
+            };
             let event = self.events.next_before(deadline).ok_or(timeout_error)?;
             match self.apply(event) {
                 Some(SupervisorEvent::Exited(child)) => return Err(LaunchError::Exited(child)),
-                Some(SupervisorEvent::Signal { signal }) => return Err(LaunchError::Signal { signal }),
+                Some(SupervisorEvent::Signal { signal }) => {
+                    return Err(LaunchError::Signal { signal });
+                }
                 Some(SupervisorEvent::Control(_)) | None => {}
             }
         }
         Ok(())
     }
 
-    /// Updates the state of the children. Returns an event that the caller must handle, if it is one. Ignores events of
-    /// children of an earlier supervisor.
+    /// Updates the state of the children. Returns an event that the caller must handle, if it is
+    /// one. Ignores events of children of an earlier supervisor.
     pub(super) fn apply(&mut self, event: ProcessEvent) -> Option<SupervisorEvent> {
         match event {
             ProcessEvent::Control(pending) => Some(SupervisorEvent::Control(pending)),
@@ -257,32 +311,53 @@ impl<'e> Supervisor<'e> {
                 self.ready_lines.push((role, line));
                 None
             }
-            ProcessEvent::Exited { pid, status, departure } => {
+            ProcessEvent::Exited {
+                pid,
+                status,
+                departure,
+            } => {
                 let (child, state) = self.living(pid)?;
                 *state = ChildState::Gone;
-                Some(SupervisorEvent::Exited(ChildExit { role: child.role(), pid, status, departure }))
+                Some(SupervisorEvent::Exited(ChildExit {
+                    role: child.role(),
+                    pid,
+                    status,
+                    departure,
+                }))
             }
         }
     }
 
     pub(super) fn living(&mut self, pid: u32) -> Option<&mut (Child, ChildState)> {
-        self.children.iter_mut().find(|(child, state)| child.pid() == pid && *state != ChildState::Gone)
+        self.children
+            .iter_mut()
+            .find(|(child, state)| child.pid() == pid && *state != ChildState::Gone)
     }
 
     fn signal(&self, is_server: bool, signal: Signal) {
-        let children = self.children.iter().filter(|(child, _)| child.role().is_server() == is_server);
+        let children = self
+            .children
+            .iter()
+            .filter(|(child, _)| child.role().is_server() == is_server);
         children.for_each(|(child, _)| child.signal(signal));
     }
 
-    /// Resumes children that this process has frozen, so that they can stop. Children that another program has frozen are
-    /// killed after the time limit.
+    /// Resumes children that this process has frozen, so that they can stop. Children that another
+    /// program has frozen are killed after the time limit.
     fn thaw_all(&self, is_server: bool) {
-        let frozen = self.children.iter().filter(|(_, state)| *state == ChildState::Frozen).map(|(child, _)| child);
-        frozen.filter(|child| child.role().is_server() == is_server).for_each(|child| child.signal(Signal::CONT));
+        let frozen = self
+            .children
+            .iter()
+            .filter(|(_, state)| *state == ChildState::Frozen)
+            .map(|(child, _)| child);
+        frozen
+            .filter(|child| child.role().is_server() == is_server)
+            .for_each(|child| child.signal(Signal::CONT));
     }
 
     fn is_left(&self, is_server: bool) -> bool {
-        self.running().any(|(role, _)| role.is_server() == is_server)
+        self.running()
+            .any(|(role, _)| role.is_server() == is_server)
     }
 
     /// Waits until the children have stopped. Returns false after the time limit or a signal.

@@ -24,7 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) enum ClusterReadiness {
     /// All servers of mcomp.cfg work.
     Ready,
-    /// The cluster works with only the first `n` servers of mcomp.cfg. The next one was removed, or must be added.
+    /// The cluster works with only the first `n` servers of mcomp.cfg. The next one was removed, or
+    /// must be added.
     Smaller { n: u32, was_removed: bool },
     /// The cluster does not work for this reason.
     NotReady(String),
@@ -40,7 +41,8 @@ impl ClusterReadiness {
 }
 
 impl Supervisor<'_> {
-    /// Waits until the cluster works, or until the time limit. If a child dies or a signal arrives, all children are stopped.
+    /// Waits until the cluster works, or until the time limit. If a child dies or a signal arrives,
+    /// all children are stopped.
     pub(super) fn wait_for_cluster(
         &mut self,
         config: &Config,
@@ -50,8 +52,9 @@ impl Supervisor<'_> {
         let config = config.clone();
         let servers = servers.to_vec();
         // If the thread cannot start, the channel is disconnected, and the cluster counts as ready.
-        let _ =
-            thread::Builder::new().name("wait-ready".into()).spawn(move || sender.send(wait_for(&config, &servers)));
+        let _ = thread::Builder::new()
+            .name("wait-ready".into())
+            .spawn(move || sender.send(wait_for(&config, &servers)));
         loop {
             match result.try_recv() {
                 Ok(readiness) => return Ok(readiness),
@@ -63,7 +66,9 @@ impl Supervisor<'_> {
 
     /// Handles at most one event. Fails if it ends the start.
     fn handle_event(&mut self) -> Result<(), LaunchError> {
-        let Some(event) = self.events.next_before(Instant::now() + POLL_INTERVAL) else { return Ok(()) };
+        let Some(event) = self.events.next_before(Instant::now() + POLL_INTERVAL) else {
+            return Ok(());
+        };
         match self.apply(event) {
             Some(SupervisorEvent::Exited(child)) if child.departure.is_none() => {
                 return Err(LaunchError::Exited(child));
@@ -88,7 +93,10 @@ pub(crate) fn wait_for_servers(config: &Config) -> Result<(), String> {
 /// The problem of a running server whose restart could fail, or would end mappings.
 pub(super) fn stranded_segment(config: &Config, id: u32) -> Option<Problem> {
     let status = client(config).and_then(|cluster| cluster.status(id)).ok()?;
-    status.problems.into_iter().find(|problem| problem.kind == ProblemKind::SegmentStranded)
+    status
+        .problems
+        .into_iter()
+        .find(|problem| problem.kind == ProblemKind::SegmentStranded)
 }
 
 /// Returns the present state of these servers.
@@ -111,7 +119,9 @@ fn wait_for(config: &Config, servers: &[u32]) -> ClusterReadiness {
         match check(config, servers) {
             Ok(readiness) => return readiness,
             Err(problem) if problem != last => (last, since) = (problem, Instant::now()),
-            Err(problem) if since.elapsed() >= TIMEOUT => return ClusterReadiness::NotReady(problem),
+            Err(problem) if since.elapsed() >= TIMEOUT => {
+                return ClusterReadiness::NotReady(problem);
+            }
             Err(_) => {}
         }
         thread::sleep(POLL_INTERVAL);
@@ -129,9 +139,17 @@ fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, String> {
             let was_removed = report.removed.iter().any(|removed| removed.server == n);
             return Ok(ClusterReadiness::Smaller { n, was_removed });
         }
-        if let Some(problem) = status.problems.iter().find(|problem| problem.kind.prevents_ready()) {
+        if let Some(problem) = status
+            .problems
+            .iter()
+            .find(|problem| problem.kind.prevents_ready())
+        {
             let remedy = Installation::new(config, &[]).adapt(&problem.remedy, id);
-            let text = format!("server {id}, {}: {}: {remedy}", problem.kind.word(), problem.text);
+            let text = format!(
+                "server {id}, {}: {}: {remedy}",
+                problem.kind.word(),
+                problem.text
+            );
             return match problem.kind {
                 // These end only with another command.
                 ProblemKind::Restoring | ProblemKind::MemoryLost | ProblemKind::LogFailed => {
@@ -146,5 +164,9 @@ fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, String> {
 
 /// A client of the processes that mcomp.cfg lists, whether they are members or not.
 fn client(config: &Config) -> Result<Cluster, Error> {
-    Cluster::with_options(Options { timeout: REPLY_TIMEOUT, has_fixed_servers: true, ..Options::from_config(config) })
+    Cluster::with_options(Options {
+        timeout: REPLY_TIMEOUT,
+        has_fixed_servers: true,
+        ..Options::from_config(config)
+    })
 }

@@ -1,11 +1,15 @@
-//! Reads and writes whose buffer lies in a mapping, perhaps of the same memory. They have the result of memmove(3).
+//! Reads and writes whose buffer lies in a mapping, perhaps of the same memory. They have the
+//! result of memmove(3).
 //!
-//! A plain call sends its parts to several servers at once, and repeats them after a failure. So it could send bytes that it has
-//! overwritten already. These calls pass a mapped buffer through private memory, one part after the other. They begin at the
-//! end of the range if the bytes move to higher addresses. In a split allocation, [ranks](crate::layout::Layout::rank_of) stand
-//! for addresses. Ranks and addresses cannot be compared, so a call that may overlap with both has a single part.
+//! A plain call sends its parts to several servers at once, and repeats them after a failure. So it
+//! could send bytes that it has overwritten already. These calls pass a mapped buffer through
+//! private memory, one part after the other. They begin at the end of the range if the bytes move
+//! to higher addresses. In a split allocation, [ranks](crate::layout::Layout::rank_of) stand for
+//! addresses. Ranks and addresses cannot be compared, so a call that may overlap with both has a
+//! single part.
 //!
-//! So no system call gets a mapped buffer. It would fail with EFAULT in [`UserfaultLevel::UserCode`](crate::UserfaultLevel::UserCode).
+//! So no system call gets a mapped buffer. It would fail with EFAULT in
+//! [`UserfaultLevel::UserCode`](crate::UserfaultLevel::UserCode).
 
 use std::ops::Range;
 
@@ -19,7 +23,12 @@ const PART: u64 = 4 << 20;
 impl Cluster {
     /// `target` is the address of the buffer in its cluster.
     #[cold]
-    pub(crate) fn read_to_mapping(&self, addr: u64, buffer: &mut [u8], target: u64) -> Result<(), Error> {
+    pub(crate) fn read_to_mapping(
+        &self,
+        addr: u64,
+        buffer: &mut [u8],
+        target: u64,
+    ) -> Result<(), Error> {
         if !buffer.is_empty() && is_mapped_read_only(buffer.as_ptr()) {
             return Err(Error::read_only_buffer());
         }
@@ -36,22 +45,34 @@ impl Cluster {
 
     /// `source` is the address of the data in its cluster.
     #[cold]
-    pub(crate) fn write_from_mapping(&self, addr: u64, data: &[u8], source: u64) -> Result<(), Error> {
+    pub(crate) fn write_from_mapping(
+        &self,
+        addr: u64,
+        data: &[u8],
+        source: u64,
+    ) -> Result<(), Error> {
         let pinned = self.pin_epoch()?;
         let is_last_first = self.layout().rank_of(addr) > source;
         let mut copy = Vec::new();
-        for (done, part) in pinned.ordered_parts(addr, data, source, is_last_first)?.into_iter().enumerate() {
+        for (done, part) in pinned
+            .ordered_parts(addr, data, source, is_last_first)?
+            .into_iter()
+            .enumerate()
+        {
             let at = addr + part.start as u64;
             data[part].clone_into(&mut copy);
-            pinned.write_at(at, &copy).map_err(|error| match error.outcome() {
-                Outcome::Fail if done > 0 => self.partly_done_at(at, error),
-                _ => error,
-            })?;
+            pinned
+                .write_at(at, &copy)
+                .map_err(|error| match error.outcome() {
+                    Outcome::Fail if done > 0 => self.partly_done_at(at, error),
+                    _ => error,
+                })?;
         }
         Ok(())
     }
 
-    /// Checks a call, and splits the positions of its buffer. `mapped` is the address of the buffer in its cluster.
+    /// Checks a call, and splits the positions of its buffer. `mapped` is the address of the buffer
+    /// in its cluster.
     fn ordered_parts(
         &self,
         addr: u64,
@@ -68,7 +89,11 @@ impl Cluster {
         if has_no_order {
             return Ok(std::iter::once(0..buffer.len()).collect());
         }
-        Ok(parts(self.layout().rank_of(addr), buffer.len(), is_last_first))
+        Ok(parts(
+            self.layout().rank_of(addr),
+            buffer.len(),
+            is_last_first,
+        ))
     }
 }
 

@@ -1,7 +1,9 @@
-//! Release mode: a private copy of some memory, which a program exchanges with the servers at locks and barriers.
+//! Release mode: a private copy of some memory, which a program exchanges with the servers at locks
+//! and barriers.
 //!
-//! The mapping keeps a second copy, the *twin*, with the bytes as they were fetched or sent last. The differences between the
-//! two are the changes of the program. So several programs can change different bytes of one page without any message.
+//! The mapping keeps a second copy, the *twin*, with the bytes as they were fetched or sent last.
+//! The differences between the two are the changes of the program. So several programs can change
+//! different bytes of one page without any message.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut, Range};
@@ -18,15 +20,20 @@ const STEP_BYTES: usize = 2 << 20;
 /// Bytes that are compared at once inside a changed block.
 const LINE_BYTES: usize = 64;
 
-/// Memory of the cluster as a plain slice that only this program changes; see [`Cluster::map_release`].
+/// Memory of the cluster as a plain slice that only this program changes; see
+/// [`Cluster::map_release`].
 ///
-/// - **Stores** become visible to others at the next release: [`release`](Self::release), [`barrier`](Self::barrier), or the
-///   end of a [`lock`](Self::lock). Dropping the mapping discards the stores since then.
-/// - **Loads** see the stores of others after the next acquire: [`acquire`](Self::acquire), a barrier, or a lock.
-/// - **Only changed bytes are sent.** Storing the value that was fetched is no change. If two programs change one number
-///   without a lock or a barrier between them, the result may mix their bytes.
+/// - **Stores** become visible to others at the next release: [`release`](Self::release),
+///   [`barrier`](Self::barrier), or the end of a [`lock`](Self::lock). Dropping the mapping
+///   discards the stores since then.
+/// - **Loads** see the stores of others after the next acquire: [`acquire`](Self::acquire), a
+///   barrier, or a lock.
+/// - **Only changed bytes are sent.** Storing the value that was fetched is no change. If two
+///   programs change one number without a lock or a barrier between them, the result may mix their
+///   bytes.
 /// - **A release is not atomic.** A snapshot, or a reader without the lock, may see a part of it.
-/// - **End of the memory.** Acquires and releases fail after a restore, and after the allocation was freed.
+/// - **End of the memory.** Acquires and releases fail after a restore, and after the allocation
+///   was freed.
 pub struct ReleaseMapping {
     /// Handle for the memory before the next restore. Under a lock it has the lock's fence.
     cluster: Cluster,
@@ -37,9 +44,11 @@ pub struct ReleaseMapping {
 }
 
 impl Cluster {
-    /// Maps memory in release mode, for many writers of one page. `place` is a name or a part of it, as for [`Place::parse`].
+    /// Maps memory in release mode, for many writers of one page. `place` is a name or a part of
+    /// it, as for [`Place::parse`].
     ///
-    /// This works on any machine, with replicas, and without special rights. It needs twice the size in private memory.
+    /// This works on any machine, with replicas, and without special rights. It needs twice the
+    /// size in private memory.
     ///
     /// ```no_run
     /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -55,49 +64,69 @@ impl Cluster {
         place.memory.map_release_range(place.offset, place.len)
     }
 
-    /// Maps the `len` bytes from `addr` on, like [`Cluster::map_release`]. Without a handle, the mapping ignores allocations.
+    /// Maps the `len` bytes from `addr` on, like [`Cluster::map_release`]. Without a handle, the
+    /// mapping ignores allocations.
     pub fn map_release_range(&self, addr: u64, len: u64) -> Result<ReleaseMapping, Error> {
         self.check_mutable()?;
         self.check_range(addr, len)?;
         let twin = zeros(len)?;
         let words = vec![0; twin.len().div_ceil(8)];
-        let mut mapping = ReleaseMapping { cluster: self.pin_epoch()?, addr, words, twin };
+        let mut mapping = ReleaseMapping {
+            cluster: self.pin_epoch()?,
+            addr,
+            words,
+            twin,
+        };
         mapping.acquire()?;
         Ok(mapping)
     }
 }
 
 impl ReleaseMapping {
-    /// The memory as numbers, without an incomplete one at the end. The alignment of `T` is at most 8.
+    /// The memory as numbers, without an incomplete one at the end. The alignment of `T` is at
+    /// most 8.
     pub fn values<T: FromBytes + Immutable>(&self) -> &[T] {
         const { assert!(align_of::<T>() <= align_of::<u64>()) };
-        <[T]>::ref_from_prefix(self).expect("the words are aligned").0
+        <[T]>::ref_from_prefix(self)
+            .expect("the words are aligned")
+            .0
     }
 
     /// Like [`ReleaseMapping::values`], for stores.
     pub fn values_mut<T: FromBytes + IntoBytes>(&mut self) -> &mut [T] {
         const { assert!(align_of::<T>() <= align_of::<u64>()) };
-        <[T]>::mut_from_prefix(self).expect("the words are aligned").0
+        <[T]>::mut_from_prefix(self)
+            .expect("the words are aligned")
+            .0
     }
 
-    /// Fetches the changes of others, by reading the whole range. Bytes that this program has changed keep their values.
+    /// Fetches the changes of others, by reading the whole range. Bytes that this program has
+    /// changed keep their values.
     pub fn acquire(&mut self) -> Result<(), Error> {
         let mut buffer = vec![0; self.len().min(STEP_BYTES)];
         for step in steps(self.len()) {
             let fetched = &mut buffer[..step.len()];
-            self.cluster.read_at(self.addr + step.start as u64, fetched)?;
-            merge(&mut self.words.as_mut_bytes()[step.clone()], &mut self.twin[step], fetched);
+            self.cluster
+                .read_at(self.addr + step.start as u64, fetched)?;
+            merge(
+                &mut self.words.as_mut_bytes()[step.clone()],
+                &mut self.twin[step],
+                fetched,
+            );
         }
         Ok(())
     }
 
     /// Sends the bytes that this program has changed, and returns their number.
     ///
-    /// After an error some bytes may have arrived. The next release sends the unconfirmed ones again.
+    /// After an error some bytes may have arrived. The next release sends the unconfirmed ones
+    /// again.
     pub fn release(&mut self) -> Result<usize, Error> {
         let mut sent = 0;
         for step in steps(self.len()) {
-            sent += self.release_step(step).map_err(|error| self.after_sending(sent, error))?;
+            sent += self
+                .release_step(step)
+                .map_err(|error| self.after_sending(sent, error))?;
         }
         Ok(sent)
     }
@@ -109,16 +138,24 @@ impl ReleaseMapping {
         if runs.is_empty() {
             return Ok(0);
         }
-        let writes: Vec<_> = runs.iter().map(|run| (addr + run.start as u64, &own[run.clone()])).collect();
+        let writes: Vec<_> = runs
+            .iter()
+            .map(|run| (addr + run.start as u64, &own[run.clone()]))
+            .collect();
         self.cluster.write_vectored(&writes)?;
         let twin = &mut self.twin[step];
-        runs.iter().for_each(|run| twin[run.clone()].copy_from_slice(&own[run.clone()]));
+        runs.iter()
+            .for_each(|run| twin[run.clone()].copy_from_slice(&own[run.clone()]));
         Ok(runs.iter().map(Range::len).sum())
     }
 
     /// Gives an error the outcome unknown if the same call has changed memory before.
     fn after_sending(&self, sent: usize, error: Error) -> Error {
-        if sent == 0 { error } else { self.cluster.pool(0).label().partly_done(error) }
+        if sent == 0 {
+            error
+        } else {
+            self.cluster.pool(0).label().partly_done(error)
+        }
     }
 
     /// Releases, waits for all parties as in [`Barrier::wait`], and acquires.
@@ -127,21 +164,32 @@ impl ReleaseMapping {
     pub fn barrier(&mut self, barrier: &Barrier, timeout: Duration) -> Result<u64, Error> {
         self.release()?;
         let round = barrier.wait(timeout)?;
-        self.acquire().map_err(|error| self.cluster.pool(0).label().partly_done(error))?;
+        self.acquire()
+            .map_err(|error| self.cluster.pool(0).label().partly_done(error))?;
         Ok(round)
     }
 
     /// Releases earlier stores, takes a lock as in [`Session::lock`], and acquires.
     ///
-    /// Requests under the lock carry its fence, so a program that has lost the lock changes nothing. A mapping that was made
-    /// with [`Cluster::fenced`] keeps that fence.
-    pub fn lock(&mut self, session: &Session, name: &str, wait: Duration) -> Result<ReleaseGuard<'_>, Error> {
+    /// Requests under the lock carry its fence, so a program that has lost the lock changes
+    /// nothing. A mapping that was made with [`Cluster::fenced`] keeps that fence.
+    pub fn lock(
+        &mut self,
+        session: &Session,
+        name: &str,
+        wait: Duration,
+    ) -> Result<ReleaseGuard<'_>, Error> {
         self.release()?;
         let lock = session.lock(name, wait)?;
-        let fenced = self.cluster.fenced(self.cluster.fence().unwrap_or(lock.fence()));
+        let fenced = self
+            .cluster
+            .fenced(self.cluster.fence().unwrap_or(lock.fence()));
         let unlocked = std::mem::replace(&mut self.cluster, fenced);
-        let mut guard =
-            ReleaseGuard { mapping: self, held: Some((lock, unlocked)), process: mcomp_process::process_number() };
+        let mut guard = ReleaseGuard {
+            mapping: self,
+            held: Some((lock, unlocked)),
+            process: mcomp_process::process_number(),
+        };
         guard.acquire()?;
         Ok(guard)
     }
@@ -170,14 +218,17 @@ impl DerefMut for ReleaseMapping {
 
 impl fmt::Debug for ReleaseMapping {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReleaseMapping").field("addr", &self.addr).field("len", &self.len()).finish_non_exhaustive()
+        f.debug_struct("ReleaseMapping")
+            .field("addr", &self.addr)
+            .field("len", &self.len())
+            .finish_non_exhaustive()
     }
 }
 
 /// A [`ReleaseMapping`] under a lock.
 ///
-/// Dropping it is like [`ReleaseGuard::unlock`], but an error is only logged. During a panic, and in the child of a fork, the
-/// stores are discarded.
+/// Dropping it is like [`ReleaseGuard::unlock`], but an error is only logged. During a panic, and
+/// in the child of a fork, the stores are discarded.
 #[derive(Debug)]
 #[must_use = "dropping it releases the lock"]
 pub struct ReleaseGuard<'a> {
@@ -189,21 +240,24 @@ pub struct ReleaseGuard<'a> {
 }
 
 impl ReleaseGuard<'_> {
-    /// Sends the changed bytes, and releases the lock. After an error, unsent stores are discarded, because the next release
-    /// would send them without the lock.
+    /// Sends the changed bytes, and releases the lock. After an error, unsent stores are discarded,
+    /// because the next release would send them without the lock.
     pub fn unlock(mut self) -> Result<(), Error> {
         self.end()
     }
 
     fn end(&mut self) -> Result<(), Error> {
-        let Some((lock, unlocked)) = self.held.take() else { return Ok(()) };
+        let Some((lock, unlocked)) = self.held.take() else {
+            return Ok(());
+        };
         if std::thread::panicking() || self.process != mcomp_process::process_number() {
             self.mapping.discard();
         }
         let released = self.mapping.release();
         self.mapping.cluster = unlocked;
         let sent = released.inspect_err(|_| self.mapping.discard())?;
-        lock.unlock().map_err(|error| self.mapping.after_sending(sent, error))
+        lock.unlock()
+            .map_err(|error| self.mapping.after_sending(sent, error))
     }
 }
 
@@ -234,15 +288,23 @@ fn steps(len: usize) -> impl Iterator<Item = Range<usize>> {
 }
 
 fn pieces(range: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize>> {
-    range.clone().step_by(size).map(move |start| start..range.end.min(start + size))
+    range
+        .clone()
+        .step_by(size)
+        .map(move |start| start..range.end.min(start + size))
 }
 
-/// Runs of bytes that differ. A run never includes an equal byte, because another program may have changed that byte.
+/// Runs of bytes that differ. A run never includes an equal byte, because another program may have
+/// changed that byte.
 fn changed_runs(own: &[u8], twin: &[u8]) -> Vec<Range<usize>> {
     let differs = |range: &Range<usize>| own[range.clone()] != twin[range.clone()];
     let mut runs: Vec<Range<usize>> = Vec::new();
     for block in pieces(0..own.len(), BLOCK_BYTES).filter(differs) {
-        for at in pieces(block, LINE_BYTES).filter(differs).flatten().filter(|at| own[*at] != twin[*at]) {
+        for at in pieces(block, LINE_BYTES)
+            .filter(differs)
+            .flatten()
+            .filter(|at| own[*at] != twin[*at])
+        {
             match runs.last_mut() {
                 Some(run) if run.end == at => run.end += 1,
                 _ => runs.push(at..at + 1),

@@ -1,4 +1,5 @@
-//! The allocations together with their recent changes, from which a snapshot computes the table of its cut.
+//! The allocations together with their recent changes, from which a snapshot computes the table of
+//! its cut.
 
 use std::ops::RangeInclusive;
 
@@ -17,7 +18,8 @@ pub struct AllocationHistory {
 }
 
 impl Cluster {
-    /// Returns the index of a committed log entry. No command that had a reply before this call has a higher one.
+    /// Returns the index of a committed log entry. No command that had a reply before this call has
+    /// a higher one.
     pub fn log_index(&self) -> Result<u64, Error> {
         Ok(self.changes((u64::MAX, 0), 0)?.index)
     }
@@ -30,16 +32,22 @@ impl Cluster {
         }
     }
 
-    /// Returns the allocations and their changes. Undoing the changes from the last one on yields the allocations after
-    /// each of the log entries in `entries`, which must be committed.
+    /// Returns the allocations and their changes. Undoing the changes from the last one on yields
+    /// the allocations after each of the log entries in `entries`, which must be committed.
     ///
-    /// Returns `None` if the changes are no longer known, because there were too many, or a restore has run since.
-    pub fn allocation_history(&self, entries: RangeInclusive<u64>) -> Result<Option<AllocationHistory>, Error> {
+    /// Returns `None` if the changes are no longer known, because there were too many, or a restore
+    /// has run since.
+    pub fn allocation_history(
+        &self,
+        entries: RangeInclusive<u64>,
+    ) -> Result<Option<AllocationHistory>, Error> {
         let mut history = AllocationHistory::default();
         let mut next_part = Some(0);
         let mut next_change = (entries.start() + 1, 0);
         while let Some(from) = next_part {
-            let QueryResult::Allocations { allocations, next } = self.query(&Query::Allocations { from })? else {
+            let QueryResult::Allocations { allocations, next } =
+                self.query(&Query::Allocations { from })?
+            else {
                 return Err(self.unexpected_reply());
             };
             history.allocations.extend(allocations);
@@ -53,7 +61,8 @@ impl Cluster {
         Ok(Some(history))
     }
 
-    /// Appends the changes from `from` until now. Returns the start of later ones, or `None` if some are unknown.
+    /// Appends the changes from `from` until now. Returns the start of later ones, or `None` if
+    /// some are unknown.
     fn append_changes(
         &self,
         changes: &mut Vec<AllocationChange>,

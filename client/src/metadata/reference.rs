@@ -1,9 +1,11 @@
-//! References to mapped allocations. Those of one [`Cluster`] share a session, which ends with the last of them.
+//! References to mapped allocations. Those of one [`Cluster`] share a session, which ends with the
+//! last of them.
 //!
-//! The session expires if the program is stopped or cut off for long. A thread then takes its references again.
+//! The session expires if the program is stopped or cut off for long. A thread then takes its
+//! references again.
 //!
-//! The session holds nothing but references. So a pager may close it when the process has ended, and a drop need not wait for
-//! servers that are down.
+//! The session holds nothing but references. So a pager may close it when the process has ended,
+//! and a drop need not wait for servers that are down.
 
 use std::any::Any;
 use std::sync::{Arc, Weak};
@@ -34,7 +36,8 @@ pub(crate) struct Referent {
 #[derive(Debug)]
 pub(crate) struct Reference {
     referent: Referent,
-    /// Process that has taken it. After a fork, the lock below may belong to a thread that does not exist.
+    /// Process that has taken it. After a fork, the lock below may belong to a thread that does not
+    /// exist.
     process: u32,
     /// `None` if the allocation has changed while the reference had no session. A leaf lock.
     taken: Mutex<Option<TakenReference>>,
@@ -58,7 +61,11 @@ struct ReferenceSession {
 impl Cluster {
     /// Takes a reference to an allocation.
     pub(crate) fn retain(&self, referent: Referent) -> Result<Arc<Reference>, Error> {
-        let reference = Arc::new(Reference { referent, process: process_number(), taken: Mutex::new(None) });
+        let reference = Arc::new(Reference {
+            referent,
+            process: process_number(),
+            taken: Mutex::new(None),
+        });
         match self.take_reference(&reference) {
             Err(error) if has_ended(&error) => Err(referent.ended()),
             taken => taken.map(|()| reference),
@@ -66,17 +73,38 @@ impl Cluster {
     }
 
     /// Checks that an allocation is still the same, without a reference to it.
-    pub(crate) fn check_referent(&self, referent @ Referent { addr, generation, size }: Referent) -> Result<(), Error> {
+    pub(crate) fn check_referent(
+        &self,
+        referent @ Referent {
+            addr,
+            generation,
+            size,
+        }: Referent,
+    ) -> Result<(), Error> {
         match self.allocation_at(addr)? {
-            Some(present) if (present.addr, present.generation) == (addr, generation) && present.size >= size => Ok(()),
+            Some(present)
+                if (present.addr, present.generation) == (addr, generation)
+                    && present.size >= size =>
+            {
+                Ok(())
+            }
             _ => Err(referent.ended()),
         }
     }
 
     fn take_reference(&self, reference: &Arc<Reference>) -> Result<(), Error> {
-        let known = self.metadata_pool().reference_session.lock().as_ref().and_then(upgrade);
+        let known = self
+            .metadata_pool()
+            .reference_session
+            .lock()
+            .as_ref()
+            .and_then(upgrade);
         match known.map(|session| reference.take_in(session)) {
-            None | Some(Err(Error::Metadata { status: Status::NoSession, .. })) => {}
+            None
+            | Some(Err(Error::Metadata {
+                status: Status::NoSession,
+                ..
+            })) => {}
             Some(taken) => return taken,
         }
         let opened = Arc::new(self.open_reference_session()?);
@@ -87,16 +115,30 @@ impl Cluster {
         let references = Arc::<Mutex<Vec<Weak<Reference>>>>::default();
         let cluster = self.clone();
         let lost = Arc::clone(&references);
-        // This needs a thread of its own, because the drop of the lost session waits for the thread of that session.
-        let renew = move || drop(thread::spawn(c"mcomp-reference", move || cluster.take_again(&lost)));
-        Ok(ReferenceSession { session: self.open_session(DEFAULT_TTL, renew)?, references })
+        // This needs a thread of its own, because the drop of the lost session waits for the thread
+        // of that session.
+        let renew = move || {
+            drop(thread::spawn(c"mcomp-reference", move || {
+                cluster.take_again(&lost)
+            }))
+        };
+        Ok(ReferenceSession {
+            session: self.open_session(DEFAULT_TTL, renew)?,
+            references,
+        })
     }
 
-    /// Returns the session for all further references. If several threads have opened one, all use the first.
+    /// Returns the session for all further references. If several threads have opened one, all use
+    /// the first.
     fn share(&self, opened: Arc<ReferenceSession>) -> Arc<ReferenceSession> {
         let mut shared = self.metadata_pool().reference_session.lock();
         let first = shared.as_ref().and_then(upgrade);
-        let chosen = Arc::clone(first.as_ref().filter(|first| !first.session.is_lost()).unwrap_or(&opened));
+        let chosen = Arc::clone(
+            first
+                .as_ref()
+                .filter(|first| !first.session.is_lost())
+                .unwrap_or(&opened),
+        );
         *shared = Some(Arc::downgrade(&chosen) as _);
         // The drop of a session is a command.
         drop(shared);
@@ -107,7 +149,9 @@ impl Cluster {
         HelperThreads::new(self.cancellation()).join();
         let mut references = std::mem::take(&mut *references.lock());
         while let Some(weak) = references.pop() {
-            let Some(reference) = weak.upgrade() else { continue };
+            let Some(reference) = weak.upgrade() else {
+                continue;
+            };
             match self.take_reference(&reference) {
                 Ok(()) => {}
                 Err(error) if has_ended(&error) => reference.replace(None),
@@ -126,14 +170,25 @@ fn upgrade(session: &Weak<dyn Any + Send + Sync>) -> Option<Arc<ReferenceSession
 
 /// Whether the servers have rejected a reference because its allocation has ended.
 fn has_ended(error: &Error) -> bool {
-    let ended = [Status::NotFound, Status::Invalid, Status::Fenced, Status::OutOfRange];
+    let ended = [
+        Status::NotFound,
+        Status::Invalid,
+        Status::Fenced,
+        Status::OutOfRange,
+    ];
     matches!(error, Error::Metadata { status, .. } if ended.contains(status))
 }
 
 impl Referent {
     fn ended(self) -> Error {
-        let message = format!("the allocation at {} was freed or resized, or its lease has ended", self.addr);
-        Error::Metadata { status: Status::NotFound, message }
+        let message = format!(
+            "the allocation at {} was freed or resized, or its lease has ended",
+            self.addr
+        );
+        Error::Metadata {
+            status: Status::NotFound,
+            message,
+        }
     }
 }
 
@@ -148,19 +203,36 @@ impl Reference {
         self.process == process_number() && self.taken.lock().is_none()
     }
 
-    /// Whether the session may have expired, and the servers have not yet said what became of the allocation.
+    /// Whether the session may have expired, and the servers have not yet said what became of the
+    /// allocation.
     pub(crate) fn is_doubtful(&self) -> bool {
         let is_doubtful = |shared: &Arc<ReferenceSession>| !shared.session.is_confirmed();
         self.process == process_number()
-            && self.taken.lock().as_ref().and_then(|taken| taken.session.as_ref()).is_some_and(is_doubtful)
+            && self
+                .taken
+                .lock()
+                .as_ref()
+                .and_then(|taken| taken.session.as_ref())
+                .is_some_and(is_doubtful)
     }
 
     fn take_in(self: &Arc<Reference>, session: Arc<ReferenceSession>) -> Result<(), Error> {
-        let Referent { addr, generation, size } = self.referent;
+        let Referent {
+            addr,
+            generation,
+            size,
+        } = self.referent;
         // Listed first, because the session may be lost right after the command.
         session.list(self);
-        let number = session.session.numbered_command(Command::Retain { addr, generation, size })?;
-        self.replace(Some(TakenReference { session: Some(session), number }));
+        let number = session.session.numbered_command(Command::Retain {
+            addr,
+            generation,
+            size,
+        })?;
+        self.replace(Some(TakenReference {
+            session: Some(session),
+            number,
+        }));
         Ok(())
     }
 
@@ -183,7 +255,8 @@ impl Drop for TakenReference {
 impl ReferenceSession {
     fn list(&self, reference: &Arc<Reference>) {
         let mut references = self.references.lock();
-        // Only a full list is searched for ended references, and half of it is free afterwards. So the cost of a call is constant.
+        // Only a full list is searched for ended references, and half of it is free afterwards. So
+        // the cost of a call is constant.
         if references.len() == references.capacity() {
             references.retain(|reference| reference.strong_count() > 0);
             let living = references.len();

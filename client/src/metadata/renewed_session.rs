@@ -10,8 +10,9 @@ use crate::{Cluster, Error};
 
 /// A [`Session`] that begins with its first use, and begins anew after it was lost.
 ///
-/// All threads share it. A forked process gets a session of its own: it never waits for a thread of its parent, and never
-/// ends the parent's session. Dropping this value ends the session like [`RenewedSession::close`].
+/// All threads share it. A forked process gets a session of its own: it never waits for a thread of
+/// its parent, and never ends the parent's session. Dropping this value ends the session like
+/// [`RenewedSession::close`].
 #[derive(Debug)]
 pub struct RenewedSession {
     cluster: Cluster,
@@ -22,7 +23,10 @@ pub struct RenewedSession {
 impl RenewedSession {
     /// Sends nothing yet.
     pub fn new(cluster: Cluster) -> RenewedSession {
-        RenewedSession { cluster, current: PerProcess::new(Mutex::default()) }
+        RenewedSession {
+            cluster,
+            current: PerProcess::new(Mutex::default()),
+        }
     }
 
     /// Cluster to which the sessions belong.
@@ -30,7 +34,8 @@ impl RenewedSession {
         &self.cluster
     }
 
-    /// Returns the session of this process. Begins one if there is none, or if the last one is lost.
+    /// Returns the session of this process. Begins one if there is none, or if the last one is
+    /// lost.
     pub fn current(&self) -> Result<Arc<Session>, Error> {
         if let Some(session) = living(&self.lock()) {
             return Ok(session);
@@ -45,10 +50,12 @@ impl RenewedSession {
         Ok(session)
     }
 
-    /// Frees the allocations of the present session that have this label, and neither a name nor a lease.
+    /// Frees the allocations of the present session that have this label, and neither a name nor a
+    /// lease.
     ///
-    /// This cleans up after [`Session::allocate`] or [`Session::publish`], also if their outcome is unknown. If the servers do
-    /// not reply soon, the call returns, and the session repeats the command in the background.
+    /// This cleans up after [`Session::allocate`] or [`Session::publish`], also if their outcome is
+    /// unknown. If the servers do not reply soon, the call returns, and the session repeats the
+    /// command in the background.
     pub fn discard(&self, label: (String, String)) {
         let session = living(&self.lock());
         if let Some(session) = session {
@@ -56,10 +63,13 @@ impl RenewedSession {
         }
     }
 
-    /// Ends the session of this process, like [`Session::close`]. A session that is in use ends after its last use.
+    /// Ends the session of this process, like [`Session::close`]. A session that is in use ends
+    /// after its last use.
     pub fn close(&self) -> Result<(), Error> {
         let session = self.lock().take();
-        session.and_then(Arc::into_inner).map_or(Ok(()), Session::close)
+        session
+            .and_then(Arc::into_inner)
+            .map_or(Ok(()), Session::close)
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Arc<Session>>> {
@@ -68,5 +78,8 @@ impl RenewedSession {
 }
 
 fn living(session: &Option<Arc<Session>>) -> Option<Arc<Session>> {
-    session.as_ref().filter(|session| !session.is_lost()).cloned()
+    session
+        .as_ref()
+        .filter(|session| !session.is_lost())
+        .cloned()
 }

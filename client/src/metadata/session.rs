@@ -13,7 +13,8 @@ use mcomp_process::thread::{self, Thread};
 use mcomp_wire::lineage::SnapshotEvent;
 use mcomp_wire::members::{ServerLocation, VersionRange};
 use mcomp_wire::meta::{
-    Allocation, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Lease, Query,
+    Allocation, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Lease,
+    Query,
 };
 use mcomp_wire::{Kind, Status, control, limits};
 use uuid::Uuid;
@@ -22,29 +23,34 @@ use super::{MetadataCallError, explain_timeout};
 use crate::lock::{Condvar, Mutex};
 use crate::{Cluster, Error, Outcome};
 
-/// Time without a heartbeat after which the servers end a session, unless the program chooses another.
+/// Time without a heartbeat after which the servers end a session, unless the program chooses
+/// another.
 pub(super) const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// Delay before a failed heartbeat is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Time for which the caller waits for a [`Command::Discard`]. The heartbeat thread repeats it afterwards.
+/// Time for which the caller waits for a [`Command::Discard`]. The heartbeat thread repeats it
+/// afterwards.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which the caller waits for the end of a reference, or of its session. The heartbeat thread continues afterwards.
+/// Time for which the caller waits for the end of a reference, or of its session. The heartbeat
+/// thread continues afterwards.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for which a command may wait for a lock or a barrier.
 const MAX_WAIT: Duration = Duration::from_millis(limits::MAX_WAIT_MS);
 
 /// Registration of a program with the cluster, for commands about allocations, leases and locks.
 ///
-/// A background thread sends heartbeats. When the session ends, its locks are released. Its allocations without a lease stay:
-/// they become orphans if the program died, and otherwise belong to the cluster. Dropping a session ends it like
-/// [`Session::close`].
+/// A background thread sends heartbeats. When the session ends, its locks are released. Its
+/// allocations without a lease stay: they become orphans if the program died, and otherwise belong
+/// to the cluster. Dropping a session ends it like [`Session::close`].
 ///
-/// If a virtual machine is copied with a session in it, both copies lose the session with their next heartbeats.
+/// If a virtual machine is copied with a session in it, both copies lose the session with their
+/// next heartbeats.
 ///
 /// # Errors
 ///
 /// - [`Error::Metadata`]: the servers rejected the command, and it had no effect.
-/// - [`Error::Unknown`]: no reply arrived, and the command may have been executed. Calling the method again is a new command.
+/// - [`Error::Unknown`]: no reply arrived, and the command may have been executed. Calling the
+///   method again is a new command.
 #[derive(Debug)]
 pub struct Session {
     inner: Arc<SessionInner>,
@@ -72,13 +78,16 @@ struct SessionInner {
     numbers: Mutex<CommandNumbers>,
     /// Signals that a command has a reply, so that another one may be sent.
     replied: Condvar,
-    /// Whether the servers have ended the session. Relaxed: a thread that reads it too late gets an error from the servers.
+    /// Whether the servers have ended the session. Relaxed: a thread that reads it too late gets an
+    /// error from the servers.
     lost: AtomicBool,
-    /// [`boot_time`] in milliseconds before which the session cannot expire. Relaxed: an older value is still true.
+    /// [`boot_time`] in milliseconds before which the session cannot expire. Relaxed: an older
+    /// value is still true.
     alive_until_ms: AtomicU64,
     /// Whether this program ends the session. Never held together with `numbers`.
     ended: Mutex<bool>,
-    /// Whether the heartbeat thread closes the session. Relaxed: it is set before `ended`, whose lock orders it.
+    /// Whether the heartbeat thread closes the session. Relaxed: it is set before `ended`, whose
+    /// lock orders it.
     is_left: AtomicBool,
     /// Wakes the heartbeat thread.
     wake: Condvar,
@@ -92,8 +101,8 @@ struct CommandNumbers {
     /// The same for commands that may wait, which have numbers from [`FIRST_WAIT`] on.
     last_wait: u64,
     waiting: usize,
-    /// Commands that end locks, references and allocations which this program may hold without knowing it. The heartbeat
-    /// thread sends them.
+    /// Commands that end locks, references and allocations which this program may hold without
+    /// knowing it. The heartbeat thread sends them.
     doubtful: VecDeque<Command>,
 }
 
@@ -105,7 +114,11 @@ impl CommandNumbers {
 
     /// Returns a new number. `None` if the servers would store no more replies.
     fn next(&mut self, may_wait: bool) -> Option<u64> {
-        let number = if may_wait { FIRST_WAIT + self.last_wait } else { self.last + 1 };
+        let number = if may_wait {
+            FIRST_WAIT + self.last_wait
+        } else {
+            self.last + 1
+        };
         if may_wait {
             if self.waiting == limits::MAX_WAITING {
                 return None;
@@ -148,12 +161,17 @@ impl Cluster {
         ttl: Duration,
         on_lost: impl FnOnce() + Send + 'static,
     ) -> Result<Session, Error> {
-        let command = Command::OpenSession { token: Uuid::new_v4(), ttl_ms: ttl.as_millis() as u64 };
+        let command = Command::OpenSession {
+            token: Uuid::new_v4(),
+            ttl_ms: ttl.as_millis() as u64,
+        };
         let request = CommandRequest::without_session(command);
         let sent = boot_time();
         let deadline = Instant::now() + self.pool(0).timeout();
         let reply = send_command(self, &request, deadline)?;
-        let CommandResult::Session { id, .. } = reply.result else { return Err(self.unexpected_reply()) };
+        let CommandResult::Session { id, .. } = reply.result else {
+            return Err(self.unexpected_reply());
+        };
         self.prefer_leader();
         let inner = Arc::new(SessionInner {
             cluster: self.whole(),
@@ -182,36 +200,50 @@ impl Cluster {
             }
             drop(end);
         });
-        let thread = thread
-            .map_err(|source| Error::Io { what: "starting the thread of the session", source: Arc::new(source) })?;
-        Ok(Session { inner, heartbeat: Some(Heartbeat { thread, running: Mutex::new(running), helpers }) })
+        let thread = thread.map_err(|source| Error::Io {
+            what: "starting the thread of the session",
+            source: Arc::new(source),
+        })?;
+        Ok(Session {
+            inner,
+            heartbeat: Some(Heartbeat {
+                thread,
+                running: Mutex::new(running),
+                helpers,
+            }),
+        })
     }
 }
 
 impl Cluster {
-    /// Ends the session of any client, as if it had expired: its locks are released, and its allocations become orphans. Needs
-    /// [`Role::Admin`](crate::Role::Admin).
+    /// Ends the session of any client, as if it had expired: its locks are released, and its
+    /// allocations become orphans. Needs [`Role::Admin`](crate::Role::Admin).
     pub fn end_session(&self, id: Uuid) -> Result<(), Error> {
         let command = Command::EndSession { session: id };
         let request = CommandRequest::without_session(command);
         send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
     }
 
-    /// Cancels an attempt to move a server, unless it is decided. Needs [`Role::Admin`](crate::Role::Admin).
+    /// Cancels an attempt to move a server, unless it is decided. Needs
+    /// [`Role::Admin`](crate::Role::Admin).
     ///
     /// [`Cluster::members`] has the number of the attempt, and shows the result.
     pub fn cancel_move(&self, server: u32, attempt: u64) -> Result<(), Error> {
         self.decide_move(server, attempt, false)
     }
 
-    /// Makes the target of an attempt the server, without a copy of the memory. Without replicas, **that memory is lost**.
-    /// Needs [`Role::Admin`](crate::Role::Admin).
+    /// Makes the target of an attempt the server, without a copy of the memory. Without replicas,
+    /// **that memory is lost**. Needs [`Role::Admin`](crate::Role::Admin).
     pub fn discard_source(&self, server: u32, attempt: u64) -> Result<(), Error> {
         self.decide_move(server, attempt, true)
     }
 
     fn decide_move(&self, server: u32, attempt: u64, switches: bool) -> Result<(), Error> {
-        let request = CommandRequest::without_session(Command::DecideMove { server, attempt, switches });
+        let request = CommandRequest::without_session(Command::DecideMove {
+            server,
+            attempt,
+            switches,
+        });
         send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
     }
 
@@ -219,12 +251,15 @@ impl Cluster {
     /// [`Role::Admin`](crate::Role::Admin).
     pub fn record(&self, event: SnapshotEvent) -> Result<(), Error> {
         // The id leads the reply to this caller.
-        let request =
-            CommandRequest { session: Uuid::new_v4(), ..CommandRequest::without_session(Command::Record(event)) };
+        let request = CommandRequest {
+            session: Uuid::new_v4(),
+            ..CommandRequest::without_session(Command::Record(event))
+        };
         send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
     }
 
-    /// Closes the session of a process that has ended. Waits for at most [`Options::timeout`](crate::Options::timeout).
+    /// Closes the session of a process that has ended. Waits for at most
+    /// [`Options::timeout`](crate::Options::timeout).
     pub(crate) fn close_session_of_ended(&self, session: Uuid) {
         let deadline = Instant::now() + self.pool(0).timeout();
         if let Err(error) = send_command(self, &CommandRequest::closing(session), deadline) {
@@ -234,8 +269,17 @@ impl Cluster {
 }
 
 /// Sends a command until a server replies, at most until `deadline`.
-fn send_command(cluster: &Cluster, request: &CommandRequest, deadline: Instant) -> Result<CommandReply, Error> {
-    send_encoded(cluster, &request.command, || control::encode(request), deadline)
+fn send_command(
+    cluster: &Cluster,
+    request: &CommandRequest,
+    deadline: Instant,
+) -> Result<CommandReply, Error> {
+    send_encoded(
+        cluster,
+        &request.command,
+        || control::encode(request),
+        deadline,
+    )
 }
 
 /// Like [`send_command`]; `encode` makes the request of each attempt.
@@ -246,31 +290,34 @@ fn send_encoded(
     deadline: Instant,
 ) -> Result<CommandReply, Error> {
     let unknown = |message: String| cluster.pool(0).label().unknown(message);
-    cluster.call_metadata(Kind::Command, encode, deadline).map_err(|error| match error {
-        // The reply to a command that has waited may be dropped before the client has it.
-        MetadataCallError::Rejected(Status::ResultLost, message)
-        | MetadataCallError::RejectedLate(Status::ResultLost, message)
-            if command.may_wait() =>
-        {
-            unknown(message)
-        }
-        // An earlier attempt may have been executed before the session ended. For heartbeats and the end of the session that
-        // makes no difference.
-        MetadataCallError::RejectedLate(Status::NoSession, message)
-            if !matches!(command, Command::CloseSession | Command::KeepAlive) =>
-        {
-            unknown(message)
-        }
-        MetadataCallError::Rejected(status, message) | MetadataCallError::RejectedLate(status, message) => {
-            Error::Metadata { status, message }
-        }
-        MetadataCallError::Unreachable(error) => error,
-        MetadataCallError::NoReply(error) => match explain_timeout(error) {
-            Error::Unavailable(error) => Error::Unknown(error),
-            error => unknown(error.to_string()),
-        },
-        MetadataCallError::Cancelled(outcome) => Error::Cancelled(outcome),
-    })
+    cluster
+        .call_metadata(Kind::Command, encode, deadline)
+        .map_err(|error| match error {
+            // The reply to a command that has waited may be dropped before the client has it.
+            MetadataCallError::Rejected(Status::ResultLost, message)
+            | MetadataCallError::RejectedLate(Status::ResultLost, message)
+                if command.may_wait() =>
+            {
+                unknown(message)
+            }
+            // An earlier attempt may have been executed before the session ended. For heartbeats
+            // and the end of the session that makes no difference.
+            MetadataCallError::RejectedLate(Status::NoSession, message)
+                if !matches!(command, Command::CloseSession | Command::KeepAlive) =>
+            {
+                unknown(message)
+            }
+            MetadataCallError::Rejected(status, message)
+            | MetadataCallError::RejectedLate(status, message) => {
+                Error::Metadata { status, message }
+            }
+            MetadataCallError::Unreachable(error) => error,
+            MetadataCallError::NoReply(error) => match explain_timeout(error) {
+                Error::Unavailable(error) => Error::Unknown(error),
+                error => unknown(error.to_string()),
+            },
+            MetadataCallError::Cancelled(outcome) => Error::Cancelled(outcome),
+        })
 }
 
 impl Session {
@@ -284,7 +331,8 @@ impl Session {
         &self.inner.cluster
     }
 
-    /// Whether the servers have ended the session. Its locks are released then, and its allocations are orphans.
+    /// Whether the servers have ended the session. Its locks are released then, and its allocations
+    /// are orphans.
     ///
     /// Also true in a forked process, because the session belongs to the parent.
     pub fn is_lost(&self) -> bool {
@@ -296,17 +344,21 @@ impl Session {
         !self.is_lost() && self.inner.silence() < self.inner.ttl
     }
 
-    /// Extends a lease to `lease_ms` milliseconds from now. Any session that knows the id may do so.
+    /// Extends a lease to `lease_ms` milliseconds from now. Any session that knows the id may do
+    /// so.
     pub fn renew(&self, lease: Uuid, lease_ms: u64) -> Result<Lease, Error> {
         self.lease_command(Command::Renew { lease, lease_ms })
     }
 
-    /// Transfers a lease to the session `to`. The lease gets a new fencing token. Once this returns, writes with the old one
-    /// are rejected.
+    /// Transfers a lease to the session `to`. The lease gets a new fencing token. Once this
+    /// returns, writes with the old one are rejected.
     pub fn transfer(&self, lease: Uuid, to: Uuid) -> Result<Lease, Error> {
         let transferred = self.lease_command(Command::Transfer { lease, to })?;
         let partly_done = |error| self.cluster().pool(0).label().partly_done(error);
-        let found = self.cluster().query_allocation(&Query::Leased { lease }).map_err(partly_done)?;
+        let found = self
+            .cluster()
+            .query_allocation(&Query::Leased { lease })
+            .map_err(partly_done)?;
         if let Some(allocation) = found {
             self.cluster().await_ready(allocation)?;
         }
@@ -322,7 +374,8 @@ impl Session {
 
     /// Ends a lease and frees its memory. Returns the requested size of the allocation in bytes.
     pub fn release(&self, lease: Uuid) -> Result<u64, Error> {
-        self.free_command(Command::Release { lease }).map(|(_, bytes)| bytes)
+        self.free_command(Command::Release { lease })
+            .map(|(_, bytes)| bytes)
     }
 
     /// Frees the allocations of sessions that died. Returns the number of allocations and of bytes.
@@ -332,11 +385,16 @@ impl Session {
 
     /// Moves a server to another address. `None` or the present address cancels a move.
     ///
-    /// The server at the new address takes over when it starts; see docs/operations.md. Needs [`Role::Admin`].
+    /// The server at the new address takes over when it starts; see docs/operations.md. Needs
+    /// [`Role::Admin`].
     ///
     /// [`Role::Admin`]: crate::Role::Admin
     pub fn move_server(&self, server: u32, address: Option<&str>) -> Result<(), Error> {
-        self.command(Command::Move { server, location: address.map(ServerLocation::at) }).map(drop)
+        self.command(Command::Move {
+            server,
+            location: address.map(ServerLocation::at),
+        })
+        .map(drop)
     }
 
     /// Adds a server to the end of the address space. Needs [`Role::Admin`].
@@ -357,10 +415,18 @@ impl Session {
         epoch: u64,
     ) -> Result<(), Error> {
         let location = ServerLocation::at(address);
-        self.command(Command::AddServer { server, location, versions, replicas, epoch }).map(drop)
+        self.command(Command::AddServer {
+            server,
+            location,
+            versions,
+            replicas,
+            epoch,
+        })
+        .map(drop)
     }
 
-    /// Raises the cluster version to `version`, which follows the active one. It cannot be lowered again. Needs [`Role::Admin`].
+    /// Raises the cluster version to `version`, which follows the active one. It cannot be lowered
+    /// again. Needs [`Role::Admin`].
     ///
     /// Fails with [`Status::Version`] unless all servers have reported that they can run it.
     ///
@@ -369,13 +435,27 @@ impl Session {
         self.command(Command::Upgrade { version }).map(drop)
     }
 
-    /// Begins the removal of the last server; docs/replication.md has the steps. Needs [`Role::Admin`].
+    /// Begins the removal of the last server; docs/replication.md has the steps. Needs
+    /// [`Role::Admin`].
     ///
-    /// With `discard`, written blocks are lost. `replicas` and `epoch` are as for [`Session::add_server`].
+    /// With `discard`, written blocks are lost. `replicas` and `epoch` are as for
+    /// [`Session::add_server`].
     ///
     /// [`Role::Admin`]: crate::Role::Admin
-    pub fn remove_server(&self, server: u32, replicas: u32, discard: bool, epoch: u64) -> Result<(), Error> {
-        self.command(Command::RemoveServer { server, replicas, discard, epoch }).map(drop)
+    pub fn remove_server(
+        &self,
+        server: u32,
+        replicas: u32,
+        discard: bool,
+        epoch: u64,
+    ) -> Result<(), Error> {
+        self.command(Command::RemoveServer {
+            server,
+            replicas,
+            discard,
+            epoch,
+        })
+        .map(drop)
     }
 
     /// See [`RenewedSession::discard`](super::RenewedSession::discard).
@@ -394,7 +474,8 @@ impl Session {
         }
     }
 
-    /// Ends the reference that the command `taken_by` has taken. Waits for at most [`LEAVE_TIMEOUT`], and not at all in a known outage.
+    /// Ends the reference that the command `taken_by` has taken. Waits for at most
+    /// [`LEAVE_TIMEOUT`], and not at all in a known outage.
     pub(super) fn unretain(&self, taken_by: u64) {
         if self.is_lost() {
             return;
@@ -417,9 +498,20 @@ impl Session {
         if self.inner.check_process().is_err() {
             return;
         }
-        let timeout = if self.inner.is_stalled() { Duration::ZERO } else { LEAVE_TIMEOUT };
+        let timeout = if self.inner.is_stalled() {
+            Duration::ZERO
+        } else {
+            LEAVE_TIMEOUT
+        };
         self.inner.is_left.store(true, Ordering::Relaxed);
-        let Some(Heartbeat { thread, mut running, .. }) = self.end_heartbeats() else { return };
+        let Some(Heartbeat {
+            thread,
+            mut running,
+            ..
+        }) = self.end_heartbeats()
+        else {
+            return;
+        };
         if running.get_mut().recv_timeout(timeout) == Err(RecvTimeoutError::Disconnected) {
             thread.join();
         }
@@ -433,12 +525,13 @@ impl Session {
         }
     }
 
-    /// Takes the lock `name`, and waits for it at most for the time `wait`. It is held until the returned value is dropped.
+    /// Takes the lock `name`, and waits for it at most for the time `wait`. It is held until the
+    /// returned value is dropped.
     ///
     /// # Errors
     ///
-    /// [`Error::Metadata`] with [`Status::Locked`]: the lock was not free in time. Another thread may hold it, also one that
-    /// uses the same session.
+    /// [`Error::Metadata`] with [`Status::Locked`]: the lock was not free in time. Another thread
+    /// may hold it, also one that uses the same session.
     pub fn lock(&self, name: &str, wait: Duration) -> Result<Lock, Error> {
         self.acquire(name, 1, wait)
     }
@@ -447,37 +540,53 @@ impl Session {
     pub fn acquire(&self, name: &str, permits: u32, wait: Duration) -> Result<Lock, Error> {
         let wait = wait.min(MAX_WAIT);
         let wait_ms = wait.as_millis() as u64;
-        let command = Command::Acquire { name: name.to_owned(), permits, wait_ms };
+        let command = Command::Acquire {
+            name: name.to_owned(),
+            permits,
+            wait_ms,
+        };
         let (number, reply) = self.inner.command(command, wait)?;
         match reply.result {
             CommandResult::Locked { id, fence } => {
                 let fence = Fence { id, number: fence };
-                Ok(Lock { session: Arc::clone(&self.inner), name: name.to_owned(), number, fence, is_held: true })
+                Ok(Lock {
+                    session: Arc::clone(&self.inner),
+                    name: name.to_owned(),
+                    number,
+                    fence,
+                    is_held: true,
+                })
             }
             _ => Err(self.cluster().unexpected_reply()),
         }
     }
 
-    /// Waits until `parties` threads have called this for the barrier `name`, at most for the time `wait`. They may use one
-    /// session or several.
+    /// Waits until `parties` threads have called this for the barrier `name`, at most for the time
+    /// `wait`. They may use one session or several.
     ///
     /// Returns the id of the round, which grows each time that the barrier opens.
     pub fn barrier(&self, name: &str, parties: u32, wait: Duration) -> Result<u64, Error> {
         let wait = wait.min(MAX_WAIT);
         let wait_ms = wait.as_millis() as u64;
-        let command = Command::Arrive { name: name.to_owned(), parties, wait_ms };
+        let command = Command::Arrive {
+            name: name.to_owned(),
+            parties,
+            wait_ms,
+        };
         match self.inner.command(command, wait)?.1.result {
             CommandResult::Passed { round } => Ok(round),
             _ => Err(self.cluster().unexpected_reply()),
         }
     }
 
-    /// Ends the session while another thread waits for a lock or at a barrier. That thread gets an error.
+    /// Ends the session while another thread waits for a lock or at a barrier. That thread gets an
+    /// error.
     pub fn abandon(&self) -> Result<(), Error> {
         self.command(Command::CloseSession).map(drop)
     }
 
-    /// Ends the session and releases its locks. Its allocations without a lease then belong to the cluster.
+    /// Ends the session and releases its locks. Its allocations without a lease then belong to the
+    /// cluster.
     pub fn close(mut self) -> Result<(), Error> {
         self.end()
     }
@@ -488,12 +597,22 @@ impl Session {
             std::mem::forget(self.heartbeat.take());
             return Err(error);
         }
-        let Some(Heartbeat { thread, mut running, helpers }) = self.end_heartbeats() else { return Ok(()) };
+        let Some(Heartbeat {
+            thread,
+            mut running,
+            helpers,
+        }) = self.end_heartbeats()
+        else {
+            return Ok(());
+        };
         // Waits for a heartbeat that is in progress.
         helpers.receive(running.get_mut());
         thread.join();
         match self.command(Command::CloseSession) {
-            Err(Error::Metadata { status: Status::NoSession, .. }) => Ok(()),
+            Err(Error::Metadata {
+                status: Status::NoSession,
+                ..
+            }) => Ok(()),
             closed => closed.map(drop),
         }
     }
@@ -505,7 +624,8 @@ impl Session {
         self.heartbeat.take()
     }
 
-    /// Executes a command. If it ends allocations, their servers then reject old handles, unless they are silent.
+    /// Executes a command. If it ends allocations, their servers then reject old handles, unless
+    /// they are silent.
     pub(super) fn command(&self, command: Command) -> Result<CommandReply, Error> {
         let (_, reply) = self.inner.command(command, Duration::ZERO)?;
         self.cluster().await_end(&reply.ended_on, reply.index);
@@ -514,7 +634,9 @@ impl Session {
 
     /// Executes a command, and returns its number. Waits for no server of the memory.
     pub(super) fn numbered_command(&self, command: Command) -> Result<u64, Error> {
-        self.inner.command(command, Duration::ZERO).map(|(number, _)| number)
+        self.inner
+            .command(command, Duration::ZERO)
+            .map(|(number, _)| number)
     }
 
     /// Executes a command that returns an allocation.
@@ -534,23 +656,32 @@ impl Drop for Session {
 }
 
 impl SessionInner {
-    /// Fails in a forked process. The session, its locks and the numbers of its commands belong to the parent.
+    /// Fails in a forked process. The session, its locks and the numbers of its commands belong to
+    /// the parent.
     fn check_process(&self) -> Result<(), Error> {
         if self.process == process_number() {
             return Ok(());
         }
-        let message = "the session and its locks belong to the process that was forked: begin a new session";
+        let message =
+            "the session and its locks belong to the process that was forked: begin a new session";
         Err(Error::Usage(message.to_owned()))
     }
 
     /// Executes a command that may wait for the time `wait`. Returns its number and the reply.
     fn command(&self, command: Command, wait: Duration) -> Result<(u64, CommandReply), Error> {
         self.check_process()?;
-        self.command_until(command, Instant::now() + self.cluster.pool(0).timeout() + wait)
+        self.command_until(
+            command,
+            Instant::now() + self.cluster.pool(0).timeout() + wait,
+        )
     }
 
     /// Executes a command in the process that began the session. Returns its number and the reply.
-    fn command_until(&self, command: Command, deadline: Instant) -> Result<(u64, CommandReply), Error> {
+    fn command_until(
+        &self,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<(u64, CommandReply), Error> {
         // Gives back what a cancelled call has taken, if the servers reply at once.
         Cancellation::begin_anew();
         let number = self.next_number(command.may_wait(), deadline)?;
@@ -558,10 +689,16 @@ impl SessionInner {
         let result = self.send(&request, deadline);
         let mut numbers = self.numbers.lock();
         numbers.close(number);
-        if result.as_ref().is_err_and(|error| error.outcome() == Outcome::Unknown) {
+        if result
+            .as_ref()
+            .is_err_and(|error| error.outcome() == Outcome::Unknown)
+        {
             let doubtful = match request.command {
                 Command::Acquire { name, .. } | Command::Arrive { name, .. } => {
-                    Some(Command::Unlock { name, taken_by: number })
+                    Some(Command::Unlock {
+                        name,
+                        taken_by: number,
+                    })
                 }
                 Command::Retain { .. } => Some(Command::Unretain { taken_by: number }),
                 ending @ (Command::Unlock { .. } | Command::Unretain { .. }) => Some(ending),
@@ -590,12 +727,14 @@ impl SessionInner {
         (boot_time() + self.ttl).saturating_sub(alive_until)
     }
 
-    /// Whether an earlier command or a heartbeat has waited in vain, so that the next one probably would too.
+    /// Whether an earlier command or a heartbeat has waited in vain, so that the next one probably
+    /// would too.
     fn is_stalled(&self) -> bool {
         !self.numbers.lock().doubtful.is_empty() || self.silence() > self.ttl / 3 + LEAVE_TIMEOUT
     }
 
-    /// Repeats [`Command::CloseSession`] until the servers reply, or until the session expires by itself.
+    /// Repeats [`Command::CloseSession`] until the servers reply, or until the session expires by
+    /// itself.
     fn close_until_expiry(&self) {
         let deadline = Instant::now() + self.ttl;
         while Instant::now() < deadline {
@@ -608,29 +747,55 @@ impl SessionInner {
 
     /// Adds a nonce from the operating system, which differs in the copies of a virtual machine.
     fn request(&self, number: u64, command: Command) -> CommandRequest {
-        CommandRequest { session: self.id, number, acked_up_to: 0, command, nonce: Uuid::new_v4().as_u64_pair().1 }
+        CommandRequest {
+            session: self.id,
+            number,
+            acked_up_to: 0,
+            command,
+            nonce: Uuid::new_v4().as_u64_pair().1,
+        }
     }
 
     /// Sends a command, which also counts as a heartbeat.
     fn send(&self, request: &CommandRequest, deadline: Instant) -> Result<CommandReply, Error> {
-        // The session may live on with a copy of this process, if the report of that copy has failed.
+        // The session may live on with a copy of this process, if the report of that copy has
+        // failed.
         if self.lost.load(Ordering::Relaxed) {
             let message = format!("session {} has ended or expired: open a new one", self.id);
-            return Err(Error::Metadata { status: Status::NoSession, message });
+            return Err(Error::Metadata {
+                status: Status::NoSession,
+                message,
+            });
         }
         let sent = boot_time();
-        // Replies may arrive between two attempts. Without their acknowledgement, the servers may stay busy.
-        let encode =
-            || control::encode(&CommandRequest { acked_up_to: self.numbers.lock().acked_up_to(), ..request.clone() });
+        // Replies may arrive between two attempts. Without their acknowledgement, the servers may
+        // stay busy.
+        let encode = || {
+            control::encode(&CommandRequest {
+                acked_up_to: self.numbers.lock().acked_up_to(),
+                ..request.clone()
+            })
+        };
         let result = send_encoded(&self.cluster, &request.command, encode, deadline);
         match result {
-            Ok(_) => drop(self.alive_until_ms.fetch_max((sent + self.ttl).as_millis() as u64, Ordering::Relaxed)),
+            Ok(_) => drop(
+                self.alive_until_ms
+                    .fetch_max((sent + self.ttl).as_millis() as u64, Ordering::Relaxed),
+            ),
             // This may be about the other session. If not, the next heartbeat gets the same reply.
-            Err(Error::Metadata { status: Status::NoSession, .. })
-                if matches!(request.command, Command::Transfer { .. }) => {}
-            Err(Error::Metadata { status: Status::NoSession, .. }) => self.set_lost(),
+            Err(Error::Metadata {
+                status: Status::NoSession,
+                ..
+            }) if matches!(request.command, Command::Transfer { .. }) => {}
+            Err(Error::Metadata {
+                status: Status::NoSession,
+                ..
+            }) => self.set_lost(),
             // This process has not acknowledged the number, so a copy of it has.
-            Err(Error::Metadata { status: Status::ResultLost, .. }) => return Err(self.report_copy(deadline)),
+            Err(Error::Metadata {
+                status: Status::ResultLost,
+                ..
+            }) => return Err(self.report_copy(deadline)),
             Err(_) => {}
         }
         result
@@ -641,13 +806,21 @@ impl SessionInner {
         self.wake.notify_all();
     }
 
-    /// Makes the other copy of this process lose the session too. Returns the error of the command that has revealed the copy.
-    /// Its outcome is unknown, because the other copy may have sent the same command.
+    /// Makes the other copy of this process lose the session too. Returns the error of the command
+    /// that has revealed the copy. Its outcome is unknown, because the other copy may have sent the
+    /// same command.
     fn report_copy(&self, deadline: Instant) -> Error {
         self.set_lost();
         // The servers reply that the session is lost.
-        let _ = send_command(&self.cluster, &self.request(0, Command::ReportCopy), deadline);
-        let message = format!("session {} is lost, because two copies of a process use it: open a new one", self.id);
+        let _ = send_command(
+            &self.cluster,
+            &self.request(0, Command::ReportCopy),
+            deadline,
+        );
+        let message = format!(
+            "session {} is lost, because two copies of a process use it: open a new one",
+            self.id
+        );
         self.cluster.pool(0).label().unknown(message)
     }
 
@@ -667,10 +840,13 @@ impl SessionInner {
         })
     }
 
-    /// Sends heartbeats until the session ends. Releases doubtful locks first, which counts as a heartbeat.
+    /// Sends heartbeats until the session ends. Releases doubtful locks first, which counts as a
+    /// heartbeat.
     fn send_heartbeats(&self) {
         // Short, because the end of the session waits for a heartbeat that is in progress.
-        let timeout = (self.ttl / 3).min(self.cluster.pool(0).timeout()).max(Duration::from_millis(100));
+        let timeout = (self.ttl / 3)
+            .min(self.cluster.pool(0).timeout())
+            .max(Duration::from_millis(100));
         let mut pause = self.ttl / 3;
         while !self.has_ended_after(pause) && !self.lost.load(Ordering::Relaxed) {
             let result = self.send_heartbeat(Instant::now() + timeout);
@@ -683,7 +859,8 @@ impl SessionInner {
         }
     }
 
-    /// Waits for `pause`, a doubtful lock, or the loss of the session. Returns whether this program ends the session.
+    /// Waits for `pause`, a doubtful lock, or the loss of the session. Returns whether this program
+    /// ends the session.
     fn has_ended_after(&self, pause: Duration) -> bool {
         let mut ended = self.ended.lock();
         // The session may have ended before the thread started.
@@ -693,14 +870,21 @@ impl SessionInner {
         *ended
     }
 
-    /// A heartbeat has a number if one is free, so that it reveals a copy of this process as every other command does.
+    /// A heartbeat has a number if one is free, so that it reveals a copy of this process as every
+    /// other command does.
     fn send_heartbeat(&self, deadline: Instant) -> Result<(), Error> {
         let mut numbers = self.numbers.lock();
-        let command = numbers.doubtful.front().cloned().unwrap_or(Command::KeepAlive);
+        let command = numbers
+            .doubtful
+            .front()
+            .cloned()
+            .unwrap_or(Command::KeepAlive);
         let next = numbers.next(false);
         drop(numbers);
         let Some(number) = next else {
-            return self.send(&self.request(0, Command::KeepAlive), deadline).map(drop);
+            return self
+                .send(&self.request(0, Command::KeepAlive), deadline)
+                .map(drop);
         };
         let request = self.request(number, command);
         let result = self.send(&request, deadline);
@@ -714,7 +898,10 @@ impl SessionInner {
         drop(numbers);
         self.replied.notify_all();
         match result {
-            Err(Error::Metadata { status: Status::NotFound, .. }) => Ok(()),
+            Err(Error::Metadata {
+                status: Status::NotFound,
+                ..
+            }) => Ok(()),
             result => result.map(drop),
         }
     }
@@ -722,8 +909,9 @@ impl SessionInner {
 
 /// A held lock, or a permit of a semaphore. Dropping it releases it.
 ///
-/// A program that is paused for longer than the time to live of its session loses the lock without noticing. Writes that must
-/// not come too late should use [`Cluster::fenced`] with the [`fence`](Lock::fence) of the lock.
+/// A program that is paused for longer than the time to live of its session loses the lock without
+/// noticing. Writes that must not come too late should use [`Cluster::fenced`] with the
+/// [`fence`](Lock::fence) of the lock.
 #[derive(Debug)]
 pub struct Lock {
     session: Arc<SessionInner>,
@@ -749,7 +937,10 @@ impl Lock {
         if !std::mem::take(&mut self.is_held) {
             return Ok(());
         }
-        let unlock = Command::Unlock { name: self.name.clone(), taken_by: self.number };
+        let unlock = Command::Unlock {
+            name: self.name.clone(),
+            taken_by: self.number,
+        };
         self.session.command(unlock, Duration::ZERO).map(drop)
     }
 }

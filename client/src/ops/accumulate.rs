@@ -1,8 +1,8 @@
 //! Sums, minima and maxima that the servers compute in their memory.
 //!
-//! A call goes through rounds. In each round, each server gets one request, because its progress record counts the parts of
-//! only one. [`crate::transport::pipeline`] repeats a request that a restart has interrupted. This module waits for a server that is down
-//! before a round.
+//! A call goes through rounds. In each round, each server gets one request, because its progress
+//! record counts the parts of only one. [`crate::transport::pipeline`] repeats a request that a
+//! restart has interrupted. This module waits for a server that is down before a round.
 
 use std::time::Instant;
 
@@ -17,12 +17,13 @@ use crate::{Cluster, Error};
 impl Cluster {
     /// Combines the elements from each address on with those of its slice, which are little-endian.
     ///
-    /// Each operand counts, also if ranges overlap, and in the given order. Each element changes atomically, the call does not.
-    /// Up to 16,384 ranges and 1 MiB for each server take one round trip; with replicas, in up to 1,024 blocks. The slices
-    /// must not lie in a mapping of the ranges.
+    /// Each operand counts, also if ranges overlap, and in the given order. Each element changes
+    /// atomically, the call does not. Up to 16,384 ranges and 1 MiB for each server take one round
+    /// trip; with replicas, in up to 1,024 blocks. The slices must not lie in a mapping of the
+    /// ranges.
     ///
-    /// No operand counts twice. The call waits for [`Options::timeout`](crate::Options::timeout) while a server restarts, also
-    /// after a kill, and then continues.
+    /// No operand counts twice. The call waits for [`Options::timeout`](crate::Options::timeout)
+    /// while a server restarts, also after a kill, and then continues.
     ///
     /// ```no_run
     /// # use mcomp_client::{AccumulateOp, ElementType};
@@ -34,10 +35,20 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`Error::Unaligned`], [`Error::Usage`]: an address or a length is not a multiple of the element's size.
+    /// - [`Error::Unaligned`], [`Error::Usage`]: an address or a length is not a multiple of the
+    ///   element's size.
     /// - [`Error::Unknown`]: each operand has counted once or not at all.
-    pub fn accumulate(&self, op: AccumulateOp, element: ElementType, ranges: &[(u64, &[u8])]) -> Result<(), Error> {
-        let lens = || ranges.iter().map(|(addr, operands)| (*addr, operands.len()));
+    pub fn accumulate(
+        &self,
+        op: AccumulateOp,
+        element: ElementType,
+        ranges: &[(u64, &[u8])],
+    ) -> Result<(), Error> {
+        let lens = || {
+            ranges
+                .iter()
+                .map(|(addr, operands)| (*addr, operands.len()))
+        };
         self.check_mutable()?;
         check_elements(element, lens())?;
         let pinned = self.pin_epoch()?;
@@ -45,8 +56,8 @@ impl Cluster {
         pinned.accumulate_planned(Accumulation { op, element }, plan, ranges)
     }
 
-    /// Like [`Cluster::accumulate`], for a run of `len` bytes at each offset. `operands` has the runs one after the other, as
-    /// for [`Cluster::scatter`], and may lie in any mapping.
+    /// Like [`Cluster::accumulate`], for a run of `len` bytes at each offset. `operands` has the
+    /// runs one after the other, as for [`Cluster::scatter`], and may lie in any mapping.
     pub fn accumulate_runs(
         &self,
         op: AccumulateOp,
@@ -60,7 +71,11 @@ impl Cluster {
         let pinned = self.pin_epoch()?;
         let plan = pinned.patiently(|| pinned.plan_runs(offsets, len, operands.len()))?;
         let copy = mapped_address(operands.as_ptr()).map(|_| operands.to_vec());
-        pinned.accumulate_planned(Accumulation { op, element }, plan, &[(0, copy.as_deref().unwrap_or(operands))])
+        pinned.accumulate_planned(
+            Accumulation { op, element },
+            plan,
+            &[(0, copy.as_deref().unwrap_or(operands))],
+        )
     }
 
     fn accumulate_planned(
@@ -76,12 +91,17 @@ impl Cluster {
             OutgoingRequest::from_bytes(0, Kind::Accumulate, body, 0, true)
         };
         self.in_rounds(Kind::Accumulate, plan, |round: &[Share<'_>]| {
-            let shares = || round.iter().map(|(server, frames)| (*server, frames.iter().map(request)));
+            let shares = || {
+                round
+                    .iter()
+                    .map(|(server, frames)| (*server, frames.iter().map(request)))
+            };
             self.patiently(|| self.call_many(shares(), &mut |_, _, _: &[u8]| Ok(())))
         })
     }
 
-    /// Repeats a step until the timeout, as long as it has no effect because a server is down or starts.
+    /// Repeats a step until the timeout, as long as it has no effect because a server is down or
+    /// starts.
     fn patiently<T>(&self, step: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
         let deadline = Instant::now() + self.pool(0).timeout();
         loop {
@@ -94,13 +114,18 @@ impl Cluster {
 }
 
 /// Rejects ranges that do not consist of whole, aligned elements.
-fn check_elements(element: ElementType, mut ranges: impl Iterator<Item = (u64, usize)>) -> Result<(), Error> {
+fn check_elements(
+    element: ElementType,
+    mut ranges: impl Iterator<Item = (u64, usize)>,
+) -> Result<(), Error> {
     let size = element.size();
     match ranges.find(|(addr, len)| (addr | *len as u64) & (size - 1) != 0) {
         None => Ok(()),
-        Some((addr, _)) if !addr.is_multiple_of(size) => Err(Error::Unaligned { addr, align: size }),
-        Some((_, len)) => {
-            Err(Error::Usage(format!("{len} bytes end within an element of type {element}: use a multiple of {size}")))
+        Some((addr, _)) if !addr.is_multiple_of(size) => {
+            Err(Error::Unaligned { addr, align: size })
         }
+        Some((_, len)) => Err(Error::Usage(format!(
+            "{len} bytes end within an element of type {element}: use a multiple of {size}"
+        ))),
     }
 }

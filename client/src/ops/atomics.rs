@@ -28,22 +28,47 @@ pub struct Exchanged16 {
 
 /// # Atomic operations
 ///
-/// Each is linearizable, and is executed exactly once even if a connection breaks, or fails with [`Error::Unknown`]. Integers
-/// are unsigned and little-endian. An address that is not a multiple of the size fails with [`Error::Unaligned`].
+/// Each is linearizable, and is executed exactly once even if a connection breaks, or fails with
+/// [`Error::Unknown`]. Integers are unsigned and little-endian. An address that is not a multiple
+/// of the size fails with [`Error::Unaligned`].
 impl Cluster {
     /// Stores `new` at `addr` if the value there is `expected`. Another value is not an error.
     pub fn compare_exchange(&self, addr: u64, expected: u64, new: u64) -> Result<Exchanged, Error> {
-        let AtomicReply { previous, applied } = self.call_atomic(addr, AtomicOp::CompareExchange, new, expected)?;
-        Ok(Exchanged { swapped: applied, previous })
+        let AtomicReply { previous, applied } =
+            self.call_atomic(addr, AtomicOp::CompareExchange, new, expected)?;
+        Ok(Exchanged {
+            swapped: applied,
+            previous,
+        })
     }
 
     /// Like [`Cluster::compare_exchange`] for 16 bytes. `addr` is a multiple of 16.
-    pub fn compare_exchange_16(&self, addr: u64, expected: u128, new: u128) -> Result<Exchanged16, Error> {
+    pub fn compare_exchange_16(
+        &self,
+        addr: u64,
+        expected: u128,
+        new: u128,
+    ) -> Result<Exchanged16, Error> {
         let ServerRange { server, addr, .. } = self.locate_atomic(addr, 16)?;
-        self.call(server, OutgoingRequest::new(0, Request::Cas16 { addr, expected, new }), |body| {
-            let reply = Cas16Reply::parse(body).map_err(|error| self.malformed_reply(server, error))?;
-            Ok(Exchanged16 { swapped: reply.applied, previous: reply.previous })
-        })
+        self.call(
+            server,
+            OutgoingRequest::new(
+                0,
+                Request::Cas16 {
+                    addr,
+                    expected,
+                    new,
+                },
+            ),
+            |body| {
+                let reply =
+                    Cas16Reply::parse(body).map_err(|error| self.malformed_reply(server, error))?;
+                Ok(Exchanged16 {
+                    swapped: reply.applied,
+                    previous: reply.previous,
+                })
+            },
+        )
     }
 
     /// Adds `delta`, wrapping around at 2^64. Returns the previous value.
@@ -82,13 +107,30 @@ impl Cluster {
     }
 
     fn atomic(&self, addr: u64, op: AtomicOp, operand: u64) -> Result<u64, Error> {
-        self.call_atomic(addr, op, operand, 0).map(|reply| reply.previous)
+        self.call_atomic(addr, op, operand, 0)
+            .map(|reply| reply.previous)
     }
 
-    fn call_atomic(&self, addr: u64, op: AtomicOp, operand: u64, expected: u64) -> Result<AtomicReply, Error> {
+    fn call_atomic(
+        &self,
+        addr: u64,
+        op: AtomicOp,
+        operand: u64,
+        expected: u64,
+    ) -> Result<AtomicReply, Error> {
         let ServerRange { server, addr, .. } = self.locate_atomic(addr, 8)?;
-        let request = OutgoingRequest::new(0, Request::Atomic { addr, op, operand, expected });
-        self.call(server, request, |body| AtomicReply::parse(body).map_err(|error| self.malformed_reply(server, error)))
+        let request = OutgoingRequest::new(
+            0,
+            Request::Atomic {
+                addr,
+                op,
+                operand,
+                expected,
+            },
+        );
+        self.call(server, request, |body| {
+            AtomicReply::parse(body).map_err(|error| self.malformed_reply(server, error))
+        })
     }
 
     /// Home server and address of an aligned integer.
@@ -97,11 +139,14 @@ impl Cluster {
     }
 
     fn malformed_reply(&self, server: u32, error: Malformed) -> Error {
-        self.pool(server).label().protocol(CallError::from(error).to_string())
+        self.pool(server)
+            .label()
+            .protocol(CallError::from(error).to_string())
     }
 }
 
-/// Checks the alignment of an integer at the address `addr` of a call. Extents are whole blocks, so it then has one piece.
+/// Checks the alignment of an integer at the address `addr` of a call. Extents are whole blocks, so
+/// it then has one piece.
 #[inline]
 pub(crate) fn aligned_word(word: Located<'_>, addr: u64) -> Result<ServerRange, Error> {
     let align = word.len();

@@ -9,11 +9,13 @@ use mcomp_wire::control::Until;
 
 use crate::{Cluster, Error, Status};
 
-/// Meeting point of a fixed number of threads on any machines; made by [`Cluster::barrier`]. It serves any number of rounds.
+/// Meeting point of a fixed number of threads on any machines; made by [`Cluster::barrier`]. It
+/// serves any number of rounds.
 ///
-/// An arrival costs two round trips, an addition and a wait, and the last one only the addition. Snapshots contain the state.
-/// A party that dies after its arrival still counts
-/// for that round. [`Session::barrier`](crate::Session::barrier) needs no memory, and writes each arrival to the disks.
+/// An arrival costs two round trips, an addition and a wait, and the last one only the addition.
+/// Snapshots contain the state. A party that dies after its arrival still counts for that round.
+/// [`Session::barrier`](crate::Session::barrier) needs no memory, and writes each arrival to the
+/// disks.
 #[derive(Clone, Debug)]
 pub struct Barrier {
     cluster: Cluster,
@@ -23,12 +25,20 @@ pub struct Barrier {
 }
 
 impl Cluster {
-    /// Returns the barrier in the 8 bytes at `addr`, which are zero before its first use. All callers give the same `parties`.
+    /// Returns the barrier in the 8 bytes at `addr`, which are zero before its first use. All
+    /// callers give the same `parties`.
     pub fn barrier(&self, addr: u64, parties: u32) -> Result<Barrier, Error> {
         if parties == 0 {
-            return Err(Error::Usage("a barrier for 0 parties never opens: use at least 1".to_owned()));
+            return Err(Error::Usage(
+                "a barrier for 0 parties never opens: use at least 1".to_owned(),
+            ));
         }
-        Ok(Barrier { cluster: self.clone(), home: self.locate_atomic(addr, 8)?.server, addr, parties: parties.into() })
+        Ok(Barrier {
+            cluster: self.clone(),
+            home: self.locate_atomic(addr, 8)?.server,
+            addr,
+            parties: parties.into(),
+        })
     }
 }
 
@@ -37,8 +47,8 @@ impl Barrier {
     ///
     /// # Errors
     ///
-    /// [`Error::Timeout`] after `timeout`. A failed call takes its arrival back, so it can be repeated. If that fails too, the
-    /// outcome is unknown.
+    /// [`Error::Timeout`] after `timeout`. A failed call takes its arrival back, so it can be
+    /// repeated. If that fails too, the outcome is unknown.
     pub fn wait(&self, timeout: Duration) -> Result<u64, Error> {
         let cluster = self.cluster.pin_epoch()?;
         let began = Instant::now();
@@ -55,8 +65,10 @@ impl Barrier {
             Ok(count) => {
                 let missing = full - count;
                 let Barrier { addr, parties, .. } = self;
-                let message =
-                    format!("{missing} of {parties} parties did not reach the barrier at {addr} in {timeout:?}");
+                let message = format!(
+                    "{missing} of {parties} parties did not reach the barrier at {addr} in \
+                     {timeout:?}"
+                );
                 (count, label.timeout(message))
             }
             Err(error) => (count, error),
@@ -65,7 +77,13 @@ impl Barrier {
             Ok(true) => Err(error),
             Ok(false) => Ok(round),
             // The arrival is gone with the old memory.
-            Err(gone @ (Error::StaleEpoch(_) | Error::Metadata { status: Status::NotFound, .. })) => Err(gone),
+            Err(
+                gone @ (Error::StaleEpoch(_)
+                | Error::Metadata {
+                    status: Status::NotFound,
+                    ..
+                }),
+            ) => Err(gone),
             Err(_) => Err(error.into_unknown(label)),
         }
     }

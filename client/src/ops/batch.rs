@@ -1,8 +1,8 @@
 //! Batches: many small requests of any kind, in few frames.
 //!
-//! Each request is encoded into its frame when it is added. Adding a small one allocates nothing; only a read without a
-//! buffer allocates its bytes when they arrive. The methods that add a request inline the encoding by force, because it is
-//! short once the kind of the request is known.
+//! Each request is encoded into its frame when it is added. Adding a small one allocates nothing;
+//! only a read without a buffer allocates its bytes when they arrive. The methods that add a
+//! request inline the encoding by force, because it is short once the kind of the request is known.
 
 use std::borrow::Cow;
 use std::time::Instant;
@@ -27,15 +27,16 @@ mod progress;
 /// Items for which a batch reserves memory at first.
 const INITIAL_CAPACITY: usize = 64;
 
-/// Writes up to this many bytes are copied when they are added. Longer ones are copied or borrowed when their frame is sent.
+/// Writes up to this many bytes are copied when they are added. Longer ones are copied or borrowed
+/// when their frame is sent.
 const MAX_COPIED_WRITE: usize = 256;
 
 /// Requests that are collected and sent together; made by [`Cluster::batch`].
 ///
-/// The items are independent: the failure of one does not stop the others. Items for the same server are executed in the
-/// order in which they were added. There is no order between servers. With replicas, only items with common bytes keep
-/// their order. Reads that come before all changes use the memory of a server on this machine directly, like
-/// [`Cluster::read_at`].
+/// The items are independent: the failure of one does not stop the others. Items for the same
+/// server are executed in the order in which they were added. There is no order between servers.
+/// With replicas, only items with common bytes keep their order. Reads that come before all changes
+/// use the memory of a server on this machine directly, like [`Cluster::read_at`].
 ///
 /// ```no_run
 /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -76,16 +77,20 @@ pub enum BatchOutcome {
 impl Cluster {
     /// Creates an empty batch.
     pub fn batch(&self) -> Batch<'_> {
-        Batch { handles: BatchHandles::new(self), frames: Frames::default(), progress: BatchProgress::default() }
+        Batch {
+            handles: BatchHandles::new(self),
+            frames: Frames::default(),
+            progress: BatchProgress::default(),
+        }
     }
 }
 
 impl<'a> Batch<'a> {
-    /// Lets the next items use the addresses of `handle`, which may also be the whole cluster. So one round trip can serve
-    /// many allocations. An item fails if its allocation has ended.
+    /// Lets the next items use the addresses of `handle`, which may also be the whole cluster. So
+    /// one round trip can serve many allocations. An item fails if its allocation has ended.
     ///
-    /// All items have the fencing token of the cluster that has made the batch. If that is a handle too, they may all fail
-    /// after the end of its allocation.
+    /// All items have the fencing token of the cluster that has made the batch. If that is a handle
+    /// too, they may all fail after the end of its allocation.
     pub fn on(&mut self, handle: &Cluster) -> &mut Self {
         self.handles.select(handle);
         self
@@ -94,21 +99,35 @@ impl<'a> Batch<'a> {
     /// Adds a read. Its result is [`BatchOutcome::Bytes`].
     pub fn read(&mut self, addr: u64, len: u64) -> &mut Self {
         let mut bytes = Vec::new();
-        // A read of one part allocates when its bytes arrive. A longer one allocates now, so that it fails before it is sent.
+        // A read of one part allocates when its bytes arrive. A longer one allocates now, so that
+        // it fails before it is sent.
         if len > MAX_PART {
             match self.handles.locate(addr, len).and_then(|_| zeros(len)) {
                 Ok(zeros) => bytes = zeros,
                 Err(error) => return self.add_failed(error),
             }
         }
-        self.add((addr, len), BatchOutcome::Bytes(bytes), &mut [], MAX_PART, read_of)
+        self.add(
+            (addr, len),
+            BatchOutcome::Bytes(bytes),
+            &mut [],
+            MAX_PART,
+            read_of,
+        )
     }
 
-    /// Adds a read into `buffer`. Its result is [`BatchOutcome::Done`]. After an error `buffer` may have changed.
+    /// Adds a read into `buffer`. Its result is [`BatchOutcome::Done`]. After an error `buffer` may
+    /// have changed.
     ///
     /// For many small reads this is faster than [`Batch::read`], because it allocates nothing.
     pub fn read_into(&mut self, addr: u64, buffer: &'a mut [u8]) -> &mut Self {
-        self.add((addr, buffer.len() as u64), BatchOutcome::Done, buffer, MAX_PART, read_of)
+        self.add(
+            (addr, buffer.len() as u64),
+            BatchOutcome::Done,
+            buffer,
+            MAX_PART,
+            read_of,
+        )
     }
 
     /// Adds a write of borrowed or owned bytes.
@@ -120,18 +139,34 @@ impl<'a> Batch<'a> {
         if data.len() > MAX_COPIED_WRITE {
             return self.add_large_write(addr, data.into());
         }
-        let write = |at, part: ServerRange| Request::Write { addr: part.addr, data: bytes_of(part, at, &data) };
-        self.add((addr, data.len() as u64), BatchOutcome::Done, &mut [], MAX_PART, write)
+        let write = |at, part: ServerRange| Request::Write {
+            addr: part.addr,
+            data: bytes_of(part, at, &data),
+        };
+        self.add(
+            (addr, data.len() as u64),
+            BatchOutcome::Done,
+            &mut [],
+            MAX_PART,
+            write,
+        )
     }
 
     fn add_large_write(&mut self, addr: u64, data: WriteData<'a>) -> &mut Self {
         let range = (addr, data.as_slice().len() as u64);
-        self.add_parts(range, BatchOutcome::Done, &mut [], MAX_PART, |frames, item, at, part| {
-            let write = LargeWrite::new(part.addr, &data, at as usize..(at + part.len) as usize);
-            let frame = frames.frame_for(part.server, &write.request());
-            frame.push_large(item, write);
-            frame
-        })
+        self.add_parts(
+            range,
+            BatchOutcome::Done,
+            &mut [],
+            MAX_PART,
+            |frames, item, at, part| {
+                let write =
+                    LargeWrite::new(part.addr, &data, at as usize..(at + part.len) as usize);
+                let frame = frames.frame_for(part.server, &write.request());
+                frame.push_large(item, write);
+                frame
+            },
+        )
     }
 
     /// Adds a write of `byte` to each of the `len` bytes from `addr` on.
@@ -139,8 +174,18 @@ impl<'a> Batch<'a> {
         if let Err(error) = self.handles.check_mutable() {
             return self.add_failed(error);
         }
-        let fill = |_, part: ServerRange| Request::Fill { addr: part.addr, len: part.len, byte };
-        self.add((addr, len), BatchOutcome::Done, &mut [], limits::MAX_SPAN, fill)
+        let fill = |_, part: ServerRange| Request::Fill {
+            addr: part.addr,
+            len: part.len,
+            byte,
+        };
+        self.add(
+            (addr, len),
+            BatchOutcome::Done,
+            &mut [],
+            limits::MAX_SPAN,
+            fill,
+        )
     }
 
     /// Adds an atomic operation. Its result is [`BatchOutcome::Previous`].
@@ -150,20 +195,40 @@ impl<'a> Batch<'a> {
         if op == AtomicOp::CompareExchange {
             return self.compare_exchange(addr, 0, operand);
         }
-        self.add_atomic(addr, 8, BatchOutcome::Previous(0), |addr| Request::Atomic { addr, op, operand, expected: 0 })
+        self.add_atomic(addr, 8, BatchOutcome::Previous(0), |addr| Request::Atomic {
+            addr,
+            op,
+            operand,
+            expected: 0,
+        })
     }
 
     /// Adds a compare-exchange. Its result is [`BatchOutcome::Exchanged`].
     pub fn compare_exchange(&mut self, addr: u64, expected: u64, new: u64) -> &mut Self {
-        let exchanged = BatchOutcome::Exchanged(Exchanged { swapped: false, previous: 0 });
+        let exchanged = BatchOutcome::Exchanged(Exchanged {
+            swapped: false,
+            previous: 0,
+        });
         let op = AtomicOp::CompareExchange;
-        self.add_atomic(addr, 8, exchanged, |addr| Request::Atomic { addr, op, operand: new, expected })
+        self.add_atomic(addr, 8, exchanged, |addr| Request::Atomic {
+            addr,
+            op,
+            operand: new,
+            expected,
+        })
     }
 
     /// Adds a compare-exchange of 16 bytes. Its result is [`BatchOutcome::Exchanged16`].
     pub fn compare_exchange_16(&mut self, addr: u64, expected: u128, new: u128) -> &mut Self {
-        let exchanged = BatchOutcome::Exchanged16(Exchanged16 { swapped: false, previous: 0 });
-        self.add_atomic(addr, 16, exchanged, |addr| Request::Cas16 { addr, expected, new })
+        let exchanged = BatchOutcome::Exchanged16(Exchanged16 {
+            swapped: false,
+            previous: 0,
+        });
+        self.add_atomic(addr, 16, exchanged, |addr| Request::Cas16 {
+            addr,
+            expected,
+            new,
+        })
     }
 
     /// Number of items.
@@ -176,9 +241,14 @@ impl<'a> Batch<'a> {
         self.len() == 0
     }
 
-    /// Sends all items, waits for them, and returns their results in the order in which they were added.
+    /// Sends all items, waits for them, and returns their results in the order in which they were
+    /// added.
     pub fn run(self) -> Vec<Result<BatchOutcome, Error>> {
-        let Batch { handles, frames, mut progress } = self;
+        let Batch {
+            handles,
+            frames,
+            mut progress,
+        } = self;
         let cluster = handles.of_batch();
         let reconnect_epoch = match cluster.reconnect_epoch() {
             Ok(reconnect_epoch) => reconnect_epoch,
@@ -194,7 +264,9 @@ impl<'a> Batch<'a> {
             return progress.fail_all(&error);
         }
         send(cluster, reconnect_epoch, &frames, &mut progress);
-        frames.iter().for_each(|frame| frame.confirm_handles(&handles, &progress));
+        frames
+            .iter()
+            .for_each(|frame| frame.confirm_handles(&handles, &progress));
         progress.finish(cluster)
     }
 
@@ -207,15 +279,21 @@ impl<'a> Batch<'a> {
         outcome: BatchOutcome,
         request: impl Fn(u64) -> Request<'static>,
     ) -> &mut Self {
-        let word = self.handles.check_mutable().and_then(|()| self.handles.locate(addr, len));
+        let word = self
+            .handles
+            .check_mutable()
+            .and_then(|()| self.handles.locate(addr, len));
         match word.and_then(|word| aligned_word(word, addr)) {
-            Ok(_) => self.add((addr, len), outcome, &mut [], MAX_PART, |_, word| request(word.addr)),
+            Ok(_) => self.add((addr, len), outcome, &mut [], MAX_PART, |_, word| {
+                request(word.addr)
+            }),
             Err(error) => self.add_failed(error),
         }
     }
 
-    /// Adds an item for an address and a length, split into requests for at most `max_len` bytes each. `request` gets the
-    /// position of a part in the item. `outcome` is the result of a successful item; replies fill in its values.
+    /// Adds an item for an address and a length, split into requests for at most `max_len` bytes
+    /// each. `request` gets the position of a part in the item. `outcome` is the result of a
+    /// successful item; replies fill in its values.
     #[inline(always)]
     fn add<'r>(
         &mut self,
@@ -268,11 +346,18 @@ impl<'a> Batch<'a> {
 
 #[inline]
 fn read_of(_at: u64, part: ServerRange) -> Request<'static> {
-    Request::Read { addr: part.addr, len: part.len }
+    Request::Read {
+        addr: part.addr,
+        len: part.len,
+    }
 }
 
 /// Executes reads with segments on this machine, and removes the frames that are complete then.
-fn read_local(handles: &BatchHandles<'_>, frames: &mut Vec<BatchFrame<'_>>, progress: &mut BatchProgress<'_>) {
+fn read_local(
+    handles: &BatchHandles<'_>,
+    frames: &mut Vec<BatchFrame<'_>>,
+    progress: &mut BatchProgress<'_>,
+) {
     // A server with a frame that is not complete. Its later frames must wait.
     let mut waits_for = None;
     frames.retain_mut(|frame| {
@@ -285,12 +370,21 @@ fn read_local(handles: &BatchHandles<'_>, frames: &mut Vec<BatchFrame<'_>>, prog
 }
 
 /// Sends the frames to all their servers at once, and takes the replies.
-fn send(cluster: &Cluster, reconnect_epoch: u32, frames: &[BatchFrame<'_>], progress: &mut BatchProgress<'_>) {
+fn send(
+    cluster: &Cluster,
+    reconnect_epoch: u32,
+    frames: &[BatchFrame<'_>],
+    progress: &mut BatchProgress<'_>,
+) {
     if let [frame] = frames {
         // Most batches are one frame.
-        let result = cluster.call_into(frame.server(), frame.request(0), &mut |_, _, body: &[u8]| {
-            frame.take_reply(body, progress, cluster.pool(frame.server()).label(), None)
-        });
+        let result = cluster.call_into(
+            frame.server(),
+            frame.request(0),
+            &mut |_, _, body: &[u8]| {
+                frame.take_reply(body, progress, cluster.pool(frame.server()).label(), None)
+            },
+        );
         if let Err(error) = result {
             frame.fail(progress, &error);
         }
@@ -299,7 +393,10 @@ fn send(cluster: &Cluster, reconnect_epoch: u32, frames: &[BatchFrame<'_>], prog
     let mut pipelines = Vec::new();
     let mut shares = Vec::new();
     for share in frames.chunk_by(|a, b| a.server() == b.server()) {
-        match cluster.note_result(reconnect_epoch, cluster.checkout(share[0].server(), reconnect_epoch)) {
+        match cluster.note_result(
+            reconnect_epoch,
+            cluster.checkout(share[0].server(), reconnect_epoch),
+        ) {
             Ok(connection) => {
                 let requests = share.iter().zip(0..).map(|(frame, tag)| frame.request(tag));
                 pipelines.push(Pipeline::new(connection, requests));
@@ -308,20 +405,32 @@ fn send(cluster: &Cluster, reconnect_epoch: u32, frames: &[BatchFrame<'_>], prog
             Err(error) => share.iter().for_each(|frame| frame.fail(progress, &error)),
         }
     }
-    run_pipelines(&mut pipelines, OnFailure::Continue, &mut |pipeline: usize, tag: u64, body: &[u8]| {
-        let frame: &BatchFrame<'_> = &shares[pipeline][tag as usize];
-        frame.take_reply(body, progress, cluster.pool(frame.server()).label(), None)
-    });
+    run_pipelines(
+        &mut pipelines,
+        OnFailure::Continue,
+        &mut |pipeline: usize, tag: u64, body: &[u8]| {
+            let frame: &BatchFrame<'_> = &shares[pipeline][tag as usize];
+            frame.take_reply(body, progress, cluster.pool(frame.server()).label(), None)
+        },
+    );
     cluster.note_failures(reconnect_epoch, &pipelines);
     for (pipeline, share) in pipelines.iter().zip(shares) {
-        for (frame, index) in share.iter().zip(0..).filter(|(frame, _)| !frame.has_reply()) {
+        for (frame, index) in share
+            .iter()
+            .zip(0..)
+            .filter(|(frame, _)| !frame.has_reply())
+        {
             frame.fail(progress, &pipeline.failure_of(index, frame.modifies()));
         }
     }
 }
 
 /// Sends the frames to replicas, one after the other.
-fn run_replicated(handles: &BatchHandles<'_>, frames: &[BatchFrame<'_>], progress: &mut BatchProgress<'_>) {
+fn run_replicated(
+    handles: &BatchHandles<'_>,
+    frames: &[BatchFrame<'_>],
+    progress: &mut BatchProgress<'_>,
+) {
     for frame in frames {
         if is_scattered(frame.part_count()) {
             send_in_slices(handles, frame, progress);
@@ -331,9 +440,13 @@ fn run_replicated(handles: &BatchHandles<'_>, frames: &[BatchFrame<'_>], progres
     }
 }
 
-/// Sends a [scattered](crate::transport::scattered) frame, of which each item counts as one block. An error ends the whole frame, so
-/// that the call does not wait for one timeout after the other.
-fn send_in_slices(handles: &BatchHandles<'_>, frame: &BatchFrame<'_>, progress: &mut BatchProgress<'_>) {
+/// Sends a [scattered](crate::transport::scattered) frame, of which each item counts as one block.
+/// An error ends the whole frame, so that the call does not wait for one timeout after the other.
+fn send_in_slices(
+    handles: &BatchHandles<'_>,
+    frame: &BatchFrame<'_>,
+    progress: &mut BatchProgress<'_>,
+) {
     let call = handles.of_batch().scattered_calls().begin();
     let mut start = 0;
     let count = frame.part_count();
@@ -346,8 +459,8 @@ fn send_in_slices(handles: &BatchHandles<'_>, frame: &BatchFrame<'_>, progress: 
     }
 }
 
-/// Sends a frame to a replica. Then sends the items that need another replica, each on its own. After one of them
-/// has failed slowly, the others fail without another attempt.
+/// Sends a frame to a replica. Then sends the items that need another replica, each on its own.
+/// After one of them has failed slowly, the others fail without another attempt.
 fn send_to_replicas(
     handles: &BatchHandles<'_>,
     frame: &BatchFrame<'_>,
@@ -358,33 +471,44 @@ fn send_to_replicas(
     let label = cluster.pool(frame.server()).label();
     let mut whole = frame.request(0).with_ranges(frame.part_count());
     let mut retries = Vec::new();
-    let may_be_done = cluster.call_replicas(home, &mut whole, false, &mut |_, _, body: &[u8]| {
-        frame.take_reply(body, progress, label, Some(&mut retries))
-    })?;
+    let may_be_done =
+        cluster.call_replicas(home, &mut whole, false, &mut |_, _, body: &[u8]| {
+            frame.take_reply(body, progress, label, Some(&mut retries))
+        })?;
     let mut has_timed_out = false;
     for &RetryPart { index, status } in &retries {
-        // An item with an expired id gets a new one, unless an earlier replica may have executed the item.
-        let retry_id = whole.retry_id.filter(|_| status != Status::RetryExpired || may_be_done);
+        // An item with an expired id gets a new one, unless an earlier replica may have executed
+        // the item.
+        let retry_id = whole
+            .retry_id
+            .filter(|_| status != Status::RetryExpired || may_be_done);
         let mut reply = Vec::new();
         let mut request = frame.request_of_part(index, retry_id);
         let may_be_done = may_be_done || status == Status::Unknown;
         let blocker = if has_timed_out {
             Some("no majority of the replicas replied in time for an earlier item of the batch")
         } else {
-            frame.is_overtaken(index, &retries).then_some("a later item of the batch has written these bytes first")
+            frame
+                .is_overtaken(index, &retries)
+                .then_some("a later item of the batch has written these bytes first")
         };
         if let Some(blocker) = blocker {
             let error = label.unavailable(blocker);
-            let error = if may_be_done && request.modifies { error.into_unknown(label) } else { error };
+            let error = if may_be_done && request.modifies {
+                error.into_unknown(label)
+            } else {
+                error
+            };
             frame.finish_part(index, Err(error), progress, label);
             continue;
         }
         let handle = handles.get(frame.handle_of(index));
         let began = Instant::now();
-        let result = handle.call_replicas(home, &mut request, may_be_done, &mut |_, _, body: &[u8]| {
-            reply.extend_from_slice(body);
-            Ok(())
-        });
+        let result =
+            handle.call_replicas(home, &mut request, may_be_done, &mut |_, _, body: &[u8]| {
+                reply.extend_from_slice(body);
+                Ok(())
+            });
         has_timed_out = result.is_err() && began.elapsed() >= cluster.pool(home).timeout() / 2;
         frame.finish_part(index, result.map(|_| reply), progress, label);
     }

@@ -12,20 +12,21 @@ const MAX_BUFFERED: u64 = 4 << 20;
 impl Cluster {
     /// Copies `len` bytes from `from` to `to`. The ranges may overlap.
     ///
-    /// A copy inside one server stays there. A copy between two servers passes through this process, at most 4 MiB at a
-    /// time, and so does a copy between overlapping ranges of replicated memory. Writes by others during the copy may be
-    /// copied or not.
+    /// A copy inside one server stays there. A copy between two servers passes through this
+    /// process, at most 4 MiB at a time, and so does a copy between overlapping ranges of
+    /// replicated memory. Writes by others during the copy may be copied or not.
     pub fn copy(&self, from: u64, to: u64, len: u64) -> Result<(), Error> {
         self.copy_into(from, self, to, len)
     }
 
-    /// Like [`Cluster::copy`], from the address `from` of this handle to the address `to` of `target`. Each of the two may be
-    /// the whole cluster. The servers check both allocations, and the fencing token of `target`.
+    /// Like [`Cluster::copy`], from the address `from` of this handle to the address `to` of
+    /// `target`. Each of the two may be the whole cluster. The servers check both allocations, and
+    /// the fencing token of `target`.
     ///
     /// # Errors
     ///
-    /// [`Error::Usage`] unless both come from the same [`Cluster::connect`], and if plain addresses overlap the bytes of a
-    /// split allocation.
+    /// [`Error::Usage`] unless both come from the same [`Cluster::connect`], and if plain addresses
+    /// overlap the bytes of a split allocation.
     pub fn copy_into(&self, from: u64, target: &Cluster, to: u64, len: u64) -> Result<(), Error> {
         self.check_same_client(target)?;
         target.check_mutable()?;
@@ -34,32 +35,52 @@ impl Cluster {
         let mut is_partly_done = false;
         for Stretch { at, addresses } in source.stretches(from, &target, to, len)? {
             // Equal addresses need no copy, unless one of two allocations there has ended.
-            if addresses.from == addresses.to && (source.handle().is_some() || target.handle().is_some()) {
+            if addresses.from == addresses.to
+                && (source.handle().is_some() || target.handle().is_some())
+            {
                 let server = source.home_server(from + at);
                 source.check_allocation(server, addresses.from)?;
                 target.check_allocation(server, addresses.to)?;
             }
             for step in copy_steps(self.k(), self.max_change_len(), addresses) {
                 let at = at + (step.from - addresses.from);
-                source.copy_step(from + at, &target, to + at, step).map_err(|error| match is_partly_done {
-                    true => target.pool(target.home_server(to + at)).label().partly_done(error),
-                    false => error,
-                })?;
+                source
+                    .copy_step(from + at, &target, to + at, step)
+                    .map_err(|error| match is_partly_done {
+                        true => target
+                            .pool(target.home_server(to + at))
+                            .label()
+                            .partly_done(error),
+                        false => error,
+                    })?;
                 is_partly_done = true;
             }
         }
         Ok(())
     }
 
-    /// Checks a copy, and splits it where an extent ends. No stretch overwrites the source of a later one.
-    fn stretches(&self, from: u64, target: &Cluster, to: u64, len: u64) -> Result<Vec<Stretch>, Error> {
+    /// Checks a copy, and splits it where an extent ends. No stretch overwrites the source of a
+    /// later one.
+    fn stretches(
+        &self,
+        from: u64,
+        target: &Cluster,
+        to: u64,
+        len: u64,
+    ) -> Result<Vec<Stretch>, Error> {
         let read = self.check_range(from, len)?;
         let written = target.check_range(to, len)?;
         // Ranks cannot order the bytes of a split allocation and plain addresses.
         let is_mixed = self.layout().is_split() != target.layout().is_split();
         let has_plain_addresses = self.handle().is_none() || target.handle().is_none();
-        if is_mixed && has_plain_addresses && read.ranges().any(|range| written.overlaps(range.addr(), range.len())) {
-            let message = "the addresses overlap the bytes of a split allocation: use its handle for both sides";
+        if is_mixed
+            && has_plain_addresses
+            && read
+                .ranges()
+                .any(|range| written.overlaps(range.addr(), range.len()))
+        {
+            let message = "the addresses overlap the bytes of a split allocation: use its handle \
+                           for both sides";
             return Err(Error::Usage(message.to_owned()));
         }
         let mut stretches = Vec::new();
@@ -67,7 +88,14 @@ impl Cluster {
         for source in read.ranges().filter(|range| !range.is_empty()) {
             let mut addr = source.addr();
             for range in target.locate(to + at, source.len())?.ranges() {
-                stretches.push(Stretch { at, addresses: CopyStep { from: addr, to: range.addr(), len: range.len() } });
+                stretches.push(Stretch {
+                    at,
+                    addresses: CopyStep {
+                        from: addr,
+                        to: range.addr(),
+                        len: range.len(),
+                    },
+                });
                 addr += range.len();
                 at += range.len();
             }
@@ -81,13 +109,25 @@ impl Cluster {
     }
 
     /// `from_offset` and `to_offset` are the addresses of the step in the two handles.
-    fn copy_step(&self, from_offset: u64, target: &Cluster, to_offset: u64, step: CopyStep) -> Result<(), Error> {
+    fn copy_step(
+        &self,
+        from_offset: u64,
+        target: &Cluster,
+        to_offset: u64,
+        step: CopyStep,
+    ) -> Result<(), Error> {
         let CopyStep { from, to, len } = step;
         let server = self.home_server(from_offset);
-        // A second replica that repeats such a copy would read bytes that the first one has already written.
+        // A second replica that repeats such a copy would read bytes that the first one has already
+        // written.
         let is_unsafe_to_repeat = self.replicas() > 1 && from.abs_diff(to) < len;
         if server == target.home_server(to_offset) && !is_unsafe_to_repeat {
-            let copy = Request::Copy { from, to, len, source: self.generation() };
+            let copy = Request::Copy {
+                from,
+                to,
+                len,
+                source: self.generation(),
+            };
             return target.call(server, OutgoingRequest::new(0, copy), |_| Ok(()));
         }
         let mut buffer = zeros(len)?;
@@ -112,16 +152,27 @@ struct CopyStep {
     len: u64,
 }
 
-/// Splits a copy into steps with one source server and one target server. No step overwrites the source of a later one.
+/// Splits a copy into steps with one source server and one target server. No step overwrites the
+/// source of a later one.
 ///
 /// `max_len` limits the steps inside one server.
-fn copy_steps(k: u64, max_len: u64, CopyStep { from, to, len }: CopyStep) -> impl Iterator<Item = CopyStep> {
+fn copy_steps(
+    k: u64,
+    max_len: u64,
+    CopyStep { from, to, len }: CopyStep,
+) -> impl Iterator<Item = CopyStep> {
     // If the target begins inside the source, the copy has to start at the end, like memmove.
     let backward = to > from && to - from < len;
     let mut left = if from == to { 0 } else { len };
     std::iter::from_fn(move || {
         let done = len - left;
-        let to_server_end = |addr: u64| if backward { (addr + left - 1) % k + 1 } else { k - (addr + done) % k };
+        let to_server_end = |addr: u64| {
+            if backward {
+                (addr + left - 1) % k + 1
+            } else {
+                k - (addr + done) % k
+            }
+        };
         let same_server = |a: u64, b: u64| a / k == b / k;
         if left == 0 {
             return None;
@@ -129,11 +180,19 @@ fn copy_steps(k: u64, max_len: u64, CopyStep { from, to, len }: CopyStep) -> imp
         let available = left.min(to_server_end(from)).min(to_server_end(to));
         let offset_of = |step: u64| if backward { left - step } else { done };
         let offset = offset_of(available);
-        let max_step = if same_server(from + offset, to + offset) { max_len } else { MAX_BUFFERED };
+        let max_step = if same_server(from + offset, to + offset) {
+            max_len
+        } else {
+            MAX_BUFFERED
+        };
         let step = available.min(max_step);
         let offset = offset_of(step);
         left -= step;
-        Some(CopyStep { from: from + offset, to: to + offset, len: step })
+        Some(CopyStep {
+            from: from + offset,
+            to: to + offset,
+            len: step,
+        })
     })
 }
 

@@ -1,10 +1,11 @@
 //! [`Plan`]: the ranges of one call, sorted by server and cut into frames.
 //!
-//! A range is cut only at the border of a block, so its part in each block stays atomic. A plan allocates no memory for
-//! a single range.
+//! A range is cut only at the border of a block, so its part in each block stays atomic. A plan
+//! allocates no memory for a single range.
 //!
-//! Replicas exchange a whole block for each block that a request changes. So a scattered call is sorted by block, and each
-//! of its frames has few blocks. The parts of each block keep their order.
+//! Replicas exchange a whole block for each block that a request changes. So a scattered call is
+//! sorted by block, and each of its frames has few blocks. The parts of each block keep their
+//! order.
 
 use std::ops::Range;
 
@@ -12,7 +13,8 @@ use mcomp_wire::{BLOCK_SIZE, Ranges, limits};
 
 /// Bytes of a range in a request.
 const RANGE_LEN: usize = 16;
-/// Maximum bytes of all ranges and data in a request. The rest of the body is for the fields before them.
+/// Maximum bytes of all ranges and data in a request. The rest of the body is for the fields before
+/// them.
 const MAX_CONTENTS: usize = limits::MAX_BODY - 256;
 
 /// The checked ranges of one call.
@@ -65,7 +67,12 @@ impl Plan {
                 while part.len > 0 {
                     let len = part.len.min((BLOCK_SIZE - part.addr % BLOCK_SIZE) as usize);
                     parts.push(Part { len, ..part });
-                    part = Part { addr: part.addr + len as u64, len: part.len - len, at: part.at + len, ..part };
+                    part = Part {
+                        addr: part.addr + len as u64,
+                        len: part.len - len,
+                        at: part.at + len,
+                        ..part
+                    };
                 }
             }
             parts.sort_by_key(Part::block);
@@ -75,7 +82,10 @@ impl Plan {
     /// The frames of READV or WRITEV for all servers that have parts, in rising order of servers.
     pub(crate) fn shares(&self) -> Vec<Share<'_>> {
         let mut shares = Vec::new();
-        for (server, parts) in (0..).zip(&self.parts).filter(|(_, parts)| !parts.is_empty()) {
+        for (server, parts) in (0..)
+            .zip(&self.parts)
+            .filter(|(_, parts)| !parts.is_empty())
+        {
             let mut rest = &parts[..];
             let mut frames = Vec::new();
             while !rest.is_empty() {
@@ -108,13 +118,20 @@ impl Part {
 
 impl<'p> Frame<'p> {
     /// Takes as many of the first parts as fit. With `max_blocks`, the parts are sorted by block.
-    pub(crate) fn take(parts: &mut &'p [Part], max_ranges: usize, max_blocks: Option<usize>) -> Frame<'p> {
+    pub(crate) fn take(
+        parts: &mut &'p [Part],
+        max_ranges: usize,
+        max_blocks: Option<usize>,
+    ) -> Frame<'p> {
         let mut frame = Frame::default();
         let mut blocks = 0;
         let mut last_block = None;
         for (count, part) in (1..=max_ranges).zip(*parts) {
             blocks += usize::from(last_block.replace(part.block()) != Some(part.block()));
-            let longer = Frame { parts: &parts[..count], total: frame.total + part.len };
+            let longer = Frame {
+                parts: &parts[..count],
+                total: frame.total + part.len,
+            };
             if !longer.fits() || max_blocks.is_some_and(|max| blocks > max) {
                 break;
             }
@@ -126,7 +143,10 @@ impl<'p> Frame<'p> {
 
     /// Address and length of each part.
     pub(crate) fn ranges(&self) -> Vec<(u64, u64)> {
-        self.parts.iter().map(|part| (part.addr, part.len as u64)).collect()
+        self.parts
+            .iter()
+            .map(|part| (part.addr, part.len as u64))
+            .collect()
     }
 
     /// The list of ranges, as READV and WRITEV have it.
@@ -145,6 +165,7 @@ impl<'p> Frame<'p> {
     }
 
     fn fits(&self) -> bool {
-        self.total <= limits::MAX_PAYLOAD && self.parts.len() * RANGE_LEN + self.total <= MAX_CONTENTS
+        self.total <= limits::MAX_PAYLOAD
+            && self.parts.len() * RANGE_LEN + self.total <= MAX_CONTENTS
     }
 }

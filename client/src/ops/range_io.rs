@@ -6,8 +6,9 @@ use crate::{Cluster, Error};
 
 /// A range of memory that can be used like a file; made by [`Cluster::range`].
 ///
-/// Each call is one request. Wrap the range in [`std::io::BufReader`] or [`std::io::BufWriter`] for many small ones. At the
-/// end of the range, reads and writes return 0 bytes. An [`io::Error`] contains the [`Error`] as its inner error.
+/// Each call is one request. Wrap the range in [`std::io::BufReader`] or [`std::io::BufWriter`] for
+/// many small ones. At the end of the range, reads and writes return 0 bytes. An [`io::Error`]
+/// contains the [`Error`] as its inner error.
 #[derive(Clone, Debug)]
 pub struct RangeIo {
     cluster: Cluster,
@@ -21,7 +22,12 @@ impl Cluster {
     /// Returns the `len` bytes from `addr` on as a file. Its position 0 is `addr`.
     pub fn range(&self, addr: u64, len: u64) -> Result<RangeIo, Error> {
         self.check_range(addr, len)?;
-        Ok(RangeIo { cluster: self.clone(), addr, len, position: 0 })
+        Ok(RangeIo {
+            cluster: self.clone(),
+            addr,
+            len,
+            position: 0,
+        })
     }
 }
 
@@ -29,7 +35,10 @@ impl RangeIo {
     /// Returns the next address, and how many of `wanted` bytes are left there.
     fn remaining(&self, wanted: usize) -> (u64, usize) {
         let left = self.len.saturating_sub(self.position);
-        (self.addr + self.position.min(self.len), left.min(wanted as u64) as usize)
+        (
+            self.addr + self.position.min(self.len),
+            left.min(wanted as u64) as usize,
+        )
     }
 }
 
@@ -63,7 +72,8 @@ impl Seek for RangeIo {
             SeekFrom::End(delta) => self.len.checked_add_signed(delta),
         };
         self.position = position.ok_or_else(|| {
-            let message = format!("cannot seek to {to:?}: it is before the start of the range or above 2^64");
+            let message =
+                format!("cannot seek to {to:?}: it is before the start of the range or above 2^64");
             io::Error::new(io::ErrorKind::InvalidInput, message)
         })?;
         Ok(self.position)

@@ -32,7 +32,8 @@ pub struct Chunks {
 }
 
 impl Cluster {
-    /// Iterates over the `len` bytes from `addr` on in chunks of `chunk_len` bytes. The last chunk may be shorter.
+    /// Iterates over the `len` bytes from `addr` on in chunks of `chunk_len` bytes. The last chunk
+    /// may be shorter.
     ///
     /// Small chunks are read ahead. Holds at most 4 MiB, or one chunk if that is more.
     ///
@@ -43,13 +44,19 @@ impl Cluster {
         assert!(chunk_len > 0, "chunk_len must be at least 1");
         let cluster = self.pin_epoch()?;
         cluster.check_range(addr, len)?;
-        Ok(Chunks { cluster, rest: addr..addr + len, chunk_len, ahead: Vec::new(), ahead_at: 0 })
+        Ok(Chunks {
+            cluster,
+            rest: addr..addr + len,
+            chunk_len,
+            ahead: Vec::new(),
+            ahead_at: 0,
+        })
     }
 
     /// Writes up to `len` bytes from `reader` to `addr`, and returns how many the reader had.
     ///
-    /// Calls `progress` with the number of bytes written so far. Holds two buffers of 4 MiB: one is read while the other is
-    /// written.
+    /// Calls `progress` with the number of bytes written so far. Holds two buffers of 4 MiB: one is
+    /// read while the other is written.
     ///
     /// # Errors
     ///
@@ -90,7 +97,10 @@ impl Cluster {
                     Ok(0) => break,
                     Ok(count) => buffer.truncate(count),
                     Err(source) => {
-                        read_result = Err(Error::Io { what, source: Arc::new(source) });
+                        read_result = Err(Error::Io {
+                            what,
+                            source: Arc::new(source),
+                        });
                         break;
                     }
                 }
@@ -108,13 +118,19 @@ impl Cluster {
             Ok::<(), Error>(())
         })?;
         write_result?;
-        read_result.map(|()| read).map_err(|error| if written > 0 { self.partly_done_at(addr, error) } else { error })
+        read_result.map(|()| read).map_err(|error| {
+            if written > 0 {
+                self.partly_done_at(addr, error)
+            } else {
+                error
+            }
+        })
     }
 
     /// Copies the `len` bytes from `addr` on to `writer`, and returns `len`.
     ///
-    /// Calls `progress` with the number of bytes copied so far. Holds two buffers of 4 MiB: one is read while the other is
-    /// written.
+    /// Calls `progress` with the number of bytes copied so far. Holds two buffers of 4 MiB: one is
+    /// read while the other is written.
     pub fn copy_to(
         &self,
         addr: u64,
@@ -123,7 +139,10 @@ impl Cluster {
         mut progress: impl FnMut(u64),
     ) -> Result<u64, Error> {
         let chunks = self.chunks(addr, len, BUFFER_LEN)?;
-        let io_error = |source| Error::Io { what: "writing the bytes read", source: Arc::new(source) };
+        let io_error = |source| Error::Io {
+            what: "writing the bytes read",
+            source: Arc::new(source),
+        };
         thread::scope(|scope| {
             let (sender, buffers) = sync_channel(BUFFERS - 1);
             let helpers = HelperThreads::new(self.cancellation());
@@ -146,13 +165,18 @@ impl Cluster {
     }
 
     /// Writes the received buffers to memory, and returns each one for reuse.
-    fn write_buffers(&self, full: &Receiver<(u64, Vec<u8>)>, empty: &SyncSender<Vec<u8>>) -> Result<(), Error> {
+    fn write_buffers(
+        &self,
+        full: &Receiver<(u64, Vec<u8>)>,
+        empty: &SyncSender<Vec<u8>>,
+    ) -> Result<(), Error> {
         let mut is_partly_done = false;
         for (addr, buffer) in full {
-            self.write_at(addr, &buffer).map_err(|error| match error.outcome() {
-                Outcome::Fail if is_partly_done => self.partly_done_at(addr, error),
-                _ => error,
-            })?;
+            self.write_at(addr, &buffer)
+                .map_err(|error| match error.outcome() {
+                    Outcome::Fail if is_partly_done => self.partly_done_at(addr, error),
+                    _ => error,
+                })?;
             is_partly_done = true;
             // The receiver is gone if the reader has ended.
             let _ = empty.send(buffer);
@@ -166,7 +190,10 @@ impl Cluster {
 }
 
 fn no_thread(source: io::Error) -> Error {
-    Error::Io { what: "starting a thread for the copy", source: Arc::new(source) }
+    Error::Io {
+        what: "starting a thread for the copy",
+        source: Arc::new(source),
+    }
 }
 
 /// Sends chunks until the range ends or the receiver is gone.
@@ -216,7 +243,10 @@ impl Chunks {
             self.read_ahead()?;
         }
         let addr = self.rest.start;
-        let end = self.ahead.len().min(self.ahead_at.saturating_add(self.chunk_len as usize));
+        let end = self
+            .ahead
+            .len()
+            .min(self.ahead_at.saturating_add(self.chunk_len as usize));
         // A single chunk is returned without a copy.
         let chunk = match (self.ahead_at, end == self.ahead.len()) {
             (0, true) => std::mem::take(&mut self.ahead),

@@ -2,11 +2,12 @@
 //!
 //! All ranges are checked first. All servers then get their frames at once.
 //!
-//! The later of two overlapping writes wins. One server executes its frames in order. Replicas do not, because an earlier frame
-//! may be repeated at another replica. So with replicas, overlapping frames are sent in rounds, one after the other.
+//! The later of two overlapping writes wins. One server executes its frames in order. Replicas do
+//! not, because an earlier frame may be repeated at another replica. So with replicas, overlapping
+//! frames are sent in rounds, one after the other.
 //!
-//! The same holds for [scattered](crate::transport::scattered) frames. Their parts are sorted by block, so that a round has few blocks.
-//! The parts of each block keep their order.
+//! The same holds for [scattered](crate::transport::scattered) frames. Their parts are sorted by
+//! block, so that a round has few blocks. The parts of each block keep their order.
 
 use std::ops::Range;
 
@@ -22,9 +23,9 @@ use crate::{Cluster, Error};
 impl Cluster {
     /// Reads a run of `len` bytes from each offset. `into` gets the runs one after the other.
     ///
-    /// Up to 4,096 runs and 1 MiB for each server take one round trip; with replicas, in up to 1,024 blocks, which
-    /// the threads of a process share. The part of a run in one block is read atomically.
-    /// `into` may lie in a [`Mapping`](crate::Mapping), also in one of the same bytes.
+    /// Up to 4,096 runs and 1 MiB for each server take one round trip; with replicas, in up to
+    /// 1,024 blocks, which the threads of a process share. The part of a run in one block is read
+    /// atomically. `into` may lie in a [`Mapping`](crate::Mapping), also in one of the same bytes.
     ///
     /// ```no_run
     /// # fn f(table: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -52,7 +53,8 @@ impl Cluster {
 
     /// Writes a run of `len` bytes to each offset. `data` has the runs one after the other.
     ///
-    /// The last of several runs for the same bytes wins. Round trips, atomicity and errors are those of [`Cluster::gather`].
+    /// The last of several runs for the same bytes wins. Round trips, atomicity and errors are
+    /// those of [`Cluster::gather`].
     pub fn scatter(&self, offsets: &[u64], len: usize, data: &[u8]) -> Result<(), Error> {
         let plan = self.plan_runs(offsets, len, data.len())?;
         let copy = mapped_address(data.as_ptr()).map(|_| data.to_vec());
@@ -81,28 +83,59 @@ impl Cluster {
     }
 
     /// Plans runs of `len` bytes that follow each other in one buffer of `total` bytes.
-    pub(crate) fn plan_runs(&self, offsets: &[u64], len: usize, total: usize) -> Result<Plan, Error> {
+    pub(crate) fn plan_runs(
+        &self,
+        offsets: &[u64],
+        len: usize,
+        total: usize,
+    ) -> Result<Plan, Error> {
         let count = offsets.len();
         if count.checked_mul(len) != Some(total) {
-            let message = format!("the buffer has {total} bytes: it needs {count} runs of {len} bytes");
+            let message =
+                format!("the buffer has {total} bytes: it needs {count} runs of {len} bytes");
             return Err(Error::Usage(message));
         }
-        self.plan(offsets.iter().enumerate().map(|(run, addr)| (*addr, 0, run * len..(run + 1) * len)))
+        self.plan(
+            offsets
+                .iter()
+                .enumerate()
+                .map(|(run, addr)| (*addr, 0, run * len..(run + 1) * len)),
+        )
     }
 
     /// Plans ranges with a buffer for each. A range is an address and a length.
-    pub(crate) fn plan_buffers(&self, ranges: impl Iterator<Item = (u64, usize)>) -> Result<Plan, Error> {
-        self.plan(ranges.enumerate().map(|(buffer, (addr, len))| (addr, buffer, 0..len)))
+    pub(crate) fn plan_buffers(
+        &self,
+        ranges: impl Iterator<Item = (u64, usize)>,
+    ) -> Result<Plan, Error> {
+        self.plan(
+            ranges
+                .enumerate()
+                .map(|(buffer, (addr, len))| (addr, buffer, 0..len)),
+        )
     }
 
     /// A range is an address, the index of its buffer, and its position there.
-    fn plan(&self, ranges: impl Iterator<Item = (u64, usize, Range<usize>)>) -> Result<Plan, Error> {
+    fn plan(
+        &self,
+        ranges: impl Iterator<Item = (u64, usize, Range<usize>)>,
+    ) -> Result<Plan, Error> {
         self.reconnect_epoch()?;
         let mut plan = Plan::default();
         for (addr, buffer, bytes) in ranges {
             let mut at = bytes.start;
-            for ServerRange { server, addr, len } in self.locate(addr, bytes.len() as u64)?.pieces(MAX_PART) {
-                plan.push(server, Part { addr, len: len as usize, buffer, at });
+            for ServerRange { server, addr, len } in
+                self.locate(addr, bytes.len() as u64)?.pieces(MAX_PART)
+            {
+                plan.push(
+                    server,
+                    Part {
+                        addr,
+                        len: len as usize,
+                        buffer,
+                        at,
+                    },
+                );
                 at += len as usize;
             }
         }
@@ -115,17 +148,29 @@ impl Cluster {
             .read_from_segments(&mut plan, buffers)
             .and_then(|()| self.read_from_servers(plan, buffers))
             .and_then(|()| self.check_epoch(reconnect_epoch));
-        read.inspect_err(|_| buffers.iter_mut().for_each(|(_, buffer)| self.discard_read(buffer)))
+        read.inspect_err(|_| {
+            buffers
+                .iter_mut()
+                .for_each(|(_, buffer)| self.discard_read(buffer))
+        })
     }
 
     /// Reads the parts that segments on this machine hold, and removes them from the plan.
-    fn read_from_segments(&self, plan: &mut Plan, buffers: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
+    fn read_from_segments(
+        &self,
+        plan: &mut Plan,
+        buffers: &mut [(u64, &mut [u8])],
+    ) -> Result<(), Error> {
         for (server, parts) in (0..).zip(&mut plan.parts) {
             if parts.is_empty() || !self.pool(server).is_local() {
                 continue;
             }
             for part in std::mem::take(parts) {
-                if !self.read_segment(server, part.addr, &mut buffers[part.buffer].1[part.bytes()])? {
+                if !self.read_segment(
+                    server,
+                    part.addr,
+                    &mut buffers[part.buffer].1[part.bytes()],
+                )? {
                     parts.push(part);
                 }
             }
@@ -141,11 +186,21 @@ impl Cluster {
         self.in_rounds(Kind::ReadV, plan, |round| self.read_frames(round, buffers))
     }
 
-    fn read_frames(&self, frames: &[Share<'_>], buffers: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
+    fn read_frames(
+        &self,
+        frames: &[Share<'_>],
+        buffers: &mut [(u64, &mut [u8])],
+    ) -> Result<(), Error> {
         let shares = frames.iter().map(|(server, frames)| {
             let requests = frames.iter().zip(0..).map(|(frame, tag)| {
-                OutgoingRequest::from_bytes(tag, Kind::ReadV, frame.encode_ranges(), frame.total, false)
-                    .with_ranges(frame.parts.len())
+                OutgoingRequest::from_bytes(
+                    tag,
+                    Kind::ReadV,
+                    frame.encode_ranges(),
+                    frame.total,
+                    false,
+                )
+                .with_ranges(frame.parts.len())
             });
             (*server, requests)
         });
@@ -162,12 +217,16 @@ impl Cluster {
     fn write_planned(&self, plan: Plan, buffers: &[(u64, &[u8])]) -> Result<(), Error> {
         self.check_mutable()?;
         let frames = plan.shares();
-        let needs_rounds = |share: &Share<'_>| has_scattered_frame(share) || share.1.len() > 1 && has_overlap(&share.1);
+        let needs_rounds = |share: &Share<'_>| {
+            has_scattered_frame(share) || share.1.len() > 1 && has_overlap(&share.1)
+        };
         if self.replicas() == 1 || !frames.iter().any(needs_rounds) {
             return self.write_frames(&frames, buffers);
         }
         let pinned = self.pin_epoch()?;
-        pinned.in_rounds(Kind::WriteV, plan, |round| pinned.write_frames(round, buffers))
+        pinned.in_rounds(Kind::WriteV, plan, |round| {
+            pinned.write_frames(round, buffers)
+        })
     }
 
     fn write_frames(&self, frames: &[Share<'_>], buffers: &[(u64, &[u8])]) -> Result<(), Error> {
@@ -175,9 +234,12 @@ impl Cluster {
         let request = |frame: &Frame<'_>| {
             let mut body = frame.encode_ranges();
             frame.append_data(buffers, &mut body);
-            OutgoingRequest::from_bytes(0, Kind::WriteV, body, 0, true).with_ranges(frame.parts.len())
+            OutgoingRequest::from_bytes(0, Kind::WriteV, body, 0, true)
+                .with_ranges(frame.parts.len())
         };
-        let shares = frames.iter().map(|(server, frames)| (*server, frames.iter().map(request)));
+        let shares = frames
+            .iter()
+            .map(|(server, frames)| (*server, frames.iter().map(request)));
         self.call_many(shares, &mut |_, _, _: &[u8]| Ok(()))
     }
 
@@ -188,7 +250,11 @@ impl Cluster {
         mut plan: Plan,
         mut send: impl FnMut(&[Share<'_>]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let max_ranges = if kind == Kind::Accumulate { limits::MAX_ACCUMULATE_RANGES } else { limits::MAX_RANGES };
+        let max_ranges = if kind == Kind::Accumulate {
+            limits::MAX_ACCUMULATE_RANGES
+        } else {
+            limits::MAX_RANGES
+        };
         let call = (self.replicas() > 1).then(|| self.scattered_calls().begin());
         if call.is_some() {
             plan.sort_by_block();
@@ -198,12 +264,17 @@ impl Cluster {
         loop {
             let max_blocks = call.as_ref().map(ScatteredCall::max_blocks);
             let unfinished = (0..).zip(&mut rest).filter(|(_, parts)| !parts.is_empty());
-            let round: Vec<Share<'_>> =
-                unfinished.map(|(server, parts)| (server, vec![Frame::take(parts, max_ranges, max_blocks)])).collect();
-            let Some((first, _)) = round.first() else { return Ok(()) };
+            let round: Vec<Share<'_>> = unfinished
+                .map(|(server, parts)| (server, vec![Frame::take(parts, max_ranges, max_blocks)]))
+                .collect();
+            let Some((first, _)) = round.first() else {
+                return Ok(());
+            };
             match send(&round) {
                 Ok(()) => is_partly_done = kind != Kind::ReadV,
-                Err(error) if is_partly_done => return Err(self.pool(*first).label().partly_done(error)),
+                Err(error) if is_partly_done => {
+                    return Err(self.pool(*first).label().partly_done(error));
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -218,5 +289,7 @@ fn has_scattered_frame((_, frames): &Share<'_>) -> bool {
 fn has_overlap(frames: &[Frame<'_>]) -> bool {
     let mut parts: Vec<&Part> = frames.iter().flat_map(|frame| frame.parts).collect();
     parts.sort_unstable_by_key(|part| part.addr);
-    parts.windows(2).any(|pair| pair[0].addr + pair[0].len as u64 > pair[1].addr)
+    parts
+        .windows(2)
+        .any(|pair| pair[0].addr + pair[0].len as u64 > pair[1].addr)
 }

@@ -1,7 +1,8 @@
 //! One connection to one server, with a session that outlives it.
 //!
-//! Session and request id together identify an operation for the server. After a broken connection the client reconnects
-//! with the same session and resends a request under its old id, so the server executes it at most once.
+//! Session and request id together identify an operation for the server. After a broken connection
+//! the client reconnects with the same session and resends a request under its old id, so the
+//! server executes it at most once.
 //!
 //! Leaves out when to reconnect and what to resend: [`crate::transport::pipeline`] decides that.
 
@@ -24,7 +25,8 @@ use crate::transport::staging::{OPEN_AFTER, StagingBuffer};
 /// Bytes of small frames that are collected before they are sent.
 const SEND_BUFFER: usize = 64 << 10;
 
-/// A connection that was idle for less time is used without checking the socket, which costs system calls.
+/// A connection that was idle for less time is used without checking the socket, which costs system
+/// calls.
 const FRESH_MS: u64 = 100;
 
 /// A connection with its session and request ids.
@@ -32,10 +34,13 @@ const FRESH_MS: u64 = 100;
 /// - Request ids grow within the session, also across reconnects.
 /// - `in_flight` counts the frames sent on the present connection whose replies were not received.
 /// - `broken` means that the connection cannot be used any more.
-/// - `is_resumed` means that the session outlived a broken connection. The calls that it belonged to may finish. Later calls get
-///   a new session, because a copy of this process in a copied virtual machine may have resumed the same one.
-/// - `closed_by_server` means that the server sent an error frame and closed it. The frame belongs to no request.
-/// - `is_moved` means that a reply was MOVED. The server may reject all further requests of the session.
+/// - `is_resumed` means that the session outlived a broken connection. The calls that it belonged
+///   to may finish. Later calls get a new session, because a copy of this process in a copied
+///   virtual machine may have resumed the same one.
+/// - `closed_by_server` means that the server sent an error frame and closed it. The frame belongs
+///   to no request.
+/// - `is_moved` means that a reply was MOVED. The server may reject all further requests of the
+///   session.
 #[derive(Debug)]
 pub(crate) struct SessionConnection {
     socket: Connection,
@@ -70,8 +75,12 @@ pub(crate) struct RequestPrefix {
 impl RequestPrefix {
     pub(crate) fn new(fence: Option<Fence>, generation: Option<Generation>) -> RequestPrefix {
         let mut prefix = RequestPrefix::default();
-        fence.into_iter().for_each(|fence| prefix.push(flags::FENCED, &fence.emit()));
-        generation.into_iter().for_each(|generation| prefix.push(flags::OWNED, &generation.emit()));
+        fence
+            .into_iter()
+            .for_each(|fence| prefix.push(flags::FENCED, &fence.emit()));
+        generation
+            .into_iter()
+            .for_each(|generation| prefix.push(flags::OWNED, &generation.emit()));
         prefix
     }
 
@@ -134,9 +143,14 @@ impl SessionConnection {
 
     /// Continues on a new connection that was opened with the same session.
     ///
-    /// Returns whether the server still has the replies of the session. Only then may a request that modifies memory be
-    /// resent.
-    pub(crate) fn resume(&mut self, socket: Connection, address: Arc<ServerAddress>, timeout: Duration) -> bool {
+    /// Returns whether the server still has the replies of the session. Only then may a request
+    /// that modifies memory be resent.
+    pub(crate) fn resume(
+        &mut self,
+        socket: Connection,
+        address: Arc<ServerAddress>,
+        timeout: Duration,
+    ) -> bool {
         let known = self.welcome().incarnation;
         let welcome = &socket.handshake().welcome;
         let resumed = welcome.resumed && welcome.incarnation == known;
@@ -152,9 +166,14 @@ impl SessionConnection {
         resumed
     }
 
-    /// Continues with the connection of a new session, and closes the old one. The prefix and the request ids go on.
+    /// Continues with the connection of a new session, and closes the old one. The prefix and the
+    /// request ids go on.
     pub(crate) fn replace(&mut self, new: SessionConnection) {
-        let new = SessionConnection { prefix: self.prefix, last_id: self.last_id, ..new };
+        let new = SessionConnection {
+            prefix: self.prefix,
+            last_id: self.last_id,
+            ..new
+        };
         std::mem::replace(self, new).close();
     }
 
@@ -171,7 +190,8 @@ impl SessionConnection {
         &self.socket.handshake().welcome
     }
 
-    /// Whether the server's segment has had a progress record of the session since its first connection.
+    /// Whether the server's segment has had a progress record of the session since its first
+    /// connection.
     pub(crate) fn has_progress_record(&self) -> bool {
         self.welcome().features & features::PROGRESS != 0
     }
@@ -199,25 +219,35 @@ impl SessionConnection {
         if let Some((addr, data)) = request.large_write()
             && let Some(at) = self.stage(id, addr, data)?
         {
-            let staged = Request::WriteStaged { addr, len: data.len() as u64, at: at as u64 };
-            // Flushed at once, so that the server copies these bytes while this thread stages the next ones.
-            return self.send_frame(id, &OutgoingRequest::new(request.tag, staged)).and_then(|()| self.flush());
+            let staged = Request::WriteStaged {
+                addr,
+                len: data.len() as u64,
+                at: at as u64,
+            };
+            // Flushed at once, so that the server copies these bytes while this thread stages the
+            // next ones.
+            return self
+                .send_frame(id, &OutgoingRequest::new(request.tag, staged))
+                .and_then(|()| self.flush());
         }
         self.send_frame(id, request)
     }
 
-    /// Copies the data of a write into the staging buffer, and returns its position. `None` if there is no buffer or no
-    /// space.
+    /// Copies the data of a write into the staging buffer, and returns its position. `None` if
+    /// there is no buffer or no space.
     #[inline(never)]
     fn stage(&mut self, id: u64, addr: u64, data: &[u8]) -> Result<Option<usize>, CallError> {
         if let StagingState::After(bytes) = &mut self.staging {
             *bytes += data.len();
-            // The buffer's file descriptor comes with a reply, so no other reply may be outstanding.
+            // The buffer's file descriptor comes with a reply, so no other reply may be
+            // outstanding.
             if *bytes >= OPEN_AFTER && self.in_flight == 0 {
                 self.staging = self.open_staging()?;
             }
         }
-        let StagingState::Open(buffer) = &mut self.staging else { return Ok(None) };
+        let StagingState::Open(buffer) = &mut self.staging else {
+            return Ok(None);
+        };
         let at = buffer.find_space(addr, data.len());
         at.into_iter().for_each(|at| buffer.put(id, at, data));
         Ok(at)
@@ -229,17 +259,23 @@ impl SessionConnection {
             return Ok(StagingState::Never);
         }
         let id = self.next_id();
-        self.send_frame(id, &OutgoingRequest::from_bytes(0, Kind::Stage, Vec::new(), 0, false))?;
+        self.send_frame(
+            id,
+            &OutgoingRequest::from_bytes(0, Kind::Stage, Vec::new(), 0, false),
+        )?;
         self.flush()?;
-        let received = self.socket.receive_with_file(Instant::now() + self.socket_timeout);
+        let received = self
+            .socket
+            .receive_with_file(Instant::now() + self.socket_timeout);
         let (received, file) = self.track(received)?;
         match self.check_reply(received, id, Kind::Stage) {
             Err(CallError::Rejected { .. }) if !self.broken => Ok(StagingState::Never),
             Err(error) => Err(error),
             Ok(_) => {
                 let buffer = file.and_then(|file| Staging::open(file, limits::STAGING_BYTES).ok());
-                Ok(buffer
-                    .map_or(StagingState::Never, |buffer| StagingState::Open(Box::new(StagingBuffer::new(buffer)))))
+                Ok(buffer.map_or(StagingState::Never, |buffer| {
+                    StagingState::Open(Box::new(StagingBuffer::new(buffer)))
+                }))
             }
         }
     }
@@ -251,8 +287,8 @@ impl SessionConnection {
         }
     }
 
-    /// Whether a request can be sent now the same way as the ones before it. A large write may have to wait for space in
-    /// the staging buffer.
+    /// Whether a request can be sent now the same way as the ones before it. A large write may have
+    /// to wait for space in the staging buffer.
     pub(crate) fn has_space_for(&self, request: &OutgoingRequest<'_>) -> bool {
         match (&self.staging, request.large_write()) {
             (StagingState::Open(buffer), Some((addr, data))) => {
@@ -265,11 +301,22 @@ impl SessionConnection {
     fn send_frame(&mut self, id: u64, request: &OutgoingRequest<'_>) -> Result<(), CallError> {
         self.in_flight += 1;
         let mut header = self.socket.header(request.kind, id);
-        let own = if request.kind.is_data() { self.prefix } else { RequestPrefix::default() };
+        let own = if request.kind.is_data() {
+            self.prefix
+        } else {
+            RequestPrefix::default()
+        };
         header.flags |= own.flags;
-        let retry_id = request.retry_id.filter(|_| request.kind.is_data()).map(RetryId::emit);
+        let retry_id = request
+            .retry_id
+            .filter(|_| request.kind.is_data())
+            .map(RetryId::emit);
         if retry_id.is_some() {
-            header.flags |= if request.is_repeated { flags::RETRY_ID | flags::REPEATED } else { flags::RETRY_ID };
+            header.flags |= if request.is_repeated {
+                flags::RETRY_ID | flags::REPEATED
+            } else {
+                flags::RETRY_ID
+            };
         }
         let retry_id = retry_id.as_ref().map_or(&[][..], |retry_id| retry_id);
         let checksum = self.socket.handshake().checksum;
@@ -281,7 +328,10 @@ impl SessionConnection {
         }
         if let Some(body) = request.body_parts() {
             self.flush()?;
-            let parts: Vec<&[u8]> = [own.bytes(), retry_id].into_iter().chain(body.iter()).collect();
+            let parts: Vec<&[u8]> = [own.bytes(), retry_id]
+                .into_iter()
+                .chain(body.iter())
+                .collect();
             let sent = self.socket.send(header.for_parts(&parts, checksum), &parts);
             return self.track(sent);
         }
@@ -292,7 +342,11 @@ impl SessionConnection {
         }
         request.emit(&mut self.send_buffer);
         self.socket.finish_frame(&mut self.send_buffer, at, header);
-        if self.send_buffer.len() >= SEND_BUFFER { self.flush() } else { Ok(()) }
+        if self.send_buffer.len() >= SEND_BUFFER {
+            self.flush()
+        } else {
+            Ok(())
+        }
     }
 
     /// Sends the buffered frames, with one system call if the kernel accepts them all.
@@ -306,14 +360,20 @@ impl SessionConnection {
     }
 
     /// Waits until `deadline` for the reply to request `id`, the oldest one without a reply.
-    pub(crate) fn receive(&mut self, id: u64, kind: Kind, deadline: Instant) -> Result<ReceivedFrame, CallError> {
+    pub(crate) fn receive(
+        &mut self,
+        id: u64,
+        kind: Kind,
+        deadline: Instant,
+    ) -> Result<ReceivedFrame, CallError> {
         self.set_socket_timeout(deadline.saturating_duration_since(Instant::now()))?;
         let received = self.socket.receive_any(deadline);
         let received = self.track(received)?;
         self.check_reply(received, id, kind)
     }
 
-    /// Like [`SessionConnection::receive`]. Returns `None` if the body went straight into the sink's buffer.
+    /// Like [`SessionConnection::receive`]. Returns `None` if the body went straight into the
+    /// sink's buffer.
     #[inline(always)]
     pub(crate) fn receive_into(
         &mut self,
@@ -337,7 +397,12 @@ impl SessionConnection {
     }
 
     /// Returns the frame if it is a successful reply to request `id`.
-    fn check_reply(&mut self, received: ReceivedFrame, id: u64, kind: Kind) -> Result<ReceivedFrame, CallError> {
+    fn check_reply(
+        &mut self,
+        received: ReceivedFrame,
+        id: u64,
+        kind: Kind,
+    ) -> Result<ReceivedFrame, CallError> {
         let header = received.header;
         // The server closes the connection after an error frame, whatever the frame is about.
         let is_error = header.kind == Kind::Error as u8;
@@ -345,7 +410,9 @@ impl SessionConnection {
         let is_of_kind = is_staged || header.kind == kind as u8;
         if !is_error && (header.request_id != id || !is_of_kind || header.has_more()) {
             self.broken = true;
-            return Err(CallError::BadReply(format!("expected {kind} {id}, got {header}")));
+            return Err(CallError::BadReply(format!(
+                "expected {kind} {id}, got {header}"
+            )));
         }
         self.broken |= is_error;
         self.closed_by_server |= is_error;
@@ -358,11 +425,16 @@ impl SessionConnection {
             status => {
                 self.is_moved |= status == Status::Moved;
                 let mut body = self.socket.body(&received);
-                if let (Status::RetryExpired, Some((clock, rest))) = (status, body.split_first_chunk()) {
+                if let (Status::RetryExpired, Some((clock, rest))) =
+                    (status, body.split_first_chunk())
+                {
                     self.block_clock = self.block_clock.max(u64::from_le_bytes(*clock));
                     body = rest;
                 }
-                Err(CallError::Rejected { status, message: limits::sentence(body) })
+                Err(CallError::Rejected {
+                    status,
+                    message: limits::sentence(body),
+                })
             }
         }
     }
@@ -373,7 +445,11 @@ impl SessionConnection {
     }
 
     /// Sends one request and waits for its reply, whose body is ignored.
-    pub(crate) fn call(&mut self, request: &OutgoingRequest<'_>, deadline: Instant) -> Result<(), CallError> {
+    pub(crate) fn call(
+        &mut self,
+        request: &OutgoingRequest<'_>,
+        deadline: Instant,
+    ) -> Result<(), CallError> {
         let id = self.next_id();
         self.send(id, request)?;
         self.flush()?;
@@ -408,7 +484,8 @@ impl SessionConnection {
         self.broken
     }
 
-    /// Whether the last error came in an error frame, which belongs to no request and closes the connection.
+    /// Whether the last error came in an error frame, which belongs to no request and closes the
+    /// connection.
     pub(crate) fn is_closed_by_server(&self) -> bool {
         self.closed_by_server
     }
@@ -418,8 +495,8 @@ impl SessionConnection {
         self.broken = true;
     }
 
-    /// Begins a call of the program, which lasts until [`SessionConnection::mark_idle`]. Returns whether it can use the
-    /// connection.
+    /// Begins a call of the program, which lasts until [`SessionConnection::mark_idle`]. Returns
+    /// whether it can use the connection.
     #[inline]
     pub(crate) fn begin_call(&self) -> bool {
         self.socket.stream().begin_call() && !self.is_stale()
@@ -432,7 +509,8 @@ impl SessionConnection {
         self.idle_since_ms = now_ms();
     }
 
-    /// Whether the server or the program closed the connection while it was idle, or the server has left its address.
+    /// Whether the server or the program closed the connection while it was idle, or the server has
+    /// left its address.
     pub(crate) fn is_stale(&self) -> bool {
         if self.address.is_stale() {
             return true;
@@ -452,14 +530,19 @@ impl SessionConnection {
         }
     }
 
-    /// Sets the timeout of the socket, which costs system calls, unless the present one is close enough.
+    /// Sets the timeout of the socket, which costs system calls, unless the present one is close
+    /// enough.
     fn set_socket_timeout(&mut self, left: Duration) -> Result<(), CallError> {
         // A slightly longer wait is harmless. A shorter one would end the call before its deadline.
         let slack = self.socket_timeout / 4;
         if left + slack < self.socket_timeout || left > self.socket_timeout {
-            let set = self.socket.set_request_timeout(left).map_err(CallError::Lost);
+            let set = self
+                .socket
+                .set_request_timeout(left)
+                .map_err(CallError::Lost);
             self.track(set)?;
-            // With zero the slack would be zero as well, and every later call would set the timeout.
+            // With zero the slack would be zero as well, and every later call would set the
+            // timeout.
             self.socket_timeout = left.max(Duration::from_millis(1));
         }
         Ok(())

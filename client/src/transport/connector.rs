@@ -19,20 +19,33 @@ pub(crate) struct Connector {
 
 impl Connector {
     pub(crate) fn new(options: Options) -> Result<Connector, Error> {
-        Ok(Connector { credentials: ClientCredentials::load(&options)?, options })
+        Ok(Connector {
+            credentials: ClientCredentials::load(&options)?,
+            options,
+        })
     }
 
     /// A HELLO for a server of this cluster. It has `wanted` in addition to the usual features.
     pub(crate) fn hello(&self, server: u32, wanted: u32) -> Hello {
-        let Options { cluster, role, space, replicas, .. } = &self.options;
+        let Options {
+            cluster,
+            role,
+            space,
+            replicas,
+            ..
+        } = &self.options;
         let features = wanted | features::CLUSTER_ID | replicas << features::REPLICAS_SHIFT;
-        Hello { features, ..Hello::new(cluster, *role, server, space.k()) }
+        Hello {
+            features,
+            ..Hello::new(cluster, *role, server, space.k())
+        }
     }
 
     /// Connects and performs the handshake within `timeout`.
     ///
-    /// If the server rejects the keys or certificates, their files are read again, because they may have been replaced.
-    /// The new contents only count if the server accepts them. So wrong files cost no connection to other servers.
+    /// If the server rejects the keys or certificates, their files are read again, because they may
+    /// have been replaced. The new contents only count if the server accepts them. So wrong files
+    /// cost no connection to other servers.
     pub(crate) fn open(
         &self,
         address: &PeerAddress,
@@ -41,10 +54,17 @@ impl Connector {
     ) -> Result<Connection, ConnectError> {
         let used = self.credentials.current();
         let connected = self.open_with(&used, address, hello, timeout);
-        if matches!(connected, Err(ConnectError::Rejected { status: Status::Denied, .. }))
-            && let Some(new) = ClientCredentials::read_changed(&self.options, &used)
+        if matches!(
+            connected,
+            Err(ConnectError::Rejected {
+                status: Status::Denied,
+                ..
+            })
+        ) && let Some(new) = ClientCredentials::read_changed(&self.options, &used)
         {
-            return self.open_with(&new, address, hello, timeout).inspect(|_| self.credentials.replace(new));
+            return self
+                .open_with(&new, address, hello, timeout)
+                .inspect(|_| self.credentials.replace(new));
         }
         connected
     }
@@ -60,23 +80,36 @@ impl Connector {
         let server = hello.server;
         // The segment and the Unix socket of a server have the name of its cluster.
         let has_name = !hello.cluster.is_empty();
-        let owner = has_name.then(|| segment_owner(&hello.cluster, server)).flatten();
+        let owner = has_name
+            .then(|| segment_owner(&hello.cluster, server))
+            .flatten();
         let server_users: Vec<u32> = options.server_user.into_iter().chain(owner).collect();
         let dialer = Dialer {
-            hello: Hello { features: hello.features | transport(options.checksum == Checksum::On), ..hello.clone() },
+            hello: Hello {
+                features: hello.features | transport(options.checksum == Checksum::On),
+                ..hello.clone()
+            },
             credentials: Credentials {
                 keyring: loaded.keyring.as_ref(),
                 tls: loaded.tls.as_ref(),
                 server_users: &server_users,
             },
-            timeouts: Timeouts { connect: timeout, request: options.timeout },
+            timeouts: Timeouts {
+                connect: timeout,
+                request: options.timeout,
+            },
             extra_lookup_time: Duration::ZERO,
-            sockets: if options.unix && has_name { Sockets::UnixIfLocal } else { Sockets::Tcp },
+            sockets: if options.unix && has_name {
+                Sockets::UnixIfLocal
+            } else {
+                Sockets::Tcp
+            },
             network_features: Some(hello.features | transport(options.checksum != Checksum::Off)),
             cancellation: options.cancellation.clone(),
         };
-        let mut connection =
-            dialer.open(address).inspect_err(|error| tracing::debug!(server, %error, "not connected"))?;
+        let mut connection = dialer
+            .open(address)
+            .inspect_err(|error| tracing::debug!(server, %error, "not connected"))?;
         tracing::debug!(server, endpoint = %connection.endpoint(), "connected");
         connection.set_spin(options.spin);
         Ok(connection)
@@ -85,5 +118,9 @@ impl Connector {
 
 /// Features for the transport of bytes.
 fn transport(wants_checksum: bool) -> u32 {
-    if wants_checksum { features::CHECKSUM } else { features::CORRECTIONS | features::STAGING }
+    if wants_checksum {
+        features::CHECKSUM
+    } else {
+        features::CORRECTIONS | features::STAGING
+    }
 }

@@ -22,7 +22,8 @@ pub(crate) struct Loaded {
 }
 
 impl ClientCredentials {
-    /// Reads the files. Inside a snapshot process or a gateway, it takes the contents that this process has accepted.
+    /// Reads the files. Inside a snapshot process or a gateway, it takes the contents that this
+    /// process has accepted.
     pub(crate) fn load(options: &Options) -> Result<ClientCredentials, Error> {
         let loaded = read(options, in_effect::keyring, in_effect::tls)?;
         Ok(ClientCredentials(ArcSwap::from_pointee(loaded)))
@@ -35,7 +36,11 @@ impl ClientCredentials {
     /// Reads the files again. `None` if they cannot be used, or still have the `rejected` contents.
     pub(crate) fn read_changed(options: &Options, rejected: &Loaded) -> Option<Loaded> {
         let new = read(options, Keyring::load, Tls::load).ok()?;
-        let has_same_certificates = rejected.tls.iter().zip(&new.tls).all(|(old, new)| old.is_same_as(new));
+        let has_same_certificates = rejected
+            .tls
+            .iter()
+            .zip(&new.tls)
+            .all(|(old, new)| old.is_same_as(new));
         (rejected.keyring != new.keyring || !has_same_certificates).then_some(new)
     }
 
@@ -52,11 +57,19 @@ fn read(
 ) -> Result<Loaded, Error> {
     let keyring = options.secret_file.as_deref().map(read_secret).transpose();
     let keyring = keyring.map_err(|error| unusable(&error, error.is_io()))?;
-    let tls = options.tls.as_ref().map(|files| read_tls(&files.ca, &files.cert, &files.key)).transpose();
+    let tls = options
+        .tls
+        .as_ref()
+        .map(|files| read_tls(&files.ca, &files.cert, &files.key))
+        .transpose();
     let tls = tls.map_err(|error| unusable(&error, error.is_io()))?;
     Ok(Loaded { keyring, tls })
 }
 
 fn unusable(error: &impl ToString, is_io: bool) -> Error {
-    if is_io { Error::File(error.to_string()) } else { Error::Options(error.to_string()) }
+    if is_io {
+        Error::File(error.to_string())
+    } else {
+        Error::Options(error.to_string())
+    }
 }

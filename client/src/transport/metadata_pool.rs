@@ -27,8 +27,8 @@ pub(crate) struct MetadataPool {
     pub(crate) preferred: AtomicU32,
     /// For each possible server: threads that wait until allocated memory is ready there.
     pub(crate) ready: Vec<SingleFlight>,
-    /// The session of mappings, while there are any. It is weak, and its type is unknown here, because a session keeps its
-    /// cluster. A leaf lock.
+    /// The session of mappings, while there are any. It is weak, and its type is unknown here,
+    /// because a session keeps its cluster. A leaf lock.
     pub(crate) reference_session: Mutex<Option<Weak<dyn Any + Send + Sync>>>,
 }
 
@@ -37,7 +37,9 @@ impl Default for MetadataPool {
         MetadataPool {
             idle: Mutex::default(),
             preferred: AtomicU32::new(0),
-            ready: (0..limits::MAX_SERVERS).map(|_| SingleFlight::new()).collect(),
+            ready: (0..limits::MAX_SERVERS)
+                .map(|_| SingleFlight::new())
+                .collect(),
             reference_session: Mutex::default(),
         }
     }
@@ -46,12 +48,16 @@ impl Default for MetadataPool {
 impl MetadataPool {
     /// After a fork, closes this process's copies of the idle connections.
     pub(crate) fn close_copies(&self) {
-        self.idle.try_lock().into_iter().for_each(|mut idle| idle.clear());
+        self.idle
+            .try_lock()
+            .into_iter()
+            .for_each(|mut idle| idle.clear());
     }
 
     /// Takes an idle connection to `server`, if there is one. Discards a stale one.
     ///
-    /// Heartbeats use these connections between the calls of the program, so [`SessionConnection::begin_call`] does not apply.
+    /// Heartbeats use these connections between the calls of the program, so
+    /// [`SessionConnection::begin_call`] does not apply.
     pub(crate) fn take(&self, server: u32) -> Option<SessionConnection> {
         let mut idle = self.idle.lock();
         let at = idle.iter().position(|(of, _)| *of == server)?;
@@ -70,7 +76,8 @@ impl MetadataPool {
     }
 }
 
-/// Joins the requests of threads that wait for log entries on one server: one thread asks for all of them.
+/// Joins the requests of threads that wait for log entries on one server: one thread asks for all
+/// of them.
 #[derive(Debug)]
 pub(crate) struct SingleFlight {
     /// Guards the waiting threads. A leaf lock, not held during the request.
@@ -96,13 +103,16 @@ struct AppliedWaiter {
 
 impl SingleFlight {
     fn new() -> SingleFlight {
-        SingleFlight { queue: Mutex::default(), request_ended: Condvar::new() }
+        SingleFlight {
+            queue: Mutex::default(),
+            request_ended: Condvar::new(),
+        }
     }
 
     /// Waits until the server has applied the log entry at `index`.
     ///
-    /// `ask` requests that for the given index, which may be later: a server that has applied an entry has applied all
-    /// earlier ones.
+    /// `ask` requests that for the given index, which may be later: a server that has applied an
+    /// entry has applied all earlier ones.
     pub(crate) fn wait(
         &self,
         index: u64,
@@ -112,9 +122,16 @@ impl SingleFlight {
         let mut queue = self.queue.lock();
         queue.last_ticket += 1;
         let ticket = queue.last_ticket;
-        queue.waiting.insert(ticket, AppliedWaiter { index, result: None });
+        queue.waiting.insert(
+            ticket,
+            AppliedWaiter {
+                index,
+                result: None,
+            },
+        );
         while queue.is_asking {
-            self.request_ended.wait_for(&mut queue, cancellation.step(MAX_WAIT));
+            self.request_ended
+                .wait_for(&mut queue, cancellation.step(MAX_WAIT));
             if let Some(result) = queue.take_result(ticket) {
                 return result;
             }
@@ -124,7 +141,12 @@ impl SingleFlight {
             }
         }
         queue.is_asking = true;
-        let latest = queue.waiting.values().map(|waiter| waiter.index).max().unwrap_or(index);
+        let latest = queue
+            .waiting
+            .values()
+            .map(|waiter| waiter.index)
+            .max()
+            .unwrap_or(index);
         drop(queue);
         let result = ask(latest);
         let mut queue = self.queue.lock();
@@ -133,8 +155,10 @@ impl SingleFlight {
         // A cancelled request says nothing about the server, so another waiter repeats it.
         let is_for_all = !matches!(result, Err(Error::Cancelled(_)));
         // Waiters that have a result belong to the previous request and have not woken up yet.
-        for waiter in
-            queue.waiting.values_mut().filter(|waiter| is_for_all && waiter.result.is_none() && waiter.index <= latest)
+        for waiter in queue
+            .waiting
+            .values_mut()
+            .filter(|waiter| is_for_all && waiter.result.is_none() && waiter.index <= latest)
         {
             waiter.result = Some(result.clone());
         }
@@ -160,7 +184,8 @@ mod tests {
 
     use super::*;
 
-    /// The first request is for one thread, and lasts until all others wait. The second request is for all of them.
+    /// The first request is for one thread, and lasts until all others wait. The second request is
+    /// for all of them.
     #[test]
     fn one_request_serves_all_waiting_threads() {
         const OTHERS: u64 = 20;
@@ -196,8 +221,14 @@ mod tests {
                     })
                 })
                 .collect();
-            let results: Vec<_> = others.into_iter().map(|other| other.join().unwrap()).collect();
-            assert!(results[..5].iter().all(Result::is_err), "the first request covered entries up to 5");
+            let results: Vec<_> = others
+                .into_iter()
+                .map(|other| other.join().unwrap())
+                .collect();
+            assert!(
+                results[..5].iter().all(Result::is_err),
+                "the first request covered entries up to 5"
+            );
             assert!(results[5..].iter().all(Result::is_ok));
         });
         assert_eq!(requests.load(SeqCst), 1);

@@ -1,7 +1,8 @@
 //! Connections to one server. A call checks one out and returns it.
 //!
-//! Idle connections are in the thread cache, which needs no lock, or in the list of [`PoolState`]; see `checkout.rs`. A call
-//! that needs several servers checks out their connections in the order of server ids, so two calls cannot deadlock.
+//! Idle connections are in the thread cache, which needs no lock, or in the list of [`PoolState`];
+//! see `checkout.rs`. A call that needs several servers checks out their connections in the order
+//! of server ids, so two calls cannot deadlock.
 
 mod checkout;
 mod connect;
@@ -51,16 +52,19 @@ pub(crate) struct Pool {
     memory: ArcSwapOption<MemoryId>,
     /// The server's segment, if it is on this machine and attached.
     segment: ArcSwapOption<LocalSegment>,
-    /// Whether the server's restore epoch was compared with that of the other servers since the last reconnect. Changed
-    /// under the lock of `state`. Release and Acquire: a thread that sees `true` also sees the compared epochs.
+    /// Whether the server's restore epoch was compared with that of the other servers since the
+    /// last reconnect. Changed under the lock of `state`. Release and Acquire: a thread that sees
+    /// `true` also sees the compared epochs.
     is_epoch_checked: AtomicBool,
-    /// Whether `state` holds an offer, so that reads need no lock to learn that it does not. Relaxed: a thread that sees
-    /// `true` takes the lock before it uses the offer.
+    /// Whether `state` holds an offer, so that reads need no lock to learn that it does not.
+    /// Relaxed: a thread that sees `true` takes the lock before it uses the offer.
     has_offer: AtomicBool,
-    /// Present reconnect epoch. Older connections are closed when they are returned. Changed under the lock of `state`, and
-    /// read without it by threads that return a connection. Relaxed: the lock, or a fence in `checkout.rs`, orders it.
+    /// Present reconnect epoch. Older connections are closed when they are returned. Changed under
+    /// the lock of `state`, and read without it by threads that return a connection. Relaxed: the
+    /// lock, or a fence in `checkout.rs`, orders it.
     reconnect_epoch: AtomicU32,
-    /// Threads that wait for a connection and are served before others. Same accesses and ordering as `reconnect_epoch`.
+    /// Threads that wait for a connection and are served before others. Same accesses and ordering
+    /// as `reconnect_epoch`.
     waiters: AtomicUsize,
     /// Idle connections that are found without a lock.
     thread_cache: ThreadCache,
@@ -70,7 +74,8 @@ pub(crate) struct Pool {
     reserved: Condvar,
 }
 
-/// Memory that a server had at a handshake. A restore changes the epoch, and the loss of the memory changes the segment.
+/// Memory that a server had at a handshake. A restore changes the epoch, and the loss of the memory
+/// changes the segment.
 #[derive(Debug, PartialEq, Eq)]
 struct MemoryId {
     restore_epoch: u64,
@@ -78,13 +83,17 @@ struct MemoryId {
     segment_id: Uuid,
 }
 
-/// - `open` counts all connections: those in `idle`, in the thread cache, and checked out. It is at most `max_connections`.
+/// - `open` counts all connections: those in `idle`, in the thread cache, and checked out. It is at
+///   most `max_connections`.
 /// - `idle` is a stack: the connection used last is the last one.
-/// - `reserved` is at most the number of waiting threads, and at most the number of connections that are idle or may be
-///   opened.
+/// - `reserved` is at most the number of waiting threads, and at most the number of connections
+///   that are idle or may be opened.
 #[derive(Debug, Default)]
 struct PoolState {
-    #[expect(clippy::vec_box, reason = "a connection keeps its box, so that checkout and return do not allocate")]
+    #[expect(
+        clippy::vec_box,
+        reason = "a connection keeps its box, so that checkout and return do not allocate"
+    )]
     idle: Vec<Box<IdleConnection>>,
     open: usize,
     reserved: usize,
@@ -123,12 +132,18 @@ impl Pool {
         parents.close_copies();
         self.memory.store(parents.memory.load_full());
         self.state.lock().cluster_id = parents.state.try_lock().and_then(|state| state.cluster_id);
-        self.reconnect_epoch.store(parents.reconnect_epoch.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.reconnect_epoch.store(
+            parents.reconnect_epoch.load(Ordering::Relaxed),
+            Ordering::Relaxed,
+        );
     }
 
     /// After a fork, closes this process's copies of the idle connections and unmaps the segment.
     fn close_copies(&self) {
-        drop((self.thread_cache.take_all().collect::<Vec<_>>(), self.segment.swap(None)));
+        drop((
+            self.thread_cache.take_all().collect::<Vec<_>>(),
+            self.segment.swap(None),
+        ));
         if let Some(mut state) = self.state.try_lock() {
             state.idle.clear();
             state.offer = None;
@@ -180,7 +195,8 @@ impl Pool {
         }
     }
 
-    /// Restore epoch of the connections since the last reconnect, if there were any and the server is still a member.
+    /// Restore epoch of the connections since the last reconnect, if there were any and the server
+    /// is still a member.
     pub(crate) fn restore_epoch(&self) -> Option<u64> {
         let records = self.list.records();
         records.listed(self.label.server)?;
@@ -202,8 +218,9 @@ impl Pool {
 
     /// Fails unless the server serves the memory of `restore_epoch`.
     ///
-    /// The handshake alone does not show that: at the end of a restore a server may still report its old epoch and reject
-    /// requests, while other servers are open again. So this reads zero bytes.
+    /// The handshake alone does not show that: at the end of a restore a server may still report
+    /// its old epoch and reject requests, while other servers are open again. So this reads zero
+    /// bytes.
     pub(crate) fn check_restore_epoch(&self, restore_epoch: u64) -> Result<(), Error> {
         let mut connection = self.dedicated()?;
         let result = if connection.welcome().restore_epoch == restore_epoch {
@@ -211,7 +228,10 @@ impl Pool {
             let request = OutgoingRequest::new(0, Request::Read { addr, len: 0 });
             match connection.call(&request, Instant::now() + self.timeout) {
                 // There is no restore. Calls for the memory of this server get the error.
-                Err(CallError::Rejected { status: Status::MemoryLost, .. }) => Ok(()),
+                Err(CallError::Rejected {
+                    status: Status::MemoryLost,
+                    ..
+                }) => Ok(()),
                 result => result.map_err(|error| self.label.no_reply(error, false, self.timeout)),
             }
         } else {
@@ -231,16 +251,25 @@ impl Pool {
         let session = Uuid::new_v4();
         let timeout = timeout.min(self.connect_timeout());
         let (socket, address) = self.connect(session, 0, timeout)?;
-        Ok(SessionConnection::new(socket, address, session, self.timeout))
+        Ok(SessionConnection::new(
+            socket,
+            address,
+            session,
+            self.timeout,
+        ))
     }
 
-    /// Fills `buffer` with the bytes from `addr` on from a segment on this machine. If that worked, returns the value of
-    /// [`LocalRead::Done`].
+    /// Fills `buffer` with the bytes from `addr` on from a segment on this machine. If that worked,
+    /// returns the value of [`LocalRead::Done`].
     #[inline(always)]
     pub(crate) fn read_local(&self, addr: u64, buffer: &mut [u8]) -> Option<u64> {
         let segment = self.segment.load();
         let Some(segment) = &*segment else {
-            return if self.has_offer.load(Ordering::Relaxed) { self.attach_and_read(addr, buffer) } else { None };
+            return if self.has_offer.load(Ordering::Relaxed) {
+                self.attach_and_read(addr, buffer)
+            } else {
+                None
+            };
         };
         match segment.read(addr, buffer) {
             LocalRead::Done(ended) => Some(ended),
@@ -255,7 +284,8 @@ impl Pool {
 
     #[inline(never)]
     fn attach_and_read(&self, addr: u64, buffer: &mut [u8]) -> Option<u64> {
-        self.attach_segment().then(|| self.read_local(addr, buffer))?
+        self.attach_segment()
+            .then(|| self.read_local(addr, buffer))?
     }
 
     /// Whether reads can use a segment on this machine.
@@ -268,9 +298,16 @@ impl Pool {
         if !self.has_offer.load(Ordering::Relaxed) || !self.is_epoch_checked() {
             return false;
         }
-        let Some((offer, reconnect_epoch)) = self.take_offer() else { return false };
+        let Some((offer, reconnect_epoch)) = self.take_offer() else {
+            return false;
+        };
         let options = self.options();
-        let Some(segment) = LocalSegment::attach(offer, &options.cluster, self.label.server, options.space.k()) else {
+        let Some(segment) = LocalSegment::attach(
+            offer,
+            &options.cluster,
+            self.label.server,
+            options.space.k(),
+        ) else {
             return false;
         };
         tracing::debug!(server = self.label.server, "attached the segment for reads");
@@ -286,14 +323,23 @@ impl Pool {
     fn take_offer(&self) -> Option<(SegmentOffer, u32)> {
         let mut state = self.state.lock();
         self.has_offer.store(false, Ordering::Relaxed);
-        Some((state.offer.take()?, self.reconnect_epoch.load(Ordering::Relaxed)))
+        Some((
+            state.offer.take()?,
+            self.reconnect_epoch.load(Ordering::Relaxed),
+        ))
     }
 
     /// Moves the pool to `reconnect_epoch`, unless it is there or further already.
     ///
-    /// Closes idle connections, lets the others be closed when they are returned, and forgets the restore epoch.
+    /// Closes idle connections, lets the others be closed when they are returned, and forgets the
+    /// restore epoch.
     pub(crate) fn advance_to(&self, reconnect_epoch: u32) {
-        let is_behind = || is_after(reconnect_epoch, self.reconnect_epoch.load(Ordering::Relaxed));
+        let is_behind = || {
+            is_after(
+                reconnect_epoch,
+                self.reconnect_epoch.load(Ordering::Relaxed),
+            )
+        };
         // The epoch only grows, so a pool that is not behind needs no lock.
         if !is_behind() {
             return;
@@ -304,58 +350,89 @@ impl Pool {
                 return;
             }
             self.memory.store(None);
-            self.reconnect_epoch.store(reconnect_epoch, Ordering::Relaxed);
+            self.reconnect_epoch
+                .store(reconnect_epoch, Ordering::Relaxed);
             state.cluster_id = None;
             self.is_epoch_checked.store(false, Ordering::Release);
             state.open -= state.idle.len();
-            (std::mem::take(&mut state.idle), state.offer.take(), self.segment.swap(None))
+            (
+                std::mem::take(&mut state.idle),
+                state.offer.take(),
+                self.segment.swap(None),
+            )
         };
         // Closed and unmapped without the lock.
         drop((offer, segment));
         self.reserved.notify_all();
         idle.into_iter().for_each(|idle| idle.connection.close());
-        // A thread that caches an old connection after this fence sees the new epoch; see `Pool::put_back`.
+        // A thread that caches an old connection after this fence sees the new epoch; see
+        // `Pool::put_back`.
         fence(Ordering::SeqCst);
-        self.thread_cache.take_all().for_each(|idle| self.put_in_list(idle));
+        self.thread_cache
+            .take_all()
+            .for_each(|idle| self.put_in_list(idle));
     }
 
-    /// Whether a connection outside the pool reaches the memory of the connections since the last reconnect.
+    /// Whether a connection outside the pool reaches the memory of the connections since the last
+    /// reconnect.
     pub(crate) fn has_memory_of(&self, connection: &SessionConnection) -> bool {
         let welcome = connection.welcome();
         let memory = self.memory_of(welcome);
-        let is_same_cluster = self.state.lock().cluster_id.is_none_or(|known| welcome.cluster_id() == Some(known));
+        let is_same_cluster = self
+            .state
+            .lock()
+            .cluster_id
+            .is_none_or(|known| welcome.cluster_id() == Some(known));
         self.is_epoch_checked() && is_same_cluster && self.memory.load().as_deref() == Some(&memory)
     }
 
     fn memory_of(&self, welcome: &Welcome) -> MemoryId {
-        let segment_id = if self.is_replicated() { Uuid::nil() } else { welcome.segment };
-        MemoryId { restore_epoch: welcome.restore_epoch, segment_id }
+        let segment_id = if self.is_replicated() {
+            Uuid::nil()
+        } else {
+            welcome.segment
+        };
+        MemoryId {
+            restore_epoch: welcome.restore_epoch,
+            segment_id,
+        }
     }
 
     /// Checks the handshake of a new connection, and keeps the segment that it names.
     ///
-    /// Rejects calls of another reconnect epoch, and connections to other memory than before. Other memory has another
-    /// restore epoch after a restore, or another segment after the server lost its memory. Replicated memory may be in a new
-    /// segment, because other replicas restore its contents, but not in a new cluster.
-    fn admit(&self, socket: &Connection, address: &Arc<ServerAddress>, reconnect_epoch: u32) -> Result<(), Error> {
+    /// Rejects calls of another reconnect epoch, and connections to other memory than before. Other
+    /// memory has another restore epoch after a restore, or another segment after the server lost
+    /// its memory. Replicated memory may be in a new segment, because other replicas restore its
+    /// contents, but not in a new cluster.
+    fn admit(
+        &self,
+        socket: &Connection,
+        address: &Arc<ServerAddress>,
+        reconnect_epoch: u32,
+    ) -> Result<(), Error> {
         let welcome = &socket.handshake().welcome;
         let restore_epoch = welcome.restore_epoch;
         // Kept even while a segment is attached: its server may have died unnoticed.
-        let wants_segment = self.options().segment && !self.is_replicated() && address.peer.is_local();
+        let wants_segment =
+            self.options().segment && !self.is_replicated() && address.peer.is_local();
         let handle = wants_segment.then(|| socket.stream().handle());
         if restore_epoch == 0 {
             let message = "its memory is new, and it is not one of the replicas yet";
-            return Err(Error::Busy(self.label.error_with(Cause::NewMemory, message)));
+            return Err(Error::Busy(
+                self.label.error_with(Cause::NewMemory, message),
+            ));
         }
         let mut state = self.state.lock();
         self.check_reconnect_epoch(reconnect_epoch)?;
         match (state.cluster_id, welcome.cluster_id()) {
-            // A new cluster begins with the same restore epoch as the one before it. It may also have the same memory after the
-            // loss of all logs, but it allocates that memory anew.
+            // A new cluster begins with the same restore epoch as the one before it. It may also
+            // have the same memory after the loss of all logs, but it allocates that memory anew.
             (Some(known), Some(id)) if known != id => return Err(self.label.stale_epoch()),
             (Some(_), None) if self.is_replicated() => {
                 let message = "its memory is new, and it does not know its cluster yet";
-                return Err(Error::Busy(self.label.error_with(Cause::NewMemory, message)));
+                return Err(Error::Busy(
+                    self.label.error_with(Cause::NewMemory, message),
+                ));
             }
             (Some(_), None) => return Err(self.label.stale_epoch()),
             (_, id) => state.cluster_id = id,
@@ -363,7 +440,9 @@ impl Pool {
         let memory = self.memory_of(welcome);
         match &*self.memory.load() {
             // The server was removed and added again.
-            Some(known) if **known != memory && self.list.records().has_removed(known.segment_id) => {
+            Some(known)
+                if **known != memory && self.list.records().has_removed(known.segment_id) =>
+            {
                 self.is_epoch_checked.store(false, Ordering::Release);
                 self.memory.store(Some(Arc::new(memory)));
             }
@@ -375,7 +454,13 @@ impl Pool {
             let segment_id = welcome.segment;
             let incarnation = welcome.incarnation;
             let address = Arc::clone(address);
-            state.offer = Some(SegmentOffer { segment_id, incarnation, address, restore_epoch, connection });
+            state.offer = Some(SegmentOffer {
+                segment_id,
+                incarnation,
+                address,
+                restore_epoch,
+                connection,
+            });
             self.has_offer.store(true, Ordering::Relaxed);
         }
         Ok(())
@@ -385,10 +470,17 @@ impl Pool {
 impl Drop for Pool {
     fn drop(&mut self) {
         let state = self.state.get_mut();
-        let idle: Vec<_> = std::mem::take(&mut state.idle).into_iter().chain(self.thread_cache.take_all()).collect();
+        let idle: Vec<_> = std::mem::take(&mut state.idle)
+            .into_iter()
+            .chain(self.thread_cache.take_all())
+            .collect();
         // A panic may have interrupted the counting.
         if !std::thread::panicking() {
-            debug_assert_eq!(idle.len(), state.open, "connections were lost, or counted twice");
+            debug_assert_eq!(
+                idle.len(),
+                state.open,
+                "connections were lost, or counted twice"
+            );
         }
         idle.into_iter().for_each(|idle| idle.connection.close());
     }

@@ -1,7 +1,9 @@
-//! Reconnect epoch: the number of reconnects of a cluster, and whether the present epoch is still valid.
+//! Reconnect epoch: the number of reconnects of a cluster, and whether the present epoch is still
+//! valid.
 //!
-//! A restore replaces the memory of the servers. A call that began before the restore must not continue after it, because
-//! it would write results of the old memory into the new. So each call and each connection belongs to one epoch.
+//! A restore replaces the memory of the servers. A call that began before the restore must not
+//! continue after it, because it would write results of the old memory into the new. So each call
+//! and each connection belongs to one epoch.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,8 +12,8 @@ const VALID: u32 = u32::MAX;
 
 /// The present epoch, and the server that reported its end, if one did.
 ///
-/// All accesses are relaxed: it is one word and orders nothing. A call that reads it too late is stopped by the epoch of its
-/// connection or of the pool, or rejected by a server.
+/// All accesses are relaxed: it is one word and orders nothing. A call that reads it too late is
+/// stopped by the epoch of its connection or of the pool, or rejected by a server.
 #[derive(Debug)]
 pub(crate) struct ReconnectEpoch(AtomicU64);
 
@@ -29,7 +31,11 @@ impl ReconnectEpoch {
     #[inline]
     pub(crate) fn current(&self) -> Result<u32, u32> {
         let (epoch, server) = unpack(self.0.load(Ordering::Relaxed));
-        if server == VALID { Ok(epoch) } else { Err(server) }
+        if server == VALID {
+            Ok(epoch)
+        } else {
+            Err(server)
+        }
     }
 
     /// Whether no later epoch has begun. `epoch` may have ended.
@@ -41,8 +47,12 @@ impl ReconnectEpoch {
     /// Begins the next epoch and returns it.
     pub(crate) fn begin_next(&self) -> u32 {
         let next = |word| Some(pack(unpack(word).0.wrapping_add(1), VALID));
-        let before = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
-        unpack(before.expect("the closure always returns a value")).0.wrapping_add(1)
+        let before = self
+            .0
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        unpack(before.expect("the closure always returns a value"))
+            .0
+            .wrapping_add(1)
     }
 
     /// Ends `epoch`, as reported by `server`. Reports about earlier epochs are ignored.
@@ -50,7 +60,9 @@ impl ReconnectEpoch {
         let valid = pack(epoch, VALID);
         let ended = pack(epoch, server);
         // On failure another thread has ended the epoch, or begun the next.
-        let _ = self.0.compare_exchange(valid, ended, Ordering::Relaxed, Ordering::Relaxed);
+        let _ = self
+            .0
+            .compare_exchange(valid, ended, Ordering::Relaxed, Ordering::Relaxed);
     }
 }
 

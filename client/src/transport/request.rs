@@ -10,14 +10,17 @@ use crate::Error;
 use crate::transport::scattered::is_scattered;
 use crate::transport::staging;
 
-/// Larger bodies are sent from where they are. Copying a smaller one costs less than a second buffer in the system call.
+/// Larger bodies are sent from where they are. Copying a smaller one costs less than a second
+/// buffer in the system call.
 pub(crate) const MAX_COPIED: usize = 4 << 10;
-/// Larger replies are received in two parts, the body straight into its buffer. Smaller ones are copied there.
+/// Larger replies are received in two parts, the body straight into its buffer. Smaller ones are
+/// copied there.
 const MAX_COPIED_REPLY: usize = 8 << 10;
 
 /// Whether bytes are copied before they are sent.
 ///
-/// Mapped bytes always are. A system call may fail for their pages, and they may change after their checksum.
+/// Mapped bytes always are. A system call may fail for their pages, and they may change after their
+/// checksum.
 pub(crate) fn is_copied(bytes: &[u8]) -> bool {
     bytes.len() <= MAX_COPIED || mapped_address(bytes.as_ptr()).is_some()
 }
@@ -60,10 +63,23 @@ pub(crate) struct BodyParts<'a> {
 impl BodyParts<'_> {
     /// All parts in the order of the body.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        let ends = self.borrowed.iter().map(|(end, _)| *end).chain([self.copied.len()]);
-        let starts = [0].into_iter().chain(self.borrowed.iter().map(|(end, _)| *end));
-        let borrowed = self.borrowed.iter().map(|(_, bytes)| *bytes).chain([&[][..]]);
-        starts.zip(ends).zip(borrowed).flat_map(|((start, end), borrowed)| [&self.copied[start..end], borrowed])
+        let ends = self
+            .borrowed
+            .iter()
+            .map(|(end, _)| *end)
+            .chain([self.copied.len()]);
+        let starts = [0]
+            .into_iter()
+            .chain(self.borrowed.iter().map(|(end, _)| *end));
+        let borrowed = self
+            .borrowed
+            .iter()
+            .map(|(_, bytes)| *bytes)
+            .chain([&[][..]]);
+        starts
+            .zip(ends)
+            .zip(borrowed)
+            .flat_map(|((start, end), borrowed)| [&self.copied[start..end], borrowed])
     }
 }
 
@@ -77,7 +93,8 @@ impl<'a> OutgoingRequest<'a> {
         OutgoingRequest::with_body(tag, kind, body, reply_len, modifies)
     }
 
-    /// A request with an encoded body. The reply to a batch may exceed `reply_len` if items are rejected.
+    /// A request with an encoded body. The reply to a batch may exceed `reply_len` if items are
+    /// rejected.
     pub(crate) fn from_bytes(
         tag: u64,
         kind: Kind,
@@ -86,7 +103,11 @@ impl<'a> OutgoingRequest<'a> {
         modifies: bool,
     ) -> OutgoingRequest<'a> {
         let body = body.into();
-        debug_assert!(body.len() <= limits::MAX_BODY, "body of {} bytes", body.len());
+        debug_assert!(
+            body.len() <= limits::MAX_BODY,
+            "body of {} bytes",
+            body.len()
+        );
         OutgoingRequest::with_body(tag, kind, RequestBody::Bytes(body), reply_len, modifies)
     }
 
@@ -104,7 +125,13 @@ impl<'a> OutgoingRequest<'a> {
         OutgoingRequest::with_body(tag, kind, RequestBody::Parts(parts), reply_len, modifies)
     }
 
-    fn with_body(tag: u64, kind: Kind, body: RequestBody<'a>, reply_len: usize, modifies: bool) -> OutgoingRequest<'a> {
+    fn with_body(
+        tag: u64,
+        kind: Kind,
+        body: RequestBody<'a>,
+        reply_len: usize,
+        modifies: bool,
+    ) -> OutgoingRequest<'a> {
         OutgoingRequest {
             tag,
             kind,
@@ -119,7 +146,10 @@ impl<'a> OutgoingRequest<'a> {
 
     /// Notes the number of ranges or items in the body.
     pub(crate) fn with_ranges(self, ranges: usize) -> OutgoingRequest<'a> {
-        OutgoingRequest { is_scattered: is_scattered(ranges), ..self }
+        OutgoingRequest {
+            is_scattered: is_scattered(ranges),
+            ..self
+        }
     }
 
     /// Bytes of the request frame and of the reply frame.
@@ -150,9 +180,9 @@ impl<'a> OutgoingRequest<'a> {
     /// The body as a prefix and a large slice that need not be copied; `None` for other bodies.
     pub(crate) fn large_body(&self) -> Option<(AddressPrefix, &[u8])> {
         let (prefix, bytes) = match &self.body {
-            RequestBody::Request(Request::Write { addr, data } | Request::Compare { addr, data }) => {
-                (AddressPrefix(Some(addr.to_le_bytes())), *data)
-            }
+            RequestBody::Request(
+                Request::Write { addr, data } | Request::Compare { addr, data },
+            ) => (AddressPrefix(Some(addr.to_le_bytes())), *data),
             RequestBody::Bytes(bytes) => (AddressPrefix(None), &**bytes),
             RequestBody::Request(_) | RequestBody::Parts(_) => return None,
         };
@@ -162,7 +192,9 @@ impl<'a> OutgoingRequest<'a> {
     /// Address and data of a write that is large enough for the staging buffer.
     pub(crate) fn large_write(&self) -> Option<(u64, &'a [u8])> {
         match self.body {
-            RequestBody::Request(Request::Write { addr, data }) if data.len() >= staging::MIN_WRITE => {
+            RequestBody::Request(Request::Write { addr, data })
+                if data.len() >= staging::MIN_WRITE =>
+            {
                 Some((addr, data))
             }
             _ => None,
@@ -171,7 +203,11 @@ impl<'a> OutgoingRequest<'a> {
 
     /// The parts of a body that has borrowed ones.
     pub(crate) fn body_parts(&self) -> Option<&BodyParts<'a>> {
-        if let RequestBody::Parts(parts) = &self.body { Some(parts) } else { None }
+        if let RequestBody::Parts(parts) = &self.body {
+            Some(parts)
+        } else {
+            None
+        }
     }
 
     /// Appends the body to `out`.
@@ -197,7 +233,8 @@ impl AddressPrefix {
 ///
 /// Implemented for closures that take the index of the pipeline, the request's tag, and the body.
 pub(crate) trait ReplySink {
-    /// Buffer for the body of the reply to request `tag`, if it can be received in place. Such a body is not delivered.
+    /// Buffer for the body of the reply to request `tag`, if it can be received in place. Such a
+    /// body is not delivered.
     fn buffer_for(&mut self, _tag: u64, _len: usize) -> Option<&mut [u8]> {
         None
     }
@@ -238,12 +275,28 @@ mod tests {
     #[test]
     fn a_large_body_has_the_same_bytes_in_parts() {
         let data = vec![7; MAX_COPIED + 1];
-        let request = OutgoingRequest::new(0, Request::Write { addr: 0x1234, data: &data });
+        let request = OutgoingRequest::new(
+            0,
+            Request::Write {
+                addr: 0x1234,
+                data: &data,
+            },
+        );
         let mut whole = Vec::new();
         request.emit(&mut whole);
         let (prefix, bytes) = request.large_body().unwrap();
         assert_eq!([prefix.bytes(), bytes].concat(), whole);
         assert_eq!(request.frame_lens(), (HEADER_LEN + whole.len(), HEADER_LEN));
-        assert!(OutgoingRequest::new(0, Request::Write { addr: 0, data: &data[..MAX_COPIED] }).large_body().is_none());
+        assert!(
+            OutgoingRequest::new(
+                0,
+                Request::Write {
+                    addr: 0,
+                    data: &data[..MAX_COPIED]
+                }
+            )
+            .large_body()
+            .is_none()
+        );
     }
 }

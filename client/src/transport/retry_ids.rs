@@ -1,6 +1,7 @@
 //! Retry ids for operations on replicated blocks.
 //!
-//! An operation keeps its id whichever replica it is sent to, so the replicas execute it at most once.
+//! An operation keeps its id whichever replica it is sent to, so the replicas execute it at most
+//! once.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
@@ -13,9 +14,9 @@ const STEP: u64 = limits::MAX_BATCH as u64;
 
 /// Source of retry ids: a number, and random bits of the operating system.
 ///
-/// The numbers are a Lamport clock that starts with the time of day. Each is greater than every number that a block has
-/// reported to this client. The random bits are new for each id. So ids differ even if a virtual machine was copied with this
-/// process in it.
+/// The numbers are a Lamport clock that starts with the time of day. Each is greater than every
+/// number that a block has reported to this client. The random bits are new for each id. So ids
+/// differ even if a virtual machine was copied with this process in it.
 #[derive(Debug)]
 pub(crate) struct RetryIds {
     /// The last number. Relaxed, because it only grows.
@@ -24,17 +25,28 @@ pub(crate) struct RetryIds {
 
 impl RetryIds {
     pub(crate) fn new() -> RetryIds {
-        RetryIds { last: AtomicU64::new(0) }
+        RetryIds {
+            last: AtomicU64::new(0),
+        }
     }
 
     /// A new id for a request and all of its items.
     pub(crate) fn next(&self) -> RetryId {
-        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let since = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
         let now = (since.as_micros() as u64).saturating_mul(STEP);
         let next = |last: u64| last.saturating_add(STEP).max(now);
         // Relaxed: see the field.
-        let last = self.last.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
-        RetryId { session: uuid::Uuid::new_v4().as_u64_pair().0, number: next(last.unwrap_or_default()) }
+        let last = self
+            .last
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| {
+                Some(next(last))
+            });
+        RetryId {
+            session: uuid::Uuid::new_v4().as_u64_pair().0,
+            number: next(last.unwrap_or_default()),
+        }
     }
 
     /// Makes all later numbers greater than `clock`, which a block has reported.

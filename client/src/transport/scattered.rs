@@ -1,14 +1,17 @@
-//! The rule for scattered requests to replicated memory: vectored reads and writes, accumulations, and batches.
+//! The rule for scattered requests to replicated memory: vectored reads and writes, accumulations,
+//! and batches.
 //!
-//! Replicas work on a whole block for each range, so a short request may cause much work. A server lets such a request wait
-//! for others. The client therefore gives the server more time, and all calls of a process share one number of blocks in flight.
+//! Replicas work on a whole block for each range, so a short request may cause much work. A server
+//! lets such a request wait for others. The client therefore gives the server more time, and all
+//! calls of a process share one number of blocks in flight.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// Maximum number of ranges or items in a request that a server begins at once, as docs/protocol.md says.
+/// Maximum number of ranges or items in a request that a server begins at once, as docs/protocol.md
+/// says.
 const FEW_RANGES: usize = 8;
-/// Blocks that all calls of a process have in flight for one home server. The calls share them equally, so that many threads do
-/// not delay the replies beyond the timeout of a replica.
+/// Blocks that all calls of a process have in flight for one home server. The calls share them
+/// equally, so that many threads do not delay the replies beyond the timeout of a replica.
 const SHARED_BLOCKS: usize = 1024;
 /// Blocks that each call may have in any case.
 const MIN_BLOCKS: usize = 16;

@@ -1,6 +1,7 @@
 //! Asking a seed for the list of servers. Any server is a seed, and needs no leader for that.
 //!
-//! The client knows only the address of a seed. So the seed tells its id, and the name and sizes of its cluster.
+//! The client knows only the address of a seed. So the seed tells its id, and the name and sizes of
+//! its cluster.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,7 +22,8 @@ use crate::transport::connector::Connector;
 /// An address to ask.
 #[derive(Clone, Debug)]
 pub(crate) struct Seed {
-    /// Id of the server that is expected there. It only serves to find the Unix socket, and for errors.
+    /// Id of the server that is expected there. It only serves to find the Unix socket, and for
+    /// errors.
     pub(crate) server: u32,
     pub(crate) address: String,
 }
@@ -43,25 +45,43 @@ impl Seed {
     }
 
     /// Asks for the list. `timeout` limits the handshake, and then the query.
-    pub(crate) fn ask(&self, connector: &Connector, hello: &Hello, timeout: Duration) -> Result<SeedReply, Error> {
+    pub(crate) fn ask(
+        &self,
+        connector: &Connector,
+        hello: &Hello,
+        timeout: Duration,
+    ) -> Result<SeedReply, Error> {
         let label = self.label();
         let opened = connector.open(&PeerAddress::new(&self.address), hello, timeout);
         let mut connection = opened.map_err(|error| label.not_connected(error, timeout))?;
         let welcome = &connection.handshake().welcome;
         let cluster_id = welcome.cluster_id();
-        let introduction = welcome.introduction().ok_or_else(|| label.protocol("it does not name its cluster"))?;
+        let introduction = welcome
+            .introduction()
+            .ok_or_else(|| label.protocol("it does not name its cluster"))?;
         let no_reply = |error| label.no_reply(error, false, timeout);
-        connection.set_request_timeout(timeout).map_err(|error| no_reply(error.into()))?;
-        let result = connection.call(Kind::Query, &Query::LocalMembers).map_err(no_reply)?;
+        connection
+            .set_request_timeout(timeout)
+            .map_err(|error| no_reply(error.into()))?;
+        let result = connection
+            .call(Kind::Query, &Query::LocalMembers)
+            .map_err(no_reply)?;
         connection.close();
         let report = match result {
             QueryResult::Members(report) if report.servers.is_empty() => None,
-            QueryResult::Members(report) if is_possible(&report, introduction.k, introduction.replicas) => {
+            QueryResult::Members(report)
+                if is_possible(&report, introduction.k, introduction.replicas) =>
+            {
                 Some(Arc::new(report))
             }
             _ => return Err(label.protocol("its list of servers is invalid")),
         };
-        Ok(SeedReply { seed: self.clone(), introduction, cluster_id, report })
+        Ok(SeedReply {
+            seed: self.clone(),
+            introduction,
+            cluster_id,
+            report,
+        })
     }
 
     pub(crate) fn label(&self) -> ServerLabel {
@@ -74,19 +94,26 @@ pub(crate) fn is_possible(report: &MembersReport, k: u64, replicas: u32) -> bool
     ReplicaPlacement::new(report.shape, replicas).is_some()
         && Space::new(k, report.shape.servers()).is_some()
         && report.servers.len() >= report.shape.servers() as usize
-        && report.servers.iter().all(|record| record.location.address.parse::<HostPort>().is_ok())
+        && report
+            .servers
+            .iter()
+            .all(|record| record.location.address.parse::<HostPort>().is_ok())
 }
 
 /// The reply with the newest list.
 pub(crate) fn newest(replies: &[SeedReply]) -> Option<(&SeedReply, &Arc<MembersReport>)> {
-    let lists = replies.iter().filter_map(|reply| Some((reply, reply.report.as_ref()?)));
+    let lists = replies
+        .iter()
+        .filter_map(|reply| Some((reply, reply.report.as_ref()?)));
     lists.max_by_key(|(_, report)| report.position)
 }
 
 /// Fails if the replies come from two clusters.
 pub(crate) fn check_one_cluster(replies: &[SeedReply]) -> Result<(), Error> {
     let mut founded = replies.iter().filter(|reply| reply.cluster_id.is_some());
-    let Some(first) = founded.next() else { return Ok(()) };
+    let Some(first) = founded.next() else {
+        return Ok(());
+    };
     match founded.find(|other| other.cluster_id != first.cluster_id) {
         Some(other) => Err(other.seed.label().other_cluster_than(&first.seed.label())),
         None => Ok(()),
@@ -120,5 +147,9 @@ pub(crate) fn ask_all<S: Sync, T: Send>(
         drop(end);
         helpers.receive(&running);
     });
-    targets.iter().zip(replies).map(|(target, reply)| reply.unwrap_or_else(|| ask(target))).collect()
+    targets
+        .iter()
+        .zip(replies)
+        .map(|(target, reply)| reply.unwrap_or_else(|| ask(target)))
+        .collect()
 }

@@ -1,11 +1,13 @@
 //! Reads from the segment of a server on this machine, without a request to the server.
 //!
-//! The handshake names the segment. Reads use it if this process can open it: same machine, same user. The server gets the
-//! reads that the segment cannot answer, such as those of a block that keeps changing, or during a cut or a restore. A
-//! segment that was purged, replaced or restored is detached until the next handshake.
+//! The handshake names the segment. Reads use it if this process can open it: same machine, same
+//! user. The server gets the reads that the segment cannot answer, such as those of a block that
+//! keeps changing, or during a cut or a restore. A segment that was purged, replaced or restored is
+//! detached until the next handshake.
 //!
-//! The memory of a dead server would still be readable here, while no other machine can read it. So the segment is detached
-//! soon after its server ends: a second handle of a connection to the server shows that.
+//! The memory of a dead server would still be readable here, while no other machine can read it. So
+//! the segment is detached soon after its server ends: a second handle of a connection to the
+//! server shows that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,7 +27,8 @@ const CHECK_INTERVAL_MS: u64 = 10;
 pub(crate) struct SegmentOffer {
     /// Random id of the segment.
     pub(crate) segment_id: Uuid,
-    /// Incarnation of the server. A segment that it has left by a move has the same id, and a lower incarnation.
+    /// Incarnation of the server. A segment that it has left by a move has the same id, and a lower
+    /// incarnation.
     pub(crate) incarnation: u64,
     pub(crate) address: Arc<ServerAddress>,
     /// Restore epoch of the connection.
@@ -45,14 +48,16 @@ pub(crate) struct LocalSegment {
     restore_epoch: u64,
     connection: Stream,
     address: Arc<ServerAddress>,
-    /// Time of the last check of the connection. Relaxed: it orders nothing, and an additional check is harmless.
+    /// Time of the last check of the connection. Relaxed: it orders nothing, and an additional
+    /// check is harmless.
     checked_at_ms: AtomicU64,
 }
 
 /// Result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LocalRead {
-    /// The buffer holds the bytes. The word `ended` had this value afterwards: see [`crate::handle`].
+    /// The buffer holds the bytes. The word `ended` had this value afterwards: see
+    /// [`crate::handle`].
     Done(u64),
     /// The server must answer this read.
     AskServer,
@@ -61,8 +66,14 @@ pub(crate) enum LocalRead {
 }
 
 impl LocalSegment {
-    /// Attaches the offered segment, if this process may read it and it is the one that the server uses.
-    pub(crate) fn attach(offer: SegmentOffer, cluster: &str, server: u32, k: u64) -> Option<LocalSegment> {
+    /// Attaches the offered segment, if this process may read it and it is the one that the server
+    /// uses.
+    pub(crate) fn attach(
+        offer: SegmentOffer,
+        cluster: &str,
+        server: u32,
+        k: u64,
+    ) -> Option<LocalSegment> {
         let reader = SegmentReader::open(cluster, server).ok()?.without_file();
         let incarnation = reader.incarnation();
         let is_served = Uuid::from_bytes(reader.segment_id()) == offer.segment_id;
@@ -73,31 +84,52 @@ impl LocalSegment {
         if offer.address.is_stale() || offer.connection.has_ended() {
             return None;
         }
-        let SegmentOffer { restore_epoch, connection, address, .. } = offer;
+        let SegmentOffer {
+            restore_epoch,
+            connection,
+            address,
+            ..
+        } = offer;
         let base = u64::from(server) * k;
         let checked_at_ms = AtomicU64::new(now_ms());
-        Some(LocalSegment { reader, base, incarnation, restore_epoch, connection, address, checked_at_ms })
+        Some(LocalSegment {
+            reader,
+            base,
+            incarnation,
+            restore_epoch,
+            connection,
+            address,
+            checked_at_ms,
+        })
     }
 
-    /// Fills `buffer` with the bytes from `addr` on. Without [`LocalRead::Done`] it may have changed.
+    /// Fills `buffer` with the bytes from `addr` on. Without [`LocalRead::Done`] it may have
+    /// changed.
     #[inline]
     pub(crate) fn read(&self, addr: u64, buffer: &mut [u8]) -> LocalRead {
         if self.has_server_ended() {
             return LocalRead::Detach;
         }
-        let span = addr.checked_sub(self.base).and_then(|offset| self.reader.span(offset, buffer.len() as u64));
-        let Some(span) = span else { return LocalRead::AskServer };
+        let span = addr
+            .checked_sub(self.base)
+            .and_then(|offset| self.reader.span(offset, buffer.len() as u64));
+        let Some(span) = span else {
+            return LocalRead::AskServer;
+        };
         match self.reader.read_as_client(span, buffer, self.restore_epoch) {
             Ok(_) if self.reader.incarnation() != self.incarnation => LocalRead::Detach,
             Ok(ended) => LocalRead::Done(ended),
             // The move may be cancelled.
-            Err(ReadError::Restored) if self.reader.move_stage() == MoveStage::Closed => LocalRead::AskServer,
+            Err(ReadError::Restored) if self.reader.move_stage() == MoveStage::Closed => {
+                LocalRead::AskServer
+            }
             Err(ReadError::Retired | ReadError::Restored) => LocalRead::Detach,
             Err(_) => LocalRead::AskServer,
         }
     }
 
-    /// Whether the connection to the server has ended, or the server has moved. Checked once per interval.
+    /// Whether the connection to the server has ended, or the server has moved. Checked once per
+    /// interval.
     #[inline]
     fn has_server_ended(&self) -> bool {
         let now = now_ms();

@@ -16,7 +16,8 @@ use crate::{Error, Options};
 #[derive(Debug)]
 pub(crate) struct Servers {
     pub(crate) list: Arc<ServerList>,
-    /// A place for each possible server. Its first use makes the pool, which outlasts moves and removals.
+    /// A place for each possible server. Its first use makes the pool, which outlasts moves and
+    /// removals.
     pools: Box<[OnceLock<Box<Pool>>]>,
     pub(crate) reconnect_epoch: ReconnectEpoch,
     pub(crate) metadata_pool: MetadataPool,
@@ -25,7 +26,10 @@ pub(crate) struct Servers {
 
 impl Servers {
     pub(crate) fn new(options: Options) -> Result<Servers, Error> {
-        Ok(Servers::of(ServerList::new(Connector::new(options)?), ReconnectEpoch::new()))
+        Ok(Servers::of(
+            ServerList::new(Connector::new(options)?),
+            ReconnectEpoch::new(),
+        ))
     }
 
     fn of(list: ServerList, reconnect_epoch: ReconnectEpoch) -> Servers {
@@ -40,7 +44,8 @@ impl Servers {
 
     /// Servers for a forked process, which has no connections yet.
     ///
-    /// It keeps the list, and the memory to which the program belongs: the program has copied what it computed from it.
+    /// It keeps the list, and the memory to which the program belongs: the program has copied what
+    /// it computed from it.
     pub(crate) fn after_fork(&self) -> Servers {
         self.metadata_pool.close_copies();
         let servers = Servers::of(self.list.after_fork(), self.reconnect_epoch.after_fork());
@@ -53,7 +58,8 @@ impl Servers {
     /// Connections to a server that is on the list, or was on it.
     #[inline]
     pub(crate) fn pool(&self, server: u32) -> &Pool {
-        self.pools[server as usize].get_or_init(|| Box::new(Pool::new(server, Arc::clone(&self.list))))
+        self.pools[server as usize]
+            .get_or_init(|| Box::new(Pool::new(server, Arc::clone(&self.list))))
     }
 
     /// The pools that calls have used.

@@ -1,7 +1,8 @@
 //! Use of a staging buffer: which of its bytes belong to requests without a reply.
 //!
-//! A client on the server's machine copies large writes into this buffer, and the server takes them from there. That is
-//! faster than a socket, through which the kernel copies them twice. See [`mcomp_shm::Staging`].
+//! A client on the server's machine copies large writes into this buffer, and the server takes them
+//! from there. That is faster than a socket, through which the kernel copies them twice. See
+//! [`mcomp_shm::Staging`].
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -11,12 +12,14 @@ use mcomp_wire::BLOCK_SIZE;
 
 /// Smallest write that uses the buffer, in bytes. Smaller ones are as fast through the socket.
 pub(crate) const MIN_WRITE: usize = 4 << 10;
-/// Bytes of large writes after which a connection gets a buffer. Creating one takes as long as a few large writes.
+/// Bytes of large writes after which a connection gets a buffer. Creating one takes as long as a
+/// few large writes.
 pub(crate) const OPEN_AFTER: usize = 2 << 20;
 
 /// Staging buffer of one connection.
 ///
-/// `used` holds the ranges that the server may still read, with their request ids, in the order of the requests.
+/// `used` holds the ranges that the server may still read, with their request ids, in the order of
+/// the requests.
 #[derive(Debug)]
 pub(crate) struct StagingBuffer {
     buffer: Staging,
@@ -25,19 +28,25 @@ pub(crate) struct StagingBuffer {
 
 impl StagingBuffer {
     pub(crate) fn new(buffer: Staging) -> StagingBuffer {
-        StagingBuffer { buffer, used: VecDeque::new() }
+        StagingBuffer {
+            buffer,
+            used: VecDeque::new(),
+        }
     }
 
     /// Free position for `len` bytes that will be written to `addr`, if there is one.
     ///
-    /// Position and address have the same offset in a block, because the processor copies such bytes fastest.
+    /// Position and address have the same offset in a block, because the processor copies such
+    /// bytes fastest.
     pub(crate) fn find_space(&self, addr: u64, len: usize) -> Option<usize> {
         let fits = |free: Range<usize>| {
             let at = free.start + (addr as usize).wrapping_sub(free.start) % BLOCK_SIZE as usize;
             (at + len <= free.end).then_some(at)
         };
         let end = self.buffer.len_bytes();
-        let (Some((_, first)), Some((_, last))) = (self.used.front(), self.used.back()) else { return fits(0..end) };
+        let (Some((_, first)), Some((_, last))) = (self.used.front(), self.used.back()) else {
+            return fits(0..end);
+        };
         // The buffer is a ring: used ranges wrap around.
         if first.start < last.end {
             fits(last.end..end).or_else(|| fits(0..first.start))
@@ -80,7 +89,13 @@ mod tests {
             }
             let at = staging.find_space(addr, len).expect("found above");
             assert_eq!(at as u64 % BLOCK_SIZE, addr % BLOCK_SIZE);
-            assert!(staging.used.iter().all(|(_, used)| at + len <= used.start || used.end <= at), "{at} + {len}");
+            assert!(
+                staging
+                    .used
+                    .iter()
+                    .all(|(_, used)| at + len <= used.start || used.end <= at),
+                "{at} + {len}"
+            );
             staging.put(id, at, &vec![1; len]);
         }
         assert!(full > 1000);

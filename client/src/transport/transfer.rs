@@ -1,7 +1,7 @@
 //! Calls to one or several servers at once, driven by the calling thread.
 //!
-//! Memory is bounded by the send windows, however long a call is. Leaves out broken connections: each [`Pipeline`] handles its
-//! own.
+//! Memory is bounded by the send windows, however long a call is. Leaves out broken connections:
+//! each [`Pipeline`] handles its own.
 
 use std::time::Instant;
 
@@ -37,22 +37,38 @@ pub(crate) fn run_pipelines<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
                 pipeline.receive_one(index, sink);
             }
         }
-        if on_failure == OnFailure::StopAll && pipelines.iter().any(|pipeline| pipeline.failure().is_some()) {
+        if on_failure == OnFailure::StopAll
+            && pipelines
+                .iter()
+                .any(|pipeline| pipeline.failure().is_some())
+        {
             pipelines.iter_mut().for_each(Pipeline::stop);
         }
     }
 }
 
-/// Result of a whole call: a failure of its pipelines, with an unknown outcome if any of them may have changed memory.
+/// Result of a whole call: a failure of its pipelines, with an unknown outcome if any of them may
+/// have changed memory.
 pub(crate) fn combined_result<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
     pipelines: &[Pipeline<'_, 'a, W>],
 ) -> Result<(), Error> {
-    let failed = pipelines.iter().filter(|pipeline| pipeline.failure().is_some());
+    let failed = pipelines
+        .iter()
+        .filter(|pipeline| pipeline.failure().is_some());
     // The error of a pipeline with an unknown outcome is the most useful one.
-    let Some(pipeline) = failed.max_by_key(|pipeline| pipeline.may_have_changed_memory()) else { return Ok(()) };
-    let failure = pipeline.failure().cloned().expect("only failed ones are left");
+    let Some(pipeline) = failed.max_by_key(|pipeline| pipeline.may_have_changed_memory()) else {
+        return Ok(());
+    };
+    let failure = pipeline
+        .failure()
+        .cloned()
+        .expect("only failed ones are left");
     let may_be_done = pipelines.iter().any(Pipeline::may_have_changed_memory);
-    Err(if may_be_done { pipeline.pool().label().partly_done(failure) } else { failure })
+    Err(if may_be_done {
+        pipeline.pool().label().partly_done(failure)
+    } else {
+        failure
+    })
 }
 
 /// Delivers the body of a reply if its length fits the request.
@@ -65,7 +81,8 @@ pub(crate) fn deliver(
     checked_body(pool, request, body).and_then(|body| sink.deliver(0, request.tag, body))
 }
 
-/// Sends one request and delivers its reply, without a pipeline. This is the fast path of small calls.
+/// Sends one request and delivers its reply, without a pipeline. This is the fast path of small
+/// calls.
 ///
 /// If the connection breaks or the server moves, a pipeline continues.
 pub(crate) fn run_single(
@@ -76,10 +93,13 @@ pub(crate) fn run_single(
     let pool = connection.pool();
     let id = connection.next_id();
     let mut is_sent = false;
-    let received = connection.send(id, &request).and_then(|()| connection.flush()).and_then(|()| {
-        is_sent = true;
-        connection.receive_into(id, &request, Instant::now() + pool.timeout(), sink)
-    });
+    let received = connection
+        .send(id, &request)
+        .and_then(|()| connection.flush())
+        .and_then(|()| {
+            is_sent = true;
+            connection.receive_into(id, &request, Instant::now() + pool.timeout(), sink)
+        });
     match received {
         Ok(None) => Ok(()),
         Ok(Some(received)) => {
@@ -87,13 +107,28 @@ pub(crate) fn run_single(
             if delivered.is_err() {
                 connection.mark_broken();
             }
-            delivered.map_err(|error| if request.modifies { pool.label().unknown(error.to_string()) } else { error })
+            delivered.map_err(|error| {
+                if request.modifies {
+                    pool.label().unknown(error.to_string())
+                } else {
+                    error
+                }
+            })
         }
-        Err(CallError::Rejected { status, message }) if !connection.is_broken() && status != Status::Moved => {
+        Err(CallError::Rejected { status, message })
+            if !connection.is_broken() && status != Status::Moved =>
+        {
             Err(pool.label().rejected(status, message))
         }
         Err(error) => {
-            let mut pipelines = [Pipeline::resuming(connection, std::iter::empty(), id, request, is_sent, error)];
+            let mut pipelines = [Pipeline::resuming(
+                connection,
+                std::iter::empty(),
+                id,
+                request,
+                is_sent,
+                error,
+            )];
             run_pipelines(&mut pipelines, OnFailure::StopAll, sink);
             combined_result(&pipelines)
         }

@@ -14,20 +14,27 @@ pub(crate) struct Child {
 }
 
 impl Child {
-    /// Forks. The new process runs `work`, reports its result, and ends without any destructor of this process.
+    /// Forks. The new process runs `work`, reports its result, and ends without any destructor of
+    /// this process.
     pub(crate) fn fork(work: impl FnOnce() -> String) -> Child {
         let (report, out) = pipe().unwrap();
-        // SAFETY: the C library and the Rust runtime allow allocations and threads after a fork on Linux.
+        // SAFETY: the C library and the Rust runtime allow allocations and threads after a fork on
+        // Linux.
         match unsafe { libc::fork() } {
             -1 => panic!("fork: {}", std::io::Error::last_os_error()),
             0 => {
                 // SAFETY: sets a timer of the new process.
                 unsafe { libc::alarm(MAX_SECONDS) };
-                // SAFETY: nothing uses stdin. There, the report survives the closing of all descriptors above 2.
+                // SAFETY: nothing uses stdin. There, the report survives the closing of all
+                // descriptors above 2.
                 unsafe { libc::dup2(out.as_raw_fd(), 0) };
                 let result = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
                     let text = panic.downcast_ref::<String>().map(String::as_str);
-                    format!("panicked: {}", text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("?"))
+                    format!(
+                        "panicked: {}",
+                        text.or(panic.downcast_ref::<&str>().copied())
+                            .unwrap_or("?")
+                    )
                 });
                 let _ = rustix::io::write(std::io::stdin(), result.as_bytes());
                 // SAFETY: ends the new process.

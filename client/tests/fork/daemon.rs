@@ -13,7 +13,8 @@ use crate::child::Child;
 use crate::real::TestCluster;
 use crate::{COUNTER, K, add, client};
 
-/// A socket of the program, which has the numbers of all earlier descriptors. Unlike a file, it would accept requests.
+/// A socket of the program, which has the numbers of all earlier descriptors. Unlike a file, it
+/// would accept requests.
 struct OwnSocket {
     numbers: Vec<RawFd>,
     near: UnixStream,
@@ -23,11 +24,15 @@ struct OwnSocket {
 impl OwnSocket {
     /// Has the effect of closefrom(3), after which the program opens many sockets.
     fn replace_all() -> OwnSocket {
-        let numbers: Vec<RawFd> = open_numbers().into_iter().filter(|number| *number > 2).collect();
+        let numbers: Vec<RawFd> = open_numbers()
+            .into_iter()
+            .filter(|number| *number > 2)
+            .collect();
         let (near, mut far) = UnixStream::pair().unwrap();
         far.write_all(b"unread").unwrap();
         for &number in &numbers {
-            // SAFETY: the owners of these numbers are never dropped in this process, or are the subject of the test.
+            // SAFETY: the owners of these numbers are never dropped in this process, or are the
+            // subject of the test.
             assert_eq!(unsafe { libc::dup2(near.as_raw_fd(), number) }, number);
         }
         OwnSocket { numbers, near, far }
@@ -36,11 +41,18 @@ impl OwnSocket {
     /// Checks that no other code has read, written, shut down, configured or closed the socket.
     fn check(mut self) -> String {
         for &number in &self.numbers {
-            assert_eq!(file_of(number), file_of(self.near.as_raw_fd()), "descriptor {number}");
+            assert_eq!(
+                file_of(number),
+                file_of(self.near.as_raw_fd()),
+                "descriptor {number}"
+            );
         }
         assert_eq!(self.near.read_timeout().unwrap(), None);
         self.far.set_nonblocking(true).unwrap();
-        assert_eq!(self.far.read(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
+        assert_eq!(
+            self.far.read(&mut [0]).map_err(|error| error.kind()),
+            Err(ErrorKind::WouldBlock)
+        );
         self.near.set_nonblocking(true).unwrap();
         assert_eq!(self.near.read(&mut [0; 16]).unwrap(), b"unread".len());
         "untouched".to_owned()
@@ -48,14 +60,26 @@ impl OwnSocket {
 }
 
 fn open_numbers() -> Vec<RawFd> {
-    let names = fs::read_dir("/proc/self/fd").unwrap().map(|entry| entry.unwrap().file_name());
-    let numbers: Vec<RawFd> = names.map(|name| name.to_str().unwrap().parse().unwrap()).collect();
+    let names = fs::read_dir("/proc/self/fd")
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name());
+    let numbers: Vec<RawFd> = names
+        .map(|name| name.to_str().unwrap().parse().unwrap())
+        .collect();
     // The listing had a descriptor of its own.
-    numbers.into_iter().filter(|number| file_of(*number).is_some()).collect()
+    numbers
+        .into_iter()
+        .filter(|number| file_of(*number).is_some())
+        .collect()
 }
 
 fn file_of(number: RawFd) -> Option<String> {
-    Some(fs::read_link(format!("/proc/self/fd/{number}")).ok()?.display().to_string())
+    Some(
+        fs::read_link(format!("/proc/self/fd/{number}"))
+            .ok()?
+            .display()
+            .to_string(),
+    )
 }
 
 /// Uses pooled connections, the local segment, and the metadata.
@@ -69,7 +93,9 @@ fn work(cluster: &Cluster) {
 fn a_daemon_keeps_its_files() {
     let servers = TestCluster::start(K, 2, "");
     for unix in [true, false] {
-        for (works_before, works_after) in [(false, false), (false, true), (true, false), (true, true)] {
+        for (works_before, works_after) in
+            [(false, false), (false, true), (true, false), (true, true)]
+        {
             let mut cluster = Some(client(&servers, |options| options.unix = unix));
             work(cluster.as_ref().unwrap());
             let child = Child::fork(|| {
@@ -80,7 +106,11 @@ fn a_daemon_keeps_its_files() {
                 drop(cluster);
                 socket.check()
             });
-            assert_eq!(child.report(), "untouched", "unix: {unix}, before: {works_before}, after: {works_after}");
+            assert_eq!(
+                child.report(),
+                "untouched",
+                "unix: {unix}, before: {works_before}, after: {works_after}"
+            );
             work(&cluster.unwrap());
         }
     }
@@ -94,7 +124,12 @@ fn a_grandchild_drops_all_that_it_has_inherited() {
     let session = cluster.session().unwrap();
     let lock = session.lock("job", Duration::ZERO).unwrap();
     let mapping = cluster.map_range(0, K).unwrap();
-    let mut owned = Some((lock, session, cluster.dedicated(0).unwrap(), cluster.map_range(K, K).unwrap()));
+    let mut owned = Some((
+        lock,
+        session,
+        cluster.dedicated(0).unwrap(),
+        cluster.map_range(K, K).unwrap(),
+    ));
     let child = Child::fork(|| {
         work(&cluster);
         let renewed = mapping.renew_after_fork().unwrap();
@@ -108,7 +143,11 @@ fn a_grandchild_drops_all_that_it_has_inherited() {
         grandchild.report()
     });
     assert_eq!(child.report(), "untouched");
-    owned.unwrap().0.unlock().expect("the parent still holds its lock");
+    owned
+        .unwrap()
+        .0
+        .unlock()
+        .expect("the parent still holds its lock");
 }
 
 #[test]
@@ -119,7 +158,10 @@ fn a_mapping_of_a_daemon_continues() {
     let child = Child::fork(|| {
         let renewed = mapping.renew_after_fork().unwrap();
         let socket = OwnSocket::replace_all();
-        renewed.atomic_u64(COUNTER as usize).unwrap().store(7, SeqCst);
+        renewed
+            .atomic_u64(COUNTER as usize)
+            .unwrap()
+            .store(7, SeqCst);
         assert_eq!(cluster.fetch_add(COUNTER, 1).unwrap(), 7);
         // Only a pager that is still connected grants a pin.
         drop(renewed.pin(0..8).unwrap());
@@ -155,9 +197,17 @@ fn no_descriptor_takes_the_place_of_stdout_or_survives_an_exec() {
         let cluster = servers.client();
         work(&cluster);
         assert_eq!((file_of(1), file_of(2)), (None, None));
-        for number in open_numbers().into_iter().filter(|number| !before.contains(number)) {
+        for number in open_numbers()
+            .into_iter()
+            .filter(|number| !before.contains(number))
+        {
             // SAFETY: the call only reads the flags.
-            assert_eq!(unsafe { libc::fcntl(number, libc::F_GETFD) }, libc::FD_CLOEXEC, "{:?}", file_of(number));
+            assert_eq!(
+                unsafe { libc::fcntl(number, libc::F_GETFD) },
+                libc::FD_CLOEXEC,
+                "{:?}",
+                file_of(number)
+            );
         }
         socket.check()
     });

@@ -1,6 +1,7 @@
 //! Programs that fork while they use the library: each process goes on as a client of its own.
 //!
-//! This is a binary of its own, because a forked process keeps copies of all sockets that other tests close.
+//! This is a binary of its own, because a forked process keeps copies of all sockets that other
+//! tests close.
 #![expect(unsafe_code)]
 // UNSAFETY: `fork` has no safe form, and neither has the closing of descriptors that others own.
 
@@ -38,22 +39,35 @@ fn client(servers: &TestCluster, change: impl Fn(&mut Options)) -> Cluster {
 
 /// Adds 1 to the counter this many times, and returns the number of successful calls.
 fn add(cluster: &Cluster, count: u64) -> u64 {
-    (0..count).filter(|_| cluster.fetch_add(COUNTER, 1).is_ok()).count() as u64
+    (0..count)
+        .filter(|_| cluster.fetch_add(COUNTER, 1).is_ok())
+        .count() as u64
 }
 
 #[test]
 fn each_process_has_its_own_connections() {
     let servers = TestCluster::start(K, 2, "");
     for (round, unix) in [true, false, true, false].into_iter().enumerate() {
-        let cluster = client(&servers, |options| (options.unix, options.segment) = (unix, false));
+        let cluster = client(&servers, |options| {
+            (options.unix, options.segment) = (unix, false)
+        });
         cluster.write_at(0, &[b'p'; 64]).unwrap();
         cluster.write_at(K, &[b'c'; 64]).unwrap();
         let before = cluster.fetch_add(COUNTER, 0).unwrap();
-        let own_bytes = |addr, byte| (0..200).all(|_| cluster.read_vec(addr, 64).unwrap() == [byte; 64]);
+        let own_bytes =
+            |addr, byte| (0..200).all(|_| cluster.read_vec(addr, 64).unwrap() == [byte; 64]);
         let child = Child::fork(|| format!("{} {}", add(&cluster, 200), own_bytes(K, b'c')));
         let own = (add(&cluster, 200), own_bytes(0, b'p'));
-        assert_eq!((own, child.report().as_str()), ((200, true), "200 true"), "round {round}");
-        assert_eq!(cluster.fetch_add(COUNTER, 0).unwrap() - before, 400, "round {round}");
+        assert_eq!(
+            (own, child.report().as_str()),
+            ((200, true), "200 true"),
+            "round {round}"
+        );
+        assert_eq!(
+            cluster.fetch_add(COUNTER, 0).unwrap() - before,
+            400,
+            "round {round}"
+        );
     }
 }
 
@@ -61,7 +75,10 @@ fn each_process_has_its_own_connections() {
 #[test]
 fn a_fork_beside_busy_threads_blocks_nothing() {
     let servers = TestCluster::start(K, 1, "max_connections = 2");
-    let (cluster, stop) = (client(&servers, |options| options.segment = false), AtomicBool::new(false));
+    let (cluster, stop) = (
+        client(&servers, |options| options.segment = false),
+        AtomicBool::new(false),
+    );
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
         for _ in 0..6 {
@@ -74,7 +91,8 @@ fn a_fork_beside_busy_threads_blocks_nothing() {
         for _ in 0..30 {
             let child = Child::fork(|| {
                 let mut counts = [0; 4];
-                // A thread of the standard library may never start here, because threads of the parent start and end.
+                // A thread of the standard library may never start here, because threads of the
+                // parent start and end.
                 mcomp_process::thread::scope(|scope| {
                     for count in &mut counts {
                         scope.spawn(c"adder", || *count = add(&cluster, 5)).unwrap();
@@ -87,8 +105,9 @@ fn a_fork_beside_busy_threads_blocks_nothing() {
     });
 }
 
-/// The other thread connects, begins a session, and ends. At its end it holds a lock of the standard library, which each new
-/// thread of `std::thread` needs. The child makes calls that start threads.
+/// The other thread connects, begins a session, and ends. At its end it holds a lock of the
+/// standard library, which each new thread of `std::thread` needs. The child makes calls that start
+/// threads.
 #[test]
 fn a_fork_at_any_allocation_of_another_thread_blocks_nothing() {
     let servers = TestCluster::start(K, 1, "timeout = \"60s\"");
@@ -96,7 +115,11 @@ fn a_fork_at_any_allocation_of_another_thread_blocks_nothing() {
     let use_threads = || {
         cluster.copy_from(&b"bytes"[..], 0, 5, drop).unwrap();
         cluster.copy_to(0, 5, Vec::new(), drop).unwrap();
-        cluster.session_with_ttl(Duration::from_secs(600)).unwrap().close().unwrap();
+        cluster
+            .session_with_ttl(Duration::from_secs(600))
+            .unwrap()
+            .close()
+            .unwrap();
         "done".to_owned()
     };
     let fork = || match Child::fork(use_threads).report() {
@@ -124,7 +147,12 @@ fn a_session_and_its_locks_stay_with_the_parent() {
             session.close().unwrap_err(),
         ];
         drop(dedicated);
-        assert!(errors.iter().all(|error| (error.kind(), error.outcome()) == ("usage", Outcome::Fail)), "{errors:?}");
+        assert!(
+            errors
+                .iter()
+                .all(|error| (error.kind(), error.outcome()) == ("usage", Outcome::Fail)),
+            "{errors:?}"
+        );
         let own = cluster.session().unwrap();
         let rejected = own.lock("job", Duration::ZERO).unwrap_err().kind();
         drop(own.lock("own", Duration::ZERO).unwrap());
@@ -132,7 +160,10 @@ fn a_session_and_its_locks_stay_with_the_parent() {
     });
     assert_eq!(child.report(), "locked", "the parent still holds its lock");
     let (session, lock, mut dedicated) = of_both.unwrap();
-    dedicated.fill(0, 8, 1).and_then(|()| dedicated.finish()).unwrap();
+    dedicated
+        .fill(0, 8, 1)
+        .and_then(|()| dedicated.finish())
+        .unwrap();
     lock.unlock().unwrap();
     session.close().unwrap();
 }
@@ -143,7 +174,11 @@ fn a_renewed_session_is_renewed_in_a_forked_process() {
     let servers = TestCluster::start(K, 1, "");
     let renewed = RenewedSession::new(servers.client());
     let parent = renewed.current().unwrap().id();
-    let lock = renewed.current().unwrap().lock("job", Duration::ZERO).unwrap();
+    let lock = renewed
+        .current()
+        .unwrap()
+        .lock("job", Duration::ZERO)
+        .unwrap();
     let stop = AtomicBool::new(false);
     let in_child = || {
         renewed.close().unwrap();
@@ -158,7 +193,9 @@ fn a_renewed_session_is_renewed_in_a_forked_process() {
                 drop(renewed.current());
             }
         });
-        (0..20).map(|_| Child::fork(in_child).report()).find(|report| report != "true")
+        (0..20)
+            .map(|_| Child::fork(in_child).report())
+            .find(|report| report != "true")
     });
     assert_eq!(failure, None);
     assert_eq!(renewed.current().unwrap().id(), parent);
@@ -194,11 +231,23 @@ fn a_forked_process_notices_a_restore() {
         cluster.reconnect();
         format!("{error} {:?}", cluster.read_vec(0, 3).unwrap())
     });
-    let mut admin = client(&servers, |options| options.role = Role::Admin).dedicated(0).unwrap();
+    let mut admin = client(&servers, |options| options.role = Role::Admin)
+        .dedicated(0)
+        .unwrap();
     let (restore, restore_epoch) = (Uuid::new_v4(), admin.welcome().restore_epoch + 1);
-    admin.call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore }).unwrap();
+    admin
+        .call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore })
+        .unwrap();
     admin.write(0, b"new").unwrap();
-    admin.call::<_, ()>(Kind::RestoreEnd, &RestoreEnd { restore, restore_epoch }).unwrap();
+    admin
+        .call::<_, ()>(
+            Kind::RestoreEnd,
+            &RestoreEnd {
+                restore,
+                restore_epoch,
+            },
+        )
+        .unwrap();
     std::io::Write::write_all(&mut &tell, b"x").unwrap();
     assert_eq!(child.report(), format!("stale_epoch {:?}", b"new"));
 }
@@ -209,12 +258,15 @@ fn old_pointers_lead_nowhere_after_a_renewed_mapping_has_ended() {
     let mapping = servers.client().map_range(0, K).unwrap();
     let child = Child::fork(|| {
         drop(mapping.renew_after_fork().unwrap());
-        let is_reserved = std::fs::read_to_string("/proc/self/maps").unwrap().lines().any(|line| {
-            let (start, rest) = line.split_once('-').unwrap();
-            let [start, end] =
-                [start, rest.split(' ').next().unwrap()].map(|at| usize::from_str_radix(at, 16).unwrap());
-            (start..end).contains(&mapping.as_ptr().addr()) && line.contains(" ---p ")
-        });
+        let is_reserved = std::fs::read_to_string("/proc/self/maps")
+            .unwrap()
+            .lines()
+            .any(|line| {
+                let (start, rest) = line.split_once('-').unwrap();
+                let [start, end] = [start, rest.split(' ').next().unwrap()]
+                    .map(|at| usize::from_str_radix(at, 16).unwrap());
+                (start..end).contains(&mapping.as_ptr().addr()) && line.contains(" ---p ")
+            });
         let again = mapping.renew_after_fork().unwrap();
         format!("{is_reserved} {}", again.as_ptr() == mapping.as_ptr())
     });
@@ -226,10 +278,26 @@ fn a_fork_does_not_map_the_next_owner_of_leased_memory() {
     let servers = TestCluster::start(K, 1, "");
     let session = servers.client().session().unwrap();
     let name = Some("leased".to_owned());
-    let spec = AllocationSpec { size: K, name, lease_ms: Some(60_000), shared: true, ..AllocationSpec::default() };
+    let spec = AllocationSpec {
+        size: K,
+        name,
+        lease_ms: Some(60_000),
+        shared: true,
+        ..AllocationSpec::default()
+    };
     let lease = session.allocate(spec).unwrap().lease.unwrap();
     let mapping = session.cluster().map("leased").unwrap();
-    let renew = || Child::fork(|| format!("{:?}", mapping.renew_after_fork().map(drop).map_err(|error| error.kind())));
+    let renew = || {
+        Child::fork(|| {
+            format!(
+                "{:?}",
+                mapping
+                    .renew_after_fork()
+                    .map(drop)
+                    .map_err(|error| error.kind())
+            )
+        })
+    };
     assert_eq!(renew().report(), "Ok(())");
     session.release(lease.id).unwrap();
     assert_eq!(renew().report(), r#"Err("not_found")"#);

@@ -1,5 +1,5 @@
-//! An allocator that pauses one thread at each of its allocations. So a test can fork in the middle of a call, while that
-//! thread holds its locks.
+//! An allocator that pauses one thread at each of its allocations. So a test can fork in the middle
+//! of a call, while that thread holds its locks.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -18,7 +18,8 @@ thread_local! {
 
 struct Pausing;
 
-/// Runs `work` in a new thread. Calls `meanwhile` in each pause of that thread, also while the thread ends.
+/// Runs `work` in a new thread. Calls `meanwhile` in each pause of that thread, also while the
+/// thread ends.
 ///
 /// Returns the number of pauses, or the first error. Only one test of a binary may call this.
 pub(crate) fn at_each_allocation(
@@ -28,10 +29,12 @@ pub(crate) fn at_each_allocation(
     IS_ON.store(true, SeqCst);
     thread::scope(|scope| {
         let _on = TurnOffOnDrop;
-        let chosen = thread::Builder::new().name("paused".to_owned()).spawn_scoped(scope, || {
-            IS_CHOSEN.set(true);
-            work();
-        });
+        let chosen = thread::Builder::new()
+            .name("paused".to_owned())
+            .spawn_scoped(scope, || {
+                IS_CHOSEN.set(true);
+                work();
+            });
         // Only a join waits for the very end of a thread.
         let joiner = scope.spawn(|| chosen.unwrap().join().unwrap());
         let mut pauses = 0;

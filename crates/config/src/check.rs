@@ -1,13 +1,13 @@
-//! Checks of the values. A failed check adds a problem, and the next checks continue, so that all problems are reported
-//! together.
+//! Checks of the values. A failed check adds a problem, and the next checks continue, so that all
+//! problems are reported together.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::config::{
-    AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig, ServerEntry,
-    SnapshotConfig, Spin, TlsFiles,
+    AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig,
+    ServerEntry, SnapshotConfig, Spin, TlsFiles,
 };
 use crate::consistency::{TLS_KEYS, check_consistency};
 use crate::duration::format_duration;
@@ -27,19 +27,31 @@ const COUNT_MAX: i64 = 1_000_000;
 const BUFFER_BUDGET_BYTES_MIN: u64 = 1 << 20;
 
 const TIMEOUT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(86_400);
-const EVERY: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(365 * 86_400);
+const EVERY: RangeInclusive<Duration> =
+    Duration::from_millis(100)..=Duration::from_secs(365 * 86_400);
 const SPIN: RangeInclusive<Duration> = Duration::from_micros(1)..=Duration::from_millis(1);
 const QUARANTINE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(86_400);
 const CACHE_BYTES_MIN: u64 = 4 << 20;
 const PAGER_LEASE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3600);
 const GIVE_UP: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
-const WAIT_MAX: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(30 * 86_400);
+const WAIT_MAX: RangeInclusive<Duration> =
+    Duration::from_millis(100)..=Duration::from_secs(30 * 86_400);
 const HOLD: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
 
-/// Checks all values, then their consistency. Relative paths begin in `folder`, and those of keys and certificates in
-/// `own_folder`, the folder of the file. So `--base-dir` moves only the data, and clients without it find the same keys.
-pub(crate) fn check(raw: RawConfig, folder: PathBuf, own_folder: PathBuf) -> Result<Config, Vec<ConfigProblem>> {
-    let mut checker = Checker { raw, folder, own_folder, shown: Vec::new() };
+/// Checks all values, then their consistency. Relative paths begin in `folder`, and those of keys
+/// and certificates in `own_folder`, the folder of the file. So `--base-dir` moves only the data,
+/// and clients without it find the same keys.
+pub(crate) fn check(
+    raw: RawConfig,
+    folder: PathBuf,
+    own_folder: PathBuf,
+) -> Result<Config, Vec<ConfigProblem>> {
+    let mut checker = Checker {
+        raw,
+        folder,
+        own_folder,
+        shown: Vec::new(),
+    };
     match checker.config() {
         Some(config) if checker.raw.problems.is_empty() => Ok(config),
         _ => Err(checker.raw.problems),
@@ -120,7 +132,10 @@ impl Checker {
             let bytes = typed.size()?;
             match bytes > 0 && bytes.is_multiple_of(BLOCK_BYTES) {
                 true => Ok((bytes, Value::Size(bytes))),
-                false => Err(format!("{typed} is not a multiple of {BLOCK_BYTES}: write {}", nearest_multiples(bytes))),
+                false => Err(format!(
+                    "{typed} is not a multiple of {BLOCK_BYTES}: write {}",
+                    nearest_multiples(bytes)
+                )),
             }
         })
     }
@@ -136,7 +151,9 @@ impl Checker {
 
     fn servers(&mut self) -> Option<Vec<ServerEntry>> {
         // All entries are checked, also after an invalid one.
-        let servers: Vec<Option<ServerEntry>> = (0..self.raw.servers.len()).map(|id| self.server(id)).collect();
+        let servers: Vec<Option<ServerEntry>> = (0..self.raw.servers.len())
+            .map(|id| self.server(id))
+            .collect();
         servers.into_iter().collect()
     }
 
@@ -148,7 +165,8 @@ impl Checker {
         let snapshot_http = raw.snapshot_http.clone();
         let snapshot = self.optional_endpoint(format!("server.{id}.snapshot"), snapshot);
         let http = self.optional_endpoint(format!("server.{id}.http"), http);
-        let snapshot_http = self.optional_endpoint(format!("server.{id}.snapshot_http"), snapshot_http);
+        let snapshot_http =
+            self.optional_endpoint(format!("server.{id}.snapshot_http"), snapshot_http);
         let zone = self.zone(id, address.as_ref());
         Some(ServerEntry {
             address: address?,
@@ -165,7 +183,11 @@ impl Checker {
             None => (address?.default_zone(), Origin::Default),
             Some(entry) => {
                 let zone = entry.value.text().and_then(parse_zone);
-                (zone.map_err(|text| self.raw.reject(&key, &entry, text)).ok()?, Origin::File)
+                (
+                    zone.map_err(|text| self.raw.reject(&key, &entry, text))
+                        .ok()?,
+                    Origin::File,
+                )
             }
         };
         self.show(key, Value::String(zone.clone()), origin);
@@ -186,7 +208,11 @@ impl Checker {
     }
 
     /// The inner option is `None` if there is no secret.
-    fn optional_endpoint(&mut self, key: String, entry: Option<RawEntry>) -> Option<Option<HostPort>> {
+    fn optional_endpoint(
+        &mut self,
+        key: String,
+        entry: Option<RawEntry>,
+    ) -> Option<Option<HostPort>> {
         match entry {
             Some(entry) => self.endpoint(key, &entry).map(Some),
             None => {
@@ -224,7 +250,9 @@ impl Checker {
             Ok((endpoint.clone(), Value::String(endpoint.to_string())))
         });
         let s3_region = self.optional("snapshot.s3_region", |typed| match typed.text()? {
-            name if !name.is_empty() && is_plain(name, "-_") => Ok((name.to_owned(), Value::String(name.to_owned()))),
+            name if !name.is_empty() && is_plain(name, "-_") => {
+                Ok((name.to_owned(), Value::String(name.to_owned())))
+            }
             _ => Err(format!("{typed} is not a region such as \"eu-west-1\"")),
         });
         let restore_on_loss = self.boolean("snapshot.restore_on_loss");
@@ -249,12 +277,20 @@ impl Checker {
         self.optional("snapshot.backup", |typed| {
             let place = match typed.text()?.split_once("://") {
                 None => folder.join(typed.path()?),
-                Some(("s3", rest)) if rest.split('/').next().is_some_and(is_bucket_name) => typed.text()?.into(),
+                Some(("s3", rest)) if rest.split('/').next().is_some_and(is_bucket_name) => {
+                    typed.text()?.into()
+                }
                 // The value may have a password.
-                Some(_) => return Err("is not a folder or \"s3://BUCKET/PREFIX\" without credentials".to_owned()),
+                Some(_) => {
+                    return Err(
+                        "is not a folder or \"s3://BUCKET/PREFIX\" without credentials".to_owned(),
+                    );
+                }
             };
             if Some(place.as_path()) == snapshots {
-                return Err(format!("{typed} is the same as snapshot.dir: name a folder on another disk"));
+                return Err(format!(
+                    "{typed} is the same as snapshot.dir: name a folder on another disk"
+                ));
             }
             let shown = Value::String(place.display().to_string());
             Ok((place, shown))
@@ -265,12 +301,17 @@ impl Checker {
         let dir = self.path("metadata.dir");
         let quarantine = self.duration_or_off("metadata.quarantine", QUARANTINE);
         let placement = self.read("metadata.placement", placement);
-        Some(MetadataConfig { dir: dir?, has_quarantine: quarantine?.is_some(), placement: placement? })
+        Some(MetadataConfig {
+            dir: dir?,
+            has_quarantine: quarantine?.is_some(),
+            placement: placement?,
+        })
     }
 
     fn limits(&mut self) -> Option<LimitsConfig> {
         let max_connections = self.integer("limits.max_connections", 1..=COUNT_MAX);
-        let max_connections_per_address = self.integer_or_off("limits.max_connections_per_address", 1..=COUNT_MAX);
+        let max_connections_per_address =
+            self.integer_or_off("limits.max_connections_per_address", 1..=COUNT_MAX);
         let handshake_timeout = self.duration("limits.handshake_timeout", TIMEOUT);
         let frame_timeout = self.duration("limits.frame_timeout", TIMEOUT);
         let write_timeout = self.duration("limits.write_timeout", TIMEOUT);
@@ -311,18 +352,30 @@ impl Checker {
         let lease = self.duration("mapping.lease", PAGER_LEASE);
         let give_up = self.duration("mapping.give_up", GIVE_UP);
         let accepts_loss = self.read("mapping.on_loss", |typed| match typed.text() {
-            Ok(text @ ("error" | "last_write_back")) => Ok((text != "error", Value::String(text.to_owned()))),
-            _ => Err(format!("{typed} is unknown: write \"error\" or \"last_write_back\"")),
+            Ok(text @ ("error" | "last_write_back")) => {
+                Ok((text != "error", Value::String(text.to_owned())))
+            }
+            _ => Err(format!(
+                "{typed} is unknown: write \"error\" or \"last_write_back\""
+            )),
         });
         let wait_max = self.duration_or_off("mapping.wait_max", WAIT_MAX);
         let cache_bytes = self.read("mapping.cache", |typed| match typed.text() {
             Ok("auto") => Ok((None, Value::String("auto".to_owned()))),
-            _ => typed.size_of_at_least(CACHE_BYTES_MIN).map(|bytes| (Some(bytes), Value::Size(bytes))),
+            _ => typed
+                .size_of_at_least(CACHE_BYTES_MIN)
+                .map(|bytes| (Some(bytes), Value::Size(bytes))),
         });
         let users = self.read("mapping.users", |typed| {
             let text = typed.text()?;
-            let ids = text.split([',', ' ']).filter(|id| !id.is_empty()).map(str::parse).collect::<Result<_, _>>();
-            let ids = ids.map_err(|_| format!("{typed} is not a list of user ids: write them as in \"1000, 1001\""))?;
+            let ids = text
+                .split([',', ' '])
+                .filter(|id| !id.is_empty())
+                .map(str::parse)
+                .collect::<Result<_, _>>();
+            let ids = ids.map_err(|_| {
+                format!("{typed} is not a list of user ids: write them as in \"1000, 1001\"")
+            })?;
             Ok((ids, Value::String(text.to_owned())))
         });
         Some(MappingConfig {
@@ -338,13 +391,20 @@ impl Checker {
     fn spin(&mut self) -> Option<Spin> {
         let server = self.duration_or_off("spin.server", SPIN);
         let client = self.duration_or_off("spin.client", SPIN);
-        Some(Spin { server: server?.unwrap_or_default(), client: client?.unwrap_or_default() })
+        Some(Spin {
+            server: server?.unwrap_or_default(),
+            client: client?.unwrap_or_default(),
+        })
     }
 
     /// Also `None` if one of the files is missing, which `check_consistency` reports.
     fn tls(&mut self) -> Option<TlsFiles> {
         let [ca, cert, key] = TLS_KEYS.map(|dotted| self.optional_path(dotted));
-        Some(TlsFiles { ca: ca?, cert: cert?, key: key? })
+        Some(TlsFiles {
+            ca: ca?,
+            cert: cert?,
+            key: key?,
+        })
     }
 
     fn boolean(&mut self, dotted: &'static str) -> Option<bool> {
@@ -354,7 +414,11 @@ impl Checker {
         })
     }
 
-    fn duration_or_off(&mut self, dotted: &'static str, range: RangeInclusive<Duration>) -> Option<Option<Duration>> {
+    fn duration_or_off(
+        &mut self,
+        dotted: &'static str,
+        range: RangeInclusive<Duration>,
+    ) -> Option<Option<Duration>> {
         self.read(dotted, |typed| {
             let duration = typed.duration_or_off(range)?;
             let shown = duration.map_or("off".into(), format_duration);
@@ -362,7 +426,11 @@ impl Checker {
         })
     }
 
-    fn integer<T: TryFrom<i64>>(&mut self, dotted: &'static str, range: RangeInclusive<i64>) -> Option<T> {
+    fn integer<T: TryFrom<i64>>(
+        &mut self,
+        dotted: &'static str,
+        range: RangeInclusive<i64>,
+    ) -> Option<T> {
         self.read(dotted, |typed| {
             let number = typed.integer(range)?;
             let fits = T::try_from(number).map_err(|_| format!("{typed} is out of range"))?;
@@ -370,15 +438,25 @@ impl Checker {
         })
     }
 
-    fn integer_or_off(&mut self, dotted: &'static str, range: RangeInclusive<i64>) -> Option<Option<u32>> {
+    fn integer_or_off(
+        &mut self,
+        dotted: &'static str,
+        range: RangeInclusive<i64>,
+    ) -> Option<Option<u32>> {
         self.read(dotted, |typed| {
-            let Some(number) = typed.integer_or_off(range)? else { return Ok((None, Value::String("off".into()))) };
+            let Some(number) = typed.integer_or_off(range)? else {
+                return Ok((None, Value::String("off".into())));
+            };
             let fits = u32::try_from(number).map_err(|_| format!("{typed} is out of range"))?;
             Ok((Some(fits), Value::Integer(number)))
         })
     }
 
-    fn duration(&mut self, dotted: &'static str, range: RangeInclusive<Duration>) -> Option<Duration> {
+    fn duration(
+        &mut self,
+        dotted: &'static str,
+        range: RangeInclusive<Duration>,
+    ) -> Option<Duration> {
         self.read(dotted, |typed| {
             let duration = typed.duration(range)?;
             Ok((duration, Value::String(format_duration(duration))))
@@ -386,7 +464,12 @@ impl Checker {
     }
 
     fn path(&mut self, dotted: &'static str) -> Option<PathBuf> {
-        let folder = if dotted.starts_with("security.") { &self.own_folder } else { &self.folder }.clone();
+        let folder = if dotted.starts_with("security.") {
+            &self.own_folder
+        } else {
+            &self.folder
+        }
+        .clone();
         self.read(dotted, |typed| {
             let path = folder.join(typed.path()?);
             let shown = Value::String(path.display().to_string());

@@ -59,7 +59,8 @@ pub struct ServerEntry {
     pub http: Option<HostPort>,
     /// Address of the HTTP endpoint of the snapshot process, if any.
     pub snapshot_http: Option<HostPort>,
-    /// Name of the machines that may fail together with this one. By default, [`HostPort::default_zone`].
+    /// Name of the machines that may fail together with this one. By default,
+    /// [`HostPort::default_zone`].
     pub zone: String,
 }
 
@@ -94,7 +95,8 @@ pub struct SnapshotConfig {
 }
 
 impl SnapshotConfig {
-    /// Whether the snapshot processes have work without a request: a schedule, or copies that were missed.
+    /// Whether the snapshot processes have work without a request: a schedule, or copies that were
+    /// missed.
     pub fn needs_processes(&self) -> bool {
         self.every.is_some() || self.backup.is_some()
     }
@@ -127,7 +129,8 @@ pub enum AllocationPolicy {
 pub struct LimitsConfig {
     /// Maximum number of connections. Further ones get BUSY.
     pub max_connections: u32,
-    /// Maximum number of connections of one address, or of one local user; `None` for no such limit.
+    /// Maximum number of connections of one address, or of one local user; `None` for no such
+    /// limit.
     pub max_connections_per_address: Option<u32>,
     /// Maximum duration of a handshake.
     pub handshake_timeout: Duration,
@@ -175,9 +178,11 @@ pub struct Spin {
 pub struct MappingConfig {
     /// Time without an exchange after which a pager is silent.
     pub lease: Duration,
-    /// Time without an exchange after which a server gives a pager up. A shorter time than the lease counts as the lease.
+    /// Time without an exchange after which a server gives a pager up. A shorter time than the
+    /// lease counts as the lease.
     pub give_up: Duration,
-    /// Whether the writable blocks of such a pager have the bytes of their last write-back. Otherwise they are lost.
+    /// Whether the writable blocks of such a pager have the bytes of their last write-back.
+    /// Otherwise they are lost.
     pub accepts_loss: bool,
     /// Time after which a page fault that still waits ends its mapping.
     pub wait_max: Option<Duration>,
@@ -215,12 +220,14 @@ impl Config {
         &self.path
     }
 
-    /// Absolute path of the folder in which relative paths begin: that of the file, or that of `--base-dir`.
+    /// Absolute path of the folder in which relative paths begin: that of the file, or that of
+    /// `--base-dir`.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// The absolute values of `--config` and `--base-dir` that give this configuration in any folder.
+    /// The absolute values of `--config` and `--base-dir` that give this configuration in any
+    /// folder.
     pub fn location(&self) -> (PathBuf, Option<PathBuf>) {
         let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let file = absolute(self.path());
@@ -266,15 +273,17 @@ impl Config {
 
     /// Returns the server with this id, or an error for an unknown id.
     pub fn server(&self, id: u32) -> Result<&ServerEntry, ConfigError> {
-        self.servers.get(id as usize).ok_or_else(|| ConfigError::NoSuchServer {
-            path: self.path.clone(),
-            id,
-            n: self.n(),
-        })
+        self.servers
+            .get(id as usize)
+            .ok_or_else(|| ConfigError::NoSuchServer {
+                path: self.path.clone(),
+                id,
+                n: self.n(),
+            })
     }
 
-    /// Returns the configuration with `n` servers, because mcomp.cfg may have fewer or more than the cluster.
-    /// `addresses` has the addresses of the servers that it does not list, by id.
+    /// Returns the configuration with `n` servers, because mcomp.cfg may have fewer or more than
+    /// the cluster. `addresses` has the addresses of the servers that it does not list, by id.
     ///
     /// # Panics
     /// If `n` is 0, or if the address of a server is missing.
@@ -284,29 +293,55 @@ impl Config {
         let entry = |id: u32| match self.servers.get(id as usize) {
             Some(entry) => entry.clone(),
             None => {
-                let address = addresses.get(&id).unwrap_or_else(|| panic!("server {id} has no address"));
+                let address = addresses
+                    .get(&id)
+                    .unwrap_or_else(|| panic!("server {id} has no address"));
                 let zone = address.default_zone();
-                ServerEntry { address: address.clone(), snapshot: None, http: None, snapshot_http: None, zone }
+                ServerEntry {
+                    address: address.clone(),
+                    snapshot: None,
+                    http: None,
+                    snapshot_http: None,
+                    zone,
+                }
             }
         };
-        Config { servers: (0..n).map(entry).collect(), ..self.clone() }
+        Config {
+            servers: (0..n).map(entry).collect(),
+            ..self.clone()
+        }
     }
 
     /// The same with the servers of a later version of its file.
     #[must_use]
     pub fn with_servers_of(&self, later: &Config) -> Config {
-        Config { servers: later.servers.clone(), ..self.clone() }
+        Config {
+            servers: later.servers.clone(),
+            ..self.clone()
+        }
     }
 
-    /// The same with the servers of the cluster's records. The master is server 0 if its server is not among them.
+    /// The same with the servers of the cluster's records. The master is server 0 if its server is
+    /// not among them.
     ///
     /// # Panics
     /// If there are no servers.
     #[must_use]
     pub fn with_server_list(&self, servers: Vec<ServerEntry>) -> Config {
         assert!(!servers.is_empty(), "a cluster has servers");
-        let master = if (self.snapshot.master as usize) < servers.len() { self.snapshot.master } else { 0 };
-        Config { servers, snapshot: SnapshotConfig { master, ..self.snapshot.clone() }, ..self.clone() }
+        let master = if (self.snapshot.master as usize) < servers.len() {
+            self.snapshot.master
+        } else {
+            0
+        };
+        Config {
+            servers,
+            snapshot: SnapshotConfig {
+                master,
+                ..self.snapshot.clone()
+            },
+            ..self.clone()
+        }
     }
 
     /// Settings of snapshots.
@@ -324,7 +359,8 @@ impl Config {
         self.metadata.dir.join(format!("{}.{id}.redb", self.name))
     }
 
-    /// Absolute path of the file in which a stopped server of replicated memory leaves the results of its last operations.
+    /// Absolute path of the file in which a stopped server of replicated memory leaves the results
+    /// of its last operations.
     pub fn history_file(&self, id: u32) -> PathBuf {
         self.metadata_file(id).with_extension("history")
     }
@@ -374,17 +410,20 @@ impl Config {
         self.log_level
     }
 
-    /// Absolute path of the operation log of server `id`, if any. The id is appended to the configured path, because
-    /// mcomp.cfg is the same for all servers.
+    /// Absolute path of the operation log of server `id`, if any. The id is appended to the
+    /// configured path, because mcomp.cfg is the same for all servers.
     pub fn op_log(&self, id: u32) -> Option<PathBuf> {
         let mut path = self.op_log.clone()?.into_os_string();
         path.push(format!(".{id}"));
         Some(path.into())
     }
 
-    /// Files that the search has found before this one, and does not trust. The user may have meant one of them.
+    /// Files that the search has found before this one, and does not trust. The user may have meant
+    /// one of them.
     pub fn distrusted(&self) -> impl Iterator<Item = &PassedFile> {
-        self.passed.iter().filter(|file| file.reason != PassReason::ClosedFolder)
+        self.passed
+            .iter()
+            .filter(|file| file.reason != PassReason::ClosedFolder)
     }
 
     /// All effective values with their origins, in the order of the file.

@@ -1,5 +1,5 @@
-//! Checks of values that depend on each other, such as the number of servers, TLS files and endpoints. Each check runs
-//! if the values that it needs are valid.
+//! Checks of values that depend on each other, such as the number of servers, TLS files and
+//! endpoints. Each check runs if the values that it needs are valid.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,8 @@ pub(crate) fn check_consistency(
     if let (Some(replicas), Some(n)) = (replicas, n)
         && replicas > n
     {
-        let text = format!("{replicas} copies of each block take {replicas} servers, and there are {n}");
+        let text =
+            format!("{replicas} copies of each block take {replicas} servers, and there are {n}");
         reject_key(raw, "cluster.replicas", text);
     }
     if let (Some(k), Some(n)) = (k, n) {
@@ -46,10 +47,16 @@ pub(crate) fn check_consistency(
 
 /// TLS needs all three files.
 fn check_tls(raw: &mut RawConfig) {
-    let (named, missing): (Vec<&str>, Vec<&str>) =
-        TLS_KEYS.iter().partition(|dotted| raw.entries.contains_key(**dotted));
-    let (Some(first), false) = (named.first(), missing.is_empty()) else { return };
-    let text = format!("is of no use without {}: name all three files, or none", missing.join(" and "));
+    let (named, missing): (Vec<&str>, Vec<&str>) = TLS_KEYS
+        .iter()
+        .partition(|dotted| raw.entries.contains_key(**dotted));
+    let (Some(first), false) = (named.first(), missing.is_empty()) else {
+        return;
+    };
+    let text = format!(
+        "is of no use without {}: name all three files, or none",
+        missing.join(" and ")
+    );
     reject_key(raw, first, text);
 }
 
@@ -72,7 +79,9 @@ fn check_space(raw: &mut RawConfig, k: u64, n: u32) {
     let space = k.checked_mul(u64::from(n));
     if space.is_none_or(|space| space > SPACE_BYTES_MAX) {
         let max = SPACE_BYTES_MAX / u64::from(n) / BLOCK_BYTES * BLOCK_BYTES;
-        let text = format!("{k} bytes on each of {n} servers are more than 2^60 in all: write at most {max}");
+        let text = format!(
+            "{k} bytes on each of {n} servers are more than 2^60 in all: write at most {max}"
+        );
         reject_key(raw, "cluster.k", text);
     }
 }
@@ -101,7 +110,12 @@ fn check_duplicates(raw: &mut RawConfig) {
     // Endpoints in use, with their keys.
     let mut taken: BTreeMap<String, String> = BTreeMap::new();
     for claim in claims(raw) {
-        let EndpointUse { key, endpoint, entry, .. } = &claim;
+        let EndpointUse {
+            key,
+            endpoint,
+            entry,
+            ..
+        } = &claim;
         let place = match taken.contains_key(endpoint.as_str()) {
             true => endpoint.to_string(),
             false => claim.place(raw),
@@ -110,7 +124,9 @@ fn check_duplicates(raw: &mut RawConfig) {
             let text = format!("{endpoint} is already {by}: give each process its own");
             raw.reject(key, entry, text);
         } else {
-            let line = entry.line.map_or(String::new(), |line| format!(" at line {line}"));
+            let line = entry
+                .line
+                .map_or(String::new(), |line| format!(" at line {line}"));
             taken.insert(place, format!("{key}{line}"));
         }
     }
@@ -127,15 +143,22 @@ struct EndpointUse {
 }
 
 impl EndpointUse {
-    /// Returns a text that must be unique among all endpoints. Each machine has a loopback interface of its own, so
-    /// servers on different hosts may use the same loopback endpoint for HTTP.
+    /// Returns a text that must be unique among all endpoints. Each machine has a loopback
+    /// interface of its own, so servers on different hosts may use the same loopback endpoint for
+    /// HTTP.
     fn place(&self, raw: &RawConfig) -> String {
         let is_loopback = self.endpoint.ip().is_some_and(|ip| ip.is_loopback());
         let is_loopback = is_loopback || self.endpoint.as_str().starts_with("localhost:");
-        let address = raw.servers[self.id].address.as_ref().and_then(|entry| entry.value.endpoint().ok());
+        let address = raw.servers[self.id]
+            .address
+            .as_ref()
+            .and_then(|entry| entry.value.endpoint().ok());
         match address {
             Some(address) if self.is_http && is_loopback => {
-                let host = address.as_str().rsplit_once(':').map_or("", |(host, _)| host);
+                let host = address
+                    .as_str()
+                    .rsplit_once(':')
+                    .map_or("", |(host, _)| host);
                 format!("{} of {host}", self.endpoint)
             }
             _ => self.endpoint.to_string(),
@@ -156,7 +179,13 @@ fn claims(raw: &RawConfig) -> Vec<EndpointUse> {
             let Some(entry) = entry else { continue };
             if let Ok(endpoint) = entry.value.endpoint() {
                 let key = format!("server.{id}.{name}");
-                claims.push(EndpointUse { id, key, endpoint, entry: entry.clone(), is_http: name.ends_with("http") });
+                claims.push(EndpointUse {
+                    id,
+                    key,
+                    endpoint,
+                    entry: entry.clone(),
+                    is_http: name.ends_with("http"),
+                });
             }
         }
     }

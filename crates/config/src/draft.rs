@@ -1,7 +1,7 @@
 //! Writer of mcomp.cfg, for the commands that make the files of other machines.
 //!
-//! A draft has the values of a file as they were typed, without those of variables and flags. It is not checked:
-//! [`Config::parse`] checks its text.
+//! A draft has the values of a file as they were typed, without those of variables and flags. It is
+//! not checked: [`Config::parse`] checks its text.
 //!
 //! Leaves out comments.
 
@@ -25,7 +25,10 @@ pub struct Draft {
 impl Config {
     /// The values of the file, with the servers of this configuration.
     pub fn draft(&self) -> Draft {
-        Draft { servers: self.servers.clone(), values: self.typed.clone() }
+        Draft {
+            servers: self.servers.clone(),
+            values: self.typed.clone(),
+        }
     }
 }
 
@@ -51,7 +54,10 @@ impl Draft {
     }
 
     fn set(&mut self, dotted: &'static str, value: Scalar) {
-        assert!(KEYS.iter().any(|key| key.dotted == dotted), "{dotted} is not a key");
+        assert!(
+            KEYS.iter().any(|key| key.dotted == dotted),
+            "{dotted} is not a key"
+        );
         self.values.insert(dotted, value);
     }
 
@@ -66,27 +72,53 @@ impl Draft {
             };
             writeln!(lines, "{} = {value}", key.name())?;
         }
-        if lines.is_empty() { Ok(()) } else { write!(f, "\n[{section}]\n{lines}") }
+        if lines.is_empty() {
+            Ok(())
+        } else {
+            write!(f, "\n[{section}]\n{lines}")
+        }
     }
 }
 
 impl fmt::Display for Draft {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "# Configuration of an mcomp cluster. `mcomp config init` writes a file that explains all keys.")?;
-        keys::sections().into_iter().try_for_each(|section| self.write_section(f, section))?;
-        self.servers.iter().try_for_each(|server| write_server(f, server))
+        writeln!(
+            f,
+            "# Configuration of an mcomp cluster. `mcomp config init` writes a file that explains \
+             all keys."
+        )?;
+        keys::sections()
+            .into_iter()
+            .try_for_each(|section| self.write_section(f, section))?;
+        self.servers
+            .iter()
+            .try_for_each(|server| write_server(f, server))
     }
 }
 
 fn write_server(f: &mut fmt::Formatter<'_>, server: &ServerEntry) -> fmt::Result {
-    let ServerEntry { address, snapshot, http, snapshot_http, zone } = server;
+    let ServerEntry {
+        address,
+        snapshot,
+        http,
+        snapshot_http,
+        zone,
+    } = server;
     writeln!(f, "\n[[server]]\naddress = {}", quoted(address.as_str()))?;
-    for (key, endpoint) in [("snapshot", snapshot), ("http", http), ("snapshot_http", snapshot_http)] {
+    for (key, endpoint) in [
+        ("snapshot", snapshot),
+        ("http", http),
+        ("snapshot_http", snapshot_http),
+    ] {
         if let Some(endpoint) = endpoint {
             writeln!(f, "{key} = {}", quoted(endpoint.as_str()))?;
         }
     }
-    if *zone == address.default_zone() { Ok(()) } else { writeln!(f, "zone = {}", quoted(zone)) }
+    if *zone == address.default_zone() {
+        Ok(())
+    } else {
+        writeln!(f, "zone = {}", quoted(zone))
+    }
 }
 
 /// A text as a basic string of TOML.
@@ -114,9 +146,15 @@ mod tests {
 
     #[test]
     fn a_draft_has_the_values_of_the_file_and_no_others() {
-        let flags = Overrides { flags: vec![("snapshot.keep".into(), "3".into())], ..Overrides::default() };
+        let flags = Overrides {
+            flags: vec![("snapshot.keep".into(), "3".into())],
+            ..Overrides::default()
+        };
         let written = parse(SAMPLE, &flags).draft().to_string();
-        assert_eq!(parse(&written, &Overrides::default()).shown(), parse(SAMPLE, &Overrides::default()).shown());
+        assert_eq!(
+            parse(&written, &Overrides::default()).shown(),
+            parse(SAMPLE, &Overrides::default()).shown()
+        );
     }
 
     #[test]
@@ -127,6 +165,9 @@ mod tests {
         draft.servers.truncate(2);
         draft.servers[1].zone = "rack 1".to_owned();
         let config = parse(&draft.to_string(), &Overrides::default());
-        assert_eq!((config.snapshot().dir.as_path(), config.servers()), (Path::new(odd), &draft.servers[..]));
+        assert_eq!(
+            (config.snapshot().dir.as_path(), config.servers()),
+            (Path::new(odd), &draft.servers[..])
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Durations as text: a whole or decimal number with a unit. A number without a unit is rejected, because it could mean
-//! seconds or milliseconds. [`format_duration`] is exact, and [`parse_duration`] reads its result.
+//! Durations as text: a whole or decimal number with a unit. A number without a unit is rejected,
+//! because it could mean seconds or milliseconds. [`format_duration`] is exact, and
+//! [`parse_duration`] reads its result.
 
 use std::time::Duration;
 
@@ -24,18 +25,23 @@ const DECIMALS_MAX: usize = 18;
 /// It must be a whole number of nanoseconds below 584 years, because 64 bits have room for these.
 pub fn parse_duration(text: &str) -> Result<Duration, QuantityError> {
     let trimmed = text.trim();
-    let end = trimmed.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(trimmed.len());
+    let end = trimmed
+        .find(|c: char| !c.is_ascii_digit() && c != '.')
+        .unwrap_or(trimmed.len());
     let (number, unit) = trimmed.split_at(end);
     let (whole, decimals) = number.split_once('.').unwrap_or((number, "0"));
     if whole.is_empty() || decimals.is_empty() || decimals.contains('.') {
-        return Err(QuantityError::Malformed { quantity: Quantity::Duration, text: text.into() });
+        return Err(QuantityError::Malformed {
+            quantity: Quantity::Duration,
+            text: text.into(),
+        });
     }
     let unit_ns = unit_ns(text, unit.trim_start())?;
     Ok(Duration::from_nanos(scale(text, whole, decimals, unit_ns)?))
 }
 
-/// Formats a duration in the largest unit that divides it, otherwise in decimal milliseconds: `1h`, `90s`, `100ms`,
-/// `250us`.
+/// Formats a duration in the largest unit that divides it, otherwise in decimal milliseconds: `1h`,
+/// `90s`, `100ms`, `250us`.
 pub fn format_duration(duration: Duration) -> String {
     let ns = duration.as_nanos();
     let whole = |unit_ns: u64| ns != 0 && ns.is_multiple_of(u128::from(unit_ns));
@@ -63,14 +69,21 @@ fn unit_ns(text: &str, unit: &str) -> Result<u64, QuantityError> {
         let unit = unit.into();
         match printed {
             "" => QuantityError::NoUnit { quantity, text },
-            _ => QuantityError::Unit { quantity, text, unit },
+            _ => QuantityError::Unit {
+                quantity,
+                text,
+                unit,
+            },
         }
     })
 }
 
 /// Converts `whole.decimals` units to nanoseconds.
 fn scale(text: &str, whole: &str, decimals: &str, unit_ns: u64) -> Result<u64, QuantityError> {
-    let too_large = || QuantityError::TooLarge { quantity: Quantity::Duration, text: text.into() };
+    let too_large = || QuantityError::TooLarge {
+        quantity: Quantity::Duration,
+        text: text.into(),
+    };
     let too_fine = || QuantityError::TooFine { text: text.into() };
 
     let decimals = decimals.trim_end_matches('0');
@@ -110,7 +123,11 @@ mod tests {
             ("0.5h", 1_800_000),
             ("0s", 0),
         ] {
-            assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)), "{text:?}");
+            assert_eq!(
+                parse_duration(text),
+                Ok(Duration::from_millis(ms)),
+                "{text:?}"
+            );
         }
     }
 

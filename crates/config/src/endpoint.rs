@@ -1,6 +1,7 @@
 //! Endpoints, `host:port`, and their zones.
 //!
-//! A host name is resolved only when the endpoint is used. So the file is valid even while the name service is down.
+//! A host name is resolved only when the endpoint is used. So the file is valid even while the name
+//! service is down.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -16,8 +17,9 @@ const LABEL_LEN_MAX: usize = 63;
 /// A reachable host and port.
 ///
 /// - The port is not 0, and an IP address is neither unspecified nor multicast.
-/// - The text is normalized: host names in lower case, IP addresses as `std` prints them, and IPv4 addresses in IPv6
-///   form as IPv4. So equal endpoints have equal texts, except two names of the same host.
+/// - The text is normalized: host names in lower case, IP addresses as `std` prints them, and IPv4
+///   addresses in IPv6 form as IPv4. So equal endpoints have equal texts, except two names of the
+///   same host.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct HostPort {
     text: String,
@@ -45,9 +47,14 @@ impl HostPort {
         }
     }
 
-    /// Zone of a server at this endpoint, unless it names another one: its host. All loopback addresses are `localhost`.
+    /// Zone of a server at this endpoint, unless it names another one: its host. All loopback
+    /// addresses are `localhost`.
     pub fn default_zone(&self) -> String {
-        if self.ip().is_some_and(|ip| ip.is_loopback()) { "localhost".to_owned() } else { self.host() }
+        if self.ip().is_some_and(|ip| ip.is_loopback()) {
+            "localhost".to_owned()
+        } else {
+            self.host()
+        }
     }
 
     /// The same host with another port. `None` for port 0.
@@ -69,19 +76,24 @@ impl HostPort {
         }
     }
 
-    /// Returns at least one socket address, in the order in which to try them. Asks the resolver if the host is a name.
+    /// Returns at least one socket address, in the order in which to try them. Asks the resolver if
+    /// the host is a name.
     pub fn resolve(&self) -> Result<Vec<SocketAddr>, ConfigError> {
         let name = match &self.host {
             Host::Literal(address) => return Ok(vec![*address]),
             Host::Name(name) => name,
         };
-        let addresses: std::io::Result<Vec<SocketAddr>> =
-            (name.as_str(), self.port).to_socket_addrs().map(Iterator::collect);
+        let addresses: std::io::Result<Vec<SocketAddr>> = (name.as_str(), self.port)
+            .to_socket_addrs()
+            .map(Iterator::collect);
         let addresses = addresses.and_then(|addresses| match addresses.is_empty() {
             true => Err(std::io::Error::other("the name has no address")),
             false => Ok(addresses),
         });
-        addresses.map_err(|source| ConfigError::Unresolved { endpoint: self.text.clone(), source })
+        addresses.map_err(|source| ConfigError::Unresolved {
+            endpoint: self.text.clone(),
+            source,
+        })
     }
 
     fn of_literal(address: SocketAddr) -> Result<Self, HostPortError> {
@@ -93,8 +105,14 @@ impl HostPort {
         let text = address.to_string();
         match () {
             () if address.port() == 0 => Err(HostPortError::PortZero { text }),
-            () if ip.is_unspecified() || ip.is_multicast() => Err(HostPortError::Unreachable { text }),
-            () => Ok(Self { text, port: address.port(), host: Host::Literal(address) }),
+            () if ip.is_unspecified() || ip.is_multicast() => {
+                Err(HostPortError::Unreachable { text })
+            }
+            () => Ok(Self {
+                text,
+                port: address.port(),
+                host: Host::Literal(address),
+            }),
         }
     }
 
@@ -114,7 +132,11 @@ impl HostPort {
             return Err(malformed());
         }
         let name = name.to_ascii_lowercase();
-        Ok(Self { text: format!("{name}:{port}"), host: Host::Name(name), port })
+        Ok(Self {
+            text: format!("{name}:{port}"),
+            host: Host::Name(name),
+            port,
+        })
     }
 }
 
@@ -124,10 +146,16 @@ impl HostPort {
 /// A sentence with the value and the remedy.
 pub fn parse_zone(name: &str) -> Result<String, String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || " ._-:/".contains(c);
-    if (1..=HOST_LEN_MAX).contains(&name.len()) && name.chars().all(is_allowed) && name.trim() == name {
+    if (1..=HOST_LEN_MAX).contains(&name.len())
+        && name.chars().all(is_allowed)
+        && name.trim() == name
+    {
         return Ok(name.to_owned());
     }
-    Err(format!("{name:?} is not a zone: write 1 to {HOST_LEN_MAX} letters, digits and . _ - : /, such as \"rack-1\""))
+    Err(format!(
+        "{name:?} is not a zone: write 1 to {HOST_LEN_MAX} letters, digits and . _ - : /, such as \
+         \"rack-1\""
+    ))
 }
 
 impl FromStr for HostPort {
@@ -164,24 +192,30 @@ pub enum HostPortError {
         text: String,
     },
     /// `0.0.0.0`, `[::]` and multicast addresses do not identify a machine.
-    #[error("{text:?} is not the address of one machine: write one that the other machines can reach")]
+    #[error(
+        "{text:?} is not the address of one machine: write one that the other machines can reach"
+    )]
     Unreachable {
         /// The text.
         text: String,
     },
 }
 
-/// Whether the name consists of letters, digits, `-`, `_` and dots. A last part of digits is rejected, because the text
-/// is then an invalid IP address.
+/// Whether the name consists of letters, digits, `-`, `_` and dots. A last part of digits is
+/// rejected, because the text is then an invalid IP address.
 fn is_host_name(name: &str) -> bool {
     let is_label = |label: &str| {
         (1..=LABEL_LEN_MAX).contains(&label.len())
             && !label.starts_with('-')
             && !label.ends_with('-')
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
+            && label
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
     };
     let last = name.rsplit('.').next().unwrap_or_default();
-    name.len() <= HOST_LEN_MAX && name.split('.').all(is_label) && !last.bytes().all(|b| b.is_ascii_digit())
+    name.len() <= HOST_LEN_MAX
+        && name.split('.').all(is_label)
+        && !last.bytes().all(|b| b.is_ascii_digit())
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Errors of a configuration. The user must correct each of them, so they all have the same exit code, 78.
+//! Errors of a configuration. The user must correct each of them, so they all have the same exit
+//! code, 78.
 
 use std::fmt;
 use std::io;
@@ -76,7 +77,10 @@ pub enum ConfigError {
         ids: Vec<u32>,
     },
     /// A host name has no address.
-    #[error("the host of {endpoint} cannot be resolved: {source}; correct it in mcomp.cfg or in the name service")]
+    #[error(
+        "the host of {endpoint} cannot be resolved: {source}; correct it in mcomp.cfg or in the \
+         name service"
+    )]
     Unresolved {
         /// `host:port`.
         endpoint: String,
@@ -124,8 +128,8 @@ pub enum SourceLocation {
 }
 
 impl SourceLocation {
-    /// Returns the location for an origin. A default is only invalid together with values of the file, so the file is
-    /// its location.
+    /// Returns the location for an origin. A default is only invalid together with values of the
+    /// file, so the file is its location.
     pub(crate) fn new(path: PathBuf, line: Option<usize>, origin: &Origin) -> Self {
         match origin {
             Origin::Default | Origin::File => Self::File { path, line },
@@ -139,7 +143,10 @@ impl fmt::Display for SourceLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File { path, line: None } => write!(f, "{}", path.display()),
-            Self::File { path, line: Some(line) } => write!(f, "{}:{line}", path.display()),
+            Self::File {
+                path,
+                line: Some(line),
+            } => write!(f, "{}:{line}", path.display()),
             Self::Variable(name) => write!(f, "${name}"),
             Self::Flag => f.write_str("flag"),
         }

@@ -1,6 +1,8 @@
-//! Parser of the file: TOML with the line of each value. It reports unknown names, and does not check values.
+//! Parser of the file: TOML with the line of each value. It reports unknown names, and does not
+//! check values.
 //!
-//! A derived deserializer would stop at the first unknown name. This parser reports all of them together.
+//! A derived deserializer would stop at the first unknown name. This parser reports all of them
+//! together.
 
 use toml::Spanned;
 use toml::de::{DeInteger, DeTable, DeValue};
@@ -62,8 +64,8 @@ impl RawConfig {
     }
 
     fn apply_servers(&mut self, value: &DeValue<'_>, line: Option<usize>, lines: &LineIndex) {
-        let not_a_list = "is a list: write [[server]] once for each server, \
-                          and settings of all servers in [limits]";
+        let not_a_list = "is a list: write [[server]] once for each server, and settings of all \
+                          servers in [limits]";
         let DeValue::Array(servers) = value else {
             return self.reject_in_file(line, "server", not_a_list);
         };
@@ -75,8 +77,17 @@ impl RawConfig {
         }
     }
 
-    fn apply_server(&mut self, id: usize, server: &Spanned<DeValue<'_>>, table: &DeTable<'_>, lines: &LineIndex) {
-        let mut typed = RawServer { line: Some(lines.line(server.span().start)), ..RawServer::default() };
+    fn apply_server(
+        &mut self,
+        id: usize,
+        server: &Spanned<DeValue<'_>>,
+        table: &DeTable<'_>,
+        lines: &LineIndex,
+    ) {
+        let mut typed = RawServer {
+            line: Some(lines.line(server.span().start)),
+            ..RawServer::default()
+        };
         for (name, value) in table {
             let entry = RawEntry::typed(value, lines);
             match name.get_ref().as_ref() {
@@ -87,7 +98,11 @@ impl RawConfig {
                 "zone" => typed.zone = Some(entry),
                 other => {
                     let line = Some(lines.line(name.span().start));
-                    self.reject_in_file(line, &format!("server.{id}.{other}"), unknown_of_server(other));
+                    self.reject_in_file(
+                        line,
+                        &format!("server.{id}.{other}"),
+                        unknown_of_server(other),
+                    );
                 }
             }
         }
@@ -97,7 +112,11 @@ impl RawConfig {
 
 impl RawEntry {
     fn typed(value: &Spanned<DeValue<'_>>, lines: &LineIndex) -> Self {
-        Self { value: scalar(value.get_ref()), origin: Origin::File, line: Some(lines.line(value.span().start)) }
+        Self {
+            value: scalar(value.get_ref()),
+            origin: Origin::File,
+            line: Some(lines.line(value.span().start)),
+        }
     }
 }
 
@@ -109,7 +128,9 @@ struct LineIndex {
 impl LineIndex {
     fn new(text: &str) -> Self {
         let after_newlines = text.match_indices('\n').map(|(at, _)| at + 1);
-        Self { starts: std::iter::once(0).chain(after_newlines).collect() }
+        Self {
+            starts: std::iter::once(0).chain(after_newlines).collect(),
+        }
     }
 
     /// Returns the line of a byte, counted from 1.
@@ -136,8 +157,8 @@ fn saturated(integer: &DeInteger<'_>) -> i128 {
     i128::from_str_radix(integer.as_str(), integer.radix()).unwrap_or(max)
 }
 
-/// Describes a syntax error with its line. Adds a hint if the line is `[server]`, which TOML forbids beside
-/// `[[server]]`.
+/// Describes a syntax error with its line. Adds a hint if the line is `[server]`, which TOML
+/// forbids beside `[[server]]`.
 fn syntax(text: &str, error: &toml::de::Error) -> String {
     let message = error.message().lines().next().unwrap_or_default();
     let before = error.span().and_then(|span| text.get(..span.start));
@@ -175,7 +196,8 @@ mod tests {
 
     #[test]
     fn values_keep_type_line_and_origin() {
-        let text = "[cluster]\nname = \"demo\"\nk = 0x1_000\n\n[client]\nunix = false\ntimeout = 2.5";
+        let text =
+            "[cluster]\nname = \"demo\"\nk = 0x1_000\n\n[client]\nunix = false\ntimeout = 2.5";
         let raw = raw(text);
         for (dotted, value, line) in [
             ("cluster.name", Scalar::Text("demo".into()), 2),
@@ -208,13 +230,15 @@ mod tests {
 
     #[test]
     fn every_unknown_name_is_reported() {
-        let text = "colour = 1\n[cluster]\nnmae = \"demo\"\n[[server]]\nadress = \"a:1\"\n[snapshots]\n";
+        let text =
+            "colour = 1\n[cluster]\nnmae = \"demo\"\n[[server]]\nadress = \"a:1\"\n[snapshots]\n";
         assert_eq!(
             problems(text),
             [
                 "mcomp.cfg:3: cluster.nmae: unknown key; did you mean \"name\"?",
-                "mcomp.cfg:1: colour: unknown section; the sections are [cluster], [snapshot], [metadata], \
-                 [limits], [client], [mapping], [spin], [security], [trace] and [[server]]",
+                "mcomp.cfg:1: colour: unknown section; the sections are [cluster], [snapshot], \
+                 [metadata], [limits], [client], [mapping], [spin], [security], [trace] and \
+                 [[server]]",
                 "mcomp.cfg:5: server.0.adress: unknown key; did you mean \"address\"?",
                 "mcomp.cfg:6: snapshots: unknown section; did you mean [snapshot]?",
             ]
@@ -224,8 +248,15 @@ mod tests {
     #[test]
     fn sections_and_lists_must_have_their_shape() {
         assert!(problems("cluster = 5")[0].contains("write [cluster] and its keys"));
-        for text in ["[server]\nmax_connections = 5", "server = 5", "server = [5]"] {
-            assert!(problems(text)[0].contains("write [[server]] once for each"), "{text}");
+        for text in [
+            "[server]\nmax_connections = 5",
+            "server = 5",
+            "server = [5]",
+        ] {
+            assert!(
+                problems(text)[0].contains("write [[server]] once for each"),
+                "{text}"
+            );
         }
     }
 
@@ -256,7 +287,10 @@ unix = true",
         ] {
             let problem = RawConfig::new(text, Path::new("mcomp.cfg"), &Overrides::default());
             let message = problem.err().unwrap().to_string();
-            assert!(message.starts_with(start) && message.contains(part), "{message}");
+            assert!(
+                message.starts_with(start) && message.contains(part),
+                "{message}"
+            );
         }
     }
 

@@ -6,12 +6,20 @@ use crate::config::{Config, ServerEntry};
 use crate::error::ConfigError;
 
 impl Config {
-    /// Returns the ids of the servers with addresses of this machine, in order. Names that cannot be resolved do not
-    /// count. `is_local` is `mcomp_net::is_local`, except in tests.
+    /// Returns the ids of the servers with addresses of this machine, in order. Names that cannot
+    /// be resolved do not count. `is_local` is `mcomp_net::is_local`, except in tests.
     pub fn server_ids_local(&self, is_local: impl Fn(SocketAddr) -> bool) -> Vec<u32> {
-        let lives_here =
-            |server: &ServerEntry| server.address.resolve().is_ok_and(|all| all.into_iter().any(&is_local));
-        (0..).zip(self.servers()).filter(|(_, server)| lives_here(server)).map(|(id, _)| id).collect()
+        let lives_here = |server: &ServerEntry| {
+            server
+                .address
+                .resolve()
+                .is_ok_and(|all| all.into_iter().any(&is_local))
+        };
+        (0..)
+            .zip(self.servers())
+            .filter(|(_, server)| lives_here(server))
+            .map(|(id, _)| id)
+            .collect()
     }
 
     /// Returns the only server with an address of this machine.
@@ -22,7 +30,11 @@ impl Config {
             [id] => Ok(id),
             [] => Err(ConfigError::NoneLocal {
                 path,
-                addresses: self.servers().iter().map(|s| s.address.to_string()).collect(),
+                addresses: self
+                    .servers()
+                    .iter()
+                    .map(|s| s.address.to_string())
+                    .collect(),
             }),
             _ => Err(ConfigError::SeveralLocal { path, ids }),
         }
@@ -47,7 +59,12 @@ mod tests {
     "#;
 
     fn config() -> Config {
-        Config::parse(THREE_MACHINES, Path::new("mcomp.cfg"), &Overrides::default()).unwrap()
+        Config::parse(
+            THREE_MACHINES,
+            Path::new("mcomp.cfg"),
+            &Overrides::default(),
+        )
+        .unwrap()
     }
 
     fn only(local: &str) -> impl Fn(SocketAddr) -> bool {
@@ -64,16 +81,18 @@ mod tests {
     fn several_candidates_are_named() {
         assert_eq!(config().server_ids_local(only("10.0.0.2")), [1, 2]);
         let message = config().own_id(only("10.0.0.2")).unwrap_err().to_string();
-        assert_eq!(message, "servers 1, 2 of mcomp.cfg have addresses of this machine: pass --id");
+        assert_eq!(
+            message,
+            "servers 1, 2 of mcomp.cfg have addresses of this machine: pass --id"
+        );
     }
 
     #[test]
     fn no_candidate_names_what_the_file_lists() {
         let message = config().own_id(|_| false).unwrap_err().to_string();
-        assert!(
-            message.contains(
-                "no server of mcomp.cfg has an address of this machine; it lists 10.0.0.1:7401, 10.0.0.2:7401"
-            )
-        );
+        assert!(message.contains(
+            "no server of mcomp.cfg has an address of this machine; it lists 10.0.0.1:7401, \
+             10.0.0.2:7401"
+        ));
     }
 }

@@ -1,7 +1,7 @@
 //! Table of all keys with their defaults.
 //!
-//! `[[server]]` is not part of it: its entries have no defaults, and cannot be set by variables or flags, because they
-//! must be the same on all machines.
+//! `[[server]]` is not part of it: its entries have no defaults, and cannot be set by variables or
+//! flags, because they must be the same on all machines.
 
 use crate::suggest::nearest;
 
@@ -95,13 +95,20 @@ impl ConfigKey {
     }
 
     fn split(&self) -> (&'static str, &'static str) {
-        self.dotted.split_once('.').expect("the dotted key of the table has a section")
+        self.dotted
+            .split_once('.')
+            .expect("the dotted key of the table has a section")
     }
 }
 
-/// Keys of the files that a bundle contains: the secret, the authority, the certificate and its key.
-pub const CREDENTIAL_KEYS: [&str; 4] =
-    ["security.secret_file", "security.tls_ca", "security.tls_cert", "security.tls_key"];
+/// Keys of the files that a bundle contains: the secret, the authority, the certificate and its
+/// key.
+pub const CREDENTIAL_KEYS: [&str; 4] = [
+    "security.secret_file",
+    "security.tls_ca",
+    "security.tls_cert",
+    "security.tls_key",
+];
 
 /// Keys of a `[[server]]` entry.
 pub(crate) const SERVER_KEYS: [&str; 5] = ["address", "snapshot", "http", "snapshot_http", "zone"];
@@ -118,7 +125,8 @@ pub(crate) fn find(section: &str, name: &str) -> Option<&'static ConfigKey> {
     KEYS.iter().find(is_it)
 }
 
-/// Error message for an unknown key. Suggests a similar key of the section, or the same key of another section.
+/// Error message for an unknown key. Suggests a similar key of the section, or the same key of
+/// another section.
 pub(crate) fn unknown_key(section: &str, name: &str) -> String {
     let siblings = || KEYS.iter().filter(|key| key.section() == section);
     let elsewhere = || KEYS.iter().find(|key| key.name() == name);
@@ -142,23 +150,44 @@ pub(crate) fn unknown_section(name: &str) -> String {
         return "unknown section; did you mean [[server]]?".into();
     }
     if let Some(key) = KEYS.iter().find(|key| key.name() == name) {
-        return format!("is outside of any section; it belongs in [{}]", key.section());
+        return format!(
+            "is outside of any section; it belongs in [{}]",
+            key.section()
+        );
     }
-    format!("unknown section; the sections are [{}] and [[server]]", known.join("], ["))
+    format!(
+        "unknown section; the sections are [{}] and [[server]]",
+        known.join("], [")
+    )
 }
 
 /// Other variables of mcomp.
-const OTHER_VARIABLES: [&str; 7] =
-    ["MCOMP_CONFIG", "MCOMP_FENCE", "MCOMP_LOG", "MCOMP_PAGER", "MCOMP_PRELOAD", "MCOMP_PROGRAM", "MCOMP_SEEDS"];
+const OTHER_VARIABLES: [&str; 7] = [
+    "MCOMP_CONFIG",
+    "MCOMP_FENCE",
+    "MCOMP_LOG",
+    "MCOMP_PAGER",
+    "MCOMP_PRELOAD",
+    "MCOMP_PROGRAM",
+    "MCOMP_SEEDS",
+];
 /// Prefixes of variables for `mcomp run` and for tests.
-const FOREIGN: [&str; 4] = ["MCOMP_RUN_", "MCOMP_TEST_", "MCOMP_MUTANT", "MCOMP_STRETCH_"];
+const FOREIGN: [&str; 4] = [
+    "MCOMP_RUN_",
+    "MCOMP_TEST_",
+    "MCOMP_MUTANT",
+    "MCOMP_STRETCH_",
+];
 
-/// Returns the key that an environment variable sets, or an error message if the name seems misspelled.
+/// Returns the key that an environment variable sets, or an error message if the name seems
+/// misspelled.
 ///
 /// Other variables are ignored, because other programs may use them.
 pub(crate) fn of_variable(name: &str) -> Option<Result<&'static ConfigKey, String>> {
     let rest = name.strip_prefix("MCOMP_")?;
-    if OTHER_VARIABLES.contains(&name) || FOREIGN.iter().any(|beginning| name.starts_with(beginning)) {
+    if OTHER_VARIABLES.contains(&name)
+        || FOREIGN.iter().any(|beginning| name.starts_with(beginning))
+    {
         return None;
     }
     if let Some(key) = KEYS.iter().find(|key| key.variable() == name) {
@@ -170,7 +199,12 @@ pub(crate) fn of_variable(name: &str) -> Option<Result<&'static ConfigKey, Strin
     };
     // A single word probably belongs to another program.
     let is_word = |word: &str| word.eq_ignore_ascii_case(rest);
-    if KEYS.iter().any(|key| is_word(key.name())) || sections().iter().chain(&["server"]).any(|word| is_word(word)) {
+    if KEYS.iter().any(|key| is_word(key.name()))
+        || sections()
+            .iter()
+            .chain(&["server"])
+            .any(|word| is_word(word))
+    {
         return None;
     }
     match sections().iter().chain(&["server"]).any(in_section) {
@@ -181,20 +215,33 @@ pub(crate) fn of_variable(name: &str) -> Option<Result<&'static ConfigKey, Strin
 
 /// Returns a variable with a similar name.
 fn misspelled(rest: &str) -> Option<String> {
-    let variables: Vec<String> =
-        KEYS.iter().map(ConfigKey::variable).chain(OTHER_VARIABLES.map(String::from)).collect();
-    let rests = variables.iter().filter_map(|variable| variable.strip_prefix("MCOMP_"));
+    let variables: Vec<String> = KEYS
+        .iter()
+        .map(ConfigKey::variable)
+        .chain(OTHER_VARIABLES.map(String::from))
+        .collect();
+    let rests = variables
+        .iter()
+        .filter_map(|variable| variable.strip_prefix("MCOMP_"));
     nearest(rest, rests).map(|rest| format!("MCOMP_{rest}"))
 }
 
 fn unknown_variable(name: &str, rest: &str) -> String {
     let variables: Vec<String> = KEYS.iter().map(ConfigKey::variable).collect();
-    let key_name = rest.split_once('_').map_or("", |(_, name)| name).to_lowercase();
-    let same_name = KEYS.iter().find(|key| key.name() == key_name).map(ConfigKey::variable);
+    let key_name = rest
+        .split_once('_')
+        .map_or("", |(_, name)| name)
+        .to_lowercase();
+    let same_name = KEYS
+        .iter()
+        .find(|key| key.name() == key_name)
+        .map(ConfigKey::variable);
     let meant = nearest(name, variables.iter().map(String::as_str)).map(String::from);
     match same_name.or(meant) {
         Some(meant) => format!("sets no key; did you mean {meant}?"),
-        None if rest.starts_with("SERVER_") => "sets no key; [[server]] can be set only in the file: unset it".into(),
+        None if rest.starts_with("SERVER_") => {
+            "sets no key; [[server]] can be set only in the file: unset it".into()
+        }
         None => "sets no key: unset it, or see `mcomp config show` for the keys".into(),
     }
 }
@@ -236,7 +283,11 @@ mod tests {
         for (section, name, part) in [
             ("snapshot", "evry", "did you mean \"every\"?"),
             ("cluster", "every", "belongs in [snapshot]"),
-            ("cluster", "password", "[cluster] knows name, k, n, replicas"),
+            (
+                "cluster",
+                "password",
+                "[cluster] knows name, k, n, replicas",
+            ),
         ] {
             let message = unknown_key(section, name);
             assert!(message.contains(part), "{message}");
@@ -252,7 +303,10 @@ mod tests {
         }
         for (name, part) in [
             ("MCOMP_SNAPSHOT_EVRY", "did you mean MCOMP_SNAPSHOT_EVERY?"),
-            ("MCOMP_SERVER_FRAME_TIMEOUT", "did you mean MCOMP_LIMITS_FRAME_TIMEOUT?"),
+            (
+                "MCOMP_SERVER_FRAME_TIMEOUT",
+                "did you mean MCOMP_LIMITS_FRAME_TIMEOUT?",
+            ),
             ("MCOMP_SERVER_0_ADDRESS", "can be set only in the file"),
             ("MCOMP_CLIENT_PASSWORD", "sets no key"),
             ("MCOMP_CONFG", "did you mean MCOMP_CONFIG?"),

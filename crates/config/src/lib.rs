@@ -1,13 +1,14 @@
 //! The configuration file `mcomp.cfg`. It is the same on every machine.
 //!
-//! A value can come from a flag, an environment variable, the file, or a default, in this order. All values are then
-//! checked together. A [`Config`] exists only if all checks have passed, so its users need no further checks.
+//! A value can come from a flag, an environment variable, the file, or a default, in this order.
+//! All values are then checked together. A [`Config`] exists only if all checks have passed, so its
+//! users need no further checks.
 //!
 //! Promises:
 //! - All problems are reported together, each with its file and line, the value, and a remedy.
 //! - Each value has its [`Origin`], which `mcomp config show` prints.
-//! - Only these functions use the system: [`Config::load`] reads a file, [`HostPort::resolve`] asks the resolver,
-//!   and [`Search::of_process`] and [`Overrides::of_process`] read the environment.
+//! - Only these functions use the system: [`Config::load`] reads a file, [`HostPort::resolve`] asks
+//!   the resolver, and [`Search::of_process`] and [`Overrides::of_process`] read the environment.
 //!
 //! Leaves out secrets. They are in files of their own, or in the comments of a bundle.
 
@@ -35,8 +36,8 @@ mod store;
 mod suggest;
 
 pub use config::{
-    AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig, ServerEntry,
-    SnapshotConfig, Spin, TlsFiles,
+    AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig,
+    ServerEntry, SnapshotConfig, Spin, TlsFiles,
 };
 pub use draft::Draft;
 pub use duration::{format_duration, parse_duration};

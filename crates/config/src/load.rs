@@ -19,18 +19,31 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 impl Config {
     /// Finds, reads and checks the file.
     pub fn load(search: &Search) -> Result<Self, ConfigError> {
-        search.overrides.base_dir.as_deref().map_or(Ok(()), check_folder)?;
+        search
+            .overrides
+            .base_dir
+            .as_deref()
+            .map_or(Ok(()), check_folder)?;
         let named = search.named();
-        let looked = named.clone().map_or_else(|| search.places.clone(), |named| vec![named]);
+        let looked = named
+            .clone()
+            .map_or_else(|| search.places.clone(), |named| vec![named]);
         let mut passed = Vec::new();
         for path in &looked {
-            let opened = if named.is_some() { File::open(path).map(Ok) } else { open_found(path) };
+            let opened = if named.is_some() {
+                File::open(path).map(Ok)
+            } else {
+                open_found(path)
+            };
             match opened {
                 Ok(Ok(file)) => {
                     let config = Self::parse(&read(file, path)?, path, &search.overrides)?;
                     return Ok(Config { passed, ..config });
                 }
-                Ok(Err(reason)) => passed.push(PassedFile { path: path.clone(), reason }),
+                Ok(Err(reason)) => passed.push(PassedFile {
+                    path: path.clone(),
+                    reason,
+                }),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(unreadable(path, error)),
             }
@@ -44,11 +57,13 @@ impl Config {
 
     /// Checks `text`, the contents of the file at `path`, with `overrides` applied.
     ///
-    /// Reads no file. `path` is used in messages, and relative paths in the file begin in its folder.
+    /// Reads no file. `path` is used in messages, and relative paths in the file begin in its
+    /// folder.
     pub fn parse(text: &str, path: &Path, overrides: &Overrides) -> Result<Self, ConfigError> {
         let own_folder = folder(path, None)?;
         let folder = folder(path, overrides.base_dir.as_deref())?;
-        let raw = RawConfig::new(text, path, overrides).map_err(|problem| ConfigError::Invalid(vec![problem]))?;
+        let raw = RawConfig::new(text, path, overrides)
+            .map_err(|problem| ConfigError::Invalid(vec![problem]))?;
         check(raw, folder, own_folder).map_err(|mut problems| {
             problems.sort_by(|a, b| a.place.cmp(&b.place));
             ConfigError::Invalid(problems)
@@ -59,7 +74,9 @@ impl Config {
 /// Opens a file that the user has not named, or returns the reason to pass it over.
 fn open_found(path: &Path) -> io::Result<Result<File, PassReason>> {
     let entry = match path.symlink_metadata() {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(Err(PassReason::ClosedFolder)),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            return Ok(Err(PassReason::ClosedFolder));
+        }
         entry => entry?,
     };
     if std::path::absolute(path)? == Path::new(SYSTEM_FILE) {
@@ -69,12 +86,19 @@ fn open_found(path: &Path) -> io::Result<Result<File, PassReason>> {
         return Ok(Err(reason));
     }
     // A link may lead to the pipe of another user, which must not block this call.
-    let file = File::from(rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?);
+    let file = File::from(rustix::fs::open(
+        path,
+        OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?);
     Ok(check_file(&file.metadata()?, path).map(|()| file))
 }
 
 fn folder(path: &Path, data: Option<&Path>) -> Result<PathBuf, ConfigError> {
-    let unreadable = |source| ConfigError::Unreadable { path: path.into(), source };
+    let unreadable = |source| ConfigError::Unreadable {
+        path: path.into(),
+        source,
+    };
     if let Some(data) = data {
         return std::path::absolute(data).map_err(unreadable);
     }
@@ -88,7 +112,10 @@ fn check_folder(path: &Path) -> Result<(), ConfigError> {
         true => Ok(()),
         false => Err(io::ErrorKind::NotADirectory.into()),
     });
-    is_folder.map_err(|source| ConfigError::Data { path: path.into(), source })
+    is_folder.map_err(|source| ConfigError::Data {
+        path: path.into(),
+        source,
+    })
 }
 
 fn read(file: File, path: &Path) -> Result<String, ConfigError> {
@@ -96,27 +123,34 @@ fn read(file: File, path: &Path) -> Result<String, ConfigError> {
     let read = file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text);
     match read {
         Err(error) => Err(unreadable(path, error)),
-        Ok(_) if text.len() as u64 > FILE_BYTES_MAX => {
-            Err(ConfigError::TooLong { path: path.into(), limit_bytes: FILE_BYTES_MAX })
-        }
+        Ok(_) if text.len() as u64 > FILE_BYTES_MAX => Err(ConfigError::TooLong {
+            path: path.into(),
+            limit_bytes: FILE_BYTES_MAX,
+        }),
         Ok(_) => Ok(text),
     }
 }
 
 fn unreadable(path: &Path, source: io::Error) -> ConfigError {
-    ConfigError::Unreadable { path: path.into(), source }
+    ConfigError::Unreadable {
+        path: path.into(),
+        source,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const ONE_SERVER: &str = "cluster = { name = 'one', k = '1M', n = 1 }\n\
-                              [[server]]\n\
-                              address = '127.0.0.1:7401'\n";
+    const ONE_SERVER: &str =
+        "cluster = { name = 'one', k = '1M', n = 1 }\n[[server]]\naddress = '127.0.0.1:7401'\n";
 
     fn search(places: &[&Path]) -> Search {
-        Search { explicit: None, places: places.iter().map(PathBuf::from).collect(), overrides: Overrides::default() }
+        Search {
+            explicit: None,
+            places: places.iter().map(PathBuf::from).collect(),
+            overrides: Overrides::default(),
+        }
     }
 
     fn folder_with_file() -> (tempfile::TempDir, PathBuf) {
@@ -145,7 +179,9 @@ mod tests {
         by_variable.overrides.environment = vec![("MCOMP_CONFIG".into(), missing.clone().into())];
         for search in [by_flag, by_variable] {
             let error = Config::load(&search).unwrap_err();
-            assert!(matches!(&error, ConfigError::NotFound { looked, .. } if *looked == [missing.clone()]));
+            assert!(
+                matches!(&error, ConfigError::NotFound { looked, .. } if *looked == [missing.clone()])
+            );
         }
     }
 
@@ -176,11 +212,17 @@ mod tests {
         let (folder, path) = folder_with_file();
         let mut search = search(&[&path]);
         search.overrides.base_dir = Some(folder.path().into());
-        assert_eq!(Config::load(&search).unwrap().snapshot().dir, folder.path().join("snapshots"));
+        assert_eq!(
+            Config::load(&search).unwrap().snapshot().dir,
+            folder.path().join("snapshots")
+        );
         for wrong in [folder.path().join("missing"), path.clone()] {
             search.overrides.base_dir = Some(wrong.clone());
             let message = Config::load(&search).unwrap_err().to_string();
-            assert!(message.contains("--base-dir") && message.contains(&wrong.display().to_string()), "{message}");
+            assert!(
+                message.contains("--base-dir") && message.contains(&wrong.display().to_string()),
+                "{message}"
+            );
         }
     }
 
@@ -189,7 +231,10 @@ mod tests {
         let mut search = search(&[Path::new("/no/such/mcomp.cfg")]);
         search.overrides.environment = vec![("MCOMP_CONFG".into(), "mcomp.cfg".into())];
         let message = Config::load(&search).unwrap_err().to_string();
-        assert_eq!(message, "$MCOMP_CONFG: sets nothing; did you mean MCOMP_CONFIG?");
+        assert_eq!(
+            message,
+            "$MCOMP_CONFG: sets nothing; did you mean MCOMP_CONFIG?"
+        );
     }
 
     #[test]

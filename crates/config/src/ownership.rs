@@ -1,9 +1,11 @@
 //! The rule for a file that the search finds by itself: no other user may control it.
 //!
-//! mcomp.cfg names the servers that get the data, and the folders that are written and purged. Any user can put such a file
-//! into /tmp. So a file in the working folder must belong to this user or to root, and so must a link to it.
+//! mcomp.cfg names the servers that get the data, and the folders that are written and purged. Any
+//! user can put such a file into /tmp. So a file in the working folder must belong to this user or
+//! to root, and so must a link to it.
 //!
-//! Leaves out the files of `--config` and `$MCOMP_CONFIG`, and that in /etc/mcomp, which the user or root has chosen.
+//! Leaves out the files of `--config` and `$MCOMP_CONFIG`, and that in /etc/mcomp, which the user
+//! or root has chosen.
 
 use std::fmt;
 use std::fs::Metadata;
@@ -36,19 +38,31 @@ pub enum PassReason {
     #[error("it has mode {0:04o}, so other users can change it: run `chmod go-w` on it")]
     Writable(u32),
     /// The file has a second name, and other users may write to the folder.
-    #[error("another user may have made it as a hard link: name it with --config or $MCOMP_CONFIG if you trust it")]
+    #[error(
+        "another user may have made it as a hard link: name it with --config or $MCOMP_CONFIG if \
+         you trust it"
+    )]
     Linked,
 }
 
 impl fmt::Display for PassedFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} is not used, because {}", self.path.display(), self.reason)
+        write!(
+            f,
+            "{} is not used, because {}",
+            self.path.display(),
+            self.reason
+        )
     }
 }
 
 /// Checks the owner of a file or link.
 pub(crate) fn check_owner(entry: &Metadata) -> Result<(), PassReason> {
-    if is_trusted(entry.uid()) { Ok(()) } else { Err(PassReason::Foreign(entry.uid())) }
+    if is_trusted(entry.uid()) {
+        Ok(())
+    } else {
+        Err(PassReason::Foreign(entry.uid()))
+    }
 }
 
 /// Checks the open file that was found at `path`.
@@ -58,7 +72,8 @@ pub(crate) fn check_file(file: &Metadata, path: &Path) -> Result<(), PassReason>
         return Err(PassReason::Writable(file.mode() & 0o7777));
     }
     let is_own = |folder: Metadata| is_trusted(folder.uid()) && !is_writable_for_others(&folder);
-    if file.is_file() && file.nlink() > 1 && !path.with_file_name(".").metadata().is_ok_and(is_own) {
+    if file.is_file() && file.nlink() > 1 && !path.with_file_name(".").metadata().is_ok_and(is_own)
+    {
         return Err(PassReason::Linked);
     }
     Ok(())
@@ -70,7 +85,8 @@ fn is_trusted(user: u32) -> bool {
     user == ROOT || user == geteuid().as_raw() || geteuid().is_root() && is_caller()
 }
 
-/// The primary group does not count. Many systems give each user a group of its own, and the umask 002.
+/// The primary group does not count. Many systems give each user a group of its own, and the
+/// umask 002.
 fn is_writable_for_others(entry: &Metadata) -> bool {
     let is_own_group = entry.gid() == ROOT || entry.gid() == getegid().as_raw();
     let others = if is_own_group { 0o002 } else { 0o022 };

@@ -1,4 +1,5 @@
-//! Errors of sizes, addresses and durations. Each message contains the text, and an example of a valid one.
+//! Errors of sizes, addresses and durations. Each message contains the text, and an example of a
+//! valid one.
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! The unchecked configuration: the effective value of each key, with its origin. Only names are checked.
+//! The unchecked configuration: the effective value of each key, with its origin. Only names are
+//! checked.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -50,10 +51,18 @@ pub(crate) struct RawServer {
 }
 
 impl RawConfig {
-    /// Collects all values. Flags have precedence over variables, variables over the file, and the file over defaults.
-    /// Fails if `text` is not TOML.
-    pub(crate) fn new(text: &str, path: &Path, overrides: &Overrides) -> Result<Self, ConfigProblem> {
-        let mut raw = Self { path: path.into(), is_bundle: text.starts_with(BUNDLE_HEAD), ..Self::default() };
+    /// Collects all values. Flags have precedence over variables, variables over the file, and the
+    /// file over defaults. Fails if `text` is not TOML.
+    pub(crate) fn new(
+        text: &str,
+        path: &Path,
+        overrides: &Overrides,
+    ) -> Result<Self, ConfigProblem> {
+        let mut raw = Self {
+            path: path.into(),
+            is_bundle: text.starts_with(BUNDLE_HEAD),
+            ..Self::default()
+        };
         raw.apply_defaults();
         raw.apply_file(text)?;
         if raw.is_bundle {
@@ -71,13 +80,22 @@ impl RawConfig {
     }
 
     /// Adds a problem of the file, with its line if there is one.
-    pub(crate) fn reject_in_file(&mut self, line: Option<usize>, key: &str, text: impl Into<String>) {
+    pub(crate) fn reject_in_file(
+        &mut self,
+        line: Option<usize>,
+        key: &str,
+        text: impl Into<String>,
+    ) {
         let path = self.path.clone();
         self.reject_at(SourceLocation::File { path, line }, key, text);
     }
 
     fn reject_at(&mut self, place: SourceLocation, key: &str, text: impl Into<String>) {
-        self.problems.push(ConfigProblem { place, key: key.into(), text: text.into() });
+        self.problems.push(ConfigProblem {
+            place,
+            key: key.into(),
+            text: text.into(),
+        });
     }
 
     fn apply_defaults(&mut self) {
@@ -90,8 +108,16 @@ impl RawConfig {
 
     /// Makes the file its own secret and its own TLS files, whatever its name is by now.
     fn apply_bundle(&mut self) {
-        let name = self.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        for key in KEYS.iter().filter(|key| CREDENTIAL_KEYS.contains(&key.dotted)) {
+        let name = self
+            .path
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
+        for key in KEYS
+            .iter()
+            .filter(|key| CREDENTIAL_KEYS.contains(&key.dotted))
+        {
             self.lay(key, &name, Origin::File);
         }
     }
@@ -99,7 +125,8 @@ impl RawConfig {
     fn apply_environment(&mut self, overrides: &Overrides) {
         for (name, value) in &overrides.environment {
             let set = |value: &&OsStr| !value.is_empty();
-            if let (Some(name), Some(value)) = (name.to_str(), Some(value.as_os_str()).filter(set)) {
+            if let (Some(name), Some(value)) = (name.to_str(), Some(value.as_os_str()).filter(set))
+            {
                 self.apply_variable(name, value);
             }
         }
@@ -126,18 +153,29 @@ impl RawConfig {
     }
 
     fn lay(&mut self, key: &ConfigKey, text: &str, origin: Origin) {
-        let entry = RawEntry { value: Scalar::Untyped(text.into()), origin, line: None };
+        let entry = RawEntry {
+            value: Scalar::Untyped(text.into()),
+            origin,
+            line: None,
+        };
         self.entries.insert(key.dotted, entry);
     }
 }
 
 /// Returns the problems of misspelled variables.
 pub(crate) fn misspelled_variables(overrides: &Overrides) -> Vec<ConfigProblem> {
-    let set = overrides.environment.iter().filter(|(_, value)| !value.is_empty());
+    let set = overrides
+        .environment
+        .iter()
+        .filter(|(_, value)| !value.is_empty());
     let names = set.filter_map(|(name, _)| name.to_str());
     let problem = |name: &str| {
         let text = keys::of_variable(name)?.err()?;
-        Some(ConfigProblem { place: SourceLocation::Variable(name.into()), key: String::new(), text })
+        Some(ConfigProblem {
+            place: SourceLocation::Variable(name.into()),
+            key: String::new(),
+            text,
+        })
     };
     names.filter_map(problem).collect()
 }
@@ -179,12 +217,19 @@ mod tests {
         let variable = |name: &str| Origin::Variable(name.into());
         for (dotted, text, origin) in [
             ("client.timeout", "\"4s\"", Origin::Flag),
-            ("client.connect_timeout", "\"2s\"", variable("MCOMP_CLIENT_CONNECT_TIMEOUT")),
+            (
+                "client.connect_timeout",
+                "\"2s\"",
+                variable("MCOMP_CLIENT_CONNECT_TIMEOUT"),
+            ),
             ("client.unix", "true", Origin::File),
             ("client.checksum", "\"auto\"", Origin::Default),
         ] {
             let entry = &raw.entries[dotted];
-            assert_eq!((entry.value.to_string().as_str(), &entry.origin), (text, &origin));
+            assert_eq!(
+                (entry.value.to_string().as_str(), &entry.origin),
+                (text, &origin)
+            );
         }
     }
 
@@ -217,8 +262,14 @@ mod tests {
     fn a_variable_must_be_text() {
         use std::os::unix::ffi::OsStringExt;
         let value = std::ffi::OsString::from_vec(vec![0xff]);
-        let overrides = Overrides { environment: vec![("MCOMP_CLUSTER_NAME".into(), value)], ..Overrides::default() };
+        let overrides = Overrides {
+            environment: vec![("MCOMP_CLUSTER_NAME".into(), value)],
+            ..Overrides::default()
+        };
         let message = raw("", &overrides).problems[0].to_string();
-        assert_eq!(message, "$MCOMP_CLUSTER_NAME: cluster.name: is not UTF-8 text");
+        assert_eq!(
+            message,
+            "$MCOMP_CLUSTER_NAME: cluster.name: is not UTF-8 text"
+        );
     }
 }

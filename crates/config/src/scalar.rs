@@ -1,5 +1,5 @@
-//! An unchecked value, and its conversion to a number, word, size or duration. An error message contains the value and
-//! a remedy.
+//! An unchecked value, and its conversion to a number, word, size or duration. An error message
+//! contains the value and a remedy.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -77,17 +77,23 @@ impl Scalar {
     pub(crate) fn integer_or_off(&self, range: RangeInclusive<i64>) -> Result<Option<i64>, String> {
         match self {
             Self::Untyped(text) | Self::Text(text) if text == "off" => Ok(None),
-            _ => self.integer(range).map(Some).map_err(|text| format!("{text}, or \"off\"")),
+            _ => self
+                .integer(range)
+                .map(Some)
+                .map_err(|text| format!("{text}, or \"off\"")),
         }
     }
 
     pub(crate) fn size(&self) -> Result<u64, String> {
         match self {
-            Self::Integer(bytes) => {
-                u64::try_from(*bytes).map_err(|_| format!("{self} is not a size: write bytes, such as 67108864"))
+            Self::Integer(bytes) => u64::try_from(*bytes)
+                .map_err(|_| format!("{self} is not a size: write bytes, such as 67108864")),
+            Self::Untyped(text) | Self::Text(text) => {
+                parse_size(text).map_err(|error| error.to_string())
             }
-            Self::Untyped(text) | Self::Text(text) => parse_size(text).map_err(|error| error.to_string()),
-            _ => Err(format!("{self} is not a size: write bytes, or a string such as \"64MiB\"")),
+            _ => Err(format!(
+                "{self} is not a size: write bytes, or a string such as \"64MiB\""
+            )),
         }
     }
 
@@ -101,7 +107,9 @@ impl Scalar {
     }
 
     pub(crate) fn duration(&self, range: RangeInclusive<Duration>) -> Result<Duration, String> {
-        let text = self.text().map_err(|_| format!("{self} is not a duration: write a string such as \"5s\""))?;
+        let text = self
+            .text()
+            .map_err(|_| format!("{self} is not a duration: write a string such as \"5s\""))?;
         let duration = parse_duration(text).map_err(|error| error.to_string())?;
         if !range.contains(&duration) {
             let min = format_duration(*range.start());
@@ -112,10 +120,16 @@ impl Scalar {
     }
 
     /// Like [`Scalar::duration`]; `off` is `None`.
-    pub(crate) fn duration_or_off(&self, range: RangeInclusive<Duration>) -> Result<Option<Duration>, String> {
+    pub(crate) fn duration_or_off(
+        &self,
+        range: RangeInclusive<Duration>,
+    ) -> Result<Option<Duration>, String> {
         match self.text() {
             Ok("off") => Ok(None),
-            _ => self.duration(range).map(Some).map_err(|text| format!("{text}, or \"off\"")),
+            _ => self
+                .duration(range)
+                .map(Some)
+                .map_err(|text| format!("{text}, or \"off\"")),
         }
     }
 
@@ -124,7 +138,9 @@ impl Scalar {
             Self::Boolean(yes) => Ok(*yes),
             Self::Untyped(text) if text == "true" => Ok(true),
             Self::Untyped(text) if text == "false" => Ok(false),
-            Self::Text(_) => Err(format!("{self} is neither true nor false: write it without quotes")),
+            Self::Text(_) => Err(format!(
+                "{self} is neither true nor false: write it without quotes"
+            )),
             _ => Err(format!("{self} is neither true nor false")),
         }
     }

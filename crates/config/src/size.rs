@@ -1,7 +1,8 @@
 //! Sizes and addresses as text, in the file and on the command line.
 //!
-//! All units are powers of two, so `64M` and `64MiB` are equal. `KB` and similar units are rejected, because they can
-//! mean 1000 or 1024. [`format_size`] is exact, and [`parse_size`] reads its result.
+//! All units are powers of two, so `64M` and `64MiB` are equal. `KB` and similar units are
+//! rejected, because they can mean 1000 or 1024. [`format_size`] is exact, and [`parse_size`] reads
+//! its result.
 
 use crate::quantity::{Quantity, QuantityError};
 
@@ -13,8 +14,8 @@ const UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 
 
 /// Parses a size such as `4096`, `0x1000`, `64K`, `64 MiB` or `2gib`.
 ///
-/// Units are B, K, M, G, T, KiB, MiB, GiB and TiB in upper or lower case. `_` may separate digits. A hexadecimal number
-/// has no unit.
+/// Units are B, K, M, G, T, KiB, MiB, GiB and TiB in upper or lower case. `_` may separate digits.
+/// A hexadecimal number has no unit.
 pub fn parse_size(text: &str) -> Result<u64, QuantityError> {
     let trimmed = text.trim();
     if hexadecimal(trimmed).is_some() {
@@ -30,7 +31,12 @@ pub fn parse_size(text: &str) -> Result<u64, QuantityError> {
         text: text.into(),
         unit: rest.trim_start().into(),
     })?;
-    bytes.checked_mul(1 << shift).ok_or_else(|| QuantityError::TooLarge { quantity: Quantity::Size, text: text.into() })
+    bytes
+        .checked_mul(1 << shift)
+        .ok_or_else(|| QuantityError::TooLarge {
+            quantity: Quantity::Size,
+            text: text.into(),
+        })
 }
 
 /// Parses an address in decimal or `0x` hexadecimal digits. `_` may separate them.
@@ -61,19 +67,31 @@ fn hexadecimal(text: &str) -> Option<&str> {
 
 /// Splits a text into its leading digits with separators, and the rest.
 fn split_number(text: &str) -> (&str, &str) {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '_').unwrap_or(text.len());
+    let end = text
+        .find(|c: char| !c.is_ascii_digit() && c != '_')
+        .unwrap_or(text.len());
     text.split_at(end)
 }
 
 /// Parses digits. Each separator must be between two digits. `text` is for the error message.
-fn parse_digits(quantity: Quantity, text: &str, digits: &str, radix: u32) -> Result<u64, QuantityError> {
+fn parse_digits(
+    quantity: Quantity,
+    text: &str,
+    digits: &str,
+    radix: u32,
+) -> Result<u64, QuantityError> {
     let grouped = |group: &str| !group.is_empty() && group.chars().all(|c| c.is_digit(radix));
     if !digits.split('_').all(grouped) {
-        return Err(QuantityError::Malformed { quantity, text: text.into() });
+        return Err(QuantityError::Malformed {
+            quantity,
+            text: text.into(),
+        });
     }
     // Only digits remain, so only the size of the number can be wrong.
-    u64::from_str_radix(&digits.replace('_', ""), radix)
-        .map_err(|_| QuantityError::TooLarge { quantity, text: text.into() })
+    u64::from_str_radix(&digits.replace('_', ""), radix).map_err(|_| QuantityError::TooLarge {
+        quantity,
+        text: text.into(),
+    })
 }
 
 fn unit_shift(unit: &str) -> Option<u32> {

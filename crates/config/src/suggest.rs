@@ -1,9 +1,14 @@
 //! Suggestions for misspelled words.
 
-/// Returns the most similar candidate, if at most a third of the letters differ. Two exchanged neighbours count as one
-/// difference.
-pub(crate) fn nearest<'c>(word: &str, candidates: impl IntoIterator<Item = &'c str>) -> Option<&'c str> {
-    let is_near = |differences: usize, letters: usize| differences < letters && differences <= (letters / 3).max(1);
+/// Returns the most similar candidate, if at most a third of the letters differ. Two exchanged
+/// neighbours count as one difference.
+pub(crate) fn nearest<'c>(
+    word: &str,
+    candidates: impl IntoIterator<Item = &'c str>,
+) -> Option<&'c str> {
+    let is_near = |differences: usize, letters: usize| {
+        differences < letters && differences <= (letters / 3).max(1)
+    };
     candidates
         .into_iter()
         .map(|candidate| (strsim::osa_distance(word, candidate), candidate))

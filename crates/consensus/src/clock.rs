@@ -1,10 +1,12 @@
 //! The cluster's time: milliseconds that pass while there is a leader.
 //!
-//! The log contains the time of each entry. A new leader adds the time since it applied the last entry, so a change of the
-//! leader costs no time, and nothing ends before its time has really passed. Time without a leader is different, because
-//! nothing can be renewed then. It counts too, except for the last [`GRACE_MS`] before the next deadline.
+//! The log contains the time of each entry. A new leader adds the time since it applied the last
+//! entry, so a change of the leader costs no time, and nothing ends before its time has really
+//! passed. Time without a leader is different, because nothing can be renewed then. It counts too,
+//! except for the last [`GRACE_MS`] before the next deadline.
 
-/// Time that a new leader leaves before the next deadline, for renewals that could not arrive without a leader.
+/// Time that a new leader leaves before the next deadline, for renewals that could not arrive
+/// without a leader.
 const GRACE_MS: u64 = 2000;
 
 /// The cluster's time at this server: exact on the leader, an estimate elsewhere.
@@ -12,7 +14,8 @@ const GRACE_MS: u64 = 2000;
 pub(crate) struct Clock {
     /// The latest time of this machine's clock; 0 before the first one is known.
     local_ms: u64,
-    /// The start of the leadership in the cluster's time and in local time, if this server is leader.
+    /// The start of the leadership in the cluster's time and in local time, if this server is
+    /// leader.
     leading_since: Option<(u64, u64)>,
     /// The last entry with a time that was applied.
     applied: AppliedTime,
@@ -33,11 +36,22 @@ struct AppliedTime {
 impl Clock {
     /// The clock of a server that starts with this time in its log.
     pub(crate) fn new(index: u64, cluster_ms: u64) -> Clock {
-        let applied = AppliedTime { index, cluster_ms, at_ms: 0 };
-        Clock { local_ms: 0, leading_since: None, applied, heard: (0, 0), heard_at_ms: 0 }
+        let applied = AppliedTime {
+            index,
+            cluster_ms,
+            at_ms: 0,
+        };
+        Clock {
+            local_ms: 0,
+            leading_since: None,
+            applied,
+            heard: (0, 0),
+            heard_at_ms: 0,
+        }
     }
 
-    /// Sets the time of this machine's clock, which also runs while the machine sleeps. Earlier times are ignored.
+    /// Sets the time of this machine's clock, which also runs while the machine sleeps. Earlier
+    /// times are ignored.
     pub(crate) fn set(&mut self, local_ms: u64) {
         if self.local_ms == 0 {
             self.applied.at_ms = local_ms;
@@ -49,11 +63,17 @@ impl Clock {
         self.local_ms
     }
 
-    /// Makes this server's clock the cluster's clock. `next_expiry_ms` is the next deadline in the cluster's time.
+    /// Makes this server's clock the cluster's clock. `next_expiry_ms` is the next deadline in the
+    /// cluster's time.
     pub(crate) fn start_leading(&mut self, next_expiry_ms: Option<u64>) {
-        let AppliedTime { cluster_ms, at_ms, .. } = self.applied;
+        let AppliedTime {
+            cluster_ms, at_ms, ..
+        } = self.applied;
         let with_leader_ms = cluster_ms + self.heard_at_ms.saturating_sub(at_ms);
-        let latest_ms = next_expiry_ms.unwrap_or(u64::MAX).saturating_sub(GRACE_MS).max(with_leader_ms);
+        let latest_ms = next_expiry_ms
+            .unwrap_or(u64::MAX)
+            .saturating_sub(GRACE_MS)
+            .max(with_leader_ms);
         self.leading_since = Some((self.estimate_ms().min(latest_ms), self.local_ms));
     }
 
@@ -70,11 +90,16 @@ impl Clock {
 
     /// Notes the time in the log after an entry was applied.
     pub(crate) fn entry_applied(&mut self, index: u64, cluster_ms: u64) {
-        self.applied = AppliedTime { index, cluster_ms, at_ms: self.local_ms };
+        self.applied = AppliedTime {
+            index,
+            cluster_ms,
+            at_ms: self.local_ms,
+        };
         self.use_heard();
     }
 
-    /// Notes that another server applied an entry so long ago. All servers have the same entry at an index.
+    /// Notes that another server applied an entry so long ago. All servers have the same entry at
+    /// an index.
     pub(crate) fn heard_elapsed(&mut self, index: u64, ms: u64) {
         self.heard = (index, self.local_ms.saturating_sub(ms));
         self.use_heard();
@@ -94,12 +119,15 @@ impl Clock {
 
     /// The cluster's time, if this server is leader.
     pub(crate) fn leader_ms(&self) -> Option<u64> {
-        self.leading_since.map(|(cluster_ms, since_ms)| cluster_ms + (self.local_ms - since_ms))
+        self.leading_since
+            .map(|(cluster_ms, since_ms)| cluster_ms + (self.local_ms - since_ms))
     }
 
-    /// The cluster's time as far as this server knows. It is never ahead of the time that has really passed.
+    /// The cluster's time as far as this server knows. It is never ahead of the time that has
+    /// really passed.
     pub(crate) fn estimate_ms(&self) -> u64 {
-        self.leader_ms().unwrap_or(self.applied.cluster_ms + self.elapsed().1)
+        self.leader_ms()
+            .unwrap_or(self.applied.cluster_ms + self.elapsed().1)
     }
 }
 
@@ -132,7 +160,11 @@ mod tests {
     #[test]
     fn time_without_a_leader_leaves_time_for_renewals() {
         assert_eq!(time_at(follower(), 9000, Some(55_000)), 53_000);
-        assert_eq!(time_at(follower(), 9000, Some(51_000)), 50_900, "the deadline was close before");
+        assert_eq!(
+            time_at(follower(), 9000, Some(51_000)),
+            50_900,
+            "the deadline was close before"
+        );
     }
 
     #[test]
@@ -143,10 +175,15 @@ mod tests {
         leader.start_leading(None);
         leader.set(4000);
         leader.stop_leading();
-        assert_eq!(time_at(leader, 4500, Some(51_500)), 51_000, "it led for one second");
+        assert_eq!(
+            time_at(leader, 4500, Some(51_500)),
+            51_000,
+            "it led for one second"
+        );
     }
 
-    /// The other server sends a message before this one has applied the entry, and one for an older entry.
+    /// The other server sends a message before this one has applied the entry, and one for an older
+    /// entry.
     #[test]
     fn a_restarted_server_learns_the_time_from_others() {
         let mut clock = Clock::new(6, 40_000);

@@ -27,26 +27,64 @@ pub(crate) struct RaftLog {
 
 impl RaftLog {
     pub(crate) fn new(recovered: Recovered) -> RaftLog {
-        let Recovered { snapshot, entries, hard_state, .. } = recovered;
-        let at_snapshot = snapshot.as_ref().map_or((0, 0), |snapshot| (snapshot.index, snapshot.term));
-        let voters = snapshot.as_ref().map(|snapshot| snapshot.voters.clone()).unwrap_or_default();
-        let mut log = RaftLog { voters, hard_state, compacted: at_snapshot, entries: VecDeque::new(), snapshot };
-        // Entries in the snapshot may still be on disk. They are kept there for servers that are slightly behind.
+        let Recovered {
+            snapshot,
+            entries,
+            hard_state,
+            ..
+        } = recovered;
+        let at_snapshot = snapshot
+            .as_ref()
+            .map_or((0, 0), |snapshot| (snapshot.index, snapshot.term));
+        let voters = snapshot
+            .as_ref()
+            .map(|snapshot| snapshot.voters.clone())
+            .unwrap_or_default();
+        let mut log = RaftLog {
+            voters,
+            hard_state,
+            compacted: at_snapshot,
+            entries: VecDeque::new(),
+            snapshot,
+        };
+        // Entries in the snapshot may still be on disk. They are kept there for servers that are
+        // slightly behind.
         let covered: Vec<_> = entries.into_iter().map(into_entry).collect();
-        log.append(covered.into_iter().filter(|entry| entry.index > at_snapshot.0).collect());
+        log.append(
+            covered
+                .into_iter()
+                .filter(|entry| entry.index > at_snapshot.0)
+                .collect(),
+        );
         log
     }
 
     /// A log without entries, of a server with this term and vote.
     pub(crate) fn empty(hard_state: HardState) -> RaftLog {
-        RaftLog { hard_state: HardState { commit: 0, ..hard_state }, ..RaftLog::default() }
+        RaftLog {
+            hard_state: HardState {
+                commit: 0,
+                ..hard_state
+            },
+            ..RaftLog::default()
+        }
     }
 
     /// Appends entries, and replaces those with the same or higher indices.
     pub(crate) fn append(&mut self, new: Vec<Entry>) {
-        let Some(first) = new.first().map(|entry| entry.index) else { return };
-        assert!(first > self.compacted.0 && first <= self.last() + 1, "entry {first} follows entry {}", self.last());
-        while self.entries.back().is_some_and(|entry| entry.index >= first) {
+        let Some(first) = new.first().map(|entry| entry.index) else {
+            return;
+        };
+        assert!(
+            first > self.compacted.0 && first <= self.last() + 1,
+            "entry {first} follows entry {}",
+            self.last()
+        );
+        while self
+            .entries
+            .back()
+            .is_some_and(|entry| entry.index >= first)
+        {
             self.entries.pop_back();
         }
         self.entries.extend(new);
@@ -65,11 +103,15 @@ impl RaftLog {
         self.snapshot = Some(snapshot);
     }
 
-    /// Stores a snapshot of this server, and drops the entries in it except the last `keep`. Returns the index of the
-    /// last dropped entry.
+    /// Stores a snapshot of this server, and drops the entries in it except the last `keep`.
+    /// Returns the index of the last dropped entry.
     pub(crate) fn compact(&mut self, snapshot: RaftSnapshot, keep: u64) -> u64 {
         let up_to = snapshot.index.saturating_sub(keep).max(self.compacted.0);
-        while self.entries.front().is_some_and(|entry| entry.index <= up_to) {
+        while self
+            .entries
+            .front()
+            .is_some_and(|entry| entry.index <= up_to)
+        {
             let dropped = self.entries.pop_front().expect("the log is not empty");
             self.compacted = (dropped.index, dropped.term);
         }
@@ -99,7 +141,9 @@ impl RaftLog {
             return Some(self.compacted.1);
         }
         let at = index.checked_sub(self.compacted.0 + 1)?;
-        self.entries.get(usize::try_from(at).ok()?).map(|entry| entry.term)
+        self.entries
+            .get(usize::try_from(at).ok()?)
+            .map(|entry| entry.term)
     }
 
     pub(crate) fn last(&self) -> u64 {
@@ -114,7 +158,10 @@ impl Storage for RaftLog {
         hard_state.term = self.hard_state.term;
         hard_state.vote = self.hard_state.vote;
         hard_state.commit = self.hard_state.commit.max(self.compacted.0);
-        Ok(RaftState { hard_state, conf_state })
+        Ok(RaftState {
+            hard_state,
+            conf_state,
+        })
     }
 
     fn entries(
@@ -127,11 +174,20 @@ impl Storage for RaftLog {
         if low <= self.compacted.0 {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
-        assert!(high <= self.last() + 1, "entries before {high} are requested, but the last is {}", self.last());
+        assert!(
+            high <= self.last() + 1,
+            "entries before {high} are requested, but the last is {}",
+            self.last()
+        );
         let max_bytes = max_bytes.into().unwrap_or(u64::MAX);
         let at = (low - self.compacted.0 - 1) as usize;
         let mut bytes = 0;
-        let wanted = self.entries.iter().skip(at).take((high - low) as usize).enumerate();
+        let wanted = self
+            .entries
+            .iter()
+            .skip(at)
+            .take((high - low) as usize)
+            .enumerate();
         let fits = wanted.take_while(|(at, entry)| {
             bytes += entry.data.len() as u64;
             *at == 0 || bytes <= max_bytes
@@ -140,7 +196,11 @@ impl Storage for RaftLog {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        let missing = if index < self.compacted.0 { StorageError::Compacted } else { StorageError::Unavailable };
+        let missing = if index < self.compacted.0 {
+            StorageError::Compacted
+        } else {
+            StorageError::Unavailable
+        };
         self.term_of(index).ok_or(raft::Error::Store(missing))
     }
 
@@ -155,7 +215,9 @@ impl Storage for RaftLog {
     fn snapshot(&self, at_least: u64, _to: u64) -> raft::Result<Snapshot> {
         match &self.snapshot {
             Some(snapshot) if snapshot.index >= at_least => Ok(into_snapshot(snapshot)),
-            _ => Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable)),
+            _ => Err(raft::Error::Store(
+                StorageError::SnapshotTemporarilyUnavailable,
+            )),
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Messages between servers about the metadata.
 //!
-//! They have an encoding of their own, so Raft's decoder never sees bytes from a socket or a disk. A decoded message
-//! has a valid form and a matching sender. [`crate::Node::receive`] checks its numbers.
+//! They have an encoding of their own, so Raft's decoder never sees bytes from a socket or a disk.
+//! A decoded message has a valid form and a matching sender. [`crate::Node::receive`] checks its
+//! numbers.
 
 use mcomp_wire::control;
 use mcomp_wire::meta::CommandRequest;
@@ -20,11 +21,14 @@ pub enum PeerMessage {
     Forward(CommandRequest),
     /// The sender's log. Sent when a connection begins.
     Log(LogState),
-    /// The sender has applied the entries up to this index to its memory. The node ignores this message.
+    /// The sender has applied the entries up to this index to its memory. The node ignores this
+    /// message.
     Applied(u64),
-    /// State of the sender, sent over each link at a fixed interval and after a change. The node ignores this message.
+    /// State of the sender, sent over each link at a fixed interval and after a change. The node
+    /// ignores this message.
     Alive(PeerState),
-    /// The sender applied the last entry with a time so long ago. A restarted server does not know that itself.
+    /// The sender applied the last entry with a time so long ago. A restarted server does not know
+    /// that itself.
     Elapsed {
         /// Index of the entry.
         index: u64,
@@ -35,7 +39,8 @@ pub enum PeerMessage {
     Unwell {
         /// Number of servers. Those that are not in the list are whole.
         servers: u32,
-        /// Ids of the servers that are not whole, each with its state, or with `None` if it is gone.
+        /// Ids of the servers that are not whole, each with its state, or with `None` if it is
+        /// gone.
         unwell: Vec<(u32, Option<PeerState>)>,
     },
     /// The sender is a lazy learner, and waits for an entry.
@@ -80,8 +85,8 @@ pub struct RaftMessage {
     pub(crate) context: Vec<u8>,
     /// Number of the sender's log.
     pub(crate) log_number: u64,
-    /// A [`crate::Voters::changed_at`]. A leader sends the one that all servers have stored if the cluster is ready, and
-    /// otherwise 0. Other members send the one that they have stored.
+    /// A [`crate::Voters::changed_at`]. A leader sends the one that all servers have stored if the
+    /// cluster is ready, and otherwise 0. Other members send the one that they have stored.
     pub(crate) stored_change: u64,
 }
 
@@ -104,7 +109,8 @@ impl PeerMessage {
 
     /// Decodes a message that `from` has sent to server `to`.
     pub fn decode(bytes: &[u8], from: RaftPeer, to: u32) -> Result<PeerMessage, DecodeError> {
-        let message: PeerMessage = control::decode(bytes).map_err(|error| DecodeError(error.to_string()))?;
+        let message: PeerMessage =
+            control::decode(bytes).map_err(|error| DecodeError(error.to_string()))?;
         match &message {
             PeerMessage::Raft(raft) => raft.check(from, to).map(|()| message),
             _ => Ok(message),
@@ -136,16 +142,28 @@ pub(crate) mod kind {
 /// The kinds of messages between servers, and their numbers on the wire.
 const KINDS: [(u8, eraftpb::MessageType); 12] = [
     (kind::APPEND, eraftpb::MessageType::MsgAppend),
-    (kind::APPEND_RESPONSE, eraftpb::MessageType::MsgAppendResponse),
+    (
+        kind::APPEND_RESPONSE,
+        eraftpb::MessageType::MsgAppendResponse,
+    ),
     (kind::VOTE, eraftpb::MessageType::MsgRequestVote),
-    (kind::VOTE_RESPONSE, eraftpb::MessageType::MsgRequestVoteResponse),
+    (
+        kind::VOTE_RESPONSE,
+        eraftpb::MessageType::MsgRequestVoteResponse,
+    ),
     (kind::SNAPSHOT, eraftpb::MessageType::MsgSnapshot),
     (kind::HEARTBEAT, eraftpb::MessageType::MsgHeartbeat),
     (7, eraftpb::MessageType::MsgHeartbeatResponse),
     (kind::READ_INDEX, eraftpb::MessageType::MsgReadIndex),
-    (kind::READ_INDEX_RESPONSE, eraftpb::MessageType::MsgReadIndexResp),
+    (
+        kind::READ_INDEX_RESPONSE,
+        eraftpb::MessageType::MsgReadIndexResp,
+    ),
     (kind::PRE_VOTE, eraftpb::MessageType::MsgRequestPreVote),
-    (kind::PRE_VOTE_RESPONSE, eraftpb::MessageType::MsgRequestPreVoteResponse),
+    (
+        kind::PRE_VOTE_RESPONSE,
+        eraftpb::MessageType::MsgRequestPreVoteResponse,
+    ),
     (kind::TIMEOUT_NOW, eraftpb::MessageType::MsgTimeoutNow),
 ];
 
@@ -160,13 +178,18 @@ impl RaftMessage {
 
     /// Whether a leader or a candidate sends this message. All others respond to such a one.
     pub(crate) fn is_request(&self) -> bool {
-        self.is_from_leader() || matches!(self.kind, kind::VOTE | kind::PRE_VOTE | kind::TIMEOUT_NOW)
+        self.is_from_leader()
+            || matches!(self.kind, kind::VOTE | kind::PRE_VOTE | kind::TIMEOUT_NOW)
     }
 
     /// Converts a message of the engine; `None` for kinds that stay inside a server.
     pub(crate) fn of(mut message: eraftpb::Message) -> Option<RaftMessage> {
-        let (kind, _) = KINDS.into_iter().find(|(_, kind)| *kind == message.msg_type)?;
-        let snapshot = message.has_snapshot().then(|| snapshot_of(message.get_snapshot()));
+        let (kind, _) = KINDS
+            .into_iter()
+            .find(|(_, kind)| *kind == message.msg_type)?;
+        let snapshot = message
+            .has_snapshot()
+            .then(|| snapshot_of(message.get_snapshot()));
         Some(RaftMessage {
             kind,
             to: message.to,
@@ -191,28 +214,45 @@ impl RaftMessage {
         let is_forwarded = self.kind == kind::READ_INDEX && self.from != 0;
         let is_for_us = RaftPeer::of_raft_id(self.to).is_some_and(|peer| peer.server == to);
         if !is_for_us || !(is_forwarded || self.from == from.raft_id()) {
-            return invalid(format!("it is from {} to {}, but came from {from:?} to server {to}", self.from, self.to));
+            return invalid(format!(
+                "it is from {} to {}, but came from {from:?} to server {to}",
+                self.from, self.to
+            ));
         }
-        if self.snapshot.as_ref().is_some_and(|snapshot| !snapshot.voters.are_valid()) {
+        if self
+            .snapshot
+            .as_ref()
+            .is_some_and(|snapshot| !snapshot.voters.are_valid())
+        {
             return invalid("a snapshot with invalid voters".to_owned());
         }
         if KINDS.iter().all(|(kind, _)| *kind != self.kind) {
             return invalid(format!("unknown kind {}", self.kind));
         }
-        let mut in_order = self.entries.windows(2).map(|pair| pair[0].index.checked_add(1) == Some(pair[1].index));
+        let mut in_order = self
+            .entries
+            .windows(2)
+            .map(|pair| pair[0].index.checked_add(1) == Some(pair[1].index));
         let starts_right = self.entries.first().is_none_or(|first| {
             matches!(self.kind, kind::READ_INDEX | kind::READ_INDEX_RESPONSE)
                 || self.index.checked_add(1) == Some(first.index)
         });
         match starts_right && in_order.all(|in_order| in_order) {
             true => Ok(()),
-            false => invalid(format!("the {} entries after {} are not consecutive", self.entries.len(), self.index)),
+            false => invalid(format!(
+                "the {} entries after {} are not consecutive",
+                self.entries.len(),
+                self.index
+            )),
         }
     }
 
     /// Converts the message to the type of the engine.
     pub(crate) fn into_raft(self) -> eraftpb::Message {
-        let kind = KINDS.into_iter().find(|(kind, _)| *kind == self.kind).expect("the kind was checked");
+        let kind = KINDS
+            .into_iter()
+            .find(|(kind, _)| *kind == self.kind)
+            .expect("the kind was checked");
         let mut message = eraftpb::Message::default();
         message.set_msg_type(kind.1);
         message.to = self.to;
@@ -220,7 +260,13 @@ impl RaftMessage {
         message.term = self.term;
         message.log_term = self.log_term;
         message.index = self.index;
-        message.set_entries(self.entries.into_iter().map(into_entry).collect::<Vec<_>>().into());
+        message.set_entries(
+            self.entries
+                .into_iter()
+                .map(into_entry)
+                .collect::<Vec<_>>()
+                .into(),
+        );
         message.commit = self.commit;
         message.commit_term = self.commit_term;
         if let Some(snapshot) = self.snapshot {
@@ -237,8 +283,18 @@ pub(crate) fn entry_of(entry: eraftpb::Entry) -> LogEntry {
     let index = entry.index;
     let term = entry.term;
     match entry.entry_type {
-        eraftpb::EntryType::EntryNormal => LogEntry { index, term, data: entry.data.to_vec(), change: None },
-        _ => LogEntry { index, term, data: Vec::new(), change: VoterChange::of_raft_bytes(&entry.data) },
+        eraftpb::EntryType::EntryNormal => LogEntry {
+            index,
+            term,
+            data: entry.data.to_vec(),
+            change: None,
+        },
+        _ => LogEntry {
+            index,
+            term,
+            data: Vec::new(),
+            change: VoterChange::of_raft_bytes(&entry.data),
+        },
     }
 }
 

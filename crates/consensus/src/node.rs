@@ -1,8 +1,8 @@
 //! The Raft node: the engine, the metadata, and the rules that connect them.
 
 mod batch;
-mod check;
 mod bootstrap;
+mod check;
 mod learners;
 mod links;
 mod receive;
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use mcomp_meta::mutant::{self, Mutant};
 use mcomp_meta::{CorruptState, Entry, MAX_DISK, MetadataState, Stamp};
-use mcomp_wire::members::{ServerLocation, MemberState};
+use mcomp_wire::members::{MemberState, ServerLocation};
 use mcomp_wire::meta::{Command, CommandRequest, ConsensusReport, Query, QueryResult};
 use mcomp_wire::{Space, control};
 use raft::eraftpb::{self, MessageType};
@@ -48,11 +48,12 @@ const SNAPSHOT_TICKS: u64 = 100;
 const MAX_EARLY_COMMANDS: usize = 1024;
 /// Time after which an entry for the same deadline is proposed again.
 const EXPIRY_TIMEOUT_MS: u64 = 1000;
-/// Maximum difference between the log's time and the cluster's time while something has a deadline. After a restart of all
-/// servers, the time continues from the log's time.
+/// Maximum difference between the log's time and the cluster's time while something has a deadline.
+/// After a restart of all servers, the time continues from the log's time.
 const MAX_LAG_MS: u64 = 10_000;
 
-/// Source of random numbers, 128 bits at a time. They become ids, so on a server they must be unpredictable.
+/// Source of random numbers, 128 bits at a time. They become ids, so on a server they must be
+/// unpredictable.
 pub type Random = Box<dyn FnMut() -> u128 + Send>;
 
 /// Configuration of a node.
@@ -70,13 +71,13 @@ pub struct NodeConfig {
     pub spread: bool,
     /// Thresholds for the compaction of the log.
     pub compaction: Compaction,
-    /// The time of day in milliseconds since 1970, at which the time of a new log begins. So the fencing tokens of a new
-    /// log are higher than those of earlier ones.
+    /// The time of day in milliseconds since 1970, at which the time of a new log begins. So the
+    /// fencing tokens of a new log are higher than those of earlier ones.
     pub unix_ms: u64,
 }
 
-/// Limits for the compaction of the log. A new snapshot is made when the entries since the last one exceed `log_bytes`
-/// and twice the size of the last one.
+/// Limits for the compaction of the log. A new snapshot is made when the entries since the last one
+/// exceed `log_bytes` and twice the size of the last one.
 #[derive(Clone, Copy, Debug)]
 pub struct Compaction {
     /// Size below which the log is not compacted.
@@ -87,7 +88,10 @@ pub struct Compaction {
 
 impl Default for Compaction {
     fn default() -> Compaction {
-        Compaction { log_bytes: 4 << 20, kept_entries: 1024 }
+        Compaction {
+            log_bytes: 4 << 20,
+            kept_entries: 1024,
+        }
     }
 }
 
@@ -106,12 +110,13 @@ pub struct Node {
     outbox: Vec<(RaftPeer, PeerMessage)>,
     /// Entries to propose with the next batch.
     proposals: Vec<eraftpb::Entry>,
-    /// Commands that arrived after the election of this server, and before it knew the cluster's time.
+    /// Commands that arrived after the election of this server, and before it knew the cluster's
+    /// time.
     early_commands: Vec<CommandRequest>,
     /// Changes by the node itself for the next batch: a snapshot, or a new identity.
     to_persist: PersistBatch,
-    /// A hard state in which only the commit index has changed. It is stored with the next batch, because a server that
-    /// loses it receives it again.
+    /// A hard state in which only the commit index has changed. It is stored with the next batch,
+    /// because a server that loses it receives it again.
     unsaved_hard_state: Option<HardState>,
     /// Ticks since the start.
     ticks: u64,
@@ -126,7 +131,8 @@ pub struct Node {
     /// The [`Voters::changed_at`] on disk, and the one in the batch that is being stored.
     stored_change: u64,
     storing_change: Option<u64>,
-    /// The change that all servers have stored according to the leader; 0 unless the cluster is ready.
+    /// The change that all servers have stored according to the leader; 0 unless the cluster is
+    /// ready.
     ready_change: u64,
     /// Empty unless this server leads.
     reports: BTreeMap<RaftPeer, MemberReport>,
@@ -138,7 +144,8 @@ pub struct Node {
     needs_review: bool,
     /// Tick from which the leader may propose to record a disk.
     admit_at: u64,
-    /// Random part of the context of each read. It distinguishes the reads of this process from all others.
+    /// Random part of the context of each read. It distinguishes the reads of this process from all
+    /// others.
     read_nonce: u64,
     /// The logs of the other servers, as far as they have reported them.
     peer_logs: BTreeMap<u32, (RaftPeer, LogState)>,
@@ -154,20 +161,27 @@ pub struct Node {
     proposed_time_ms: u64,
     /// Bytes of the entries that were applied since the last snapshot.
     applied_bytes: usize,
-    /// Whether a new snapshot is needed because the voters or the number of servers have changed. A start reads both
-    /// from the snapshot.
+    /// Whether a new snapshot is needed because the voters or the number of servers have changed. A
+    /// start reads both from the snapshot.
     needs_snapshot: bool,
 }
 
 impl std::fmt::Debug for Node {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Node").field("id", &self.config.id).field("report", &self.report()).finish_non_exhaustive()
+        f.debug_struct("Node")
+            .field("id", &self.config.id)
+            .field("report", &self.report())
+            .finish_non_exhaustive()
     }
 }
 
 impl Node {
     /// Creates a node from its persistent state.
-    pub fn new(config: NodeConfig, recovered: Recovered, mut random: Random) -> Result<Node, CorruptState> {
+    pub fn new(
+        config: NodeConfig,
+        recovered: Recovered,
+        mut random: Random,
+    ) -> Result<Node, CorruptState> {
         let state = recovered_state(&recovered, config.space)?;
         let mut disk = recovered.disk;
         let is_lost = recovered.is_lost;
@@ -177,9 +191,15 @@ impl Node {
             disk.id = draw_disk_id(&mut random);
             to_persist.disk = Some(disk);
         }
-        let own = RaftPeer { server: config.id, disk: disk.id };
+        let own = RaftPeer {
+            server: config.id,
+            disk: disk.id,
+        };
         if !own.is_valid() {
-            return Err(CorruptState::Contradiction(format!("the disk id {} is invalid", disk.id)));
+            return Err(CorruptState::Contradiction(format!(
+                "the disk id {} is invalid",
+                disk.id
+            )));
         }
         let (raw, left) = match RaftLog::new(recovered) {
             left if disk.has_left => (engine(own, RaftLog::empty(hard_state), 0)?, Some(left)),
@@ -235,7 +255,10 @@ impl Node {
 
     /// This server with its disk.
     pub fn peer(&self) -> RaftPeer {
-        RaftPeer { server: self.config.id, disk: self.disk.id }
+        RaftPeer {
+            server: self.config.id,
+            disk: self.disk.id,
+        }
     }
 
     /// The entry of this server in its mcomp.cfg.
@@ -243,14 +266,19 @@ impl Node {
         &self.config.listed[self.config.id as usize]
     }
 
-    /// The part of this process in the cluster as of the last applied entry. `None` if no record has its disk.
+    /// The part of this process in the cluster as of the last applied entry. `None` if no record
+    /// has its disk.
     pub fn member_state(&self) -> Option<MemberState> {
-        self.state.members().process(self.config.id, self.disk.id).map(|(member_state, _)| member_state)
+        self.state
+            .members()
+            .process(self.config.id, self.disk.id)
+            .map(|(member_state, _)| member_state)
     }
 
     /// The leader, as far as this server knows.
     pub fn leader(&self) -> Option<RaftPeer> {
-        let is_recent = self.raw.raft.state == StateRole::Leader || self.ticks - self.leader_heard_at < QUIET_TICKS;
+        let is_recent = self.raw.raft.state == StateRole::Leader
+            || self.ticks - self.leader_heard_at < QUIET_TICKS;
         RaftPeer::of_raft_id(self.raw.raft.leader_id).filter(|_| is_recent)
     }
 
@@ -278,8 +306,9 @@ impl Node {
         self.state.members().position.log_number
     }
 
-    /// Sets the time of this machine's clock in milliseconds, which must also run while the machine sleeps. Call it
-    /// before every other method that depends on the time, including [`Node::advance`] after a slow write to disk.
+    /// Sets the time of this machine's clock in milliseconds, which must also run while the machine
+    /// sleeps. Call it before every other method that depends on the time, including
+    /// [`Node::advance`] after a slow write to disk.
     pub fn set_time(&mut self, local_ms: u64) {
         self.clock.set(local_ms);
     }
@@ -301,11 +330,13 @@ impl Node {
         self.repeat_calls();
     }
 
-    /// The engine waits without a timeout for the confirmation of a snapshot. This reports a failure after a while, so
-    /// that it is sent again.
+    /// The engine waits without a timeout for the confirmation of a snapshot. This reports a
+    /// failure after a while, so that it is sent again.
     fn resend_snapshots(&mut self) {
         let progress = self.raw.raft.prs().iter();
-        let waits = progress.filter(|(_, progress)| progress.state == ProgressState::Snapshot).map(|(id, _)| *id);
+        let waits = progress
+            .filter(|(_, progress)| progress.state == ProgressState::Snapshot)
+            .map(|(id, _)| *id);
         let waits: Vec<u64> = waits.collect();
         self.snapshot_ticks.retain(|id, _| waits.contains(id));
         for id in waits {
@@ -323,32 +354,47 @@ impl Node {
         let now_ms = self.clock.leader_ms()?;
         let deadline_ms = self.state.next_expiry_ms()?;
         match self.proposed_expiry {
-            Some((proposed_ms, at_ms)) if proposed_ms == deadline_ms => Some(at_ms + EXPIRY_TIMEOUT_MS),
+            Some((proposed_ms, at_ms)) if proposed_ms == deadline_ms => {
+                Some(at_ms + EXPIRY_TIMEOUT_MS)
+            }
             _ => Some(self.clock.local_ms() + deadline_ms.saturating_sub(now_ms)),
         }
     }
 
-    /// Proposes an entry if a deadline has passed, or if the log's time is too old while there are deadlines.
+    /// Proposes an entry if a deadline has passed, or if the log's time is too old while there are
+    /// deadlines.
     pub fn propose_expiry(&mut self) {
         let local_ms = self.clock.local_ms();
-        let (Some(deadline_ms), Some(now_ms)) = (self.state.next_expiry_ms(), self.clock.leader_ms()) else { return };
+        let (Some(deadline_ms), Some(now_ms)) =
+            (self.state.next_expiry_ms(), self.clock.leader_ms())
+        else {
+            return;
+        };
         if deadline_ms <= now_ms {
-            if self.next_expiry_local_ms().is_some_and(|at_ms| at_ms <= local_ms) {
+            if self
+                .next_expiry_local_ms()
+                .is_some_and(|at_ms| at_ms <= local_ms)
+            {
                 self.proposed_expiry = Some((deadline_ms, local_ms));
                 self.propose(None);
             }
-        } else if now_ms >= self.state.now_ms() + MAX_LAG_MS && local_ms >= self.proposed_time_ms + MAX_LAG_MS {
+        } else if now_ms >= self.state.now_ms() + MAX_LAG_MS
+            && local_ms >= self.proposed_time_ms + MAX_LAG_MS
+        {
             self.proposed_time_ms = local_ms;
             self.propose(None);
         }
     }
 
-    /// Proposes a command, or forwards it to the leader. Without a known leader it is dropped. The client resends it
-    /// until there is a reply, and it is executed once. A Join gets the id of this disk, and is dropped
-    /// while the log would reject that.
+    /// Proposes a command, or forwards it to the leader. Without a known leader it is dropped. The
+    /// client resends it until there is a reply, and it is executed once. A Join gets the id of
+    /// this disk, and is dropped while the log would reject that.
     pub fn submit(&mut self, mut request: CommandRequest) {
         if let Command::Join { disk, .. } = &mut request.command {
-            if !matches!(self.member_state(), Some(MemberState::Present | MemberState::Target)) {
+            if !matches!(
+                self.member_state(),
+                Some(MemberState::Present | MemberState::Target)
+            ) {
                 return;
             }
             *disk = self.disk.id;
@@ -360,9 +406,9 @@ impl Node {
         }
     }
 
-    /// Begins a linearizable query with ReadIndex (Raft dissertation, section 6.4). Its id is returned in
-    /// [`CommittedBatch::readable`] when the state is recent enough. Without a leader it is dropped, and the client
-    /// must repeat it.
+    /// Begins a linearizable query with ReadIndex (Raft dissertation, section 6.4). Its id is
+    /// returned in [`CommittedBatch::readable`] when the state is recent enough. Without a leader
+    /// it is dropped, and the client must repeat it.
     pub fn read(&mut self, read: u64) {
         if mutant::active() == Mutant::StaleRead {
             self.reads.push_back((0, read));
@@ -398,19 +444,32 @@ impl Node {
 
     fn propose(&mut self, request: Option<CommandRequest>) {
         let Some(now_ms) = self.clock.leader_ms() else {
-            let may_wait = self.raw.raft.state == StateRole::Leader && self.early_commands.len() < MAX_EARLY_COMMANDS;
+            let may_wait = self.raw.raft.state == StateRole::Leader
+                && self.early_commands.len() < MAX_EARLY_COMMANDS;
             return self.early_commands.extend(request.filter(|_| may_wait));
         };
-        let data = control::encode(&Entry { stamp: self.stamp(now_ms), request }).into();
-        self.proposals.push(eraftpb::Entry { data, ..eraftpb::Entry::default() });
+        let data = control::encode(&Entry {
+            stamp: self.stamp(now_ms),
+            request,
+        })
+        .into();
+        self.proposals.push(eraftpb::Entry {
+            data,
+            ..eraftpb::Entry::default()
+        });
     }
 
     fn stamp(&mut self, now_ms: u64) -> Stamp {
-        Stamp { now_ms, random: Uuid::from_u128((self.random)()), spread: self.config.spread }
+        Stamp {
+            now_ms,
+            random: Uuid::from_u128((self.random)()),
+            spread: self.config.spread,
+        }
     }
 
-    /// Proposes all new entries in one message, so that the other servers confirm them together. The engine's own
-    /// `batch_append` is not used, because it can append entries to a message that they do not follow.
+    /// Proposes all new entries in one message, so that the other servers confirm them together.
+    /// The engine's own `batch_append` is not used, because it can append entries to a message that
+    /// they do not follow.
     fn propose_together(&mut self) {
         if self.proposals.is_empty() {
             return;
@@ -419,8 +478,8 @@ impl Node {
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.raw.raft.id;
         message.set_entries(std::mem::take(&mut self.proposals).into());
-        // The engine rejects this if the server is no longer leader, or if too much is in progress. The clients resend
-        // their commands.
+        // The engine rejects this if the server is no longer leader, or if too much is in progress.
+        // The clients resend their commands.
         let _ = self.raw.raft.step(message);
     }
 
@@ -431,15 +490,26 @@ impl Node {
             committed: self.raw.raft.raft_log.committed,
             applied: self.state.index(),
             now_ms: self.clock.estimate_ms(),
-            voters: self.voters().voters.iter().map(|peer| peer.server).collect(),
-            learners: self.voters().learners.iter().map(|peer| peer.server).collect(),
+            voters: self
+                .voters()
+                .voters
+                .iter()
+                .map(|peer| peer.server)
+                .collect(),
+            learners: self
+                .voters()
+                .learners
+                .iter()
+                .map(|peer| peer.server)
+                .collect(),
             is_ready: self.is_ready(),
         }
     }
 
-    /// Sets the election timeout from [`Random`], because the engine uses the system's randomness and a simulation must
-    /// be repeatable. The engine draws a new timeout whenever it resets its counter, and may draw the same value again.
-    /// So a new timeout is set whenever the counter is 0.
+    /// Sets the election timeout from [`Random`], because the engine uses the system's randomness
+    /// and a simulation must be repeatable. The engine draws a new timeout whenever it resets its
+    /// counter, and may draw the same value again. So a new timeout is set whenever the counter
+    /// is 0.
     fn draw_election_timeout(&mut self) {
         if self.raw.raft.election_elapsed == 0 {
             let timeout = ELECTION_TICKS + ((self.random)() % ELECTION_TICKS as u128) as usize;
@@ -449,7 +519,11 @@ impl Node {
 }
 
 fn draw_disk_id(random: &mut Random) -> u64 {
-    if mutant::active() == Mutant::SameId { 1 } else { 1 + (random() % u128::from(MAX_DISK)) as u64 }
+    if mutant::active() == Mutant::SameId {
+        1
+    } else {
+        1 + (random() % u128::from(MAX_DISK)) as u64
+    }
 }
 
 /// The Raft engine for a server and its log.
@@ -468,7 +542,8 @@ fn engine(own: RaftPeer, log: RaftLog, applied: u64) -> Result<RawNode<RaftLog>,
         ..raft::Config::default()
     };
     let logger = slog::Logger::root(slog::Discard, slog::o!());
-    RawNode::new(&config, log, &logger).map_err(|error| CorruptState::Contradiction(error.to_string()))
+    RawNode::new(&config, log, &logger)
+        .map_err(|error| CorruptState::Contradiction(error.to_string()))
 }
 
 /// The metadata of the snapshot on disk, if the log is consistent.
@@ -478,10 +553,20 @@ fn recovered_state(recovered: &Recovered, space: Space) -> Result<MetadataState,
         None => (MetadataState::new(space), 0),
         Some(snapshot) => (decode_snapshot(snapshot, space)?, snapshot.index + 1),
     };
-    let entries = || recovered.entries.iter().filter(|entry| entry.index >= first);
-    let gap = entries().zip(first..).find(|(entry, index)| entry.index != *index);
+    let entries = || {
+        recovered
+            .entries
+            .iter()
+            .filter(|entry| entry.index >= first)
+    };
+    let gap = entries()
+        .zip(first..)
+        .find(|(entry, index)| entry.index != *index);
     match gap {
-        Some((entry, index)) => contradiction(format!("entry {index} is missing before entry {}", entry.index)),
+        Some((entry, index)) => contradiction(format!(
+            "entry {index} is missing before entry {}",
+            entry.index
+        )),
         None => Ok(state),
     }
 }
@@ -489,7 +574,10 @@ fn recovered_state(recovered: &Recovered, space: Space) -> Result<MetadataState,
 /// The metadata in a snapshot.
 fn decode_snapshot(snapshot: &RaftSnapshot, space: Space) -> Result<MetadataState, CorruptState> {
     let state = MetadataState::decode(&snapshot.data, space)?;
-    if state.index() != snapshot.index || state.members().servers.is_empty() || !snapshot.voters.are_valid() {
+    if state.index() != snapshot.index
+        || state.members().servers.is_empty()
+        || !snapshot.voters.are_valid()
+    {
         let index = snapshot.index;
         let of = state.index();
         return Err(CorruptState::Contradiction(format!(
@@ -501,10 +589,13 @@ fn decode_snapshot(snapshot: &RaftSnapshot, space: Space) -> Result<MetadataStat
 
 fn leases_of(result: &mut QueryResult) -> Vec<&mut mcomp_wire::meta::Lease> {
     match result {
-        QueryResult::Allocations { allocations, .. } => {
-            allocations.iter_mut().filter_map(|allocation| allocation.lease.as_mut()).collect()
+        QueryResult::Allocations { allocations, .. } => allocations
+            .iter_mut()
+            .filter_map(|allocation| allocation.lease.as_mut())
+            .collect(),
+        QueryResult::Allocation(Some(allocation)) => {
+            allocation.lease.as_mut().into_iter().collect()
         }
-        QueryResult::Allocation(Some(allocation)) => allocation.lease.as_mut().into_iter().collect(),
         _ => Vec::new(),
     }
 }

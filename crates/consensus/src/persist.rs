@@ -19,8 +19,8 @@ pub struct LogEntry {
     pub change: Option<VoterChange>,
 }
 
-/// The values that Raft must store before it replies (currentTerm and votedFor in the Raft paper), and the commit
-/// index.
+/// The values that Raft must store before it replies (currentTerm and votedFor in the Raft paper),
+/// and the commit index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardState {
     /// The latest known term.
@@ -38,7 +38,8 @@ pub struct Disk {
     pub id: u64,
     /// Logs with a lower number are ignored.
     pub min_log_number: u64,
-    /// Whether the snapshot and the entries belong to an earlier id. Only a recovery reads them then.
+    /// Whether the snapshot and the entries belong to an earlier id. Only a recovery reads them
+    /// then.
     pub has_left: bool,
 }
 
@@ -58,7 +59,8 @@ pub struct RaftSnapshot {
 /// A batch of changes that is stored completely or not at all, before the node continues.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PersistBatch {
-    /// Replaces the snapshot. Without `forget_up_to`, it comes from the leader and also replaces all entries.
+    /// Replaces the snapshot. Without `forget_up_to`, it comes from the leader and also replaces
+    /// all entries.
     pub snapshot: Option<RaftSnapshot>,
     /// Replaces the entries from the index of the first one on.
     pub entries: Vec<LogEntry>,
@@ -80,19 +82,24 @@ impl PersistBatch {
 impl Recovered {
     /// The id of the log, as in [`MetadataState::log_id`]; 0 for an empty log.
     pub fn log_id(&self, space: Space) -> Result<u64, CorruptState> {
-        self.snapshot.as_ref().map_or(Ok(0), |snapshot| Ok(MetadataState::decode(&snapshot.data, space)?.log_id()))
+        self.snapshot.as_ref().map_or(Ok(0), |snapshot| {
+            Ok(MetadataState::decode(&snapshot.data, space)?.log_id())
+        })
     }
 
-    /// Raises the commit index to entries that this server has applied. They were committed, but the commit index may
-    /// not have been stored.
+    /// Raises the commit index to entries that this server has applied. They were committed, but
+    /// the commit index may not have been stored.
     pub fn was_applied_up_to(&mut self, index: u64) {
         self.hard_state.commit = self.hard_state.commit.max(index.min(self.last_index()));
     }
 
     /// Index of the last entry, or of the snapshot; 0 for an empty log.
     pub fn last_index(&self) -> u64 {
-        let last =
-            self.entries.last().map(|entry| entry.index).or(self.snapshot.as_ref().map(|snapshot| snapshot.index));
+        let last = self
+            .entries
+            .last()
+            .map(|entry| entry.index)
+            .or(self.snapshot.as_ref().map(|snapshot| snapshot.index));
         last.unwrap_or(0)
     }
 }

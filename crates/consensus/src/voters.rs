@@ -8,7 +8,8 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState};
 use serde::{Deserialize, Serialize};
 
-/// A member of Raft: one disk of a server. A server that has lost its disk is a member that Raft has never seen.
+/// A member of Raft: one disk of a server. A server that has lost its disk is a member that Raft
+/// has never seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RaftPeer {
     /// Id of the server.
@@ -30,7 +31,11 @@ impl RaftPeer {
 
     /// The inverse of [`RaftPeer::raft_id`].
     pub(crate) fn of_raft_id(id: u64) -> Option<RaftPeer> {
-        Some(RaftPeer { server: (id as u16).into(), disk: id >> 16 }).filter(|peer| peer.is_valid())
+        Some(RaftPeer {
+            server: (id as u16).into(),
+            disk: id >> 16,
+        })
+        .filter(|peer| peer.is_valid())
     }
 }
 
@@ -48,7 +53,9 @@ pub struct Voters {
 impl Voters {
     /// Whether the Raft engine accepts these members. It would panic otherwise.
     pub(crate) fn are_valid(&self) -> bool {
-        !self.voters.is_empty() && self.voters.is_disjoint(&self.learners) && self.all().all(RaftPeer::is_valid)
+        !self.voters.is_empty()
+            && self.voters.is_disjoint(&self.learners)
+            && self.all().all(RaftPeer::is_valid)
     }
 
     /// The voters, and then the learners.
@@ -57,12 +64,23 @@ impl Voters {
     }
 
     pub(crate) fn of(conf: &ConfState, changed_at: u64) -> Voters {
-        let peers = |ids: &[u64]| ids.iter().copied().filter_map(RaftPeer::of_raft_id).collect();
-        Voters { voters: peers(&conf.voters), learners: peers(&conf.learners), changed_at }
+        let peers = |ids: &[u64]| {
+            ids.iter()
+                .copied()
+                .filter_map(RaftPeer::of_raft_id)
+                .collect()
+        };
+        Voters {
+            voters: peers(&conf.voters),
+            learners: peers(&conf.learners),
+            changed_at,
+        }
     }
 
     pub(crate) fn to_conf(&self) -> ConfState {
-        let ids = |peers: &BTreeSet<RaftPeer>| peers.iter().map(|peer| peer.raft_id()).collect::<Vec<_>>();
+        let ids = |peers: &BTreeSet<RaftPeer>| {
+            peers.iter().map(|peer| peer.raft_id()).collect::<Vec<_>>()
+        };
         ConfState::from((ids(&self.voters), ids(&self.learners)))
     }
 }
@@ -95,22 +113,32 @@ impl VoterChange {
             VoterRole::Learner => ConfChangeType::AddLearnerNode,
             VoterRole::Removed => ConfChangeType::RemoveNode,
         };
-        ConfChange { change_type, node_id: self.peer.raft_id(), ..ConfChange::default() }
+        ConfChange {
+            change_type,
+            node_id: self.peer.raft_id(),
+            ..ConfChange::default()
+        }
     }
 
     /// The change as the Raft engine encodes it in an entry.
     pub(crate) fn to_raft_bytes(self) -> Vec<u8> {
-        self.to_raft().write_to_bytes().expect("writing to memory succeeds")
+        self.to_raft()
+            .write_to_bytes()
+            .expect("writing to memory succeeds")
     }
 
     /// Decodes the bytes of [`VoterChange::to_raft_bytes`]. `None` for an invalid member.
     pub(crate) fn of_raft_bytes(bytes: &[u8]) -> Option<VoterChange> {
-        let change = ConfChange::parse_from_bytes(bytes).expect("this process has encoded the change");
+        let change =
+            ConfChange::parse_from_bytes(bytes).expect("this process has encoded the change");
         let role = match change.change_type {
             ConfChangeType::AddNode => VoterRole::Voter,
             ConfChangeType::AddLearnerNode => VoterRole::Learner,
             ConfChangeType::RemoveNode => VoterRole::Removed,
         };
-        Some(VoterChange { peer: RaftPeer::of_raft_id(change.node_id)?, role })
+        Some(VoterChange {
+            peer: RaftPeer::of_raft_id(change.node_id)?,
+            role,
+        })
     }
 }

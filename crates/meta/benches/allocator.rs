@@ -1,9 +1,9 @@
 //! Benchmark of the allocator: pairs of free and allocate with 10^3 to 10^6 live runs.
 //!
-//! Half of the runs are small, half have one to eight pages. A pair frees a random live run and allocates another one,
-//! so the free space is fragmented as after long use. The runs and sizes are chosen before the measurement starts.
-//! Divan's median is the time of [`PAIRS`] pairs, or of one pair for each live run if there are fewer; its items are
-//! pairs.
+//! Half of the runs are small, half have one to eight pages. A pair frees a random live run and
+//! allocates another one, so the free space is fragmented as after long use. The runs and sizes are
+//! chosen before the measurement starts. Divan's median is the time of [`PAIRS`] pairs, or of one
+//! pair for each live run if there are fewer; its items are pairs.
 
 use std::cell::RefCell;
 
@@ -46,9 +46,18 @@ impl AgedAllocator {
         // Twice as much as the runs take.
         let k_bytes = (live as u64 * 16 * 1024 / u64::from(servers)).next_multiple_of(4096);
         let mut allocator = Allocator::new(k_bytes, servers);
-        let place = |_| allocator.allocate(size(&mut random), policy).expect("the space is half empty");
+        let place = |_| {
+            allocator
+                .allocate(size(&mut random), policy)
+                .expect("the space is half empty")
+        };
         let live = (0..live).map(place).collect();
-        let mut aged = AgedAllocator { allocator, live, policy, random };
+        let mut aged = AgedAllocator {
+            allocator,
+            live,
+            policy,
+            random,
+        };
         for _ in 0..=2 * aged.live.len() / PAIRS {
             let mut batch = aged.batch();
             aged.replace(&mut batch);
@@ -71,7 +80,10 @@ impl AgedAllocator {
     fn replace(&mut self, batch: &mut Batch) {
         for (run, size) in batch {
             self.allocator.free(*run);
-            *run = self.allocator.allocate(*size, self.policy).expect("the space is half empty");
+            *run = self
+                .allocator
+                .allocate(*size, self.policy)
+                .expect("the space is half empty");
         }
     }
 
@@ -83,7 +95,8 @@ impl AgedAllocator {
             .counter(ItemsCount::new(pairs))
             .with_inputs(|| {
                 let mut aged = aged.borrow_mut();
-                aged.live.extend(replaced.take().iter().map(|(run, _)| *run));
+                aged.live
+                    .extend(replaced.take().iter().map(|(run, _)| *run));
                 aged.batch()
             })
             .bench_local_values(|mut batch| {

@@ -1,25 +1,28 @@
 //! Allocator of the address space: finds and tracks free memory.
 //!
-//! A *run* is a contiguous range that is handed out. Small sizes use size classes: a *slab* is a page of 4 KiB that is
-//! cut into runs of one capacity (`class.rs`, `slabs.rs`). Sizes above half a page get whole pages (`pages/`), on one
-//! or more servers:
-//! - A power of two of pages is a block of a binary buddy system (Knowlton 1965): the lowest of the smallest free
-//!   blocks that fit. So larger blocks stay whole.
-//! - Any other number of pages is cut from the lowest free run that is long enough, regardless of buddies. With buddies
-//!   only, runs of 73 pages would fill 57 % of the space.
+//! A *run* is a contiguous range that is handed out. Small sizes use size classes: a *slab* is a
+//! page of 4 KiB that is cut into runs of one capacity (`class.rs`, `slabs.rs`). Sizes above half a
+//! page get whole pages (`pages/`), on one or more servers:
+//! - A power of two of pages is a block of a binary buddy system (Knowlton 1965): the lowest of the
+//!   smallest free blocks that fit. So larger blocks stay whole.
+//! - Any other number of pages is cut from the lowest free run that is long enough, regardless of
+//!   buddies. With buddies only, runs of 73 pages would fill 57 % of the space.
 //!
 //! # Promises
 //!
 //! - **No overlap.** Runs never share a byte.
-//! - **Bounded waste.** Up to 288 bytes, a run has at most 15 unused bytes; up to 1,024 bytes at most 21 %, up to 2,048
-//!   bytes at most 34 %, and above that less than a page. From 9 bytes on it is always less than half.
-//! - **Free memory is found.** `allocate` succeeds if there are enough contiguous free pages, even across servers. A
-//!   small run needs an open slab of its class with room, or one free page.
-//! - **No history.** Each result depends only on the live runs and the closed slabs. The buddies are derived from the set of free pages, and
-//!   the slabs from the capacities of the live runs; an empty slab is freed at once. Among equal places the lowest
-//!   address wins. So a new allocator in which the same runs are reserved, in any order, and the same slabs are
-//!   closed, returns the same results.
-//! - **Logarithmic time.** An operation costs the logarithm of the address space. The memory use follows the live runs.
+//! - **Bounded waste.** Up to 288 bytes, a run has at most 15 unused bytes; up to 1,024 bytes at
+//!   most 21 %, up to 2,048 bytes at most 34 %, and above that less than a page. From 9 bytes on it
+//!   is always less than half.
+//! - **Free memory is found.** `allocate` succeeds if there are enough contiguous free pages, even
+//!   across servers. A small run needs an open slab of its class with room, or one free page.
+//! - **No history.** Each result depends only on the live runs and the closed slabs. The buddies
+//!   are derived from the set of free pages, and the slabs from the capacities of the live runs; an
+//!   empty slab is freed at once. Among equal places the lowest address wins. So a new allocator in
+//!   which the same runs are reserved, in any order, and the same slabs are closed, returns the
+//!   same results.
+//! - **Logarithmic time.** An operation costs the logarithm of the address space. The memory use
+//!   follows the live runs.
 //!
 //! Leaves out: owners, leases, requested sizes, and the contents of the memory.
 
@@ -51,7 +54,8 @@ pub const MAX_SPACE_BYTES: u64 = 1 << 60;
 /// The free and allocated memory of the address space.
 ///
 /// Invariants:
-/// - `taken_bytes` is the sum of the capacities of the live runs, and `servers` has the same sum for each server.
+/// - `taken_bytes` is the sum of the capacities of the live runs, and `servers` has the same sum
+///   for each server.
 /// - `free_pages` pages are in no live run and no slab. They form `free_runs` contiguous ranges.
 /// - A page is a slab exactly while a small run is in it.
 #[derive(Clone)]
@@ -67,8 +71,16 @@ pub struct Allocator {
 
 impl fmt::Debug for Allocator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Allocator { space_bytes, taken_bytes, free_runs, .. } = self;
-        write!(f, "Allocator {{ {taken_bytes} of {space_bytes} bytes allocated, {free_runs} free runs }}")
+        let Allocator {
+            space_bytes,
+            taken_bytes,
+            free_runs,
+            ..
+        } = self;
+        write!(
+            f,
+            "Allocator {{ {taken_bytes} of {space_bytes} bytes allocated, {free_runs} free runs }}"
+        )
     }
 }
 
@@ -76,7 +88,8 @@ impl Allocator {
     /// An allocator for `n` servers with `k_bytes` each, without live runs.
     ///
     /// # Panics
-    /// If `k_bytes` is not a positive multiple of 4,096, `n` is 0, or the space exceeds [`MAX_SPACE_BYTES`].
+    /// If `k_bytes` is not a positive multiple of 4,096, `n` is 0, or the space exceeds
+    /// [`MAX_SPACE_BYTES`].
     pub fn new(k_bytes: u64, n: u32) -> Allocator {
         assert!(
             k_bytes > 0 && k_bytes.is_multiple_of(PAGE_BYTES),
@@ -109,7 +122,10 @@ impl Allocator {
             return Err(AllocError::Zero);
         }
         if size > self.space_bytes {
-            return Err(AllocError::TooLarge { size, space: self.space_bytes });
+            return Err(AllocError::TooLarge {
+                size,
+                space: self.space_bytes,
+            });
         }
         let run = match Class::of_size(size) {
             Some(class) => self.allocate_slot(class, policy),
@@ -117,7 +133,11 @@ impl Allocator {
         };
         let free = self.space_bytes - self.taken_bytes;
         let largest = self.largest_free_run();
-        run.ok_or(AllocError::Full { size, free, largest })
+        run.ok_or(AllocError::Full {
+            size,
+            free,
+            largest,
+        })
     }
 
     /// Frees a run that was allocated or reserved.
@@ -133,9 +153,11 @@ impl Allocator {
         assert!(was_allocated, "{run} are not allocated in {self:?}");
     }
 
-    /// Changes the size of a live run at its present address. Returns `None` without a change if that is impossible.
+    /// Changes the size of a live run at its present address. Returns `None` without a change if
+    /// that is impossible.
     ///
-    /// The new capacity is the same as for a new run of `size` bytes. A small run can only stay within its class.
+    /// The new capacity is the same as for a new run of `size` bytes. A small run can only stay
+    /// within its class.
     ///
     /// # Panics
     /// If the run is not live.
@@ -153,13 +175,19 @@ impl Allocator {
             return None;
         }
         let from = run.addr / PAGE_BYTES;
-        self.resize_pages(from, from + run.capacity / PAGE_BYTES, from + capacity / PAGE_BYTES)
+        self.resize_pages(
+            from,
+            from + run.capacity / PAGE_BYTES,
+            from + capacity / PAGE_BYTES,
+        )
     }
 
     /// Allocates exactly this run, to rebuild an allocator from its live runs.
     pub fn reserve(&mut self, run: Run) -> Result<(), ReserveError> {
         match run.kind(self.space_bytes)? {
-            RunKind::Pages { from, to } if self.pages.end_of_free(from) >= to => self.take_pages(from..to),
+            RunKind::Pages { from, to } if self.pages.end_of_free(from) >= to => {
+                self.take_pages(from..to)
+            }
             RunKind::Slot { page, class, slot } if self.is_vacant(page, class, slot) => {
                 self.take_slot(page, class, Some(slot));
             }
@@ -168,7 +196,8 @@ impl Allocator {
         Ok(())
     }
 
-    /// Places no more runs into the slab at this address, until all its runs are freed. Does nothing for other pages.
+    /// Places no more runs into the slab at this address, until all its runs are freed. Does
+    /// nothing for other pages.
     pub fn close_slab(&mut self, addr: u64) {
         self.slabs.close(addr / PAGE_BYTES);
     }
@@ -180,7 +209,11 @@ impl Allocator {
 
     /// Addresses of the closed slabs, in their order.
     pub fn closed_slabs(&self) -> Vec<u64> {
-        self.slabs.closed().into_iter().map(|page| page * PAGE_BYTES).collect()
+        self.slabs
+            .closed()
+            .into_iter()
+            .map(|page| page * PAGE_BYTES)
+            .collect()
     }
 
     /// Whether no live run has a byte of the page of this address.
@@ -193,7 +226,9 @@ impl Allocator {
     pub fn holds(&self, run: Run) -> bool {
         match run.kind(self.space_bytes) {
             Ok(RunKind::Pages { from, to }) => self.pages.end_of_run(from) == Some(to),
-            Ok(RunKind::Slot { page, class, slot }) => self.slabs.holds(page, class, slot) == Some(true),
+            Ok(RunKind::Slot { page, class, slot }) => {
+                self.slabs.holds(page, class, slot) == Some(true)
+            }
             Err(_) => false,
         }
     }
@@ -209,11 +244,18 @@ impl Allocator {
 
     /// The first of `count` contiguous free pages.
     fn find_pages(&self, count: u64, policy: FitPolicy) -> Option<u64> {
-        let on_server = self.preferred(policy).and_then(|within| self.pages.first_run_in(count, &within));
+        let on_server = self
+            .preferred(policy)
+            .and_then(|within| self.pages.first_run_in(count, &within));
         if let FitPolicy::On(_) = policy {
             return on_server;
         }
-        let buddy = || count.is_power_of_two().then(|| self.pages.best_buddy(count)).flatten();
+        let buddy = || {
+            count
+                .is_power_of_two()
+                .then(|| self.pages.best_buddy(count))
+                .flatten()
+        };
         let anywhere = || self.pages.first_run(count);
         on_server.or_else(buddy).or_else(anywhere)
     }
@@ -221,7 +263,9 @@ impl Allocator {
     /// The pages to search first, or exclusively with [`FitPolicy::On`].
     fn preferred(&self, policy: FitPolicy) -> Option<Range<u64>> {
         match policy {
-            FitPolicy::Spread if self.servers.count() > 1 => Some(self.servers.pages_of(self.servers.freest())),
+            FitPolicy::Spread if self.servers.count() > 1 => {
+                Some(self.servers.pages_of(self.servers.freest()))
+            }
             FitPolicy::Spread | FitPolicy::Pack => None,
             FitPolicy::On(server) => {
                 let server = server as usize;
@@ -238,7 +282,9 @@ impl Allocator {
 
     /// Frees a run, and returns whether it was live.
     fn free_run(&mut self, run: Range<u64>) -> bool {
-        let Some(free_neighbours) = self.pages.free_run(run.clone()) else { return false };
+        let Some(free_neighbours) = self.pages.free_run(run.clone()) else {
+            return false;
+        };
         self.count_freed(run.end - run.start, free_neighbours);
         self.take_back(run, PAGE_BYTES);
         true

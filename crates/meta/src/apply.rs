@@ -1,4 +1,5 @@
-//! Execution of one log entry: the time advances, deadlines pass, and the command runs unless it has run before.
+//! Execution of one log entry: the time advances, deadlines pass, and the command runs unless it
+//! has run before.
 
 use std::collections::BTreeSet;
 
@@ -12,13 +13,15 @@ use crate::sessions::Known;
 use crate::state::{ApplyContext, CommandOutcome, Expiry, invalid};
 use crate::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, MetadataState};
 
-/// Serial numbers of a new log for each millisecond of its initial time, which is the time of day. No cluster uses more of
-/// them, so the fencing tokens of an earlier log are lower.
+/// Serial numbers of a new log for each millisecond of its initial time, which is the time of day.
+/// No cluster uses more of them, so the fencing tokens of an earlier log are lower.
 const SERIALS_PER_MS: u64 = 16;
 
 /// The serial number with which a log begins at this time of day.
 pub(crate) fn first_serial(unix_ms: u64) -> u64 {
-    unix_ms.saturating_mul(SERIALS_PER_MS).min(limits::MAX_SERIAL_GIVEN)
+    unix_ms
+        .saturating_mul(SERIALS_PER_MS)
+        .min(limits::MAX_SERIAL_GIVEN)
 }
 
 impl MetadataState {
@@ -30,7 +33,10 @@ impl MetadataState {
             self.log_id = entry.stamp.log_id();
             self.serial = self.serial.max(first_serial(self.now_ms));
         }
-        let mut context = ApplyContext { stamp: entry.stamp, result: ApplyResult::default() };
+        let mut context = ApplyContext {
+            stamp: entry.stamp,
+            result: ApplyResult::default(),
+        };
         self.expire(&mut context);
         if let Some(request) = entry.request {
             let key = CommandKey::of(&request);
@@ -56,8 +62,8 @@ impl MetadataState {
         }
     }
 
-    /// Executes a command, or returns the stored reply if it was executed before. `None` means that the reply follows
-    /// later.
+    /// Executes a command, or returns the stored reply if it was executed before. `None` means that
+    /// the reply follows later.
     fn execute(
         &mut self,
         request: CommandRequest,
@@ -67,7 +73,9 @@ impl MetadataState {
         let earlier = context.result.effects.len();
         let opened = match request.command {
             Command::OpenSession { ttl_ms, .. } => Some(self.open_session(ttl_ms, None, context)),
-            Command::OpenSessionFrom { ttl_ms, origin, .. } => Some(self.open_session(ttl_ms, Some(origin), context)),
+            Command::OpenSessionFrom { ttl_ms, origin, .. } => {
+                Some(self.open_session(ttl_ms, Some(origin), context))
+            }
             _ => None,
         };
         if let Some(opened) = opened {
@@ -79,7 +87,10 @@ impl MetadataState {
                 return Some(Err(CommandError::new(Status::NotFound, message)));
             }
             self.end_session(session, Owner::Orphaned, context);
-            return Some(Ok(self.reply_after(CommandResult::Done, &context.result.effects[earlier..])));
+            return Some(Ok(self.reply_after(
+                CommandResult::Done,
+                &context.result.effects[earlier..],
+            )));
         }
         if let Some(result) = self.run_command_of_server(&request.command) {
             return Some(result.map(|result| self.reply_with(result)));
@@ -102,34 +113,70 @@ impl MetadataState {
         let outcome = self.run_command(key.session, key.number, request.command, context);
         let reply = match outcome {
             Ok(None) => None,
-            Ok(Some(result)) => Some(Ok(self.reply_after(result, &context.result.effects[earlier..]))),
+            Ok(Some(result)) => Some(Ok(
+                self.reply_after(result, &context.result.effects[earlier..])
+            )),
             Err(error) => Some(Err(error)),
         };
         self.store_reply(key, reply.clone());
         reply
     }
 
-    /// Executes a command that a server sends about itself or its peers, without a session. `None` for other commands.
-    fn run_command_of_server(&mut self, command: &Command) -> Option<Result<CommandResult, CommandError>> {
+    /// Executes a command that a server sends about itself or its peers, without a session. `None`
+    /// for other commands.
+    fn run_command_of_server(
+        &mut self,
+        command: &Command,
+    ) -> Option<Result<CommandResult, CommandError>> {
         Some(match *command {
-            Command::Join { server, memory, disk, epoch } => self.join(server, memory, disk, epoch),
-            Command::CopiesReceived { server, memory, shape, replicas, epoch } => {
-                self.copies_received(server, memory, shape, replicas, epoch)
-            }
-            Command::ReportMemory { server, memory, replaces } => self.report_memory(server, memory, replaces),
-            Command::RemovalChecked { server, epoch, written } => self.removal_checked(server, epoch, written),
-            Command::Describe { server, disk, ref location, versions } => {
-                self.describe(server, disk, location.clone(), versions)
-            }
-            Command::AdmitDisk { server, ref address, disk } => self.admit_disk(server, address, disk),
-            Command::DecideMove { server, attempt, switches } => self.decide_move(server, attempt, switches),
+            Command::Join {
+                server,
+                memory,
+                disk,
+                epoch,
+            } => self.join(server, memory, disk, epoch),
+            Command::CopiesReceived {
+                server,
+                memory,
+                shape,
+                replicas,
+                epoch,
+            } => self.copies_received(server, memory, shape, replicas, epoch),
+            Command::ReportMemory {
+                server,
+                memory,
+                replaces,
+            } => self.report_memory(server, memory, replaces),
+            Command::RemovalChecked {
+                server,
+                epoch,
+                written,
+            } => self.removal_checked(server, epoch, written),
+            Command::Describe {
+                server,
+                disk,
+                ref location,
+                versions,
+            } => self.describe(server, disk, location.clone(), versions),
+            Command::AdmitDisk {
+                server,
+                ref address,
+                disk,
+            } => self.admit_disk(server, address, disk),
+            Command::DecideMove {
+                server,
+                attempt,
+                switches,
+            } => self.decide_move(server, attempt, switches),
             _ => return None,
         })
     }
 
     fn record(&mut self, event: SnapshotEvent) -> Result<CommandReply, CommandError> {
         if !event.is_sound() {
-            return Err(invalid("the record has an invalid name, or too many ancestors"));
+            return Err(invalid(
+                "the record has an invalid name, or too many ancestors",
+            ));
         }
         self.snapshots.apply(event);
         Ok(self.reply_with(CommandResult::Done))
@@ -142,7 +189,10 @@ impl MetadataState {
             _ => None,
         });
         let servers: BTreeSet<u32> = ended.flatten().collect();
-        CommandReply { ended_on: servers.into_iter().collect(), ..self.reply_with(result) }
+        CommandReply {
+            ended_on: servers.into_iter().collect(),
+            ..self.reply_with(result)
+        }
     }
 
     fn run_command(
@@ -154,17 +204,22 @@ impl MetadataState {
     ) -> CommandOutcome {
         let id = CommandId { session, number };
         self.check_no_restore(&command)?;
-        if let Command::ReplaceAllocations { .. } | Command::Move { .. } | Command::AddServer { .. } = command {
+        if let Command::ReplaceAllocations { .. }
+        | Command::Move { .. }
+        | Command::AddServer { .. } = command
+        {
             self.check_no_removal()?;
         }
         let origin = self.sessions[&session].origin;
         match command {
-            Command::Allocate(_) | Command::Resize { .. } | Command::Replace { .. } | Command::Publish(_) => {
-                self.check_memory_for_allocation(origin)?
-            }
-            Command::Acquire { .. } | Command::Arrive { .. } | Command::Retain { .. } | Command::Rename { .. } => {
-                self.check_memory(origin)?
-            }
+            Command::Allocate(_)
+            | Command::Resize { .. }
+            | Command::Replace { .. }
+            | Command::Publish(_) => self.check_memory_for_allocation(origin)?,
+            Command::Acquire { .. }
+            | Command::Arrive { .. }
+            | Command::Retain { .. }
+            | Command::Rename { .. } => self.check_memory(origin)?,
             _ => {}
         }
         match command {
@@ -175,37 +230,92 @@ impl MetadataState {
             }
             Command::Allocate(spec) => self.allocate(session, spec, context).map(Some),
             Command::Free { addr, generation } => self.free(addr, generation, context).map(Some),
-            Command::Resize { addr, size, generation } => {
-                self.resize(session, addr, size, generation, context).map(Some)
+            Command::Resize {
+                addr,
+                size,
+                generation,
+            } => self
+                .resize(session, addr, size, generation, context)
+                .map(Some),
+            Command::Replace {
+                from,
+                to,
+                generation,
+            } => self
+                .replace(session, from, (to, generation), context)
+                .map(Some),
+            Command::Publish(publications) => {
+                self.publish(session, publications, context).map(Some)
             }
-            Command::Replace { from, to, generation } => {
-                self.replace(session, from, (to, generation), context).map(Some)
-            }
-            Command::Publish(publications) => self.publish(session, publications, context).map(Some),
             Command::Rename { from, to } => self.rename(&from, to, context).map(Some),
             Command::FreeNamed { name } => self.free_named(&name, context).map(Some),
             Command::Discard { label } => Ok(Some(self.discard(session, &label, context))),
-            Command::Retain { addr, generation, size } => self.retain(id, addr, generation, size).map(Some),
-            Command::Unretain { taken_by } => self.unretain(CommandId { session, number: taken_by }, context).map(Some),
-            Command::Renew { lease, lease_ms } => self.renew_lease(lease, lease_ms, context).map(Some),
+            Command::Retain {
+                addr,
+                generation,
+                size,
+            } => self.retain(id, addr, generation, size).map(Some),
+            Command::Unretain { taken_by } => self
+                .unretain(
+                    CommandId {
+                        session,
+                        number: taken_by,
+                    },
+                    context,
+                )
+                .map(Some),
+            Command::Renew { lease, lease_ms } => {
+                self.renew_lease(lease, lease_ms, context).map(Some)
+            }
             Command::Release { lease } => self.release_lease(lease, context).map(Some),
             Command::Transfer { lease, to } => self.transfer_lease(lease, to, context).map(Some),
-            Command::Acquire { name, permits, wait_ms } => self.acquire(id, name, permits, wait_ms, context),
-            Command::Unlock { name, taken_by } => {
-                self.unlock(CommandId { session, number: taken_by }, &name, context).map(Some)
-            }
-            Command::Arrive { name, parties, wait_ms } => self.arrive(id, name, parties, wait_ms, context),
+            Command::Acquire {
+                name,
+                permits,
+                wait_ms,
+            } => self.acquire(id, name, permits, wait_ms, context),
+            Command::Unlock { name, taken_by } => self
+                .unlock(
+                    CommandId {
+                        session,
+                        number: taken_by,
+                    },
+                    &name,
+                    context,
+                )
+                .map(Some),
+            Command::Arrive {
+                name,
+                parties,
+                wait_ms,
+            } => self.arrive(id, name, parties, wait_ms, context),
             Command::FreeOrphans => Ok(Some(self.free_orphans(context))),
-            Command::ReplaceAllocations { part, last, above, allocations } => {
-                self.replace_allocations(session, part, last.then_some(above), allocations, context).map(Some)
-            }
+            Command::ReplaceAllocations {
+                part,
+                last,
+                above,
+                allocations,
+            } => self
+                .replace_allocations(session, part, last.then_some(above), allocations, context)
+                .map(Some),
             Command::Move { server, location } => self.move_server(server, location).map(Some),
-            Command::AddServer { server, location, versions, replicas, epoch } => {
-                self.add_server(server, location, versions, replicas, epoch).map(Some)
-            }
-            Command::RemoveServer { server, replicas, discard, epoch } => {
-                self.remove_server(server, replicas, discard, epoch).map(Some)
-            }
+            Command::AddServer {
+                server,
+                location,
+                versions,
+                replicas,
+                epoch,
+            } => self
+                .add_server(server, location, versions, replicas, epoch)
+                .map(Some),
+            Command::RemoveServer {
+                server,
+                replicas,
+                discard,
+                epoch,
+            } => self
+                .remove_server(server, replicas, discard, epoch)
+                .map(Some),
             Command::Upgrade { version } => self.upgrade(version).map(Some),
             Command::OpenSession { .. }
             | Command::OpenSessionFrom { .. }

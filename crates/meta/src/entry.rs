@@ -15,11 +15,12 @@ pub struct Entry {
     pub request: Option<CommandRequest>,
 }
 
-/// Values that the leader adds to each entry, because a state machine has no clock and no randomness.
+/// Values that the leader adds to each entry, because a state machine has no clock and no
+/// randomness.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
-    /// The cluster's time in milliseconds. It advances only while there is a leader, never goes back, and is unrelated
-    /// to the time of day.
+    /// The cluster's time in milliseconds. It advances only while there is a leader, never goes
+    /// back, and is unrelated to the time of day.
     pub now_ms: u64,
     /// 128 random bits, used as the id of a new session or lease.
     pub random: Uuid,
@@ -44,14 +45,19 @@ pub(crate) struct CommandId {
 
 impl CommandId {
     pub(crate) fn key(self, nonce: u64) -> CommandKey {
-        CommandKey { session: self.session, number: self.number, nonce }
+        CommandKey {
+            session: self.session,
+            number: self.number,
+            nonce,
+        }
     }
 }
 
 /// Identifies a request, so that the reply reaches its client and no other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct CommandKey {
-    /// The session. For a command without one: the token of the new session, or the memory of the server.
+    /// The session. For a command without one: the token of the new session, or the memory of the
+    /// server.
     pub session: Uuid,
     /// Number of the command in the session.
     pub number: u64,
@@ -63,25 +69,43 @@ impl CommandKey {
     /// The key of a request.
     pub fn of(request: &CommandRequest) -> CommandKey {
         let (session, number) = match request.command {
-            Command::OpenSession { token, .. } | Command::OpenSessionFrom { token, .. } => (token, 0),
+            Command::OpenSession { token, .. } | Command::OpenSessionFrom { token, .. } => {
+                (token, 0)
+            }
             Command::EndSession { session } => (session, u64::MAX),
             Command::Join { server, memory, .. } => (memory, server.into()),
-            Command::ReportMemory { server, memory, replaces } => {
-                (memory, u64::from(replaces) << 32 | u64::from(server))
-            }
-            Command::CopiesReceived { server, memory, shape, .. } => {
-                (memory, u64::from(shape.step) << 32 | u64::from(server))
-            }
+            Command::ReportMemory {
+                server,
+                memory,
+                replaces,
+            } => (memory, u64::from(replaces) << 32 | u64::from(server)),
+            Command::CopiesReceived {
+                server,
+                memory,
+                shape,
+                ..
+            } => (memory, u64::from(shape.step) << 32 | u64::from(server)),
             Command::Describe { server, disk, .. } | Command::AdmitDisk { server, disk, .. } => {
                 (Uuid::from_u128(disk.into()), server.into())
             }
-            Command::RemovalChecked { server, epoch, .. } => (Uuid::from_u64_pair(u64::MAX, epoch), server.into()),
-            Command::DecideMove { server, attempt, switches } => {
-                (Uuid::from_u64_pair(1, attempt), u64::from(switches) << 32 | u64::from(server))
+            Command::RemovalChecked { server, epoch, .. } => {
+                (Uuid::from_u64_pair(u64::MAX, epoch), server.into())
             }
+            Command::DecideMove {
+                server,
+                attempt,
+                switches,
+            } => (
+                Uuid::from_u64_pair(1, attempt),
+                u64::from(switches) << 32 | u64::from(server),
+            ),
             _ => (request.session, request.number),
         };
-        CommandKey { session, number, nonce: request.nonce }
+        CommandKey {
+            session,
+            number,
+            nonce: request.nonce,
+        }
     }
 }
 
@@ -97,7 +121,10 @@ pub struct CommandError {
 
 impl CommandError {
     pub(crate) fn new(status: Status, message: impl Into<String>) -> CommandError {
-        CommandError { status, message: message.into() }
+        CommandError {
+            status,
+            message: message.into(),
+        }
     }
 }
 
@@ -115,7 +142,8 @@ pub struct ApplyResult {
 pub enum MemoryEffect {
     /// Requests with this generation are accepted from now on.
     Begin(u64),
-    /// Requests with this generation are rejected from now on, and its memory may get another owner.
+    /// Requests with this generation are rejected from now on, and its memory may get another
+    /// owner.
     End {
         /// The generation.
         generation: u64,
@@ -124,7 +152,8 @@ pub enum MemoryEffect {
         /// Length in bytes.
         len: u64,
     },
-    /// This range has lost its owner and its last reference. It includes the rest of a block whose last allocation it was.
+    /// This range has lost its owner and its last reference. It includes the rest of a block whose
+    /// last allocation it was.
     Free {
         /// First address.
         addr: u64,
@@ -145,7 +174,8 @@ pub enum MemoryEffect {
         /// Length in bytes.
         len: u64,
     },
-    /// Writes to this range need a fencing token, until the next `Guard` or `Unguard` for its address.
+    /// Writes to this range need a fencing token, until the next `Guard` or `Unguard` for its
+    /// address.
     Guard {
         /// First address.
         addr: u64,
@@ -180,13 +210,20 @@ struct StoredError {
 
 impl Serialize for CommandError {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        StoredError { status: self.status as u16, message: self.message.clone() }.serialize(serializer)
+        StoredError {
+            status: self.status as u16,
+            message: self.message.clone(),
+        }
+        .serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for CommandError {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<CommandError, D::Error> {
         let StoredError { status, message } = StoredError::deserialize(deserializer)?;
-        Ok(CommandError { status: Status::from_wire(status), message })
+        Ok(CommandError {
+            status: Status::from_wire(status),
+            message,
+        })
     }
 }

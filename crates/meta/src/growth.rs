@@ -1,8 +1,9 @@
 //! Adding a server at the end of the address space.
 //!
-//! Without replicas, the address space grows at once. With replicas, copies of blocks move first, one server at a time
-//! ([`mcomp_wire::ReplicaPlacement`]). A step ends when the receiving server reports that it has its copies. Each step
-//! begins a new membership epoch, so messages from servers that have not applied it are dropped.
+//! Without replicas, the address space grows at once. With replicas, copies of blocks move first,
+//! one server at a time ([`mcomp_wire::ReplicaPlacement`]). A step ends when the receiving server
+//! reports that it has its copies. Each step begins a new membership epoch, so messages from
+//! servers that have not applied it are dropped.
 
 use mcomp_wire::members::{ServerLocation, VersionRange};
 use mcomp_wire::meta::CommandResult;
@@ -24,7 +25,9 @@ impl MetadataState {
         replicas: u32,
         epoch: u64,
     ) -> Result<CommandResult, CommandError> {
-        if server >= self.members.first_servers && self.members.address(server) == Some(&location.address) {
+        if server >= self.members.first_servers
+            && self.members.address(server) == Some(&location.address)
+        {
             return Ok(CommandResult::Done);
         }
         let ClusterSize { n, step } = self.members.shape;
@@ -36,7 +39,9 @@ impl MetadataState {
             ));
         }
         if server != n || self.members.servers.is_empty() {
-            return Err(invalid(format!("there are {n} servers: the next one is server {n}, not {server}")));
+            return Err(invalid(format!(
+                "there are {n} servers: the next one is server {n}, not {server}"
+            )));
         }
         self.check_versions(server, versions)?;
         let record = self.new_record(location)?;
@@ -51,7 +56,9 @@ impl MetadataState {
         self.check_no_incoming()?;
         self.extended_space()?;
         if ReplicaPlacement::new(self.members.shape, replicas).is_none() {
-            return Err(invalid(format!("{replicas} replicas of each block are not possible on {n} servers")));
+            return Err(invalid(format!(
+                "{replicas} replicas of each block are not possible on {n} servers"
+            )));
         }
         self.members.servers.push(record);
         match replicas {
@@ -79,9 +86,15 @@ impl MetadataState {
             };
         }
         let receiver = ReplicaPlacement::new(shape, replicas).and_then(ReplicaPlacement::receiver);
-        let is_present = self.members.members.get(&server).is_some_and(|member| member.memory == memory);
+        let is_present = self
+            .members
+            .members
+            .get(&server)
+            .is_some_and(|member| member.memory == memory);
         if receiver != Some(server) || !is_present {
-            return Err(invalid(format!("server {server} receives no copies in this step, or has other memory")));
+            return Err(invalid(format!(
+                "server {server} receives no copies in this step, or has other memory"
+            )));
         }
         self.check_epoch(epoch)?;
         self.check_no_move()?;
@@ -108,40 +121,61 @@ impl MetadataState {
         let closed_slabs = self.allocator.closed_slabs();
         self.allocator = Allocator::new(self.space.k(), self.space.n());
         for run in self.taken_runs().into_iter().chain(self.closed_run()) {
-            self.allocator.reserve(run).expect("the runs do not overlap");
+            self.allocator
+                .reserve(run)
+                .expect("the runs do not overlap");
         }
-        closed_slabs.into_iter().for_each(|addr| self.allocator.close_slab(addr));
+        closed_slabs
+            .into_iter()
+            .for_each(|addr| self.allocator.close_slab(addr));
     }
 
     /// The address space with one more server.
     fn extended_space(&self) -> Result<Space, CommandError> {
         let n = self.space.n() + 1;
-        let extended = Space::new(self.space.k(), n).filter(|space| space.size() <= MAX_SPACE_BYTES);
-        let too_many = || CommandError::new(Status::Full, format!("a cluster of this size cannot have {n} servers"));
-        extended.filter(|_| n <= limits::MAX_SERVERS).ok_or_else(too_many)
+        let extended =
+            Space::new(self.space.k(), n).filter(|space| space.size() <= MAX_SPACE_BYTES);
+        let too_many = || {
+            CommandError::new(
+                Status::Full,
+                format!("a cluster of this size cannot have {n} servers"),
+            )
+        };
+        extended
+            .filter(|_| n <= limits::MAX_SERVERS)
+            .ok_or_else(too_many)
     }
 
-    /// Rejects a command that is based on an older membership epoch. Its sender saw that all servers had their memory, and
-    /// one may have lost it since: each loss begins a new epoch.
+    /// Rejects a command that is based on an older membership epoch. Its sender saw that all
+    /// servers had their memory, and one may have lost it since: each loss begins a new epoch.
     pub(crate) fn check_epoch(&self, epoch: u64) -> Result<(), CommandError> {
         match epoch == self.members.epoch {
             true => Ok(()),
-            false => Err(CommandError::new(Status::Busy, "the members have changed: check all servers and try again")),
+            false => Err(CommandError::new(
+                Status::Busy,
+                "the members have changed: check all servers and try again",
+            )),
         }
     }
 
-    /// Rejects a step while a server is moved: it arrives without its memory, and the receiver of copies lacks some too.
+    /// Rejects a step while a server is moved: it arrives without its memory, and the receiver of
+    /// copies lacks some too.
     pub(crate) fn check_no_move(&self) -> Result<(), CommandError> {
-        self.members.moving.as_ref().map_or(Ok(()), |moving| Err(being_replaced(moving.server)))
+        self.members
+            .moving
+            .as_ref()
+            .map_or(Ok(()), |moving| Err(being_replaced(moving.server)))
     }
 
-    /// Rejects a change of the address space while an allocation table for the present one is received.
+    /// Rejects a change of the address space while an allocation table for the present one is
+    /// received.
     pub(crate) fn check_no_incoming(&self) -> Result<(), CommandError> {
         match self.incoming {
             None => Ok(()),
-            Some(_) => {
-                Err(CommandError::new(Status::Restoring, "a restore is under way: change the servers when it is done"))
-            }
+            Some(_) => Err(CommandError::new(
+                Status::Restoring,
+                "a restore is under way: change the servers when it is done",
+            )),
         }
     }
 }

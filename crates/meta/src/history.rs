@@ -1,10 +1,11 @@
 //! The allocations by address, with their recent changes.
 //!
-//! A snapshot needs the table of an earlier entry, because commands continue after its cut. So each change saves the
-//! allocation as it was before. The map can be changed only through [`AllocationMap`], so no command can skip that.
+//! A snapshot needs the table of an earlier entry, because commands continue after its cut. So each
+//! change saves the allocation as it was before. The map can be changed only through
+//! [`AllocationMap`], so no command can skip that.
 //!
-//! The changes are local to a server: they are neither in a Raft snapshot nor in the size of the state. The oldest ones
-//! are dropped beyond [`MAX_BYTES`].
+//! The changes are local to a server: they are neither in a Raft snapshot nor in the size of the
+//! state. The oldest ones are dropped beyond [`MAX_BYTES`].
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -20,7 +21,8 @@ const CHANGE_BYTES: usize = 100;
 const ENTRY_BYTES: usize = 200;
 const LABEL_BYTES: usize = 64;
 
-/// Allocations by address. They are boxed, because a search through the keys then touches few cache lines.
+/// Allocations by address. They are boxed, because a search through the keys then touches few cache
+/// lines.
 pub(crate) type Entries = BTreeMap<u64, Box<AllocationEntry>>;
 
 /// The allocations and their recent changes.
@@ -57,7 +59,12 @@ impl Deref for AllocationMap {
 impl AllocationMap {
     /// The allocations after the log entry at `index`. Earlier changes are unknown.
     pub(crate) fn new(entries: Entries, index: u64) -> AllocationMap {
-        AllocationMap { entries, index, complete_after: index, ..AllocationMap::default() }
+        AllocationMap {
+            entries,
+            index,
+            complete_after: index,
+            ..AllocationMap::default()
+        }
     }
 
     pub(crate) fn into_entries(self) -> Entries {
@@ -89,13 +96,27 @@ impl AllocationMap {
         self.complete_after
     }
 
-    /// The changes from a log entry and an address on. After the entry `all_until`, the first change of an address is
-    /// enough to undo all of them, so later ones are skipped.
-    pub(crate) fn changes(&self, from: (u64, u64), all_until: u64) -> impl Iterator<Item = AllocationChange> + '_ {
-        let needed = self.changes.range(from..).filter(move |(_, change)| change.previous <= all_until);
+    /// The changes from a log entry and an address on. After the entry `all_until`, the first
+    /// change of an address is enough to undo all of them, so later ones are skipped.
+    pub(crate) fn changes(
+        &self,
+        from: (u64, u64),
+        all_until: u64,
+    ) -> impl Iterator<Item = AllocationChange> + '_ {
+        let needed = self
+            .changes
+            .range(from..)
+            .filter(move |(_, change)| change.previous <= all_until);
         needed.map(|(&(index, addr), change)| {
-            let before = change.before.as_deref().map(|entry| without_lease(addr, entry));
-            AllocationChange { index, addr, before }
+            let before = change
+                .before
+                .as_deref()
+                .map(|entry| without_lease(addr, entry));
+            AllocationChange {
+                index,
+                addr,
+                before,
+            }
         })
     }
 
@@ -105,7 +126,10 @@ impl AllocationMap {
             return;
         }
         let previous = self.latest.insert(addr, self.index).unwrap_or(0);
-        let change = Change { before: self.entries.get(&addr).cloned(), previous };
+        let change = Change {
+            before: self.entries.get(&addr).cloned(),
+            previous,
+        };
         self.bytes += change.bytes();
         self.changes.insert((self.index, addr), change);
         while self.bytes > MAX_BYTES {
@@ -114,7 +138,10 @@ impl AllocationMap {
     }
 
     fn drop_oldest(&mut self) {
-        let ((index, addr), change) = self.changes.pop_first().expect("the bytes belong to changes");
+        let ((index, addr), change) = self
+            .changes
+            .pop_first()
+            .expect("the bytes belong to changes");
         self.bytes -= change.bytes();
         self.complete_after = index;
         if self.latest.get(&addr) == Some(&index) {
@@ -125,20 +152,57 @@ impl AllocationMap {
 
 impl Change {
     fn bytes(&self) -> usize {
-        let Some(entry) = &self.before else { return CHANGE_BYTES };
-        let labels: usize = entry.labels.iter().map(|(key, value)| LABEL_BYTES + key.len() + value.len()).sum();
+        let Some(entry) = &self.before else {
+            return CHANGE_BYTES;
+        };
+        let labels: usize = entry
+            .labels
+            .iter()
+            .map(|(key, value)| LABEL_BYTES + key.len() + value.len())
+            .sum();
         let ranges = size_of_val(entry.zeroed.as_slice()) + size_of_val(entry.extents.as_slice());
         CHANGE_BYTES + ENTRY_BYTES + entry.name.as_ref().map_or(0, String::len) + labels + ranges
     }
 }
 
-/// An earlier state of an allocation. Its lease is no longer known, so a leased one is an orphan, as after a restore.
+/// An earlier state of an allocation. Its lease is no longer known, so a leased one is an orphan,
+/// as after a restore.
 fn without_lease(addr: u64, entry: &AllocationEntry) -> Allocation {
-    let AllocationEntry { size, capacity, generation, name, owner, lease, labels, created_ms, zeroed, extents } =
-        entry.clone();
-    let owner = if lease.is_some() { Owner::Orphaned } else { owner };
-    let ready_at = zeroed.iter().map(|(_, index)| *index).max().unwrap_or_default();
-    Allocation { addr, size, capacity, generation, name, owner, lease: None, labels, created_ms, ready_at, extents }
+    let AllocationEntry {
+        size,
+        capacity,
+        generation,
+        name,
+        owner,
+        lease,
+        labels,
+        created_ms,
+        zeroed,
+        extents,
+    } = entry.clone();
+    let owner = if lease.is_some() {
+        Owner::Orphaned
+    } else {
+        owner
+    };
+    let ready_at = zeroed
+        .iter()
+        .map(|(_, index)| *index)
+        .max()
+        .unwrap_or_default();
+    Allocation {
+        addr,
+        size,
+        capacity,
+        generation,
+        name,
+        owner,
+        lease: None,
+        labels,
+        created_ms,
+        ready_at,
+        extents,
+    }
 }
 
 #[cfg(test)]
@@ -166,8 +230,17 @@ mod tests {
     }
 
     /// Entry, address and previous generation of each change.
-    fn listed(map: &AllocationMap, from: (u64, u64), all_until: u64) -> Vec<(u64, u64, Option<u64>)> {
-        let outline = |AllocationChange { index, addr, before }| (index, addr, before.map(|before| before.generation));
+    fn listed(
+        map: &AllocationMap,
+        from: (u64, u64),
+        all_until: u64,
+    ) -> Vec<(u64, u64, Option<u64>)> {
+        let outline =
+            |AllocationChange {
+                 index,
+                 addr,
+                 before,
+             }| (index, addr, before.map(|before| before.generation));
         map.changes(from, all_until).map(outline).collect()
     }
 
@@ -182,9 +255,18 @@ mod tests {
         map.insert(16, entry(4));
         map.begin_entry(3);
         map.remove(&0);
-        let all = [(1, 0, None), (2, 0, Some(1)), (2, 16, None), (3, 0, Some(3))];
+        let all = [
+            (1, 0, None),
+            (2, 0, Some(1)),
+            (2, 16, None),
+            (3, 0, Some(3)),
+        ];
         assert_eq!(listed(&map, (1, 0), 2), all);
-        assert_eq!(listed(&map, (1, 0), 1), all[..3], "entry 2 has the first change after entry 1");
+        assert_eq!(
+            listed(&map, (1, 0), 1),
+            all[..3],
+            "entry 2 has the first change after entry 1"
+        );
         assert_eq!(listed(&map, (2, 16), 3), all[2..]);
     }
 
@@ -197,6 +279,9 @@ mod tests {
             map.insert(16 * index, entry(index));
         }
         assert_eq!(map.complete_after(), 5);
-        assert_eq!((map.changes.len() as u64, map.latest.len() as u64), (last - 5, last - 5));
+        assert_eq!(
+            (map.changes.len() as u64, map.latest.len() as u64),
+            (last - 5, last - 5)
+        );
     }
 }

@@ -29,8 +29,9 @@ pub enum CorruptState {
     Shape(#[from] Malformed),
     /// The state belongs to another address space.
     #[error(
-        "the metadata belongs to a cluster with k = {their_k} bytes, but mcomp.cfg has k = {our_k}: use an mcomp.cfg with \
-         the value of the cluster; or delete the memory with `mcomp purge`, and restore a snapshot"
+        "the metadata belongs to a cluster with k = {their_k} bytes, but mcomp.cfg has k = \
+         {our_k}: use an mcomp.cfg with the value of the cluster; or delete the memory with \
+         `mcomp purge`, and restore a snapshot"
     )]
     Space {
         /// Bytes of each server in the state.
@@ -102,14 +103,21 @@ impl MetadataState {
         let stored: StateSnapshot<'_> = control::decode(bytes)?;
         let shape = stored.members.shape;
         if stored.n != shape.n || !shape.is_sound() {
-            return Err(CorruptState::Contradiction(format!("{} servers, and {shape:?}", stored.n)));
+            return Err(CorruptState::Contradiction(format!(
+                "{} servers, and {shape:?}",
+                stored.n
+            )));
         }
         if stored.k_bytes != space.k() {
-            return Err(CorruptState::Space { their_k: stored.k_bytes, our_k: space.k() });
+            return Err(CorruptState::Space {
+                their_k: stored.k_bytes,
+                our_k: space.k(),
+            });
         }
         let space = Space::new(stored.k_bytes, stored.n);
         let space = space.filter(|space| space.size() <= MAX_SPACE_BYTES);
-        let space = space.ok_or_else(|| CorruptState::Contradiction("the address space is too large".into()))?;
+        let space = space
+            .ok_or_else(|| CorruptState::Contradiction("the address space is too large".into()))?;
         let mut state = MetadataState {
             log_id: stored.log_id,
             index: stored.index,
@@ -131,33 +139,57 @@ impl MetadataState {
             ..MetadataState::new(space)
         };
         if let Some(table) = stored.incoming {
-            state.incoming =
-                Some(Box::new(IncomingTable::from_stored(table, space).map_err(CorruptState::Contradiction)?));
+            state.incoming = Some(Box::new(
+                IncomingTable::from_stored(table, space).map_err(CorruptState::Contradiction)?,
+            ));
         }
         state.check_members().map_err(CorruptState::Contradiction)?;
-        state.check_removals().map_err(CorruptState::Contradiction)?;
+        state
+            .check_removals()
+            .map_err(CorruptState::Contradiction)?;
         state.derive().map_err(CorruptState::Contradiction)?;
-        stored.closed_slabs.iter().for_each(|addr| state.allocator.close_slab(*addr));
+        stored
+            .closed_slabs
+            .iter()
+            .for_each(|addr| state.allocator.close_slab(*addr));
         if state.allocator.closed_slabs() != stored.closed_slabs {
-            return Err(CorruptState::Contradiction("a closed slab has no allocation".into()));
+            return Err(CorruptState::Contradiction(
+                "a closed slab has no allocation".into(),
+            ));
         }
-        state.check_invariants().map_err(CorruptState::Contradiction)?;
+        state
+            .check_invariants()
+            .map_err(CorruptState::Contradiction)?;
         Ok(state)
     }
 
-    /// The effects that restore the generations and the fencing tokens of this state when a server starts.
+    /// The effects that restore the generations and the fencing tokens of this state when a server
+    /// starts.
     pub fn guards(&self) -> Vec<MemoryEffect> {
         let mut effects = vec![MemoryEffect::Clear];
-        effects.extend(self.allocations.values().map(|allocation| MemoryEffect::Begin(allocation.generation)));
-        effects.extend(self.leases.values().filter_map(|lease| self.guard_of(lease.addr)));
+        effects.extend(
+            self.allocations
+                .values()
+                .map(|allocation| MemoryEffect::Begin(allocation.generation)),
+        );
+        effects.extend(
+            self.leases
+                .values()
+                .filter_map(|lease| self.guard_of(lease.addr)),
+        );
         for (name, lock) in &self.locks {
-            effects.extend(lock.holders.values().map(|number| MemoryEffect::Hold(lock.fence(name, *number))));
+            effects.extend(
+                lock.holders
+                    .values()
+                    .map(|number| MemoryEffect::Hold(lock.fence(name, *number))),
+            );
         }
         effects
     }
 
-    /// Memory that entries after `index` have given to new owners, with the index of each entry and in that order. A
-    /// server that has applied the log up to `index` prepares it when it starts from this state.
+    /// Memory that entries after `index` have given to new owners, with the index of each entry and
+    /// in that order. A server that has applied the log up to `index` prepares it when it starts
+    /// from this state.
     pub fn new_owners_since(&self, index: u64) -> Vec<(u64, MemoryEffect)> {
         let mut effects = Vec::new();
         for (&addr, allocation) in self.allocations.iter() {
@@ -169,10 +201,24 @@ impl MetadataState {
             let end = addr + allocation.capacity;
             for (at, &(from, zeroed_at)) in allocation.zeroed.iter().enumerate() {
                 let end = allocation.zeroed.get(at + 1).map_or(end, |(next, _)| *next);
-                effects.push((zeroed_at, MemoryEffect::Zero { addr: from, len: end - from }));
+                effects.push((
+                    zeroed_at,
+                    MemoryEffect::Zero {
+                        addr: from,
+                        len: end - from,
+                    },
+                ));
             }
             let moved_at = allocation.lease.map(|id| self.leases[&id].moved_at);
-            effects.extend(moved_at.map(|moved_at| (moved_at, MemoryEffect::Seal { addr, len: end - addr })));
+            effects.extend(moved_at.map(|moved_at| {
+                (
+                    moved_at,
+                    MemoryEffect::Seal {
+                        addr,
+                        len: end - addr,
+                    },
+                )
+            }));
         }
         effects.retain(|(entry, _)| *entry > index);
         effects.sort_by_key(|(entry, _)| *entry);
@@ -182,15 +228,25 @@ impl MetadataState {
     /// Computes the derived fields.
     pub(crate) fn derive(&mut self) -> Result<(), String> {
         for (&addr, allocation) in self.allocations.iter() {
-            if !are_extents(&allocation.extents, addr, allocation.size, allocation.capacity) {
+            if !are_extents(
+                &allocation.extents,
+                addr,
+                allocation.size,
+                allocation.capacity,
+            ) {
                 return Err(format!("the allocation at {addr} has invalid extents"));
             }
             for run in allocation.runs(addr) {
-                self.allocator.reserve(run).map_err(|_| format!("the allocation at {addr} overlaps"))?;
+                self.allocator
+                    .reserve(run)
+                    .map_err(|_| format!("the allocation at {addr} overlaps"))?;
             }
-            self.extents.extend(allocation.extents.iter().map(|extent| (extent.addr, addr)));
-            self.requested_bytes =
-                self.requested_bytes.checked_add(allocation.size).ok_or("the sum of the sizes is too large")?;
+            self.extents
+                .extend(allocation.extents.iter().map(|extent| (extent.addr, addr)));
+            self.requested_bytes = self
+                .requested_bytes
+                .checked_add(allocation.size)
+                .ok_or("the sum of the sizes is too large")?;
             self.text_bytes += size::of_texts(allocation.name.as_ref(), &allocation.labels);
             if let Some(name) = &allocation.name
                 && self.names.insert(name.clone(), addr).is_some()
@@ -198,18 +254,33 @@ impl MetadataState {
                 return Err(format!("two allocations are named {name:?}"));
             }
             if let Owner::Session(id) = allocation.owner {
-                let owner = self.sessions.get_mut(&id).ok_or_else(|| format!("{addr} has no owner"))?;
+                let owner = self
+                    .sessions
+                    .get_mut(&id)
+                    .ok_or_else(|| format!("{addr} has no owner"))?;
                 owner.owned.insert(addr);
             }
         }
         for run in self.withheld().collect::<Vec<_>>() {
-            self.allocator.reserve(run).map_err(|_| format!("the freed memory at {} overlaps", run.addr))?;
+            self.allocator
+                .reserve(run)
+                .map_err(|_| format!("the freed memory at {} overlaps", run.addr))?;
         }
         if let Some(run) = self.closed_run() {
-            self.allocator.reserve(run).map_err(|_| "the server that is being removed has an allocation")?;
+            self.allocator
+                .reserve(run)
+                .map_err(|_| "the server that is being removed has an allocation")?;
         }
-        self.expiries.extend(self.sessions.iter().map(|(id, session)| (session.deadline_ms, Expiry::Session(*id))));
-        self.expiries.extend(self.leases.iter().map(|(id, lease)| (lease.deadline_ms, Expiry::Lease(*id))));
+        self.expiries.extend(
+            self.sessions
+                .iter()
+                .map(|(id, session)| (session.deadline_ms, Expiry::Session(*id))),
+        );
+        self.expiries.extend(
+            self.leases
+                .iter()
+                .map(|(id, lease)| (lease.deadline_ms, Expiry::Lease(*id))),
+        );
         self.derive_locks()?;
         self.origins = self.count_origins();
         self.reply_bytes = self.origins.values().map(|usage| usage.reply_bytes).sum();
@@ -222,19 +293,26 @@ impl MetadataState {
             linked.extend(lock.holders.keys().map(|key| (*key, name.clone())));
             for waiter in &lock.waiting {
                 linked.insert((waiter.id(), name.clone()));
-                self.expiries.insert((waiter.deadline_ms, Expiry::LockWaiter(name.clone(), waiter.id())));
+                self.expiries.insert((
+                    waiter.deadline_ms,
+                    Expiry::LockWaiter(name.clone(), waiter.id()),
+                ));
             }
         }
         for (name, barrier) in &self.barriers {
             for waiter in &barrier.arrived {
                 linked.insert((waiter.id(), name.clone()));
-                self.expiries.insert((waiter.deadline_ms, Expiry::BarrierWaiter(name.clone(), waiter.id())));
+                self.expiries.insert((
+                    waiter.deadline_ms,
+                    Expiry::BarrierWaiter(name.clone(), waiter.id()),
+                ));
             }
         }
         self.lock_links = linked.len();
         for (key, name) in linked {
             let session = self.sessions.get_mut(&key.session);
-            let session = session.ok_or_else(|| format!("{name:?} is held by an unknown session"))?;
+            let session =
+                session.ok_or_else(|| format!("{name:?} is held by an unknown session"))?;
             session.locks.insert((name, key.number));
         }
         Ok(())

@@ -14,12 +14,17 @@ impl MetadataState {
     /// Panics if an invariant does not hold.
     pub fn assert_invariants(&self) {
         if let Err(problem) = self.check_invariants() {
-            panic!("after entry {}, at {} ms: {problem}", self.index, self.now_ms);
+            panic!(
+                "after entry {}, at {} ms: {problem}",
+                self.index, self.now_ms
+            );
         }
     }
 
     pub(crate) fn check_invariants(&self) -> Result<(), String> {
-        ensure(self.space.n() == self.members.shape.n, || format!("{:?} of {:?}", self.space, self.members.shape))?;
+        ensure(self.space.n() == self.members.shape.n, || {
+            format!("{:?} of {:?}", self.space, self.members.shape)
+        })?;
         self.check_table()?;
         self.check_leases()?;
         self.check_sessions()?;
@@ -30,113 +35,229 @@ impl MetadataState {
     }
 
     fn check_incoming(&self) -> Result<(), String> {
-        let Some(incoming) = &self.incoming else { return Ok(()) };
+        let Some(incoming) = &self.incoming else {
+            return Ok(());
+        };
         ensure(self.sessions.contains_key(&incoming.session), || {
             "the incoming allocation table has no session".to_owned()
         })?;
-        ensure(incoming.parts > 0, || "the incoming allocation table has no parts".to_owned())?;
+        ensure(incoming.parts > 0, || {
+            "the incoming allocation table has no parts".to_owned()
+        })?;
         let is_owned = |a: &AllocationEntry| matches!(a.owner, Owner::Session(_));
         let is_plain = |a: &AllocationEntry| !is_owned(a) && a.lease.is_none() && a.generation == 0;
-        ensure(incoming.table.allocations.values().all(|allocation| is_plain(allocation)), || {
-            "the incoming allocation table has owners, leases or generations".to_owned()
-        })?;
+        ensure(
+            incoming
+                .table
+                .allocations
+                .values()
+                .all(|allocation| is_plain(allocation)),
+            || "the incoming allocation table has owners, leases or generations".to_owned(),
+        )?;
         incoming.table.check_table()
     }
 
     fn check_table(&self) -> Result<(), String> {
-        let mut runs: Vec<(u64, u64)> = self.taken_runs().iter().map(|run| (run.addr, run.capacity)).collect();
+        let mut runs: Vec<(u64, u64)> = self
+            .taken_runs()
+            .iter()
+            .map(|run| (run.addr, run.capacity))
+            .collect();
         runs.sort_unstable();
-        let overlap = runs.windows(2).find(|pair| pair[0].0.checked_add(pair[0].1).is_none_or(|end| end > pair[1].0));
+        let overlap = runs.windows(2).find(|pair| {
+            pair[0]
+                .0
+                .checked_add(pair[0].1)
+                .is_none_or(|end| end > pair[1].0)
+        });
         if let Some(pair) = overlap {
             return Err(format!("{:?} and {:?} overlap", pair[0], pair[1]));
         }
         let allocated: u64 = runs.iter().map(|(_, capacity)| capacity).sum();
-        let free = self.allocator.stats().free_bytes + self.closed_run().map_or(0, |run| run.capacity);
+        let free =
+            self.allocator.stats().free_bytes + self.closed_run().map_or(0, |run| run.capacity);
         ensure(allocated + free == self.space.size(), || {
             format!("{allocated} bytes are allocated and {free} are free")
         })?;
         let requested: u64 = self.allocations.values().map(|a| a.size).sum();
         ensure(requested == self.requested_bytes, || {
-            format!("the sizes add up to {requested} bytes, not {}", self.requested_bytes)
+            format!(
+                "the sizes add up to {requested} bytes, not {}",
+                self.requested_bytes
+            )
         })?;
         for (addr, allocation) in self.allocations.iter() {
             let fits = (1..=allocation.capacity).contains(&allocation.size);
-            ensure(fits, || format!("{addr} has {} bytes of {}", allocation.size, allocation.capacity))?;
+            ensure(fits, || {
+                format!(
+                    "{addr} has {} bytes of {}",
+                    allocation.size, allocation.capacity
+                )
+            })?;
             ensure(allocation.generation <= self.serial, || {
                 format!("{addr} has a generation above the serial number")
             })?;
-            let named = allocation.name.as_ref().is_none_or(|name| is_name(name) && self.names.get(name) == Some(addr));
-            ensure(named, || format!("{addr} has an invalid name, or that of another allocation"))?;
+            let named = allocation
+                .name
+                .as_ref()
+                .is_none_or(|name| is_name(name) && self.names.get(name) == Some(addr));
+            ensure(named, || {
+                format!("{addr} has an invalid name, or that of another allocation")
+            })?;
             let first = allocation.zeroed.first().map(|(from, _)| *from);
-            let ascending = allocation.zeroed.windows(2).all(|pair| pair[0].0 < pair[1].0);
-            let inside = allocation.zeroed.last().is_some_and(|(from, _)| *from < addr + allocation.capacity);
+            let ascending = allocation
+                .zeroed
+                .windows(2)
+                .all(|pair| pair[0].0 < pair[1].0);
+            let inside = allocation
+                .zeroed
+                .last()
+                .is_some_and(|(from, _)| *from < addr + allocation.capacity);
             ensure(first == Some(*addr) && ascending && inside, || {
                 format!("the zeroed ranges of {addr} are out of order")
             })?;
         }
-        let names = self.allocations.values().filter(|a| a.name.is_some()).count();
-        ensure(names == self.names.len(), || format!("{} names for {names} allocations", self.names.len()))?;
+        let names = self
+            .allocations
+            .values()
+            .filter(|a| a.name.is_some())
+            .count();
+        ensure(names == self.names.len(), || {
+            format!("{} names for {names} allocations", self.names.len())
+        })?;
         self.check_extents()
     }
 
     fn check_extents(&self) -> Result<(), String> {
         let mut extents = BTreeMap::new();
-        for (&addr, allocation) in self.allocations.iter().filter(|(_, allocation)| !allocation.extents.is_empty()) {
-            ensure(are_extents(&allocation.extents, addr, allocation.size, allocation.capacity), || {
-                format!("{addr} has invalid extents")
-            })?;
-            ensure(allocation.lease.is_none() && allocation.zeroed.len() == 1, || {
-                format!("{addr} is split, but has a lease or was resized")
-            })?;
+        for (&addr, allocation) in self
+            .allocations
+            .iter()
+            .filter(|(_, allocation)| !allocation.extents.is_empty())
+        {
+            ensure(
+                are_extents(
+                    &allocation.extents,
+                    addr,
+                    allocation.size,
+                    allocation.capacity,
+                ),
+                || format!("{addr} has invalid extents"),
+            )?;
+            ensure(
+                allocation.lease.is_none() && allocation.zeroed.len() == 1,
+                || format!("{addr} is split, but has a lease or was resized"),
+            )?;
             extents.extend(allocation.extents.iter().map(|extent| (extent.addr, addr)));
         }
-        ensure(extents == self.extents, || format!("the extents are {extents:?}, not {:?}", self.extents))
+        ensure(extents == self.extents, || {
+            format!("the extents are {extents:?}, not {:?}", self.extents)
+        })
     }
 
     fn check_leases(&self) -> Result<(), String> {
         for (id, lease) in &self.leases {
-            let is_linked = self.allocations.get(&lease.addr).is_some_and(|a| a.lease == Some(*id));
-            ensure(is_linked, || format!("the allocation at {} does not refer to lease {id}", lease.addr))?;
-            ensure(lease.fence <= self.serial, || format!("lease {id} has a fence above the serial number"))?;
+            let is_linked = self
+                .allocations
+                .get(&lease.addr)
+                .is_some_and(|a| a.lease == Some(*id));
+            ensure(is_linked, || {
+                format!(
+                    "the allocation at {} does not refer to lease {id}",
+                    lease.addr
+                )
+            })?;
+            ensure(lease.fence <= self.serial, || {
+                format!("lease {id} has a fence above the serial number")
+            })?;
         }
-        let leased = self.allocations.values().filter(|a| a.lease.is_some()).count();
-        ensure(leased == self.leases.len(), || format!("{} leases of {leased} allocations", self.leases.len()))
+        let leased = self
+            .allocations
+            .values()
+            .filter(|a| a.lease.is_some())
+            .count();
+        ensure(leased == self.leases.len(), || {
+            format!("{} leases of {leased} allocations", self.leases.len())
+        })
     }
 
     fn check_sessions(&self) -> Result<(), String> {
         for (id, session) in &self.sessions {
             for addr in &session.owned {
                 let owner = self.allocations.get(addr).map(|a| a.owner);
-                ensure(owner == Some(Owner::Session(*id)), || format!("{addr} is not owned by {id}"))?;
+                ensure(owner == Some(Owner::Session(*id)), || {
+                    format!("{addr} is not owned by {id}")
+                })?;
             }
         }
-        let reply_bytes: usize = self.sessions.values().map(|session| session.reply_bytes()).sum();
-        let links: usize = self.sessions.values().map(|session| session.locks.len()).sum();
-        let texts = self.allocations.values().map(|a| size::of_texts(a.name.as_ref(), &a.labels)).sum::<usize>();
+        let reply_bytes: usize = self
+            .sessions
+            .values()
+            .map(|session| session.reply_bytes())
+            .sum();
+        let links: usize = self
+            .sessions
+            .values()
+            .map(|session| session.locks.len())
+            .sum();
+        let texts = self
+            .allocations
+            .values()
+            .map(|a| size::of_texts(a.name.as_ref(), &a.labels))
+            .sum::<usize>();
         let counted = (self.reply_bytes, self.lock_links, self.text_bytes);
         let found = (reply_bytes, links, texts);
-        ensure(counted == found, || format!("the sizes are {found:?}, not {counted:?}"))?;
+        ensure(counted == found, || {
+            format!("the sizes are {found:?}, not {counted:?}")
+        })?;
         let origins = self.count_origins();
-        ensure(origins == self.origins, || format!("the origins have {origins:?}, not {:?}", self.origins))?;
-        let owned: usize = self.sessions.values().map(|session| session.owned.len()).sum();
-        let owners = self.allocations.values().filter(|a| matches!(a.owner, Owner::Session(_))).count();
-        ensure(owned == owners, || format!("{owned} allocations are owned, and {owners} have owners"))
+        ensure(origins == self.origins, || {
+            format!("the origins have {origins:?}, not {:?}", self.origins)
+        })?;
+        let owned: usize = self
+            .sessions
+            .values()
+            .map(|session| session.owned.len())
+            .sum();
+        let owners = self
+            .allocations
+            .values()
+            .filter(|a| matches!(a.owner, Owner::Session(_)))
+            .count();
+        ensure(owned == owners, || {
+            format!("{owned} allocations are owned, and {owners} have owners")
+        })
     }
 
     fn check_references(&self) -> Result<(), String> {
         let mut counts = BTreeMap::<u64, u64>::new();
-        for addr in self.sessions.values().flat_map(|session| session.references.values()) {
+        for addr in self
+            .sessions
+            .values()
+            .flat_map(|session| session.references.values())
+        {
             *counts.entry(*addr).or_default() += 1;
         }
-        let stored = self.retained.iter().map(|(addr, retained)| (addr, &retained.count));
-        ensure(stored.eq(&counts), || format!("the references are {counts:?}, not {:?}", self.retained))?;
+        let stored = self
+            .retained
+            .iter()
+            .map(|(addr, retained)| (addr, &retained.count));
+        ensure(stored.eq(&counts), || {
+            format!("the references are {counts:?}, not {:?}", self.retained)
+        })?;
         for (addr, retained) in &self.retained {
-            let live = self.allocations.get(addr).map(|allocation| allocation.generation);
-            ensure(live == retained.freed.is_none().then_some(retained.generation), || {
-                format!("the references to {addr} belong to another allocation")
-            })?;
+            let live = self
+                .allocations
+                .get(addr)
+                .map(|allocation| allocation.generation);
+            ensure(
+                live == retained.freed.is_none().then_some(retained.generation),
+                || format!("the references to {addr} belong to another allocation"),
+            )?;
             let begins_here = |runs: &Vec<Run>| runs.first().is_some_and(|run| run.addr == *addr);
-            ensure(retained.freed.as_ref().is_none_or(begins_here), || format!("{addr} withholds other memory"))?;
+            ensure(retained.freed.as_ref().is_none_or(begins_here), || {
+                format!("{addr} withholds other memory")
+            })?;
         }
         Ok(())
     }
@@ -145,30 +266,48 @@ impl MetadataState {
         for (name, lock) in &self.locks {
             let held = lock.holders.len();
             let permits = lock.permits as usize;
-            ensure((1..=permits).contains(&held), || format!("{name:?} has {held} holders for {permits} permits"))?;
+            ensure((1..=permits).contains(&held), || {
+                format!("{name:?} has {held} holders for {permits} permits")
+            })?;
             ensure(lock.waiting.is_empty() || held == permits, || {
                 format!("commands wait for {name:?}, although a permit is free")
             })?;
-            ensure(lock.holders.values().all(|fence| *fence <= self.serial), || {
-                format!("{name:?} has a fence above the serial number")
+            ensure(
+                lock.holders.values().all(|fence| *fence <= self.serial),
+                || format!("{name:?} has a fence above the serial number"),
+            )?;
+            ensure(!self.barriers.contains_key(name), || {
+                format!("{name:?} is a lock and a barrier")
             })?;
-            ensure(!self.barriers.contains_key(name), || format!("{name:?} is a lock and a barrier"))?;
         }
         for (name, barrier) in &self.barriers {
             let arrived = barrier.arrived.len();
             let parties = barrier.parties as usize;
-            ensure((1..parties).contains(&arrived), || format!("{arrived} of {parties} wait at {name:?}"))?;
+            ensure((1..parties).contains(&arrived), || {
+                format!("{arrived} of {parties} wait at {name:?}")
+            })?;
         }
         for (id, session) in &self.sessions {
             let are_linked = session.locks.iter().all(|(name, number)| {
-                let key = CommandId { session: *id, number: *number };
+                let key = CommandId {
+                    session: *id,
+                    number: *number,
+                };
                 let holds = self.locks.get(name).is_some_and(|lock| {
-                    lock.holders.contains_key(&key) || lock.waiting.iter().any(|waiter| waiter.id() == key)
+                    lock.holders.contains_key(&key)
+                        || lock.waiting.iter().any(|waiter| waiter.id() == key)
                 });
-                holds || self.barriers.get(name).is_some_and(|b| b.arrived.iter().any(|w| w.id() == key))
+                holds
+                    || self
+                        .barriers
+                        .get(name)
+                        .is_some_and(|b| b.arrived.iter().any(|w| w.id() == key))
             });
             ensure(are_linked, || {
-                format!("session {id} refers to locks that do not refer to it: {:?}", session.locks)
+                format!(
+                    "session {id} refers to locks that do not refer to it: {:?}",
+                    session.locks
+                )
             })?;
         }
         Ok(())
@@ -176,7 +315,11 @@ impl MetadataState {
 
     fn check_expiries(&self) -> Result<(), String> {
         let waiting: usize = self.locks.values().map(|lock| lock.waiting.len()).sum();
-        let arrived: usize = self.barriers.values().map(|barrier| barrier.arrived.len()).sum();
+        let arrived: usize = self
+            .barriers
+            .values()
+            .map(|barrier| barrier.arrived.len())
+            .sum();
         let deadlines = self.sessions.len() + self.leases.len() + waiting + arrived;
         ensure(deadlines == self.expiries.len(), || {
             format!("{} expiries for {deadlines} deadlines", self.expiries.len())
@@ -186,10 +329,17 @@ impl MetadataState {
                 Expiry::Session(id) => self.sessions.get(id).map(|session| session.deadline_ms),
                 Expiry::Lease(id) => self.leases.get(id).map(|lease| lease.deadline_ms),
                 Expiry::LockWaiter(name, key) => self.locks.get(name).and_then(|lock| {
-                    lock.waiting.iter().find(|waiter| waiter.id() == *key).map(|waiter| waiter.deadline_ms)
+                    lock.waiting
+                        .iter()
+                        .find(|waiter| waiter.id() == *key)
+                        .map(|waiter| waiter.deadline_ms)
                 }),
                 Expiry::BarrierWaiter(name, key) => self.barriers.get(name).and_then(|barrier| {
-                    barrier.arrived.iter().find(|waiter| waiter.id() == *key).map(|waiter| waiter.deadline_ms)
+                    barrier
+                        .arrived
+                        .iter()
+                        .find(|waiter| waiter.id() == *key)
+                        .map(|waiter| waiter.deadline_ms)
                 }),
             };
             ensure(deadline == Some(*due_ms), || {

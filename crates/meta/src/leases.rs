@@ -13,22 +13,40 @@ impl MetadataState {
         let min = limits::LEASE_MS.start();
         let max = limits::LEASE_MS.end();
         if !limits::LEASE_MS.contains(&lease_ms) {
-            return Err(invalid(format!("a lease of {lease_ms} ms is not allowed: choose {min} to {max} ms")));
+            return Err(invalid(format!(
+                "a lease of {lease_ms} ms is not allowed: choose {min} to {max} ms"
+            )));
         }
         match self.leases.len() < limits::MAX_LEASES {
             true => Ok(()),
-            false => {
-                Err(CommandError::new(Status::Full, format!("the limit of {} leases is reached", limits::MAX_LEASES)))
-            }
+            false => Err(CommandError::new(
+                Status::Full,
+                format!("the limit of {} leases is reached", limits::MAX_LEASES),
+            )),
         }
     }
 
     /// Creates the lease of the new allocation at `addr`.
-    pub(crate) fn grant_lease(&mut self, addr: u64, lease_ms: u64, shared: bool, context: &ApplyContext) -> Uuid {
+    pub(crate) fn grant_lease(
+        &mut self,
+        addr: u64,
+        lease_ms: u64,
+        shared: bool,
+        context: &ApplyContext,
+    ) -> Uuid {
         let id = context.stamp.random;
         let fence = self.next_serial();
         let deadline_ms = self.deadline_in(lease_ms);
-        self.leases.insert(id, LeaseState { addr, fence, deadline_ms, shared, moved_at: 0 });
+        self.leases.insert(
+            id,
+            LeaseState {
+                addr,
+                fence,
+                deadline_ms,
+                shared,
+                moved_at: 0,
+            },
+        );
         self.expiries.insert((deadline_ms, Expiry::Lease(id)));
         id
     }
@@ -40,7 +58,13 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         self.find_lease(id)?;
-        self.check_lease(lease_ms).or_else(|error| if error.status == Status::Full { Ok(()) } else { Err(error) })?;
+        self.check_lease(lease_ms).or_else(|error| {
+            if error.status == Status::Full {
+                Ok(())
+            } else {
+                Err(error)
+            }
+        })?;
         let deadline_ms = self.deadline_in(lease_ms);
         let lease = self.leases.get_mut(&id).expect("it was found");
         let before_ms = std::mem::replace(&mut lease.deadline_ms, deadline_ms);
@@ -57,7 +81,10 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         let addr = self.find_lease(id)?.addr;
-        Ok(CommandResult::Freed { allocations: 1, bytes: self.remove(addr, context) })
+        Ok(CommandResult::Freed {
+            allocations: 1,
+            bytes: self.remove(addr, context),
+        })
     }
 
     pub(crate) fn transfer_lease(
@@ -85,7 +112,10 @@ impl MetadataState {
         let lease = self.leases.get_mut(&id).expect("it was found");
         lease.addr = addr;
         lease.moved_at = self.index;
-        context.effect(MemoryEffect::Seal { addr, len: self.allocations[&addr].capacity });
+        context.effect(MemoryEffect::Seal {
+            addr,
+            len: self.allocations[&addr].capacity,
+        });
         self.emit_guard(addr, context);
     }
 
@@ -96,12 +126,25 @@ impl MetadataState {
 
     pub(crate) fn find_lease(&self, id: Uuid) -> Result<&LeaseState, CommandError> {
         let message = || format!("no lease {id}: it was released or has expired");
-        self.leases.get(&id).ok_or_else(|| CommandError::new(Status::NoLease, message()))
+        self.leases
+            .get(&id)
+            .ok_or_else(|| CommandError::new(Status::NoLease, message()))
     }
 
     /// The lease as clients see it. It must exist.
     pub(crate) fn lease(&self, id: Uuid) -> Lease {
-        let LeaseState { fence, deadline_ms, shared, .. } = self.leases[&id];
-        Lease { id, fence, deadline_ms, remaining_ms: deadline_ms.saturating_sub(self.now_ms), shared }
+        let LeaseState {
+            fence,
+            deadline_ms,
+            shared,
+            ..
+        } = self.leases[&id];
+        Lease {
+            id,
+            fence,
+            deadline_ms,
+            remaining_ms: deadline_ms.saturating_sub(self.now_ms),
+            shared,
+        }
     }
 }

@@ -1,7 +1,9 @@
-//! The metadata as a state machine: allocations, names, sessions, leases, locks, and the servers of the cluster.
+//! The metadata as a state machine: allocations, names, sessions, leases, locks, and the servers of
+//! the cluster.
 //!
-//! Log entries go into [`MetadataState`] in order; replies and effects on the memory come out as values. The leader
-//! adds the time and random bits to each entry ([`Stamp`]), so states with the same entries are equal.
+//! Log entries go into [`MetadataState`] in order; replies and effects on the memory come out as
+//! values. The leader adds the time and random bits to each entry ([`Stamp`]), so states with the
+//! same entries are equal.
 //!
 //! Promises:
 //! - Allocations never overlap.
@@ -15,8 +17,8 @@
 
 pub mod allocator;
 mod apply;
-mod entry;
 mod bootstrap;
+mod entry;
 mod growth;
 mod history;
 mod image;
@@ -41,10 +43,10 @@ mod table;
 mod tests;
 mod versions;
 
-pub use mcomp_mutant::mutant;
-pub use entry::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, Stamp};
 pub use bootstrap::RECOVERY_GAP;
+pub use entry::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, Stamp};
 pub use image::CorruptState;
+pub use mcomp_mutant::mutant;
 pub use query::MetadataCounts;
 pub use servers::{MAX_DISK, check_records};
 pub use state::MetadataState;

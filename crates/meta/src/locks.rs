@@ -1,8 +1,9 @@
 //! Locks, counting semaphores and barriers, by name.
 //!
-//! A lock is a semaphore with one permit. Waiting commands are served in the order of their arrival. The holder is a
-//! command, not its session, so threads that share a session wait for each other. Each holder gets a new fencing token.
-//! The end of a session releases its permits and ends the waits of its commands.
+//! A lock is a semaphore with one permit. Waiting commands are served in the order of their
+//! arrival. The holder is a command, not its session, so threads that share a session wait for each
+//! other. Each holder gets a new fencing token. The end of a session releases its permits and ends
+//! the waits of its commands.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,22 +18,32 @@ use crate::table::check_name;
 use crate::{CommandError, MemoryEffect, MetadataState};
 
 impl LockEntry {
-    /// Fencing token of the holder with this number. Each permit of a semaphore has an id of its own, because a server
-    /// rejects the lower of two tokens with the same id.
+    /// Fencing token of the holder with this number. Each permit of a semaphore has an id of its
+    /// own, because a server rejects the lower of two tokens with the same id.
     pub(crate) fn fence(&self, name: &str, number: u64) -> Fence {
         let id = lock_id(name);
         let of_permit = Uuid::from_u128(id.as_u128() ^ u128::from(number));
-        Fence { id: if self.permits > 1 { of_permit } else { id }, number }
+        Fence {
+            id: if self.permits > 1 { of_permit } else { id },
+            number,
+        }
     }
 }
 
 impl WaitingCommand {
     pub(crate) fn id(&self) -> CommandId {
-        CommandId { session: self.session, number: self.number }
+        CommandId {
+            session: self.session,
+            number: self.number,
+        }
     }
 
     fn new(id: CommandId, deadline_ms: u64) -> WaitingCommand {
-        WaitingCommand { session: id.session, number: id.number, deadline_ms }
+        WaitingCommand {
+            session: id.session,
+            number: id.number,
+            deadline_ms,
+        }
     }
 }
 
@@ -56,7 +67,11 @@ impl MetadataState {
         let holders = lock.map_or(0, |lock| lock.holders.len());
         let is_free = holders < permits as usize && lock.is_none_or(|lock| lock.waiting.is_empty());
         if is_free {
-            let lock = || LockEntry { permits, holders: BTreeMap::new(), waiting: VecDeque::new() };
+            let lock = || LockEntry {
+                permits,
+                holders: BTreeMap::new(),
+                waiting: VecDeque::new(),
+            };
             self.locks.entry(name.clone()).or_insert_with(lock);
             return Ok(Some(self.grant_to(&name, id, context)));
         }
@@ -67,23 +82,33 @@ impl MetadataState {
         let deadline_ms = self.deadline_in(wait_ms);
         let lock = self.locks.get_mut(&name).expect("the lock is held");
         if lock.waiting.len() >= limits::MAX_PARTIES as usize {
-            let message = format!("{} commands already wait for {name:?}: try again later", limits::MAX_PARTIES);
+            let message = format!(
+                "{} commands already wait for {name:?}: try again later",
+                limits::MAX_PARTIES
+            );
             return Err(CommandError::new(Status::Busy, message));
         }
         lock.waiting.push_back(WaitingCommand::new(id, deadline_ms));
         self.link_lock(id, &name, true);
-        self.expiries.insert((deadline_ms, Expiry::LockWaiter(name, id)));
+        self.expiries
+            .insert((deadline_ms, Expiry::LockWaiter(name, id)));
         Ok(None)
     }
 
     fn grant_to(&mut self, name: &str, id: CommandId, context: &mut ApplyContext) -> CommandResult {
         let number = self.next_serial();
-        let lock = self.locks.get_mut(name).expect("the caller has found the lock");
+        let lock = self
+            .locks
+            .get_mut(name)
+            .expect("the caller has found the lock");
         lock.holders.insert(id, number);
         let fence = lock.fence(name, number);
         self.link_lock(id, name, true);
         context.effect(MemoryEffect::Hold(fence));
-        CommandResult::Locked { id: fence.id, fence: number }
+        CommandResult::Locked {
+            id: fence.id,
+            fence: number,
+        }
     }
 
     /// Releases what the command `id` has taken, or ends its wait.
@@ -102,7 +127,10 @@ impl MetadataState {
         if self.is_held_by(name, id) {
             self.release_permit(name, id, context);
         } else if self.stop_waiting(name, id) {
-            let error = CommandError::new(Status::Locked, format!("the wait for {name:?} was given up"));
+            let error = CommandError::new(
+                Status::Locked,
+                format!("the wait for {name:?} was given up"),
+            );
             context.result.replies.push((key, Err(error)));
         } else {
             let message = format!("{name:?} is not held: it was released before, or never taken");
@@ -113,28 +141,45 @@ impl MetadataState {
 
     /// Ends the wait of a command for a lock or at a barrier. Returns whether it waited.
     pub(crate) fn stop_waiting(&mut self, name: &str, id: CommandId) -> bool {
-        let arrived = self.barriers.get(name).and_then(|barrier| barrier.arrived.iter().find(|w| w.id() == id));
+        let arrived = self
+            .barriers
+            .get(name)
+            .and_then(|barrier| barrier.arrived.iter().find(|w| w.id() == id));
         if let Some(deadline_ms) = arrived.map(|waiter| waiter.deadline_ms) {
-            self.expiries.remove(&(deadline_ms, Expiry::BarrierWaiter(name.to_owned(), id)));
+            self.expiries
+                .remove(&(deadline_ms, Expiry::BarrierWaiter(name.to_owned(), id)));
             self.leave_barrier(name, id);
             return true;
         }
-        let Some(lock) = self.locks.get_mut(name) else { return false };
-        let Some(at) = lock.waiting.iter().position(|waiter| waiter.id() == id) else { return false };
+        let Some(lock) = self.locks.get_mut(name) else {
+            return false;
+        };
+        let Some(at) = lock.waiting.iter().position(|waiter| waiter.id() == id) else {
+            return false;
+        };
         let waiter = lock.waiting.remove(at).expect("it was found");
-        self.expiries.remove(&(waiter.deadline_ms, Expiry::LockWaiter(name.to_owned(), id)));
+        self.expiries
+            .remove(&(waiter.deadline_ms, Expiry::LockWaiter(name.to_owned(), id)));
         self.link_lock(id, name, false);
         true
     }
 
     fn is_held_by(&self, name: &str, id: CommandId) -> bool {
-        self.locks.get(name).is_some_and(|lock| lock.holders.contains_key(&id))
+        self.locks
+            .get(name)
+            .is_some_and(|lock| lock.holders.contains_key(&id))
     }
 
     /// Releases the permit of a holder, and grants it to the next waiting command.
     fn release_permit(&mut self, name: &str, id: CommandId, context: &mut ApplyContext) {
-        let lock = self.locks.get_mut(name).expect("the caller has found the lock");
-        let number = lock.holders.remove(&id).expect("the command holds the lock");
+        let lock = self
+            .locks
+            .get_mut(name)
+            .expect("the caller has found the lock");
+        let number = lock
+            .holders
+            .remove(&id)
+            .expect("the command holds the lock");
         let fence = lock.fence(name, number);
         self.link_lock(id, name, false);
         context.effect(MemoryEffect::LetGo(fence));
@@ -147,17 +192,30 @@ impl MetadataState {
             && let Some(waiter) = lock.waiting.pop_front()
         {
             let id = waiter.id();
-            self.expiries.remove(&(waiter.deadline_ms, Expiry::LockWaiter(name.to_owned(), id)));
+            self.expiries
+                .remove(&(waiter.deadline_ms, Expiry::LockWaiter(name.to_owned(), id)));
             let result = self.grant_to(name, id, context);
             self.reply_late(id, Ok(result), context);
         }
-        if self.locks.get(name).is_some_and(|lock| lock.holders.is_empty()) {
+        if self
+            .locks
+            .get(name)
+            .is_some_and(|lock| lock.holders.is_empty())
+        {
             self.locks.remove(name);
         }
     }
 
-    pub(crate) fn expire_lock_waiter(&mut self, name: &str, id: CommandId, context: &mut ApplyContext) {
-        let lock = self.locks.get_mut(name).expect("a waiting command belongs to a lock");
+    pub(crate) fn expire_lock_waiter(
+        &mut self,
+        name: &str,
+        id: CommandId,
+        context: &mut ApplyContext,
+    ) {
+        let lock = self
+            .locks
+            .get_mut(name)
+            .expect("a waiting command belongs to a lock");
         lock.waiting.retain(|waiter| waiter.id() != id);
         self.link_lock(id, name, false);
         let error = CommandError::new(Status::Locked, format!("{name:?} was not free in time"));
@@ -177,14 +235,21 @@ impl MetadataState {
             return Err(invalid(format!("{name:?} is a lock, not a barrier")));
         }
         let deadline_ms = self.deadline_in(wait_ms);
-        let barrier = self.barriers.entry(name.clone()).or_insert(BarrierEntry { parties, arrived: Vec::new() });
+        let barrier = self.barriers.entry(name.clone()).or_insert(BarrierEntry {
+            parties,
+            arrived: Vec::new(),
+        });
         if barrier.parties != parties {
-            let message = format!("the barrier {name:?} has {} parties, not {parties}", barrier.parties);
+            let message = format!(
+                "the barrier {name:?} has {} parties, not {parties}",
+                barrier.parties
+            );
             return Err(invalid(message));
         }
         barrier.arrived.push(WaitingCommand::new(id, deadline_ms));
         let is_complete = barrier.arrived.len() == parties as usize;
-        self.expiries.insert((deadline_ms, Expiry::BarrierWaiter(name.clone(), id)));
+        self.expiries
+            .insert((deadline_ms, Expiry::BarrierWaiter(name.clone(), id)));
         self.link_lock(id, &name, true);
         if !is_complete {
             return Ok(None);
@@ -193,7 +258,10 @@ impl MetadataState {
         let round = self.next_serial();
         for waiter in barrier.arrived {
             self.link_lock(waiter.id(), &name, false);
-            self.expiries.remove(&(waiter.deadline_ms, Expiry::BarrierWaiter(name.clone(), waiter.id())));
+            self.expiries.remove(&(
+                waiter.deadline_ms,
+                Expiry::BarrierWaiter(name.clone(), waiter.id()),
+            ));
             if waiter.id() != id {
                 self.reply_late(waiter.id(), Ok(CommandResult::Passed { round }), context);
             }
@@ -201,7 +269,12 @@ impl MetadataState {
         Ok(Some(CommandResult::Passed { round }))
     }
 
-    pub(crate) fn expire_barrier_waiter(&mut self, name: &str, id: CommandId, context: &mut ApplyContext) {
+    pub(crate) fn expire_barrier_waiter(
+        &mut self,
+        name: &str,
+        id: CommandId,
+        context: &mut ApplyContext,
+    ) {
         self.leave_barrier(name, id);
         let message = format!("not all parties arrived at the barrier {name:?} in time");
         let error = CommandError::new(Status::Locked, message);
@@ -209,7 +282,10 @@ impl MetadataState {
     }
 
     fn leave_barrier(&mut self, name: &str, id: CommandId) {
-        let barrier = self.barriers.get_mut(name).expect("a waiting command belongs to a barrier");
+        let barrier = self
+            .barriers
+            .get_mut(name)
+            .expect("a waiting command belongs to a barrier");
         barrier.arrived.retain(|waiter| waiter.id() != id);
         if barrier.arrived.is_empty() {
             self.barriers.remove(name);
@@ -218,11 +294,27 @@ impl MetadataState {
     }
 
     /// Releases the locks of an ended session, and removes its waiting commands.
-    pub(crate) fn leave_all(&mut self, session: Uuid, locks: &BTreeSet<(String, u64)>, context: &mut ApplyContext) {
-        let locks = locks.iter().map(|(name, number)| (name, CommandId { session, number: *number }));
+    pub(crate) fn leave_all(
+        &mut self,
+        session: Uuid,
+        locks: &BTreeSet<(String, u64)>,
+        context: &mut ApplyContext,
+    ) {
+        let locks = locks.iter().map(|(name, number)| {
+            (
+                name,
+                CommandId {
+                    session,
+                    number: *number,
+                },
+            )
+        });
         // First all waits end, so that no permit passes to the ended session.
-        let held: Vec<_> = locks.filter(|(name, id)| !self.stop_waiting(name, *id)).collect();
-        held.into_iter().for_each(|(name, id)| self.release_permit(name, id, context));
+        let held: Vec<_> = locks
+            .filter(|(name, id)| !self.stop_waiting(name, *id))
+            .collect();
+        held.into_iter()
+            .for_each(|(name, id)| self.release_permit(name, id, context));
     }
 
     /// Adds a lock of a command to its session, or removes it.
@@ -242,7 +334,12 @@ impl MetadataState {
         }
     }
 
-    fn check_lock_request(&self, name: &str, parties: u32, wait_ms: u64) -> Result<(), CommandError> {
+    fn check_lock_request(
+        &self,
+        name: &str,
+        parties: u32,
+        wait_ms: u64,
+    ) -> Result<(), CommandError> {
         check_name(name)?;
         if !(1..=limits::MAX_PARTIES).contains(&parties) {
             return Err(invalid(format!(
@@ -252,11 +349,16 @@ impl MetadataState {
         }
         if wait_ms > limits::MAX_WAIT_MS {
             let max = limits::MAX_WAIT_MS;
-            return Err(invalid(format!("a wait of {wait_ms} ms is not allowed: choose at most {max} ms")));
+            return Err(invalid(format!(
+                "a wait of {wait_ms} ms is not allowed: choose at most {max} ms"
+            )));
         }
         let is_new = !self.locks.contains_key(name) && !self.barriers.contains_key(name);
         if is_new && self.locks.len() + self.barriers.len() >= limits::MAX_LOCKS {
-            let message = format!("the limit of {} locks and barriers is reached", limits::MAX_LOCKS);
+            let message = format!(
+                "the limit of {} locks and barriers is reached",
+                limits::MAX_LOCKS
+            );
             return Err(CommandError::new(Status::Full, message));
         }
         Ok(())
@@ -266,7 +368,10 @@ impl MetadataState {
 impl LockEntry {
     fn check(&self, name: &str, permits: u32) -> Result<(), CommandError> {
         if self.permits != permits {
-            return Err(invalid(format!("{name:?} has {} permits, not {permits}", self.permits)));
+            return Err(invalid(format!(
+                "{name:?} has {} permits, not {permits}",
+                self.permits
+            )));
         }
         Ok(())
     }

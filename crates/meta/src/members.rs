@@ -1,7 +1,8 @@
 //! The servers that store replicated blocks, and the incarnations of their memory.
 //!
-//! A server reports the id of its memory when it starts. New memory becomes a new incarnation and begins a new
-//! membership epoch. The votes of the lost memory then no longer count, and messages of the old epoch are dropped.
+//! A server reports the id of its memory when it starts. New memory becomes a new incarnation and
+//! begins a new membership epoch. The votes of the lost memory then no longer count, and messages
+//! of the old epoch are dropped.
 
 use mcomp_wire::Status;
 use mcomp_wire::members::MemberState;
@@ -19,8 +20,9 @@ impl MetadataState {
         &self.members
     }
 
-    /// Adds a server that has started with this memory. `epoch` is the newest membership epoch in which the memory has
-    /// voted, or 0 for new memory. If `disk` is that of a move's target, the same entry decides the move.
+    /// Adds a server that has started with this memory. `epoch` is the newest membership epoch in
+    /// which the memory has voted, or 0 for new memory. If `disk` is that of a move's target, the
+    /// same entry decides the move.
     pub(crate) fn join(
         &mut self,
         server: u32,
@@ -45,50 +47,67 @@ impl MetadataState {
         Ok(joined)
     }
 
-    /// Raises the membership epoch to one that a server's memory has seen. If this log is behind it, the memory is from
-    /// an earlier log that was lost, and the epochs and incarnations of that log must not be repeated.
+    /// Raises the membership epoch to one that a server's memory has seen. If this log is behind
+    /// it, the memory is from an earlier log that was lost, and the epochs and incarnations of that
+    /// log must not be repeated.
     pub(crate) fn raise_epoch(&mut self, epoch: u64) {
         if epoch > self.members.epoch {
             self.members.epoch = epoch;
             // Each incarnation began an epoch, so there were at most as many.
-            self.last_incarnation = self.last_incarnation.max(u16::try_from(epoch).unwrap_or(u16::MAX));
+            self.last_incarnation = self
+                .last_incarnation
+                .max(u16::try_from(epoch).unwrap_or(u16::MAX));
         }
     }
 
-    /// Records the memory of a server. `has_voted` says whether the memory has voted in an earlier epoch.
-    fn join_memory(&mut self, server: u32, memory: Uuid, has_voted: bool) -> Result<CommandResult, CommandError> {
+    /// Records the memory of a server. `has_voted` says whether the memory has voted in an earlier
+    /// epoch.
+    fn join_memory(
+        &mut self,
+        server: u32,
+        memory: Uuid,
+        has_voted: bool,
+    ) -> Result<CommandResult, CommandError> {
         self.log_was_lost |= has_voted && self.members.members.is_empty();
         let previous = self.members.members.get(&server);
         // The blocks of an added server were stored by other servers before.
-        let is_added = server >= self.members.first_servers && mutant::active() != Mutant::EmptyVoter;
-        // If only the log was lost, the other servers have older memory, and this one has lost its own.
+        let is_added =
+            server >= self.members.first_servers && mutant::active() != Mutant::EmptyVoter;
+        // If only the log was lost, the other servers have older memory, and this one has lost its
+        // own.
         let lost_memory = previous.is_some() || is_added || self.log_was_lost && !has_voted;
         if let Some(member) = previous.filter(|member| member.memory == memory) {
             return Ok(CommandResult::Joined(member.clone()));
         }
-        // Older memory lacks what was chosen since. It is left over on some machine, or the command was delayed.
+        // Older memory lacks what was chosen since. It is left over on some machine, or the command
+        // was delayed.
         if previous.is_some_and(|member| member.previous_memory == Some(memory) || has_voted) {
             let message = format!(
-                "the memory of server {server} is stale, because the server has new memory since: run `mcomp purge` \
-                 on the machine with the old memory"
+                "the memory of server {server} is stale, because the server has new memory since: \
+                 run `mcomp purge` on the machine with the old memory"
             );
             return Err(invalid(message));
         }
         let previous_memory = previous.map(|member| member.memory);
         let Some(incarnation) = self.last_incarnation.checked_add(1) else {
-            let message =
-                "all 65,535 incarnations are used, because servers lost their memory so often: restore a snapshot";
+            let message = "all 65,535 incarnations are used, because servers lost their memory so \
+                           often: restore a snapshot";
             return Err(CommandError::new(Status::Full, message));
         };
         self.last_incarnation = incarnation;
-        let member = Member { memory, incarnation, lost_memory, previous_memory };
+        let member = Member {
+            memory,
+            incarnation,
+            lost_memory,
+            previous_memory,
+        };
         self.members.members.insert(server, member.clone());
         self.members.epoch += 1;
         Ok(CommandResult::Joined(member))
     }
 
-    /// Records the memory of a server without replicas. If the server had other memory before, that one stays recorded
-    /// until new memory `replaces` it, because it may be found again.
+    /// Records the memory of a server without replicas. If the server had other memory before, that
+    /// one stays recorded until new memory `replaces` it, because it may be found again.
     pub(crate) fn report_memory(
         &mut self,
         server: u32,
@@ -103,19 +122,36 @@ impl MetadataState {
         if replaces {
             *recorded = memory;
         }
-        Ok(CommandResult::MemoryReported { is_lost: *recorded != memory })
+        Ok(CommandResult::MemoryReported {
+            is_lost: *recorded != memory,
+        })
     }
 
     /// Checks the members of a decoded state.
     pub(crate) fn check_members(&self) -> Result<(), String> {
-        let mut used: Vec<u16> = self.members.members.values().map(|member| member.incarnation).collect();
+        let mut used: Vec<u16> = self
+            .members
+            .members
+            .values()
+            .map(|member| member.incarnation)
+            .collect();
         used.sort_unstable();
         let repeats = used.windows(2).any(|pair| pair[0] == pair[1]);
         let is_known = |server: &u32| *server < self.members.shape.servers();
-        if repeats || used.last().is_some_and(|last| *last > self.last_incarnation) || used.first() == Some(&0) {
+        if repeats
+            || used
+                .last()
+                .is_some_and(|last| *last > self.last_incarnation)
+            || used.first() == Some(&0)
+        {
             return Err("the incarnations of the members are invalid".into());
         }
-        if !self.members.members.keys().chain(self.memories.keys()).all(is_known)
+        if !self
+            .members
+            .members
+            .keys()
+            .chain(self.memories.keys())
+            .all(is_known)
             || self.members.epoch < u64::from(self.last_incarnation)
         {
             return Err("a member is unknown, or the membership epoch is too low".into());

@@ -1,7 +1,7 @@
 //! Commands that give, move and end the names of allocations.
 //!
-//! Each one looks up its names and changes them in one log entry. So two clients that race for a name never lose an
-//! allocation that neither of them meant.
+//! Each one looks up its names and changes them in one log entry. So two clients that race for a
+//! name never lose an allocation that neither of them meant.
 
 use std::collections::BTreeSet;
 
@@ -14,20 +14,26 @@ use crate::table::{check_labels, check_name, name_in_use};
 use crate::{CommandError, MetadataState, size};
 
 impl MetadataState {
-    /// Gives names and labels to allocations of this session, and the allocations to the cluster. All checks come before
-    /// the first change.
+    /// Gives names and labels to allocations of this session, and the allocations to the cluster.
+    /// All checks come before the first change.
     pub(crate) fn publish(
         &mut self,
         session: Uuid,
         publications: Vec<Publication>,
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
-        let first = publications.first().ok_or_else(|| invalid("the list to publish is empty"))?.addr;
+        let first = publications
+            .first()
+            .ok_or_else(|| invalid("the list to publish is empty"))?
+            .addr;
         check_distinct(&publications)?;
         for publication in &publications {
             self.check_publication(session, publication)?;
         }
-        for Publication { addr, name, labels, .. } in publications {
+        for Publication {
+            addr, name, labels, ..
+        } in publications
+        {
             self.take_name(addr, name, context);
             self.set_labels(addr, labels);
             self.set_owner(addr, Owner::Cluster);
@@ -35,20 +41,36 @@ impl MetadataState {
         Ok(CommandResult::Allocation(Box::new(self.allocation(first))))
     }
 
-    fn check_publication(&self, session: Uuid, publication: &Publication) -> Result<(), CommandError> {
-        let Publication { addr, generation, name, labels, replaces } = publication;
+    fn check_publication(
+        &self,
+        session: Uuid,
+        publication: &Publication,
+    ) -> Result<(), CommandError> {
+        let Publication {
+            addr,
+            generation,
+            name,
+            labels,
+            replaces,
+        } = publication;
         check_name(name)?;
         check_labels(labels)?;
         let allocation = self.find(*addr, Some(*generation))?;
-        if allocation.name.is_some() || allocation.lease.is_some() || allocation.owner != Owner::Session(session) {
-            let message =
-                format!("the allocation at {addr} cannot be published: it has a name, a lease or another owner");
+        if allocation.name.is_some()
+            || allocation.lease.is_some()
+            || allocation.owner != Owner::Session(session)
+        {
+            let message = format!(
+                "the allocation at {addr} cannot be published: it has a name, a lease or another \
+                 owner"
+            );
             return Err(invalid(message));
         }
         self.check_replaceable(name, *replaces)
     }
 
-    /// Changes only the name of an allocation, so its handles, mappings, lease and lifetime continue.
+    /// Changes only the name of an allocation, so its handles, mappings, lease and lifetime
+    /// continue.
     pub(crate) fn rename(
         &mut self,
         from: &str,
@@ -64,7 +86,11 @@ impl MetadataState {
         Ok(CommandResult::Allocation(Box::new(self.allocation(addr))))
     }
 
-    pub(crate) fn free_named(&mut self, name: &str, context: &mut ApplyContext) -> Result<CommandResult, CommandError> {
+    pub(crate) fn free_named(
+        &mut self,
+        name: &str,
+        context: &mut ApplyContext,
+    ) -> Result<CommandResult, CommandError> {
         self.free(self.addr_named(name)?, None, context)
     }
 
@@ -77,11 +103,21 @@ impl MetadataState {
     ) -> CommandResult {
         let is_meant = |addr: &u64| {
             let allocation = &self.allocations[addr];
-            allocation.name.is_none() && allocation.lease.is_none() && allocation.labels.contains(label)
+            allocation.name.is_none()
+                && allocation.lease.is_none()
+                && allocation.labels.contains(label)
         };
-        let addrs: Vec<u64> = self.sessions[&session].owned.iter().copied().filter(is_meant).collect();
+        let addrs: Vec<u64> = self.sessions[&session]
+            .owned
+            .iter()
+            .copied()
+            .filter(is_meant)
+            .collect();
         let bytes = addrs.iter().map(|addr| self.remove(*addr, context)).sum();
-        CommandResult::Freed { allocations: addrs.len() as u64, bytes }
+        CommandResult::Freed {
+            allocations: addrs.len() as u64,
+            bytes,
+        }
     }
 
     /// Fails unless `replaces` allows the end of the allocation that has the name.
@@ -99,12 +135,16 @@ impl MetadataState {
         self.check_unleased(addr, None)
     }
 
-    /// Gives a name to an allocation, in place of its present one. Frees the other allocation that has the name.
+    /// Gives a name to an allocation, in place of its present one. Frees the other allocation that
+    /// has the name.
     fn take_name(&mut self, addr: u64, name: String, context: &mut ApplyContext) {
         if let Some(replaced) = self.names.get(&name).copied() {
             self.remove(replaced, context);
         }
-        let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
+        let allocation = self
+            .allocations
+            .get_mut(&addr)
+            .expect("the allocation was found");
         self.text_bytes -= size::of_texts(allocation.name.as_ref(), &[]);
         self.text_bytes += size::of_texts(Some(&name), &[]);
         if let Some(old) = allocation.name.replace(name.clone()) {
@@ -114,7 +154,10 @@ impl MetadataState {
     }
 
     fn set_labels(&mut self, addr: u64, labels: Vec<(String, String)>) {
-        let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
+        let allocation = self
+            .allocations
+            .get_mut(&addr)
+            .expect("the allocation was found");
         self.text_bytes -= size::of_texts(None, &allocation.labels);
         self.text_bytes += size::of_texts(None, &labels);
         allocation.labels = labels;
@@ -122,20 +165,34 @@ impl MetadataState {
 
     fn addr_named(&self, name: &str) -> Result<u64, CommandError> {
         check_name(name)?;
-        self.names.get(name).copied().ok_or_else(|| no_such_name(name))
+        self.names
+            .get(name)
+            .copied()
+            .ok_or_else(|| no_such_name(name))
     }
 }
 
 /// Rejects a list in which one publication would change the conditions of another.
 fn check_distinct(publications: &[Publication]) -> Result<(), CommandError> {
-    let addrs: BTreeSet<u64> = publications.iter().map(|publication| publication.addr).collect();
-    let names: BTreeSet<&str> = publications.iter().map(|publication| publication.name.as_str()).collect();
+    let addrs: BTreeSet<u64> = publications
+        .iter()
+        .map(|publication| publication.addr)
+        .collect();
+    let names: BTreeSet<&str> = publications
+        .iter()
+        .map(|publication| publication.name.as_str())
+        .collect();
     if addrs.len().min(names.len()) < publications.len() {
-        return Err(invalid("the list to publish has an allocation or a name twice"));
+        return Err(invalid(
+            "the list to publish has an allocation or a name twice",
+        ));
     }
     Ok(())
 }
 
 fn no_such_name(name: &str) -> CommandError {
-    CommandError::new(Status::NotFound, format!("nothing is named {name:?}: it may have been freed or renamed"))
+    CommandError::new(
+        Status::NotFound,
+        format!("nothing is named {name:?}: it may have been freed or renamed"),
+    )
 }

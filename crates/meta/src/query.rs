@@ -5,14 +5,17 @@ use std::ops::Bound::{Included, Unbounded};
 
 use mcomp_wire::limits;
 use mcomp_wire::meta::{
-    Allocation, ChangesReport, ConsensusReport, LockReport, Query, QueryResult, SessionReport, SpaceReport,
+    Allocation, ChangesReport, ConsensusReport, LockReport, Query, QueryResult, SessionReport,
+    SpaceReport,
 };
 use uuid::Uuid;
 
 use crate::MetadataState;
 
-/// Bytes after which a list ends. With one more item of the largest size, it still fits into a control body.
-const LIST_BYTES: usize = limits::MAX_CONTROL - limits::MAX_LABEL_BYTES - limits::MAX_EXTENTS * EXTENT_BYTES - 1024;
+/// Bytes after which a list ends. With one more item of the largest size, it still fits into a
+/// control body.
+const LIST_BYTES: usize =
+    limits::MAX_CONTROL - limits::MAX_LABEL_BYTES - limits::MAX_EXTENTS * EXTENT_BYTES - 1024;
 /// Maximum size of an allocation in a list, without its name, labels and extents.
 const ALLOCATION_BYTES: usize = 172;
 /// Maximum size of an extent in a list.
@@ -33,7 +36,8 @@ pub struct MetadataCounts {
     pub allocations: usize,
     /// Bytes that they have requested.
     pub requested_bytes: u64,
-    /// Bytes that new allocations cannot get: those of all allocations, as the allocator has rounded them.
+    /// Bytes that new allocations cannot get: those of all allocations, as the allocator has
+    /// rounded them.
     pub taken_bytes: u64,
     /// Leases.
     pub leases: usize,
@@ -48,15 +52,19 @@ impl MetadataState {
             sessions: self.sessions.len(),
             allocations: self.allocations.len(),
             requested_bytes: self.requested_bytes,
-            taken_bytes: self.allocator.taken_bytes() - self.closed_run().map_or(0, |run| run.capacity),
+            taken_bytes: self.allocator.taken_bytes()
+                - self.closed_run().map_or(0, |run| run.capacity),
             leases: self.leases.len(),
             locks: self.locks.len(),
         }
     }
 
-    /// Executes a query. The consensus report contains only what this state knows; the caller adds the rest.
+    /// Executes a query. The consensus report contains only what this state knows; the caller adds
+    /// the rest.
     pub fn query(&self, query: &Query) -> QueryResult {
-        let one = |addr: Option<u64>| QueryResult::Allocation(addr.map(|addr| Box::new(self.allocation(addr))));
+        let one = |addr: Option<u64>| {
+            QueryResult::Allocation(addr.map(|addr| Box::new(self.allocation(addr))))
+        };
         match query {
             Query::Allocations { from } => self.allocations(*from),
             Query::At { addr } => one(self.base_of(*addr)),
@@ -66,11 +74,17 @@ impl MetadataState {
             Query::Locks { from } => self.lock_reports(from),
             Query::Sessions { from } => self.session_reports(*from),
             Query::Names { prefix, from } => self.named_allocations(prefix, from),
-            Query::Changes { from, all_until } => QueryResult::Changes(self.changes(*from, *all_until)),
+            Query::Changes { from, all_until } => {
+                QueryResult::Changes(self.changes(*from, *all_until))
+            }
             Query::Members | Query::LocalMembers => QueryResult::Members(self.members.clone()),
             Query::Snapshots => QueryResult::Snapshots(self.snapshots.clone()),
             Query::Consensus => {
-                let report = ConsensusReport { applied: self.index, now_ms: self.now_ms, ..ConsensusReport::default() };
+                let report = ConsensusReport {
+                    applied: self.index,
+                    now_ms: self.now_ms,
+                    ..ConsensusReport::default()
+                };
                 QueryResult::Consensus(report)
             }
         }
@@ -82,9 +96,16 @@ impl MetadataState {
     }
 
     fn allocations(&self, from: u64) -> QueryResult {
-        let mut addrs = self.allocations.range(from..).map(|(addr, _)| *addr).peekable();
+        let mut addrs = self
+            .allocations
+            .range(from..)
+            .map(|(addr, _)| *addr)
+            .peekable();
         let allocations = self.first_allocations(&mut addrs);
-        QueryResult::Allocations { allocations, next: addrs.next() }
+        QueryResult::Allocations {
+            allocations,
+            next: addrs.next(),
+        }
     }
 
     fn named_allocations(&self, prefix: &str, from: &str) -> QueryResult {
@@ -94,12 +115,17 @@ impl MetadataState {
             .take_while(|(name, _)| name.starts_with(prefix));
         let mut addrs = names.map(|(_, addr)| *addr).peekable();
         let allocations = self.first_allocations(&mut addrs);
-        let next = addrs.next().and_then(|addr| self.allocations[&addr].name.clone());
+        let next = addrs
+            .next()
+            .and_then(|addr| self.allocations[&addr].name.clone());
         QueryResult::Names { allocations, next }
     }
 
     /// As many allocations as fit into a reply.
-    fn first_allocations(&self, addrs: &mut Peekable<impl Iterator<Item = u64>>) -> Vec<Allocation> {
+    fn first_allocations(
+        &self,
+        addrs: &mut Peekable<impl Iterator<Item = u64>>,
+    ) -> Vec<Allocation> {
         let mut bytes = 0;
         std::iter::from_fn(|| {
             let allocation = self.allocation(addrs.next_if(|_| bytes <= LIST_BYTES)?);
@@ -118,8 +144,17 @@ impl MetadataState {
             bytes += CHANGE_BYTES + change.before.as_ref().map_or(0, bytes_in_list);
             changes.push(change);
         }
-        let next = rest.next().map_or((self.index.saturating_add(1), 0), |change| (change.index, change.addr));
-        ChangesReport { index: self.index, complete_after: self.allocations.complete_after(), changes, next }
+        let next = rest
+            .next()
+            .map_or((self.index.saturating_add(1), 0), |change| {
+                (change.index, change.addr)
+            });
+        ChangesReport {
+            index: self.index,
+            complete_after: self.allocations.complete_after(),
+            changes,
+            next,
+        }
     }
 
     fn space_report(&self) -> SpaceReport {
@@ -137,53 +172,87 @@ impl MetadataState {
             allocations: self.allocations.len() as u64,
             leases: self.leases.len() as u64,
             sessions: self.sessions.len() as u64,
-            servers: stats.servers.iter().map(|server| (server.free_bytes, server.largest_free_run)).collect(),
+            servers: stats
+                .servers
+                .iter()
+                .map(|server| (server.free_bytes, server.largest_free_run))
+                .collect(),
         }
     }
 
     fn session_reports(&self, from: Uuid) -> QueryResult {
-        let mut rest = self.sessions.range(from..).map(|(id, session)| SessionReport {
-            id: *id,
-            origin: session.origin,
-            ttl_ms: session.ttl_ms,
-            remaining_ms: session.deadline_ms.saturating_sub(self.now_ms),
-            allocations: session.owned.len() as u64,
-            locks: session.locks.len() as u64,
-        });
+        let mut rest = self
+            .sessions
+            .range(from..)
+            .map(|(id, session)| SessionReport {
+                id: *id,
+                origin: session.origin,
+                ttl_ms: session.ttl_ms,
+                remaining_ms: session.deadline_ms.saturating_sub(self.now_ms),
+                allocations: session.owned.len() as u64,
+                locks: session.locks.len() as u64,
+            });
         let sessions = rest.by_ref().take(LIST_BYTES / SESSION_BYTES).collect();
-        QueryResult::Sessions { sessions, next: rest.next().map(|session| session.id) }
+        QueryResult::Sessions {
+            sessions,
+            next: rest.next().map(|session| session.id),
+        }
     }
 
     fn lock_reports(&self, from: &str) -> QueryResult {
-        let locks = self.locks.range(from.to_owned()..).map(|(name, lock)| LockReport {
-            name: name.clone(),
-            permits: lock.permits,
-            barrier: false,
-            holders: lock.holders.iter().map(|(key, fence)| (key.session, *fence)).collect(),
-            waiting: lock.waiting.len() as u64,
-        });
-        let barriers = self.barriers.range(from.to_owned()..).map(|(name, barrier)| LockReport {
-            name: name.clone(),
-            permits: barrier.parties,
-            barrier: true,
-            holders: barrier.arrived.iter().map(|waiter| (waiter.session, 0)).collect(),
-            waiting: barrier.arrived.len() as u64,
-        });
+        let locks = self
+            .locks
+            .range(from.to_owned()..)
+            .map(|(name, lock)| LockReport {
+                name: name.clone(),
+                permits: lock.permits,
+                barrier: false,
+                holders: lock
+                    .holders
+                    .iter()
+                    .map(|(key, fence)| (key.session, *fence))
+                    .collect(),
+                waiting: lock.waiting.len() as u64,
+            });
+        let barriers = self
+            .barriers
+            .range(from.to_owned()..)
+            .map(|(name, barrier)| LockReport {
+                name: name.clone(),
+                permits: barrier.parties,
+                barrier: true,
+                holders: barrier
+                    .arrived
+                    .iter()
+                    .map(|waiter| (waiter.session, 0))
+                    .collect(),
+                waiting: barrier.arrived.len() as u64,
+            });
         let mut reports = Vec::new();
         let mut bytes = 0;
         for report in merged(locks, barriers) {
             bytes += report.name.len() + report.holders.len() * HOLDER_BYTES + 32;
             if bytes > LIST_BYTES && !reports.is_empty() {
-                return QueryResult::Locks { locks: reports, next: Some(report.name) };
+                return QueryResult::Locks {
+                    locks: reports,
+                    next: Some(report.name),
+                };
             }
             reports.push(limit_holders(report));
         }
-        QueryResult::Locks { locks: reports, next: None }
+        QueryResult::Locks {
+            locks: reports,
+            next: None,
+        }
     }
 }
 
 fn bytes_in_list(allocation: &Allocation) -> usize {
-    let labels: usize = allocation.labels.iter().map(|(key, value)| key.len() + value.len() + 4).sum();
+    let labels: usize = allocation
+        .labels
+        .iter()
+        .map(|(key, value)| key.len() + value.len() + 4)
+        .sum();
     ALLOCATION_BYTES
         + allocation.name.as_ref().map_or(0, String::len)
         + labels

@@ -1,4 +1,5 @@
-//! The records that the state stores. The modules of allocations, leases, references, locks and sessions have their rules.
+//! The records that the state stores. The modules of allocations, leases, references, locks and
+//! sessions have their rules.
 //!
 //! A Raft snapshot has the serialized fields in this order, so a change here changes its format.
 
@@ -22,9 +23,10 @@ pub(crate) struct AllocationEntry {
     pub(crate) lease: Option<Uuid>,
     pub(crate) labels: Vec<(String, String)>,
     pub(crate) created_ms: u64,
-    /// Addresses from which the memory was last zeroed, with the index of the entry that did it. The first one is the
-    /// start of the allocation. Each later growth or cut adds one, until a further cut makes it obsolete.
-    /// A split allocation has only one, which applies to all extents.
+    /// Addresses from which the memory was last zeroed, with the index of the entry that did it.
+    /// The first one is the start of the allocation. Each later growth or cut adds one, until a
+    /// further cut makes it obsolete. A split allocation has only one, which applies to all
+    /// extents.
     pub(crate) zeroed: Vec<(u64, u64)>,
     /// The memory of a split allocation. Empty for all others.
     pub(crate) extents: Vec<Extent>,
@@ -33,7 +35,8 @@ pub(crate) struct AllocationEntry {
 impl AllocationEntry {
     /// The memory of the allocation at `addr`, in the order of its contents.
     pub(crate) fn runs(&self, addr: u64) -> impl Iterator<Item = Run> {
-        reserved_ranges(addr, self.capacity, &self.extents).map(|(addr, capacity)| Run { addr, capacity })
+        reserved_ranges(addr, self.capacity, &self.extents)
+            .map(|(addr, capacity)| Run { addr, capacity })
     }
 }
 
@@ -44,7 +47,8 @@ pub(crate) struct LeaseState {
     pub(crate) fence: u64,
     pub(crate) deadline_ms: u64,
     pub(crate) shared: bool,
-    /// Index of the last entry that gave the lease to another holder, or to other memory; 0 if none did.
+    /// Index of the last entry that gave the lease to another holder, or to other memory; 0 if none
+    /// did.
     pub(crate) moved_at: u64,
 }
 
@@ -102,8 +106,8 @@ pub(crate) struct SessionEntry {
     /// Allocations owned by the session. Derived from the allocation table.
     #[serde(skip)]
     pub(crate) owned: BTreeSet<u64>,
-    /// Names of the locks that the session holds or waits for, and of the barriers at which it waits, each with the
-    /// number of the command. Derived from them.
+    /// Names of the locks that the session holds or waits for, and of the barriers at which it
+    /// waits, each with the number of the command. Derived from them.
     #[serde(skip)]
     pub(crate) locks: BTreeSet<(String, u64)>,
 }
@@ -120,19 +124,22 @@ pub(crate) struct StoredCommand {
 
 /// Commands of a session that may wait.
 ///
-/// They end in any order, so the client cannot acknowledge all up to a number. Instead, the session knows which numbers
-/// were used. Invariant: `unused` and the keys of `replies` are at most `last`, and disjoint.
+/// They end in any order, so the client cannot acknowledge all up to a number. Instead, the session
+/// knows which numbers were used. Invariant: `unused` and the keys of `replies` are at most `last`,
+/// and disjoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WaitingCommands {
     /// The highest number that was used.
     pub(crate) last: u64,
-    /// Lower numbers that were not used yet, at most [`mcomp_wire::limits::MAX_WAITING`]. Older ones count as used.
+    /// Lower numbers that were not used yet, at most [`mcomp_wire::limits::MAX_WAITING`]. Older
+    /// ones count as used.
     pub(crate) unused: BTreeSet<u64>,
     /// Commands that wait or have a reply, at most [`mcomp_wire::limits::MAX_WAITING`].
     pub(crate) replies: BTreeMap<u64, StoredCommand>,
 }
 
-/// Part of the state that belongs to the sessions of one origin. Allocations outlive sessions, so they do not count.
+/// Part of the state that belongs to the sessions of one origin. Allocations outlive sessions, so
+/// they do not count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OriginUsage {
     pub(crate) sessions: usize,

@@ -1,10 +1,12 @@
 //! References: allocations that programs map.
 //!
-//! A mapped allocation is like an open file. A free removes its name at once, and its memory stays until the last
-//! reference has ended. References belong to sessions, so those of a dead program end too.
+//! A mapped allocation is like an open file. A free removes its name at once, and its memory stays
+//! until the last reference has ended. References belong to sessions, so those of a dead program
+//! end too.
 //!
-//! A small allocation shares its block with others. A pager may keep that block long after the last reference, if its machine
-//! is silent. A new allocation in the block would wait for that machine, so the first reference closes the slab.
+//! A small allocation shares its block with others. A pager may keep that block long after the last
+//! reference, if its machine is silent. A new allocation in the block would wait for that machine,
+//! so the first reference closes the slab.
 
 use mcomp_wire::Status;
 use mcomp_wire::meta::CommandResult;
@@ -23,17 +25,31 @@ impl MetadataState {
         generation: u64,
         size: u64,
     ) -> Result<CommandResult, CommandError> {
-        let own = self.retained.get(&addr).filter(|retained| retained.generation == generation);
+        let own = self
+            .retained
+            .get(&addr)
+            .filter(|retained| retained.generation == generation);
         let present = match own.and_then(|retained| retained.freed.as_ref()) {
             Some(runs) => runs.iter().map(|run| run.capacity).sum(),
             None => self.find(addr, Some(generation))?.size,
         };
         if present < size {
-            let message = format!("the allocation at {addr} has only {present} of {size} bytes: it has shrunk");
+            let message = format!(
+                "the allocation at {addr} has only {present} of {size} bytes: it has shrunk"
+            );
             return Err(CommandError::new(Status::OutOfRange, message));
         }
-        self.change_session(id.session, |session| session.references.insert(id.number, addr));
-        self.retained.entry(addr).or_insert(Retained { generation, count: 0, freed: None }).count += 1;
+        self.change_session(id.session, |session| {
+            session.references.insert(id.number, addr)
+        });
+        self.retained
+            .entry(addr)
+            .or_insert(Retained {
+                generation,
+                count: 0,
+                freed: None,
+            })
+            .count += 1;
         self.allocator.close_slab(addr);
         Ok(CommandResult::Done)
     }
@@ -43,19 +59,30 @@ impl MetadataState {
         id: CommandId,
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
-        let addr = self.change_session(id.session, |session| session.references.remove(&id.number)).flatten();
+        let addr = self
+            .change_session(id.session, |session| session.references.remove(&id.number))
+            .flatten();
         let missing = || format!("command {} of this session holds no reference", id.number);
-        self.end_reference(addr.ok_or_else(|| CommandError::new(Status::NotFound, missing()))?, context);
+        self.end_reference(
+            addr.ok_or_else(|| CommandError::new(Status::NotFound, missing()))?,
+            context,
+        );
         Ok(CommandResult::Done)
     }
 
     pub(crate) fn end_reference(&mut self, addr: u64, context: &mut ApplyContext) {
-        let retained = self.retained.get_mut(&addr).expect("each reference is counted");
+        let retained = self
+            .retained
+            .get_mut(&addr)
+            .expect("each reference is counted");
         retained.count -= 1;
         if retained.count == 0
-            && let Some(Retained { freed: Some(runs), .. }) = self.retained.remove(&addr)
+            && let Some(Retained {
+                freed: Some(runs), ..
+            }) = self.retained.remove(&addr)
         {
-            runs.into_iter().for_each(|run| self.free_memory(run, context));
+            runs.into_iter()
+                .for_each(|run| self.free_memory(run, context));
         }
     }
 
@@ -65,13 +92,16 @@ impl MetadataState {
             return Ok(());
         }
         let message = format!(
-            "the allocation at {addr} is mapped, so it cannot move or shrink: end its mappings (`mcomp map ls`) first"
+            "the allocation at {addr} is mapped, so it cannot move or shrink: end its mappings \
+             (`mcomp map ls`) first"
         );
         Err(CommandError::new(Status::Locked, message))
     }
 
     /// Memory that is neither allocated nor free, because it still has references.
     pub(crate) fn withheld(&self) -> impl Iterator<Item = Run> {
-        self.retained.values().flat_map(|retained| retained.freed.iter().flatten().copied())
+        self.retained
+            .values()
+            .flat_map(|retained| retained.freed.iter().flatten().copied())
     }
 }

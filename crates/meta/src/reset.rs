@@ -1,13 +1,16 @@
 //! Replacement of the allocation table during a restore.
 //!
-//! The table of a snapshot arrives in parts, and takes effect as a whole with the last one. From the first part on,
-//! nothing is allocated, because a server would zero the new memory while the restore writes to it. Each part is
-//! checked on arrival, so the last one, which arrives after the memory is written, cannot fail for an earlier part.
+//! The table of a snapshot arrives in parts, and takes effect as a whole with the last one. From
+//! the first part on, nothing is allocated, because a server would zero the new memory while the
+//! restore writes to it. Each part is checked on arrival, so the last one, which arrives after the
+//! memory is written, cannot fail for an earlier part.
 //!
-//! The parts belong to a session and are dropped with it. The last part ends all sessions, including that one, so
-//! commands from before the restore have no effect after it.
+//! The parts belong to a session and are dropped with it. The last part ends all sessions,
+//! including that one, so commands from before the restore have no effect after it.
 
-use mcomp_wire::meta::{Allocation, Command, CommandRequest, CommandResult, are_extents, reserved_ranges};
+use mcomp_wire::meta::{
+    Allocation, Command, CommandRequest, CommandResult, are_extents, reserved_ranges,
+};
 use mcomp_wire::{Space, Status, limits};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -28,7 +31,8 @@ pub(crate) struct StoredTable {
 }
 
 impl MetadataState {
-    /// Adds a part. The last part carries `last`, the number above which serials continue, and installs the table.
+    /// Adds a part. The last part carries `last`, the number above which serials continue, and
+    /// installs the table.
     pub(crate) fn replace_allocations(
         &mut self,
         session: Uuid,
@@ -38,16 +42,27 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         if part == 0 {
-            self.incoming = Some(Box::new(IncomingTable { session, parts: 0, table: MetadataState::new(self.space) }));
+            self.incoming = Some(Box::new(IncomingTable {
+                session,
+                parts: 0,
+                table: MetadataState::new(self.space),
+            }));
         }
-        let Some(incoming) =
-            self.incoming.as_mut().filter(|incoming| incoming.session == session && incoming.parts == part)
+        let Some(incoming) = self
+            .incoming
+            .as_mut()
+            .filter(|incoming| incoming.session == session && incoming.parts == part)
         else {
-            let message = format!("part {part} of an allocation table is not the next part: start again with part 0");
+            let message = format!(
+                "part {part} of an allocation table is not the next part: start again with part 0"
+            );
             return Err(CommandError::new(Status::Invalid, message));
         };
         if let Some(above) = last.filter(|above| *above > limits::MAX_SERIAL_GIVEN) {
-            let message = format!("fences cannot continue above {above}: the maximum is {}", limits::MAX_SERIAL_GIVEN);
+            let message = format!(
+                "fences cannot continue above {above}: the maximum is {}",
+                limits::MAX_SERIAL_GIVEN
+            );
             return Err(CommandError::new(Status::Invalid, message));
         }
         incoming.parts = incoming.parts.saturating_add(1);
@@ -79,17 +94,23 @@ impl MetadataState {
         self.inherit(before);
     }
 
-    /// Whether this is the repeated last part of a table that is already installed. Its session has ended.
+    /// Whether this is the repeated last part of a table that is already installed. Its session has
+    /// ended.
     pub(crate) fn is_repeated_replacement(&self, request: &CommandRequest) -> bool {
-        matches!(request.command, Command::ReplaceAllocations { last: true, .. })
-            && self.replaced_by == Some(request.session)
+        matches!(
+            request.command,
+            Command::ReplaceAllocations { last: true, .. }
+        ) && self.replaced_by == Some(request.session)
     }
 
     /// Rejects commands that allocate memory while a table is received.
     pub(crate) fn check_no_restore(&self, command: &Command) -> Result<(), CommandError> {
         let zeroes = matches!(
             command,
-            Command::Allocate(_) | Command::Resize { .. } | Command::Replace { .. } | Command::Publish(_)
+            Command::Allocate(_)
+                | Command::Resize { .. }
+                | Command::Replace { .. }
+                | Command::Publish(_)
         );
         if zeroes && self.incoming.is_some() {
             let message = "a restore is under way: allocate memory when it is done";
@@ -100,14 +121,27 @@ impl MetadataState {
 
     /// Drops the table that an ended session was sending.
     pub(crate) fn drop_incoming(&mut self, session: Uuid) {
-        self.incoming.take_if(|incoming| incoming.session == session);
+        self.incoming
+            .take_if(|incoming| incoming.session == session);
     }
 
     fn add_restored(&mut self, allocation: Allocation) -> Result<(), CommandError> {
         let owner = allocation.owner_after_restore();
-        let Allocation { addr, size, capacity, name, labels, created_ms, extents, .. } = allocation;
+        let Allocation {
+            addr,
+            size,
+            capacity,
+            name,
+            labels,
+            created_ms,
+            extents,
+            ..
+        } = allocation;
         let bad = |problem: &str| {
-            CommandError::new(Status::BadData, format!("the allocation at {addr}, {size} bytes, {problem}"))
+            CommandError::new(
+                Status::BadData,
+                format!("the allocation at {addr}, {size} bytes, {problem}"),
+            )
         };
         if size == 0 || size > capacity {
             return Err(bad("is empty or larger than its capacity"));
@@ -117,9 +151,12 @@ impl MetadataState {
             return Err(bad("has invalid extents"));
         }
         for (addr, capacity) in reserved_ranges(addr, capacity, &extents) {
-            self.allocator.reserve(Run { addr, capacity }).map_err(|_| bad("overlaps another one, or does not fit"))?;
+            self.allocator
+                .reserve(Run { addr, capacity })
+                .map_err(|_| bad("overlaps another one, or does not fit"))?;
         }
-        self.extents.extend(extents.iter().map(|extent| (extent.addr, addr)));
+        self.extents
+            .extend(extents.iter().map(|extent| (extent.addr, addr)));
         if let Some(name) = &name {
             check_name(name)?;
             if self.names.insert(name.clone(), addr).is_some() {
@@ -130,8 +167,18 @@ impl MetadataState {
         self.text_bytes += crate::size::of_texts(name.as_ref(), &labels);
         let lease = None;
         let zeroed = vec![(addr, 0)];
-        let allocation =
-            AllocationEntry { size, capacity, generation: 0, name, owner, lease, labels, created_ms, zeroed, extents };
+        let allocation = AllocationEntry {
+            size,
+            capacity,
+            generation: 0,
+            name,
+            owner,
+            lease,
+            labels,
+            created_ms,
+            zeroed,
+            extents,
+        };
         self.allocations.insert(addr, Box::new(allocation));
         Ok(())
     }
@@ -140,22 +187,38 @@ impl MetadataState {
 impl IncomingTable {
     fn add_all(&mut self, allocations: Vec<Allocation>) -> Result<(), CommandError> {
         if self.table.allocations.len() + allocations.len() > limits::MAX_ALLOCATIONS {
-            let message = format!("the allocation table exceeds the limit of {} allocations", limits::MAX_ALLOCATIONS);
+            let message = format!(
+                "the allocation table exceeds the limit of {} allocations",
+                limits::MAX_ALLOCATIONS
+            );
             return Err(CommandError::new(Status::Full, message));
         }
         self.table.check_memory_for_allocation(None)?;
-        allocations.into_iter().try_for_each(|allocation| self.table.add_restored(allocation))
+        allocations
+            .into_iter()
+            .try_for_each(|allocation| self.table.add_restored(allocation))
     }
 
     pub(crate) fn into_stored(self) -> StoredTable {
-        StoredTable { session: self.session, parts: self.parts, allocations: self.table.allocations.into_entries() }
+        StoredTable {
+            session: self.session,
+            parts: self.parts,
+            allocations: self.table.allocations.into_entries(),
+        }
     }
 
     /// Decodes a stored table. The caller checks its invariants with those of the whole state.
     pub(crate) fn from_stored(stored: StoredTable, space: Space) -> Result<IncomingTable, String> {
         let allocations = AllocationMap::new(stored.allocations, 0);
-        let mut table = MetadataState { allocations, ..MetadataState::new(space) };
+        let mut table = MetadataState {
+            allocations,
+            ..MetadataState::new(space)
+        };
         table.derive()?;
-        Ok(IncomingTable { session: stored.session, parts: stored.parts, table })
+        Ok(IncomingTable {
+            session: stored.session,
+            parts: stored.parts,
+            table,
+        })
     }
 }

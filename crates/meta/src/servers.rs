@@ -1,13 +1,17 @@
-//! The record of each server: its location, its disk and its versions. The Raft leader makes its members follow them.
+//! The record of each server: its location, its disk and its versions. The Raft leader makes its
+//! members follow them.
 //!
 //! A server is moved in three steps:
-//! 1. The log announces the move. The old process continues to serve, and the target becomes a learner.
-//! 2. An entry decides the move ([`MetadataState::switch_move`]). The target is the server from then on.
+//! 1. The log announces the move. The old process continues to serve, and the target becomes a
+//!    learner.
+//! 2. An entry decides the move ([`MetadataState::switch_move`]). The target is the server from
+//!    then on.
 //! 3. The old process is *leaving* until Raft has removed its disk.
 //!
-//! Only one server can be moved at a time, because a moved server usually arrives without its memory.
+//! Only one server can be moved at a time, because a moved server usually arrives without its
+//! memory.
 
-use mcomp_wire::members::{ServerLocation, ServerMove, ServerRecord, MemberState, VersionRange};
+use mcomp_wire::members::{MemberState, ServerLocation, ServerMove, ServerRecord, VersionRange};
 use mcomp_wire::meta::{CommandResult, MembersReport};
 use mcomp_wire::{Status, limits};
 use uuid::Uuid;
@@ -19,9 +23,11 @@ use crate::{CommandError, MetadataState};
 pub const MAX_DISK: u64 = (1 << 48) - 1;
 
 impl MetadataState {
-    /// Drops the record of a leaving process, because the last entry has removed its disk from Raft.
+    /// Drops the record of a leaving process, because the last entry has removed its disk from
+    /// Raft.
     pub fn forget_disk(&mut self, server: u32, disk: u64) {
-        let is_removed = |(id, record): &(u32, ServerRecord)| *id == server && record.disk == Some(disk);
+        let is_removed =
+            |(id, record): &(u32, ServerRecord)| *id == server && record.disk == Some(disk);
         if let Some(at) = self.members.leaving.iter().position(is_removed) {
             self.members.leaving.remove(at);
             self.note_list_change();
@@ -34,23 +40,42 @@ impl MetadataState {
         server: u32,
         location: Option<ServerLocation>,
     ) -> Result<CommandResult, CommandError> {
-        let present = self.members.address(server).ok_or_else(|| invalid(format!("there is no server {server}")))?;
+        let present = self
+            .members
+            .address(server)
+            .ok_or_else(|| invalid(format!("there is no server {server}")))?;
         let location = location.filter(|location| location.address != present);
-        if location.as_ref().map(|location| location.address.as_str()) == self.members.target_address(server) {
+        if location.as_ref().map(|location| location.address.as_str())
+            == self.members.target_address(server)
+        {
             return Ok(CommandResult::Done);
         }
-        if let Some(other) = self.members.moving.as_ref().filter(|moving| moving.server != server) {
+        if let Some(other) = self
+            .members
+            .moving
+            .as_ref()
+            .filter(|moving| moving.server != server)
+        {
             return Err(being_replaced(other.server));
         }
-        let target = location.map(|location| self.new_record(location)).transpose()?;
-        self.members.moving = target.map(|target| ServerMove { server, attempt: self.index, target });
+        let target = location
+            .map(|location| self.new_record(location))
+            .transpose()?;
+        self.members.moving = target.map(|target| ServerMove {
+            server,
+            attempt: self.index,
+            target,
+        });
         self.note_list_change();
         Ok(CommandResult::Done)
     }
 
     /// The last attempt that has moved a server, or 0.
     pub fn last_switch(&self, server: u32) -> u64 {
-        self.members.servers.get(server as usize).map_or(0, |record| record.switched)
+        self.members
+            .servers
+            .get(server as usize)
+            .map_or(0, |record| record.switched)
     }
 
     /// Decides an attempt. Only its first decision has an effect.
@@ -60,11 +85,18 @@ impl MetadataState {
         attempt: u64,
         switches: bool,
     ) -> Result<CommandResult, CommandError> {
-        match self.members.moving.as_ref().filter(|moving| (moving.server, moving.attempt) == (server, attempt)) {
+        match self
+            .members
+            .moving
+            .as_ref()
+            .filter(|moving| (moving.server, moving.attempt) == (server, attempt))
+        {
             None => {}
             Some(_) if !switches => return self.move_server(server, None),
             Some(moving) if moving.target.disk.is_none() => {
-                return Err(invalid(format!("the target of server {server} has not joined the log: start it")));
+                return Err(invalid(format!(
+                    "the target of server {server} has not joined the log: start it"
+                )));
             }
             Some(_) => self.switch_move(),
         }
@@ -73,8 +105,18 @@ impl MetadataState {
 
     /// Decides the move in progress: its target becomes the server.
     pub(crate) fn switch_move(&mut self) {
-        let Some(ServerMove { server, attempt, target }) = self.members.moving.take() else { return };
-        let target = ServerRecord { switched: attempt, ..target };
+        let Some(ServerMove {
+            server,
+            attempt,
+            target,
+        }) = self.members.moving.take()
+        else {
+            return;
+        };
+        let target = ServerRecord {
+            switched: attempt,
+            ..target
+        };
         let source = std::mem::replace(&mut self.members.servers[server as usize], target);
         self.begin_leaving(server, source);
     }
@@ -88,16 +130,30 @@ impl MetadataState {
     }
 
     /// The record of a process that is not a member yet, if its location is valid and free.
-    pub(crate) fn new_record(&self, location: ServerLocation) -> Result<ServerRecord, CommandError> {
+    pub(crate) fn new_record(
+        &self,
+        location: ServerLocation,
+    ) -> Result<ServerRecord, CommandError> {
         check_location(&location)?;
         let address = &location.address;
-        match self.members.processes().find(|(_, _, record)| record.location.address == *address) {
-            None => Ok(ServerRecord { location, ..ServerRecord::default() }),
+        match self
+            .members
+            .processes()
+            .find(|(_, _, record)| record.location.address == *address)
+        {
+            None => Ok(ServerRecord {
+                location,
+                ..ServerRecord::default()
+            }),
             Some((server, MemberState::Leaving, _)) => {
-                let message = format!("the former process of server {server} is still at {address}: wait for its end");
+                let message = format!(
+                    "the former process of server {server} is still at {address}: wait for its end"
+                );
                 Err(CommandError::new(Status::Locked, message))
             }
-            Some((server, ..)) => Err(invalid(format!("the address {address} belongs to server {server}"))),
+            Some((server, ..)) => Err(invalid(format!(
+                "the address {address} belongs to server {server}"
+            ))),
         }
     }
 
@@ -110,34 +166,51 @@ impl MetadataState {
         versions: VersionRange,
     ) -> Result<CommandResult, CommandError> {
         check_location(&location)?;
-        let (member_state, _) = self.members.process(server, disk).ok_or_else(|| not_a_member(server))?;
+        let (member_state, _) = self
+            .members
+            .process(server, disk)
+            .ok_or_else(|| not_a_member(server))?;
         if let Err(error) = self.check_versions(server, versions) {
             if member_state == MemberState::Target {
                 self.move_server(server, None)?;
             }
             return Err(error);
         }
-        if member_state == MemberState::Present && self.members.target_address(server) == Some(&location.address) {
+        if member_state == MemberState::Present
+            && self.members.target_address(server) == Some(&location.address)
+        {
             // The server has come to the new address with its own disk.
             self.members.moving = None;
         }
-        let record = self.record_mut(server, |record| record.disk == Some(disk)).expect("it was found above");
+        let record = self
+            .record_mut(server, |record| record.disk == Some(disk))
+            .expect("it was found above");
         record.location = location;
         record.versions = Some(versions);
         self.note_list_change();
         Ok(CommandResult::Done)
     }
 
-    /// Records the disk at an address. A leaving process with another disk has nothing that Raft needs.
-    pub(crate) fn admit_disk(&mut self, server: u32, address: &str, disk: u64) -> Result<CommandResult, CommandError> {
+    /// Records the disk at an address. A leaving process with another disk has nothing that Raft
+    /// needs.
+    pub(crate) fn admit_disk(
+        &mut self,
+        server: u32,
+        address: &str,
+        disk: u64,
+    ) -> Result<CommandResult, CommandError> {
         if !(1..=MAX_DISK).contains(&disk) {
             return Err(invalid(format!("{disk} is not a disk id")));
         }
-        if self.members.process(server, disk).is_some() || self.members.has_removed(disk, Uuid::nil()) {
+        if self.members.process(server, disk).is_some()
+            || self.members.has_removed(disk, Uuid::nil())
+        {
             return Ok(CommandResult::Done);
         }
         let is_there = |record: &ServerRecord| record.location.address == address;
-        self.members.leaving.retain(|(id, record)| *id != server || !is_there(record));
+        self.members
+            .leaving
+            .retain(|(id, record)| *id != server || !is_there(record));
         if let Some(record) = self.record_mut(server, is_there) {
             record.disk = Some(disk);
             record.versions = None;
@@ -146,16 +219,33 @@ impl MetadataState {
         Ok(CommandResult::Done)
     }
 
-    /// The first record of a server that satisfies `is_wanted`, in the order of [`MembersReport::processes`].
+    /// The first record of a server that satisfies `is_wanted`, in the order of
+    /// [`MembersReport::processes`].
     pub(crate) fn record_mut(
         &mut self,
         server: u32,
         is_wanted: impl Fn(&ServerRecord) -> bool,
     ) -> Option<&mut ServerRecord> {
-        let MembersReport { servers, moving, leaving, .. } = &mut self.members;
-        let target = moving.iter_mut().filter(|moving| moving.server == server).map(|moving| &mut moving.target);
-        let leaving = leaving.iter_mut().filter(|(id, _)| *id == server).map(|(_, record)| record);
-        servers.get_mut(server as usize).into_iter().chain(target).chain(leaving).find(|record| is_wanted(record))
+        let MembersReport {
+            servers,
+            moving,
+            leaving,
+            ..
+        } = &mut self.members;
+        let target = moving
+            .iter_mut()
+            .filter(|moving| moving.server == server)
+            .map(|moving| &mut moving.target);
+        let leaving = leaving
+            .iter_mut()
+            .filter(|(id, _)| *id == server)
+            .map(|(_, record)| record);
+        servers
+            .get_mut(server as usize)
+            .into_iter()
+            .chain(target)
+            .chain(leaving)
+            .find(|record| is_wanted(record))
     }
 
     /// Makes the list newer than all copies from before this entry.
@@ -170,19 +260,39 @@ impl MetadataState {
 /// The rule that the list breaks.
 pub fn check_records(members: &MembersReport) -> Result<(), String> {
     let servers = members.shape.servers();
-    let expected = if members.position.log_number == 0 { 0 } else { servers };
+    let expected = if members.position.log_number == 0 {
+        0
+    } else {
+        servers
+    };
     if !members.shape.is_sound() || members.servers.len() != expected as usize {
-        return Err(format!("{} records for {:?}", members.servers.len(), members.shape));
+        return Err(format!(
+            "{} records for {:?}",
+            members.servers.len(),
+            members.shape
+        ));
     }
     if !(1..=members.shape.n).contains(&members.first_servers) {
-        return Err(format!("the cluster began with {} of {servers} servers", members.first_servers));
+        return Err(format!(
+            "the cluster began with {} of {servers} servers",
+            members.first_servers
+        ));
     }
-    if members.moving.as_ref().is_some_and(|moving| moving.server >= expected) {
+    if members
+        .moving
+        .as_ref()
+        .is_some_and(|moving| moving.server >= expected)
+    {
         return Err("an unknown server is being moved".into());
     }
     for (server, _, record) in members.processes() {
-        let has_valid_disk = record.disk.is_none_or(|disk| (1..=MAX_DISK).contains(&disk));
-        if server >= limits::MAX_SERVERS || !has_valid_disk || check_location(&record.location).is_err() {
+        let has_valid_disk = record
+            .disk
+            .is_none_or(|disk| (1..=MAX_DISK).contains(&disk));
+        if server >= limits::MAX_SERVERS
+            || !has_valid_disk
+            || check_location(&record.location).is_err()
+        {
             return Err(format!("a record of server {server} is invalid"));
         }
     }
@@ -191,19 +301,32 @@ pub fn check_records(members: &MembersReport) -> Result<(), String> {
 
 /// The error while another server is moved.
 pub(crate) fn being_replaced(server: u32) -> CommandError {
-    let message = format!("server {server} is being replaced: wait until that is done, or cancel it");
+    let message =
+        format!("server {server} is being replaced: wait until that is done, or cancel it");
     CommandError::new(Status::Locked, message)
 }
 
 /// The error for a command of a process without a record.
 pub(crate) fn not_a_member(server: u32) -> CommandError {
-    invalid(format!("this process is not server {server}: it was replaced, or has not been added"))
+    invalid(format!(
+        "this process is not server {server}: it was replaced, or has not been added"
+    ))
 }
 
 fn check_location(location: &ServerLocation) -> Result<(), CommandError> {
-    let ServerLocation { address, snapshot_address, zone } = location;
-    if let Some(bad) = [address].into_iter().chain(snapshot_address).find(|address| !is_address(address)) {
-        return Err(invalid(format!("{bad:?} is not the address of a server: use host:port")));
+    let ServerLocation {
+        address,
+        snapshot_address,
+        zone,
+    } = location;
+    if let Some(bad) = [address]
+        .into_iter()
+        .chain(snapshot_address)
+        .find(|address| !is_address(address))
+    {
+        return Err(invalid(format!(
+            "{bad:?} is not the address of a server: use host:port"
+        )));
     }
     if zone.len() > limits::MAX_ADDRESS {
         return Err(invalid(format!(
@@ -217,11 +340,15 @@ fn check_location(location: &ServerLocation) -> Result<(), CommandError> {
 
 /// Whether `address` consists of a host and a port.
 fn is_address(address: &str) -> bool {
-    let is_port =
-        |port: &str| port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port > 0);
+    let is_port = |port: &str| {
+        port.bytes().all(|byte| byte.is_ascii_digit())
+            && port.parse::<u16>().is_ok_and(|port| port > 0)
+    };
     let is_host = |host: &str| !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_graphic());
     address.len() <= limits::MAX_ADDRESS
-        && address.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && is_port(port))
+        && address
+            .rsplit_once(':')
+            .is_some_and(|(host, port)| is_host(host) && is_port(port))
 }
 
 #[cfg(test)]
@@ -231,7 +358,9 @@ mod tests {
     #[test]
     fn an_address_is_a_host_and_a_port() {
         let long = format!("{}:7", "h".repeat(limits::MAX_ADDRESS));
-        for bad in ["", "h", "h:", ":7", "h:0", "h:70000", "h:+7", "a b:7", &long] {
+        for bad in [
+            "", "h", "h:", ":7", "h:0", "h:70000", "h:+7", "a b:7", &long,
+        ] {
             assert!(!is_address(bad), "{bad:?}");
         }
         assert!(is_address("h:1") && is_address("[::1]:65535"));

@@ -1,15 +1,18 @@
 //! Sessions and the stored replies to their commands.
 //!
-//! A session expires without heartbeats. It stores each reply until the client acknowledges it. So a command that is
-//! sent again, even to another server or after a change of leader, gets its first reply (Raft dissertation, section
-//! 6.3).
+//! A session expires without heartbeats. It stores each reply until the client acknowledges it. So
+//! a command that is sent again, even to another server or after a change of leader, gets its first
+//! reply (Raft dissertation, section 6.3).
 //!
-//! A copy of the client's virtual machine sends other commands with the same numbers. The nonce of a command reveals that.
-//! The session then rejects all commands until it expires, so both copies learn of the loss before its locks pass on.
+//! A copy of the client's virtual machine sends other commands with the same numbers. The nonce of
+//! a command reveals that. The session then rejects all commands until it expires, so both copies
+//! learn of the loss before its locks pass on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mcomp_wire::meta::{Command, CommandRequest, CommandResult, FIRST_WAIT, Owner, SessionOrigin, is_ephemeral};
+use mcomp_wire::meta::{
+    Command, CommandRequest, CommandResult, FIRST_WAIT, Owner, SessionOrigin, is_ephemeral,
+};
 use mcomp_wire::{Status, limits};
 use uuid::Uuid;
 
@@ -19,7 +22,8 @@ use crate::records::{OriginUsage, SessionEntry, StoredCommand, StoredReply, Wait
 use crate::state::{ApplyContext, Expiry, invalid};
 use crate::{CommandError, CommandKey, MetadataState, size};
 
-/// Commands without an acknowledged reply that a session may have while the metadata or its share is full.
+/// Commands without an acknowledged reply that a session may have while the metadata or its share
+/// is full.
 const FULL_WINDOW: usize = 4;
 
 impl StoredCommand {
@@ -54,17 +58,25 @@ impl MetadataState {
         let min = limits::SESSION_TTL_MS.start();
         let max = limits::SESSION_TTL_MS.end();
         if !limits::SESSION_TTL_MS.contains(&ttl_ms) {
-            return Err(invalid(format!("a session of {ttl_ms} ms is not allowed: choose {min} to {max} ms")));
+            return Err(invalid(format!(
+                "a session of {ttl_ms} ms is not allowed: choose {min} to {max} ms"
+            )));
         }
         if self.sessions.len() >= limits::MAX_SESSIONS {
-            let message = format!("the limit of {} sessions is reached: try again later", limits::MAX_SESSIONS);
+            let message = format!(
+                "the limit of {} sessions is reached: try again later",
+                limits::MAX_SESSIONS
+            );
             return Err(CommandError::new(Status::Busy, message));
         }
         self.check_share(origin)?;
         self.check_memory(origin)?;
         let id = context.stamp.random;
         if id.is_nil() || self.sessions.contains_key(&id) {
-            return Err(CommandError::new(Status::Busy, "the random id of the session is in use: try again"));
+            return Err(CommandError::new(
+                Status::Busy,
+                "the random id of the session is in use: try again",
+            ));
         }
         let deadline_ms = self.deadline_in(ttl_ms);
         let session = SessionEntry {
@@ -85,8 +97,8 @@ impl MetadataState {
         Ok(CommandResult::Session { id, ttl_ms })
     }
 
-    /// Rejects a further session of an origin that has too many of them compared with those that are free. So some are left
-    /// for others, however many origins take as many as they can.
+    /// Rejects a further session of an origin that has too many of them compared with those that
+    /// are free. So some are left for others, however many origins take as many as they can.
     fn check_share(&self, origin: Option<SessionOrigin>) -> Result<(), CommandError> {
         let share = (limits::MAX_SESSIONS - self.sessions.len()) / limits::SESSION_SHARES;
         let count = self.origins.get(&origin).map_or(0, |usage| usage.sessions);
@@ -94,7 +106,9 @@ impl MetadataState {
             return Ok(());
         }
         let origin = origin.map_or_else(|| "this client".to_owned(), |origin| origin.to_string());
-        let message = format!("{origin} has {count} sessions, which is its share: close some (`mcomp session ls`)");
+        let message = format!(
+            "{origin} has {count} sessions, which is its share: close some (`mcomp session ls`)"
+        );
         Err(CommandError::new(Status::Busy, message))
     }
 
@@ -110,18 +124,26 @@ impl MetadataState {
             return Ok(Known::Copied);
         }
         let deadline_ms = now_ms.saturating_add(session.ttl_ms);
-        self.expiries.remove(&(session.deadline_ms, Expiry::Session(id)));
+        self.expiries
+            .remove(&(session.deadline_ms, Expiry::Session(id)));
         self.expiries.insert((deadline_ms, Expiry::Session(id)));
         session.deadline_ms = deadline_ms;
         if request.command == Command::KeepAlive && request.number == 0 {
             return Ok(Known::Heartbeat);
         }
         if request.command.may_wait() != (request.number >= FIRST_WAIT) {
-            let message = format!("number {} is for other commands: those that may wait begin at 2^63", request.number);
+            let message = format!(
+                "number {} is for other commands: those that may wait begin at 2^63",
+                request.number
+            );
             return Err(invalid(message));
         }
         let origin = session.origin;
-        let window = if self.check_memory(origin).is_ok() { limits::MAX_IN_FLIGHT } else { FULL_WINDOW };
+        let window = if self.check_memory(origin).is_ok() {
+            limits::MAX_IN_FLIGHT
+        } else {
+            FULL_WINDOW
+        };
         let known = self.change_session(id, |session| match request.number {
             FIRST_WAIT.. => session.waits.begin(request),
             _ => session.begin(request, window as u64),
@@ -130,8 +152,9 @@ impl MetadataState {
         known.expect("the session was found")
     }
 
-    /// Drops old replies of commands that have waited, once the origin has half of its share. Clients do not acknowledge
-    /// these replies. At the whole share, skipped numbers count as used too.
+    /// Drops old replies of commands that have waited, once the origin has half of its share.
+    /// Clients do not acknowledge these replies. At the whole share, skipped numbers count as used
+    /// too.
     pub(crate) fn trim_waits(&mut self, id: Uuid) {
         let bytes = self.bytes_of(self.sessions[&id].origin);
         let share = self.share();
@@ -139,7 +162,13 @@ impl MetadataState {
             return;
         }
         self.change_session(id, |SessionEntry { waits, .. }| {
-            for _ in FULL_WINDOW..waits.replies.values().filter(|command| command.reply.is_some()).count() {
+            for _ in FULL_WINDOW
+                ..waits
+                    .replies
+                    .values()
+                    .filter(|command| command.reply.is_some())
+                    .count()
+            {
                 waits.drop_oldest_reply();
             }
             while bytes >= share && waits.unused.len() > FULL_WINDOW {
@@ -161,7 +190,11 @@ impl MetadataState {
     }
 
     /// Changes the stored replies of a session, if it exists.
-    pub(crate) fn change_session<T>(&mut self, id: Uuid, change: impl FnOnce(&mut SessionEntry) -> T) -> Option<T> {
+    pub(crate) fn change_session<T>(
+        &mut self,
+        id: Uuid,
+        change: impl FnOnce(&mut SessionEntry) -> T,
+    ) -> Option<T> {
         let session = self.sessions.get_mut(&id)?;
         let before = session.reply_bytes();
         let result = change(session);
@@ -174,13 +207,23 @@ impl MetadataState {
 
     /// Whether a command waits for a lock or at a barrier.
     pub fn is_waiting(&self, key: CommandKey) -> bool {
-        let stored = self.sessions.get(&key.session).and_then(|session| session.waits.replies.get(&key.number));
-        stored == Some(&StoredCommand { nonce: key.nonce, reply: None })
+        let stored = self
+            .sessions
+            .get(&key.session)
+            .and_then(|session| session.waits.replies.get(&key.number));
+        stored
+            == Some(&StoredCommand {
+                nonce: key.nonce,
+                reply: None,
+            })
     }
 
     /// Key of the request of a command that waits.
     pub(crate) fn key_of_wait(&self, id: CommandId) -> CommandKey {
-        let stored = self.sessions.get(&id.session).and_then(|session| session.waits.replies.get(&id.number));
+        let stored = self
+            .sessions
+            .get(&id.session)
+            .and_then(|session| session.waits.replies.get(&id.number));
         id.key(stored.map_or(0, |command| command.nonce))
     }
 
@@ -189,9 +232,16 @@ impl MetadataState {
         if mutant::active() == Mutant::NoMemory {
             return;
         }
-        let command = StoredCommand { nonce: key.nonce, reply };
+        let command = StoredCommand {
+            nonce: key.nonce,
+            reply,
+        };
         self.change_session(key.session, |session| {
-            let replies = if key.number >= FIRST_WAIT { &mut session.waits.replies } else { &mut session.replies };
+            let replies = if key.number >= FIRST_WAIT {
+                &mut session.waits.replies
+            } else {
+                &mut session.replies
+            };
             replies.insert(key.number, command);
         });
     }
@@ -209,11 +259,21 @@ impl MetadataState {
         context.result.replies.push((key, reply));
     }
 
-    /// Lets a session expire that two copies of a client use, and ends its waits. Returns the error for their commands.
-    pub(crate) fn reject_copies(&mut self, session: Uuid, context: &mut ApplyContext) -> CommandError {
-        let message = format!("session {session} is lost, because two copies of a process use it: open a new one");
+    /// Lets a session expire that two copies of a client use, and ends its waits. Returns the error
+    /// for their commands.
+    pub(crate) fn reject_copies(
+        &mut self,
+        session: Uuid,
+        context: &mut ApplyContext,
+    ) -> CommandError {
+        let message = format!(
+            "session {session} is lost, because two copies of a process use it: open a new one"
+        );
         let error = CommandError::new(Status::NoSession, message);
-        let entry = self.sessions.get_mut(&session).expect("the session was found");
+        let entry = self
+            .sessions
+            .get_mut(&session)
+            .expect("the session was found");
         if !std::mem::replace(&mut entry.is_copied, true) {
             for (name, number) in entry.locks.clone() {
                 let id = CommandId { session, number };
@@ -225,12 +285,16 @@ impl MetadataState {
         error
     }
 
-    /// Ends a session. `owner` gets its allocations: they are orphans unless the client has closed the session.
+    /// Ends a session. `owner` gets its allocations: they are orphans unless the client has closed
+    /// the session.
     pub(crate) fn end_session(&mut self, id: Uuid, owner: Owner, context: &mut ApplyContext) {
         let session = self.sessions.remove(&id).expect("the session was found");
         self.reply_bytes -= session.reply_bytes();
         self.lock_links -= session.locks.len();
-        let usage = self.origins.get_mut(&session.origin).expect("its sessions are counted");
+        let usage = self
+            .origins
+            .get_mut(&session.origin)
+            .expect("its sessions are counted");
         usage.sessions -= 1;
         usage.lock_links -= session.locks.len();
         usage.reply_bytes -= session.reply_bytes();
@@ -238,16 +302,28 @@ impl MetadataState {
             self.origins.remove(&session.origin);
         }
         self.drop_incoming(id);
-        self.expiries.remove(&(session.deadline_ms, Expiry::Session(id)));
-        session.references.values().for_each(|addr| self.end_reference(*addr, context));
+        self.expiries
+            .remove(&(session.deadline_ms, Expiry::Session(id)));
+        session
+            .references
+            .values()
+            .for_each(|addr| self.end_reference(*addr, context));
         self.leave_allocations(&session, owner, context);
         self.leave_all(id, &session.locks, context);
     }
 
     /// Gives the allocations of an ended session to `owner`, and frees the ephemeral ones.
-    fn leave_allocations(&mut self, session: &SessionEntry, owner: Owner, context: &mut ApplyContext) {
+    fn leave_allocations(
+        &mut self,
+        session: &SessionEntry,
+        owner: Owner,
+        context: &mut ApplyContext,
+    ) {
         for addr in &session.owned {
-            let allocation = self.allocations.get_mut(addr).expect("an owned allocation exists");
+            let allocation = self
+                .allocations
+                .get_mut(addr)
+                .expect("an owned allocation exists");
             allocation.owner = owner;
             if is_ephemeral(&allocation.labels) {
                 self.remove(*addr, context);
@@ -271,7 +347,8 @@ impl SessionEntry {
             self.replies = self.replies.split_off(&(acked_up_to + 1));
         }
         if number > self.acked_up_to.saturating_add(window) {
-            let message = format!("more than {window} commands of this session have no acknowledged reply");
+            let message =
+                format!("more than {window} commands of this session have no acknowledged reply");
             return Err(CommandError::new(Status::Busy, message));
         }
         Ok(Known::New)
@@ -280,7 +357,10 @@ impl SessionEntry {
     /// Estimated bytes of the stored replies, the skipped numbers and the references.
     pub(crate) fn reply_bytes(&self) -> usize {
         let commands = self.replies.values().chain(self.waits.replies.values());
-        commands.filter_map(|command| command.reply.as_ref()).map(size::of_reply).sum::<usize>()
+        commands
+            .filter_map(|command| command.reply.as_ref())
+            .map(size::of_reply)
+            .sum::<usize>()
             + size::NUMBER * self.waits.unused.len()
             + size::REFERENCE * self.references.len()
     }
@@ -294,14 +374,25 @@ impl WaitingCommands {
             return Ok(stored.compare(request));
         }
         if self.replies.len() >= limits::MAX_WAITING && !self.drop_oldest_reply() {
-            let message = format!("{} commands of this session wait for locks and barriers", limits::MAX_WAITING);
+            let message = format!(
+                "{} commands of this session wait for locks and barriers",
+                limits::MAX_WAITING
+            );
             return Err(CommandError::new(Status::Busy, message));
         }
-        if self.use_up(number) { Ok(Known::New) } else { Err(result_lost(number)) }
+        if self.use_up(number) {
+            Ok(Known::New)
+        } else {
+            Err(result_lost(number))
+        }
     }
 
     fn drop_oldest_reply(&mut self) -> bool {
-        let oldest = self.replies.iter().find(|(_, command)| command.reply.is_some()).map(|(number, _)| *number);
+        let oldest = self
+            .replies
+            .iter()
+            .find(|(_, command)| command.reply.is_some())
+            .map(|(number, _)| *number);
         oldest.is_some_and(|number| self.replies.remove(&number).is_some())
     }
 
@@ -310,7 +401,9 @@ impl WaitingCommands {
         if number <= self.last {
             return self.unused.remove(&number);
         }
-        let first = (self.last + 1).max(number.saturating_sub(limits::MAX_WAITING as u64)).max(FIRST_WAIT);
+        let first = (self.last + 1)
+            .max(number.saturating_sub(limits::MAX_WAITING as u64))
+            .max(FIRST_WAIT);
         self.unused.extend(first..number);
         while self.unused.len() > limits::MAX_WAITING {
             self.unused.pop_first();
@@ -319,7 +412,8 @@ impl WaitingCommands {
         true
     }
 
-    /// Forgets a command whose client no longer wants its reply. If it has not arrived yet, it will have no effect.
+    /// Forgets a command whose client no longer wants its reply. If it has not arrived yet, it will
+    /// have no effect.
     pub(crate) fn close(&mut self, number: u64) {
         self.use_up(number);
         self.replies.remove(&number);
@@ -327,6 +421,7 @@ impl WaitingCommands {
 }
 
 fn result_lost(number: u64) -> CommandError {
-    let message = format!("the result of command {number} was acknowledged and is no longer stored");
+    let message =
+        format!("the result of command {number} was acknowledged and is no longer stored");
     CommandError::new(Status::ResultLost, message)
 }

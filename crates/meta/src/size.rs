@@ -1,5 +1,5 @@
-//! Estimated size of the state in memory, and its limit. Each server stores the state, its Raft snapshot and the entries
-//! since then, so the process needs several times as much.
+//! Estimated size of the state in memory, and its limit. Each server stores the state, its Raft
+//! snapshot and the entries since then, so the process needs several times as much.
 
 use mcomp_wire::meta::{CommandReply, CommandResult, SessionOrigin};
 use mcomp_wire::{Status, limits};
@@ -12,7 +12,8 @@ const EXTENT: usize = 60;
 const LEASE: usize = 100;
 const SESSION: usize = 500;
 const LOCK: usize = 300;
-/// A deadline, or the place of a command at a lock or a barrier. Includes the name, of up to 512 bytes.
+/// A deadline, or the place of a command at a lock or a barrier. Includes the name, of up to 512
+/// bytes.
 const DEADLINE: usize = 600;
 const REPLY: usize = 160;
 /// A label, besides its key and its value.
@@ -28,7 +29,9 @@ impl MetadataState {
     /// Estimated bytes of the sessions of an origin, with their locks and stored replies.
     pub(crate) fn bytes_of(&self, origin: Option<SessionOrigin>) -> usize {
         let usage = self.origins.get(&origin).copied().unwrap_or_default();
-        (SESSION + DEADLINE) * usage.sessions + (LOCK + DEADLINE) * usage.lock_links + usage.reply_bytes
+        (SESSION + DEADLINE) * usage.sessions
+            + (LOCK + DEADLINE) * usage.lock_links
+            + usage.reply_bytes
     }
 
     /// Bytes that one origin may have: half as many as are free.
@@ -44,8 +47,10 @@ impl MetadataState {
             return Ok(());
         }
         let origin = origin.map_or_else(|| "this client".to_owned(), |origin| origin.to_string());
-        let message =
-            format!("{origin} has {bytes} bytes of the metadata, which is its share: release locks, or close sessions");
+        let message = format!(
+            "{origin} has {bytes} bytes of the metadata, which is its share: release locks, or \
+             close sessions"
+        );
         Err(CommandError::new(Status::Busy, message))
     }
 
@@ -62,7 +67,10 @@ impl MetadataState {
     }
 
     /// Like `check_memory` for allocations, which leave an eighth to sessions and locks.
-    pub(crate) fn check_memory_for_allocation(&self, origin: Option<SessionOrigin>) -> Result<(), CommandError> {
+    pub(crate) fn check_memory_for_allocation(
+        &self,
+        origin: Option<SessionOrigin>,
+    ) -> Result<(), CommandError> {
         self.check_memory_below(limits::MAX_METADATA_BYTES / 8 * 7)?;
         self.check_memory(origin)
     }
@@ -72,7 +80,10 @@ impl MetadataState {
         if bytes < max {
             return Ok(());
         }
-        let message = format!("the metadata has {bytes} bytes of at most {max}: free allocations, or use fewer labels");
+        let message = format!(
+            "the metadata has {bytes} bytes of at most {max}: free allocations, or use fewer \
+             labels"
+        );
         Err(CommandError::new(Status::Full, message))
     }
 }
@@ -80,19 +91,27 @@ impl MetadataState {
 /// Bytes of the name and the labels of an allocation.
 pub(crate) fn of_texts(name: Option<&String>, labels: &[(String, String)]) -> usize {
     name.map_or(0, |name| 2 * name.len())
-        + labels.iter().map(|(key, value)| key.len() + value.len() + LABEL).sum::<usize>()
+        + labels
+            .iter()
+            .map(|(key, value)| key.len() + value.len() + LABEL)
+            .sum::<usize>()
 }
 
 pub(crate) fn of_reply(reply: &Result<CommandReply, CommandError>) -> usize {
     REPLY
         + match reply {
             Err(error) => error.message.len(),
-            Ok(CommandReply { result: CommandResult::Allocation(allocation), .. }) => {
+            Ok(CommandReply {
+                result: CommandResult::Allocation(allocation),
+                ..
+            }) => {
                 size_of_val(&**allocation)
                     + size_of_val(allocation.extents.as_slice())
                     + of_texts(allocation.name.as_ref(), &allocation.labels)
             }
             Ok(_) => 0,
         }
-        + reply.as_ref().map_or(0, |reply| size_of_val(reply.ended_on.as_slice()))
+        + reply
+            .as_ref()
+            .map_or(0, |reply| size_of_val(reply.ended_on.as_slice()))
 }

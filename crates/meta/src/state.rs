@@ -16,15 +16,17 @@ use crate::{ApplyResult, CommandError, MemoryEffect, Stamp};
 /// State of the metadata after some entries of the log.
 ///
 /// Invariants, checked by [`MetadataState::assert_invariants`]:
-/// - `index` and `now_ms` never decrease. `serial` is at least as high as every generation and fence.
-/// - Allocations and freed ranges with references do not overlap. Together they are exactly what the
-///   allocator has handed out.
+/// - `index` and `now_ms` never decrease. `serial` is at least as high as every generation and
+///   fence.
+/// - Allocations and freed ranges with references do not overlap. Together they are exactly what
+///   the allocator has handed out.
 /// - A split allocation is one entry of `allocations`, at its first extent. It has no lease.
 /// - `retained` counts the references of all sessions.
 /// - Each name and each lease belongs to one allocation, which refers back to it.
-/// - Each session, lease and waiting command has one entry in `expiries`, at its deadline, which is later
-///   than `now_ms`.
-/// - A lock has between one holder and as many as it has permits. Commands wait only while all permits are taken.
+/// - Each session, lease and waiting command has one entry in `expiries`, at its deadline, which is
+///   later than `now_ms`.
+/// - A lock has between one holder and as many as it has permits. Commands wait only while all
+///   permits are taken.
 /// - The address space has as many servers as `members.shape`.
 /// - A partly received allocation table belongs to a live session and satisfies the same rules.
 #[derive(Clone, Debug)]
@@ -47,15 +49,15 @@ pub struct MetadataState {
     pub(crate) barriers: BTreeMap<String, BarrierEntry>,
     /// An allocation table of a snapshot that is partly received.
     pub(crate) incoming: Option<Box<IncomingTable>>,
-    /// The session that last replaced the allocation table. The replacement ended this session, but its client may send
-    /// the request again.
+    /// The session that last replaced the allocation table. The replacement ended this session, but
+    /// its client may send the request again.
     pub(crate) replaced_by: Option<Uuid>,
     /// The servers, with their records and their memory.
     pub(crate) members: MembersReport,
     /// The last used incarnation.
     pub(crate) last_incarnation: u16,
-    /// Whether the memory of the first server that joined is older than this log. Then the previous log was lost, and
-    /// the memory survived.
+    /// Whether the memory of the first server that joined is older than this log. Then the previous
+    /// log was lost, and the memory survived.
     pub(crate) log_was_lost: bool,
     /// The memory of each server without replicas, as a segment id.
     pub(crate) memories: BTreeMap<u32, Uuid>,
@@ -67,7 +69,8 @@ pub struct MetadataState {
     pub(crate) expiries: BTreeSet<(u64, Expiry)>,
     /// Free space. Derived from the other fields.
     pub(crate) allocator: Allocator,
-    /// First address of the allocation of each extent, by the address of the extent. Derived from the other fields.
+    /// First address of the allocation of each extent, by the address of the extent. Derived from
+    /// the other fields.
     pub(crate) extents: BTreeMap<u64, u64>,
     /// Sum of the sizes of all allocations. Derived from the other fields.
     pub(crate) requested_bytes: u64,
@@ -88,7 +91,8 @@ pub(crate) struct IncomingTable {
     pub(crate) session: Uuid,
     /// Number of received parts.
     pub(crate) parts: u32,
-    /// The received allocations, as a state that contains nothing else. They get their generations at the end.
+    /// The received allocations, as a state that contains nothing else. They get their generations
+    /// at the end.
     pub(crate) table: MetadataState,
 }
 
@@ -129,7 +133,10 @@ impl MetadataState {
             incoming: None,
             replaced_by: None,
             members: MembersReport {
-                shape: ClusterSize { n: space.n(), step: 0 },
+                shape: ClusterSize {
+                    n: space.n(),
+                    step: 0,
+                },
                 first_servers: space.n(),
                 ..MembersReport::default()
             },
@@ -181,12 +188,17 @@ impl MetadataState {
 
     /// Skips an entry that does not concern this state machine.
     pub fn skip(&mut self, index: u64) {
-        assert!(index > self.index, "entry {index} follows entry {}", self.index);
+        assert!(
+            index > self.index,
+            "entry {index} follows entry {}",
+            self.index
+        );
         self.index = index;
         self.allocations.begin_entry(index);
     }
 
-    /// Takes the log's position, the servers and the records of snapshots from the state that this one replaces.
+    /// Takes the log's position, the servers and the records of snapshots from the state that this
+    /// one replaces.
     pub(crate) fn inherit(&mut self, before: MetadataState) {
         self.log_id = before.log_id;
         self.index = before.index;
@@ -200,7 +212,11 @@ impl MetadataState {
     }
 
     pub(crate) fn reply_with(&self, result: CommandResult) -> CommandReply {
-        CommandReply { index: self.index, result, ended_on: Vec::new() }
+        CommandReply {
+            index: self.index,
+            result,
+            ended_on: Vec::new(),
+        }
     }
 
     /// The next serial number. Numbers are never repeated.
@@ -221,7 +237,11 @@ impl ApplyContext {
     }
 
     pub(crate) fn fit_policy(&self) -> FitPolicy {
-        if self.stamp.spread { FitPolicy::Spread } else { FitPolicy::Pack }
+        if self.stamp.spread {
+            FitPolicy::Spread
+        } else {
+            FitPolicy::Pack
+        }
     }
 }
 

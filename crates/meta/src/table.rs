@@ -1,8 +1,10 @@
 //! The allocation table.
 //!
-//! The memory of a generation never shrinks. So a server can check a request by its generation alone, without ranges.
+//! The memory of a generation never shrinks. So a server can check a request by its generation
+//! alone, without ranges.
 //!
-//! A split allocation is one entry, at the address of its first extent. So each command acts on all extents or on none.
+//! A split allocation is one entry, at the address of its first extent. So each command acts on all
+//! extents or on none.
 
 use std::ops::Range;
 
@@ -20,16 +22,23 @@ use crate::{CommandError, MemoryEffect, MetadataState, size};
 impl AllocationEntry {
     /// The effects that end the present generation.
     fn end(&self, addr: u64) -> impl Iterator<Item = MemoryEffect> {
-        self.runs(addr).map(|run| MemoryEffect::End { generation: self.generation, addr: run.addr, len: run.capacity })
+        self.runs(addr).map(|run| MemoryEffect::End {
+            generation: self.generation,
+            addr: run.addr,
+            len: run.capacity,
+        })
     }
 
     /// The effects that zero all of its memory.
     pub(crate) fn zero_all(&self, addr: u64) -> impl Iterator<Item = MemoryEffect> {
-        self.runs(addr).map(|run| MemoryEffect::Zero { addr: run.addr, len: run.capacity })
+        self.runs(addr).map(|run| MemoryEffect::Zero {
+            addr: run.addr,
+            len: run.capacity,
+        })
     }
 
-    /// Changes the size, and returns what the entry at `index` zeroes: new memory, or memory that was cut off but
-    /// remains allocated. So memory is zero when the allocation grows again.
+    /// Changes the size, and returns what the entry at `index` zeroes: new memory, or memory that
+    /// was cut off but remains allocated. So memory is zero when the allocation grows again.
     fn resize(&mut self, addr: u64, size: u64, capacity: u64, index: u64) -> Option<MemoryEffect> {
         let old_size = self.size;
         let old_capacity = self.capacity;
@@ -45,7 +54,10 @@ impl AllocationEntry {
         }
         self.zeroed.retain(|(at, _)| *at < from);
         self.zeroed.push((from, index));
-        Some(MemoryEffect::Zero { addr: from, len: to - from })
+        Some(MemoryEffect::Zero {
+            addr: from,
+            len: to - from,
+        })
     }
 }
 
@@ -57,14 +69,25 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         self.check_spec(&spec, context)?;
-        let Placement { addr, capacity, extents } = self.place(&spec, context.fit_policy())?;
+        let Placement {
+            addr,
+            capacity,
+            extents,
+        } = self.place(&spec, context.fit_policy())?;
         let generation = self.next_serial();
-        let lease = spec.lease_ms.map(|lease_ms| self.grant_lease(addr, lease_ms, spec.shared, context));
+        let lease = spec
+            .lease_ms
+            .map(|lease_ms| self.grant_lease(addr, lease_ms, spec.shared, context));
         if let Some(name) = &spec.name {
             self.names.insert(name.clone(), addr);
         }
-        self.sessions.get_mut(&session).expect("the session was checked").owned.insert(addr);
-        self.extents.extend(extents.iter().map(|extent| (extent.addr, addr)));
+        self.sessions
+            .get_mut(&session)
+            .expect("the session was checked")
+            .owned
+            .insert(addr);
+        self.extents
+            .extend(extents.iter().map(|extent| (extent.addr, addr)));
         self.requested_bytes += spec.size;
         self.text_bytes += size::of_texts(spec.name.as_ref(), &spec.labels);
         let allocation = AllocationEntry {
@@ -86,9 +109,16 @@ impl MetadataState {
         Ok(CommandResult::Allocation(Box::new(self.allocation(addr))))
     }
 
-    fn check_spec(&self, spec: &AllocationSpec, context: &ApplyContext) -> Result<(), CommandError> {
+    fn check_spec(
+        &self,
+        spec: &AllocationSpec,
+        context: &ApplyContext,
+    ) -> Result<(), CommandError> {
         if self.allocations.len() >= limits::MAX_ALLOCATIONS {
-            let message = format!("the limit of {} allocations is reached", limits::MAX_ALLOCATIONS);
+            let message = format!(
+                "the limit of {} allocations is reached",
+                limits::MAX_ALLOCATIONS
+            );
             return Err(CommandError::new(Status::Full, message));
         }
         if let Some(name) = &spec.name {
@@ -100,11 +130,17 @@ impl MetadataState {
         if let Some(lease_ms) = spec.lease_ms {
             self.check_lease(lease_ms)?;
             if self.leases.contains_key(&context.stamp.random) {
-                return Err(CommandError::new(Status::Busy, "the random id of the lease is in use: try again"));
+                return Err(CommandError::new(
+                    Status::Busy,
+                    "the random id of the lease is in use: try again",
+                ));
             }
         }
         if spec.avoid.len() > limits::MAX_SERVERS as usize {
-            return Err(invalid(format!("more than {} servers to avoid", limits::MAX_SERVERS)));
+            return Err(invalid(format!(
+                "more than {} servers to avoid",
+                limits::MAX_SERVERS
+            )));
         }
         check_labels(&spec.labels)
     }
@@ -116,7 +152,10 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         self.check_unleased(addr, generation)?;
-        Ok(CommandResult::Freed { allocations: 1, bytes: self.remove(addr, context) })
+        Ok(CommandResult::Freed {
+            allocations: 1,
+            bytes: self.remove(addr, context),
+        })
     }
 
     pub(crate) fn resize(
@@ -129,31 +168,47 @@ impl MetadataState {
     ) -> Result<CommandResult, CommandError> {
         self.check_changeable(session, addr, generation)?;
         let allocation = self.find(addr, generation)?;
-        let old = Run { addr, capacity: allocation.capacity };
+        let old = Run {
+            addr,
+            capacity: allocation.capacity,
+        };
         if size == 0 {
-            return Err(invalid("an allocation cannot have 0 bytes: free it instead"));
+            return Err(invalid(
+                "an allocation cannot have 0 bytes: free it instead",
+            ));
         }
         let shrinks = size < allocation.size;
         if shrinks {
             self.check_unmapped(addr)?;
         }
-        // The end that is cut off must be zeroed, which would wait for an expired pager like a new allocation.
+        // The end that is cut off must be zeroed, which would wait for an expired pager like a new
+        // allocation.
         let must_move = shrinks && self.allocator.is_slab_closed(addr);
         let Some(run) = (!must_move).then(|| self.resize_run(old, size)).flatten() else {
             self.check_unmapped(addr)?;
-            let message = format!("the allocation at {addr} cannot have {size} bytes at its present address");
+            let message =
+                format!("the allocation at {addr} cannot have {size} bytes at its present address");
             return Err(CommandError::new(Status::Full, message));
         };
         if shrinks && mutant::active() != Mutant::ShrinkingKeepsGeneration {
             self.renew_generation(addr, context);
         }
         if run.capacity < old.capacity {
-            context.effect(MemoryEffect::Free { addr: addr + run.capacity, len: old.capacity - run.capacity });
+            context.effect(MemoryEffect::Free {
+                addr: addr + run.capacity,
+                len: old.capacity - run.capacity,
+            });
         }
         let index = self.index;
-        let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
+        let allocation = self
+            .allocations
+            .get_mut(&addr)
+            .expect("the allocation was found");
         self.requested_bytes = self.requested_bytes - allocation.size + size;
-        context.result.effects.extend(allocation.resize(addr, size, run.capacity, index));
+        context
+            .result
+            .effects
+            .extend(allocation.resize(addr, size, run.capacity, index));
         self.emit_guard(addr, context);
         Ok(CommandResult::Allocation(Box::new(self.allocation(addr))))
     }
@@ -161,7 +216,10 @@ impl MetadataState {
     /// Ends the generation of an allocation, and gives it the next one.
     fn renew_generation(&mut self, addr: u64, context: &mut ApplyContext) {
         let generation = self.next_serial();
-        let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
+        let allocation = self
+            .allocations
+            .get_mut(&addr)
+            .expect("the allocation was found");
         context.result.effects.extend(allocation.end(addr));
         context.effect(MemoryEffect::Begin(generation));
         allocation.generation = generation;
@@ -171,10 +229,14 @@ impl MetadataState {
     fn resize_run(&mut self, old: Run, size: u64) -> Option<Run> {
         let fits = (size <= old.capacity).then_some(old);
         let page = (size <= BLOCK_SIZE && old.capacity > BLOCK_SIZE).then_some(BLOCK_SIZE);
-        self.allocator.resize(old, size).or_else(|| self.allocator.resize(old, page?)).or(fits)
+        self.allocator
+            .resize(old, size)
+            .or_else(|| self.allocator.resize(old, page?))
+            .or(fits)
     }
 
-    /// Moves the name, lease, owner and labels of the allocation at `from` to the one at `to`, and frees the old one.
+    /// Moves the name, lease, owner and labels of the allocation at `from` to the one at `to`, and
+    /// frees the old one.
     pub(crate) fn replace(
         &mut self,
         session: Uuid,
@@ -188,15 +250,25 @@ impl MetadataState {
         let new = self.find(to, Some(generation))?;
         check_not_split(to, new)?;
         if old.generation > new.generation {
-            let message = format!("the allocation at {from} is newer than its copy: another one was copied");
+            let message =
+                format!("the allocation at {from} is newer than its copy: another one was copied");
             return Err(CommandError::new(Status::Fenced, message));
         }
-        if from == to || new.name.is_some() || new.lease.is_some() || new.owner != Owner::Session(session) {
-            let message =
-                format!("the allocation at {to} cannot replace another one: it has a name, a lease or another owner");
+        if from == to
+            || new.name.is_some()
+            || new.lease.is_some()
+            || new.owner != Owner::Session(session)
+        {
+            let message = format!(
+                "the allocation at {to} cannot replace another one: it has a name, a lease or \
+                 another owner"
+            );
             return Err(invalid(message));
         }
-        let old = self.allocations.get_mut(&from).expect("the allocation was found");
+        let old = self
+            .allocations
+            .get_mut(&from)
+            .expect("the allocation was found");
         let name = old.name.take();
         let lease = old.lease.take();
         let owner = old.owner;
@@ -209,7 +281,10 @@ impl MetadataState {
             self.names.insert(name.clone(), to);
         }
         self.set_owner(to, owner);
-        let new = self.allocations.get_mut(&to).expect("the allocation was found");
+        let new = self
+            .allocations
+            .get_mut(&to)
+            .expect("the allocation was found");
         // Its own labels are dropped.
         self.text_bytes -= size::of_texts(None, &new.labels);
         new.name = name;
@@ -225,17 +300,28 @@ impl MetadataState {
 
     /// Frees the orphans that have no lease.
     pub(crate) fn free_orphans(&mut self, context: &mut ApplyContext) -> CommandResult {
-        let is_orphan =
-            |allocation: &AllocationEntry| allocation.owner == Owner::Orphaned && allocation.lease.is_none();
-        let addrs = self.allocations.iter().filter(|(_, allocation)| is_orphan(allocation)).map(|(addr, _)| *addr);
+        let is_orphan = |allocation: &AllocationEntry| {
+            allocation.owner == Owner::Orphaned && allocation.lease.is_none()
+        };
+        let addrs = self
+            .allocations
+            .iter()
+            .filter(|(_, allocation)| is_orphan(allocation))
+            .map(|(addr, _)| *addr);
         let addrs: Vec<u64> = addrs.collect();
         let bytes = addrs.iter().map(|addr| self.remove(*addr, context)).sum();
-        CommandResult::Freed { allocations: addrs.len() as u64, bytes }
+        CommandResult::Freed {
+            allocations: addrs.len() as u64,
+            bytes,
+        }
     }
 
     /// Removes an allocation with its name and lease. Its memory is free after its references.
     pub(crate) fn remove(&mut self, addr: u64, context: &mut ApplyContext) -> u64 {
-        let allocation = self.allocations.remove(&addr).expect("the allocation was found");
+        let allocation = self
+            .allocations
+            .remove(&addr)
+            .expect("the allocation was found");
         context.result.effects.extend(allocation.end(addr));
         for extent in &allocation.extents {
             self.extents.remove(&extent.addr);
@@ -244,18 +330,28 @@ impl MetadataState {
             self.names.remove(name);
         }
         if let Some(id) = allocation.lease {
-            let lease = self.leases.remove(&id).expect("the lease of an allocation exists");
-            self.expiries.remove(&(lease.deadline_ms, Expiry::Lease(id)));
+            let lease = self
+                .leases
+                .remove(&id)
+                .expect("the lease of an allocation exists");
+            self.expiries
+                .remove(&(lease.deadline_ms, Expiry::Lease(id)));
             context.effect(MemoryEffect::Unguard { addr });
         }
         if let Owner::Session(session) = allocation.owner {
-            self.sessions.get_mut(&session).expect("an owner is a live session").owned.remove(&addr);
+            self.sessions
+                .get_mut(&session)
+                .expect("an owner is a live session")
+                .owned
+                .remove(&addr);
         }
         self.requested_bytes -= allocation.size;
         self.text_bytes -= size::of_texts(allocation.name.as_ref(), &allocation.labels);
         match self.retained.get_mut(&addr) {
             Some(retained) => retained.freed = Some(allocation.runs(addr).collect()),
-            None => allocation.runs(addr).for_each(|run| self.free_memory(run, context)),
+            None => allocation
+                .runs(addr)
+                .for_each(|run| self.free_memory(run, context)),
         }
         allocation.size
     }
@@ -265,14 +361,23 @@ impl MetadataState {
         self.allocator.free(run);
         let Run { addr, capacity } = run;
         context.effect(match self.allocator.is_page_free(addr) {
-            true => MemoryEffect::Free { addr: addr - addr % BLOCK_SIZE, len: capacity.max(BLOCK_SIZE) },
-            false => MemoryEffect::Free { addr, len: capacity },
+            true => MemoryEffect::Free {
+                addr: addr - addr % BLOCK_SIZE,
+                len: capacity.max(BLOCK_SIZE),
+            },
+            false => MemoryEffect::Free {
+                addr,
+                len: capacity,
+            },
         });
     }
 
     /// Changes the owner of an allocation.
     pub(crate) fn set_owner(&mut self, addr: u64, owner: Owner) {
-        let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
+        let allocation = self
+            .allocations
+            .get_mut(&addr)
+            .expect("the allocation was found");
         let before = std::mem::replace(&mut allocation.owner, owner);
         for (changed, now_owns) in [(before, false), (owner, true)] {
             if let Owner::Session(id) = changed
@@ -288,12 +393,19 @@ impl MetadataState {
     }
 
     /// The allocation that starts at this address. Its generation is checked if one is given.
-    pub(crate) fn find(&self, addr: u64, generation: Option<u64>) -> Result<&AllocationEntry, CommandError> {
-        let Some(allocation) = self.allocations.get(&addr) else { return Err(self.no_allocation_error(addr)) };
+    pub(crate) fn find(
+        &self,
+        addr: u64,
+        generation: Option<u64>,
+    ) -> Result<&AllocationEntry, CommandError> {
+        let Some(allocation) = self.allocations.get(&addr) else {
+            return Err(self.no_allocation_error(addr));
+        };
         match generation {
             Some(generation) if generation != allocation.generation => {
                 let message = format!(
-                    "the allocation at {addr} has generation {}, not {generation}: the earlier one was freed",
+                    "the allocation at {addr} has generation {}, not {generation}: the earlier \
+                     one was freed",
                     allocation.generation
                 );
                 Err(CommandError::new(Status::Fenced, message))
@@ -303,25 +415,39 @@ impl MetadataState {
     }
 
     /// Like [`MetadataState::find`], but rejects leased allocations.
-    pub(crate) fn check_unleased(&self, addr: u64, generation: Option<u64>) -> Result<(), CommandError> {
+    pub(crate) fn check_unleased(
+        &self,
+        addr: u64,
+        generation: Option<u64>,
+    ) -> Result<(), CommandError> {
         match self.find(addr, generation)?.lease {
             None => Ok(()),
             Some(_) => {
-                let message = format!("the allocation at {addr} has a lease: release the lease instead");
+                let message =
+                    format!("the allocation at {addr} has a lease: release the lease instead");
                 Err(CommandError::new(Status::Fenced, message))
             }
         }
     }
 
-    /// Like [`MetadataState::find`], but rejects a split allocation, and one under an exclusive lease of another session.
-    /// The holder would lose writes while the memory is resized or moved.
-    fn check_changeable(&self, session: Uuid, addr: u64, generation: Option<u64>) -> Result<(), CommandError> {
+    /// Like [`MetadataState::find`], but rejects a split allocation, and one under an exclusive
+    /// lease of another session. The holder would lose writes while the memory is resized or moved.
+    fn check_changeable(
+        &self,
+        session: Uuid,
+        addr: u64,
+        generation: Option<u64>,
+    ) -> Result<(), CommandError> {
         let allocation = self.find(addr, generation)?;
         check_not_split(addr, allocation)?;
-        let is_foreign = |lease: Uuid| !self.leases[&lease].shared && allocation.owner != Owner::Session(session);
+        let is_foreign = |lease: Uuid| {
+            !self.leases[&lease].shared && allocation.owner != Owner::Session(session)
+        };
         if allocation.lease.is_some_and(is_foreign) {
-            let message =
-                format!("the allocation at {addr} has a lease: only the session that owns it can change its size");
+            let message = format!(
+                "the allocation at {addr} has a lease: only the session that owns it can change \
+                 its size"
+            );
             return Err(CommandError::new(Status::Fenced, message));
         }
         Ok(())
@@ -329,42 +455,73 @@ impl MetadataState {
 
     fn no_allocation_error(&self, addr: u64) -> CommandError {
         if addr >= self.space.size() {
-            let message = format!("address {addr} is outside the address space of {} bytes", self.space.size());
+            let message = format!(
+                "address {addr} is outside the address space of {} bytes",
+                self.space.size()
+            );
             return CommandError::new(Status::OutOfRange, message);
         }
         match self.base_of(addr) {
             Some(base) => {
-                let message = format!("address {addr} is inside the allocation at {base}: use that address");
+                let message =
+                    format!("address {addr} is inside the allocation at {base}: use that address");
                 CommandError::new(Status::Invalid, message)
             }
-            None => CommandError::new(Status::NotFound, format!("no allocation at {addr}: it may have been freed")),
+            None => CommandError::new(
+                Status::NotFound,
+                format!("no allocation at {addr}: it may have been freed"),
+            ),
         }
     }
 
     /// The start of the allocation that contains `addr`.
     pub(crate) fn base_of(&self, addr: u64) -> Option<u64> {
-        let nearest = self.allocations.range(..=addr).next_back().map(|(base, _)| *base);
-        let of_nearest_extent = self.extents.range(..=addr).next_back().map(|(_, base)| *base);
+        let nearest = self
+            .allocations
+            .range(..=addr)
+            .next_back()
+            .map(|(base, _)| *base);
+        let of_nearest_extent = self
+            .extents
+            .range(..=addr)
+            .next_back()
+            .map(|(_, base)| *base);
         let contains = |run: Run| (run.addr..run.addr + run.capacity).contains(&addr);
-        nearest.into_iter().chain(of_nearest_extent).find(|base| self.allocations[base].runs(*base).any(contains))
+        nearest
+            .into_iter()
+            .chain(of_nearest_extent)
+            .find(|base| self.allocations[base].runs(*base).any(contains))
     }
 
     /// The memory of all allocations, and freed memory that has references.
     pub(crate) fn taken_runs(&self) -> Vec<Run> {
-        let allocated = self.allocations.iter().flat_map(|(addr, allocation)| allocation.runs(*addr));
+        let allocated = self
+            .allocations
+            .iter()
+            .flat_map(|(addr, allocation)| allocation.runs(*addr));
         allocated.chain(self.withheld()).collect()
     }
 
     /// Addresses of all allocations, and of freed memory that has references.
     pub fn allocated_ranges(&self) -> Vec<Range<u64>> {
-        self.taken_runs().into_iter().map(|run| run.addr..run.addr + run.capacity).collect()
+        self.taken_runs()
+            .into_iter()
+            .map(|run| run.addr..run.addr + run.capacity)
+            .collect()
     }
 
     /// The allocation as clients see it.
     pub(crate) fn allocation(&self, addr: u64) -> Allocation {
         let allocation = &self.allocations[&addr];
         let lease = allocation.lease.map(|id| self.lease(id));
-        let AllocationEntry { size, capacity, generation, owner, created_ms, .. } = **allocation;
+        let AllocationEntry {
+            size,
+            capacity,
+            generation,
+            owner,
+            created_ms,
+            ..
+        } = **allocation;
         let name = allocation.name.clone();
         let labels = allocation.labels.clone();
         Allocation {
@@ -386,7 +543,13 @@ impl MetadataState {
     fn owned_since(&self, addr: u64) -> u64 {
         let allocation = &self.allocations[&addr];
         let moved_at = allocation.lease.map(|id| self.leases[&id].moved_at);
-        allocation.zeroed.iter().map(|(_, index)| *index).chain(moved_at).max().unwrap_or_default()
+        allocation
+            .zeroed
+            .iter()
+            .map(|(_, index)| *index)
+            .chain(moved_at)
+            .max()
+            .unwrap_or_default()
     }
 
     /// Emits the `Guard` effect of an allocation, if it has a lease.
@@ -396,9 +559,21 @@ impl MetadataState {
 
     pub(crate) fn guard_of(&self, addr: u64) -> Option<MemoryEffect> {
         let allocation = &self.allocations[&addr];
-        let Lease { id, fence, deadline_ms, shared, .. } = self.lease(allocation.lease?);
+        let Lease {
+            id,
+            fence,
+            deadline_ms,
+            shared,
+            ..
+        } = self.lease(allocation.lease?);
         let fence = mcomp_wire::meta::Fence { id, number: fence };
-        Some(MemoryEffect::Guard { addr, len: allocation.capacity, fence, deadline_ms, shared })
+        Some(MemoryEffect::Guard {
+            addr,
+            len: allocation.capacity,
+            fence,
+            deadline_ms,
+            shared,
+        })
     }
 }
 
@@ -406,11 +581,15 @@ fn check_not_split(addr: u64, allocation: &AllocationEntry) -> Result<(), Comman
     if allocation.extents.is_empty() {
         return Ok(());
     }
-    Err(invalid(format!("the allocation at {addr} is split, so its size is fixed: copy it into a new allocation")))
+    Err(invalid(format!(
+        "the allocation at {addr} is split, so its size is fixed: copy it into a new allocation"
+    )))
 }
 
 pub(crate) fn name_in_use(name: &str, addr: u64) -> CommandError {
-    let message = format!("{name:?} is the name of the allocation at {addr}: free that one, or use another name");
+    let message = format!(
+        "{name:?} is the name of the allocation at {addr}: free that one, or use another name"
+    );
     CommandError::new(Status::Exists, message)
 }
 
@@ -420,7 +599,8 @@ pub(crate) fn check_labels(labels: &[(String, String)]) -> Result<(), CommandErr
         return Ok(());
     }
     Err(invalid(format!(
-        "at most {} labels are allowed, each with a key and at most {} bytes, and {} bytes together",
+        "at most {} labels are allowed, each with a key and at most {} bytes, and {} bytes \
+         together",
         limits::MAX_LABELS,
         limits::MAX_LABEL,
         limits::MAX_LABEL_BYTES

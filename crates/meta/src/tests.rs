@@ -1,7 +1,9 @@
-//! Tests of the state machine: random histories against a model in `model`, special cases in `cases`.
+//! Tests of the state machine: random histories against a model in `model`, special cases in
+//! `cases`.
 
 use mcomp_wire::meta::{
-    Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Query, QueryResult,
+    Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT,
+    Query, QueryResult,
 };
 use mcomp_wire::{Space, Status};
 use uuid::Uuid;
@@ -25,14 +27,25 @@ pub(crate) struct Harness {
 impl Harness {
     pub(crate) fn new() -> Harness {
         let state = MetadataState::new(Space::new(K_BYTES, 3).unwrap());
-        Harness { state, now_ms: 1000, last: ApplyResult::default(), random: 1 }
+        Harness {
+            state,
+            now_ms: 1000,
+            last: ApplyResult::default(),
+            random: 1,
+        }
     }
 
     pub(crate) fn apply(&mut self, request: Option<CommandRequest>) {
         self.random += 1;
         let random = Uuid::from_u128(self.random);
-        let stamp = Stamp { now_ms: self.now_ms, random, spread: false };
-        self.last = self.state.apply(self.state.index() + 1, Entry { stamp, request });
+        let stamp = Stamp {
+            now_ms: self.now_ms,
+            random,
+            spread: false,
+        };
+        self.last = self
+            .state
+            .apply(self.state.index() + 1, Entry { stamp, request });
         self.state.assert_invariants();
     }
 
@@ -50,17 +63,29 @@ impl Harness {
 
     /// The reply to a command in the last entry.
     pub(crate) fn reply_to(&self, key: CommandKey) -> Option<Result<CommandReply, CommandError>> {
-        self.last.replies.iter().find(|(to, _)| *to == key).map(|(_, reply)| reply.clone())
+        self.last
+            .replies
+            .iter()
+            .find(|(to, _)| *to == key)
+            .map(|(_, reply)| reply.clone())
     }
 
     pub(crate) fn open(&mut self, ttl_ms: u64) -> TestClient {
         let token = Uuid::from_u128(u128::from(self.state.index()));
         let command = Command::OpenSession { token, ttl_ms };
         self.apply(Some(CommandRequest::without_session(command)));
-        match self.reply_to(CommandKey { session: token, number: 0, nonce: 0 }) {
-            Some(Ok(CommandReply { result: CommandResult::Session { id, .. }, .. })) => {
-                TestClient { session: id, number: 0 }
-            }
+        match self.reply_to(CommandKey {
+            session: token,
+            number: 0,
+            nonce: 0,
+        }) {
+            Some(Ok(CommandReply {
+                result: CommandResult::Session { id, .. },
+                ..
+            })) => TestClient {
+                session: id,
+                number: 0,
+            },
             other => panic!("{other:?}"),
         }
     }
@@ -76,7 +101,11 @@ pub(crate) struct TestClient {
 impl TestClient {
     /// The key of the last command.
     pub(crate) fn key(&self) -> CommandKey {
-        CommandKey { session: self.session, number: self.number, nonce: 0 }
+        CommandKey {
+            session: self.session,
+            number: self.number,
+            nonce: 0,
+        }
     }
 
     /// Sends the next command, and returns its reply if it does not wait.
@@ -95,7 +124,11 @@ impl TestClient {
         harness: &mut Harness,
         command: Command,
     ) -> Option<Result<CommandReply, CommandError>> {
-        self.number = if command.may_wait() { self.number | FIRST_WAIT } else { self.number & !FIRST_WAIT };
+        self.number = if command.may_wait() {
+            self.number | FIRST_WAIT
+        } else {
+            self.number & !FIRST_WAIT
+        };
         harness.apply(Some(CommandRequest {
             session: self.session,
             number: self.number,
@@ -107,20 +140,34 @@ impl TestClient {
     }
 
     /// Sends the next command, which must not wait.
-    pub(crate) fn request(&mut self, harness: &mut Harness, command: Command) -> Result<CommandResult, Status> {
+    pub(crate) fn request(
+        &mut self,
+        harness: &mut Harness,
+        command: Command,
+    ) -> Result<CommandResult, Status> {
         let reply = self.send(harness, command).expect("a reply at once");
-        reply.map(|reply| reply.result).map_err(|error| error.status)
+        reply
+            .map(|reply| reply.result)
+            .map_err(|error| error.status)
     }
 
-    pub(crate) fn allocate(&mut self, harness: &mut Harness, spec: AllocationSpec) -> Result<Allocation, Status> {
-        self.request(harness, Command::Allocate(spec)).map(|result| match result {
-            CommandResult::Allocation(allocation) => *allocation,
-            other => panic!("{other:?}"),
-        })
+    pub(crate) fn allocate(
+        &mut self,
+        harness: &mut Harness,
+        spec: AllocationSpec,
+    ) -> Result<Allocation, Status> {
+        self.request(harness, Command::Allocate(spec))
+            .map(|result| match result {
+                CommandResult::Allocation(allocation) => *allocation,
+                other => panic!("{other:?}"),
+            })
     }
 }
 
 /// An allocation without a name or a lease.
 pub(crate) fn bytes(size: u64) -> AllocationSpec {
-    AllocationSpec { size, ..AllocationSpec::default() }
+    AllocationSpec {
+        size,
+        ..AllocationSpec::default()
+    }
 }

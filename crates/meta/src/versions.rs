@@ -1,6 +1,8 @@
-//! The active cluster version. It rises by one at a time, when all processes have reported that they can run the next one.
+//! The active cluster version. It rises by one at a time, when all processes have reported that
+//! they can run the next one.
 //!
-//! Invariant: the versions in each record contain the active one. So a process without it never gets a record that counts.
+//! Invariant: the versions in each record contain the active one. So a process without it never
+//! gets a record that counts.
 
 use mcomp_wire::Status;
 use mcomp_wire::meta::CommandResult;
@@ -18,7 +20,8 @@ impl MetadataState {
         }
         if active.checked_add(1) != Some(version) {
             return Err(invalid(format!(
-                "the cluster has version {active}, which can only rise by 1, and not become {version}"
+                "the cluster has version {active}, which can only rise by 1, and not become \
+                 {version}"
             )));
         }
         for (server, _, record) in self.members.processes() {
@@ -28,8 +31,10 @@ impl MetadataState {
                 None => "has not reported its versions: start it".to_owned(),
             };
             let address = &record.location.address;
-            let message =
-                format!("the cluster cannot have version {version}, because server {server} at {address} {reason}");
+            let message = format!(
+                "the cluster cannot have version {version}, because server {server} at {address} \
+                 {reason}"
+            );
             return Err(CommandError::new(Status::Version, message));
         }
         self.members.version = version;
@@ -38,14 +43,18 @@ impl MetadataState {
     }
 
     /// Rejects a process of `server` that cannot run the active version.
-    pub(crate) fn check_versions(&self, server: u32, versions: VersionRange) -> Result<(), CommandError> {
+    pub(crate) fn check_versions(
+        &self,
+        server: u32,
+        versions: VersionRange,
+    ) -> Result<(), CommandError> {
         let active = self.members.version;
         if versions.contains(active) {
             return Ok(());
         }
         let message = format!(
-            "the new process of server {server} runs only {versions}, and the cluster has version {active}: install the \
-             release of the other servers there"
+            "the new process of server {server} runs only {versions}, and the cluster has version \
+             {active}: install the release of the other servers there"
         );
         Err(CommandError::new(Status::Version, message))
     }

@@ -1,26 +1,32 @@
-//! The rules by which the memory of a server without replicas moves from its *source* process to a *target* process.
+//! The rules by which the memory of a server without replicas moves from its *source* process to a
+//! *target* process.
 //!
-//! A move is a restart at another address: the new segment inherits the id, the epochs and the applied index of the old one.
+//! A move is a restart at another address: the new segment inherits the id, the epochs and the
+//! applied index of the old one.
 //!
 //! # Example
 //!
-//! 1. Entry 40 of the metadata log announces that server 1 moves. That is *attempt* 40. The target sets its [`Gate`] to
-//!    `Incoming`, and copies the blocks while the source serves. It repeats that for the blocks that have changed.
+//! 1. Entry 40 of the metadata log announces that server 1 moves. That is *attempt* 40. The target
+//!    sets its [`Gate`] to `Incoming`, and copies the blocks while the source serves. It repeats
+//!    that for the blocks that have changed.
 //! 2. The source sets its gate to `Closed` for attempt 40, and waits for the requests in progress.
-//! 3. The target copies the last changes, sets its gate to `Complete` for attempt 40, and proposes the switch.
+//! 3. The target copies the last changes, sets its gate to `Complete` for attempt 40, and proposes
+//!    the switch.
 //! 4. Entry 43 is that switch. The target opens, and the gate of the source is `Gone` for good.
 //!
-//! The source proposes to cancel attempt 40 if it has been closed for 2 s. Had that become entry 42, the source would have
-//! opened again, and the log would have rejected entry 43.
+//! The source proposes to cancel attempt 40 if it has been closed for 2 s. Had that become entry
+//! 42, the source would have opened again, and the log would have rejected entry 43.
 //!
 //! # Rules
 //!
 //! 1. The gate is in the segment, so it outlives its process.
 //! 2. Only the log opens a gate. No timeout and no restart does.
-//! 3. A gate closes only while it is open. So an attempt has one last copy, and at most one complete target.
+//! 3. A gate closes only while it is open. So an attempt has one last copy, and at most one
+//!    complete target.
 //! 4. Closed memory executes no request, takes part in no cut, and gets no entry applied.
 //!
-//! Leaves out the copy, sockets and time (`server/src/moves.rs`), and replicated blocks, which their target rebuilds.
+//! Leaves out the copy, sockets and time (`server/src/moves.rs`), and replicated blocks, which
+//! their target rebuilds.
 
 pub mod mutant;
 
@@ -54,7 +60,8 @@ pub struct Gate {
     pub attempt: u64,
 }
 
-/// The committed log, as far as one process has applied it. After a restart it may be older than before.
+/// The committed log, as far as one process has applied it. After a restart it may be older than
+/// before.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogView {
     /// Index of the last applied entry.
@@ -97,7 +104,8 @@ impl Gate {
         matches!(self.stage, Stage::Closed | Stage::Complete)
     }
 
-    /// Whether the process may apply entries to the memory, and report them as applied by its server.
+    /// Whether the process may apply entries to the memory, and report them as applied by its
+    /// server.
     pub fn may_apply(self, log: &LogView) -> bool {
         match self.stage {
             Stage::Open => !log.is_target,
@@ -108,11 +116,15 @@ impl Gate {
         }
     }
 
-    /// The gate of a source that closes for `attempt`, or `None` if it must not close. Only such a source begins a copy.
+    /// The gate of a source that closes for `attempt`, or `None` if it must not close. Only such a
+    /// source begins a copy.
     pub fn closed_for(self, attempt: u64, log: &LogView) -> Option<Gate> {
         let is_source = log.undecided == Some(attempt) && log.is_server;
         let may_close = is_source && self.stage == Stage::Open && self.attempt <= attempt;
-        may_close.then_some(Gate { stage: Stage::Closed, attempt })
+        may_close.then_some(Gate {
+            stage: Stage::Closed,
+            attempt,
+        })
     }
 
     /// The next step, or `None` until the log or the gate changes.
@@ -133,12 +145,21 @@ impl Gate {
             }
             Stage::Complete if !is_decided => Some(Step::ProposeSwitch(self.attempt)),
             _ if log.is_target => log.undecided.map(Step::Receive),
-            Stage::Empty if log.is_server && log.switched > 0 && mutant::active() == Mutant::OpenWithoutCopy => {
+            Stage::Empty
+                if log.is_server
+                    && log.switched > 0
+                    && mutant::active() == Mutant::OpenWithoutCopy =>
+            {
                 Some(self.step_to(Stage::Open))
             }
             // An operator has given this memory up.
-            Stage::Open if log.is_leaving => Some(Step::Set(Gate { stage: Stage::Gone, attempt: log.index })),
-            Stage::Gone | Stage::Incoming | Stage::Complete if log.is_server && is_decided => Some(Step::Discard),
+            Stage::Open if log.is_leaving => Some(Step::Set(Gate {
+                stage: Stage::Gone,
+                attempt: log.index,
+            })),
+            Stage::Gone | Stage::Incoming | Stage::Complete if log.is_server && is_decided => {
+                Some(Step::Discard)
+            }
             _ => None,
         }
     }

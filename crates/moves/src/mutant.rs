@@ -1,5 +1,5 @@
-//! Known bugs, so that tests can prove that they detect them. Without the feature `mutants`, [`active`] is the constant
-//! [`Mutant::None`].
+//! Known bugs, so that tests can prove that they detect them. Without the feature `mutants`,
+//! [`active`] is the constant [`Mutant::None`].
 
 /// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

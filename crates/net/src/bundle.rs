@@ -8,8 +8,8 @@
 //! #:sum 91aa…                    BLAKE3 of all bytes before this line
 //! ```
 //!
-//! The keys are comments for TOML. So a bundle is a valid mcomp.cfg, and it is also its own secret and its own TLS files: each
-//! reader takes its part, and no key is unpacked to a disk.
+//! The keys are comments for TOML. So a bundle is a valid mcomp.cfg, and it is also its own secret
+//! and its own TLS files: each reader takes its part, and no key is unpacked to a disk.
 //!
 //! Leaves out signatures. The sum finds damage, and the way of the file must be trusted.
 
@@ -23,7 +23,8 @@ const HEAD: &str = "# mcomp bundle 1:";
 /// Start of the lines that are not mcomp.cfg.
 const MARK: &str = "#:";
 
-/// Contents of a bundle, each as the text of its file. Only its frame is checked. It has no `Debug`, because of the keys.
+/// Contents of a bundle, each as the text of its file. Only its frame is checked. It has no
+/// `Debug`, because of the keys.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Bundle {
     /// Host of the servers that it is for. `None` for clients.
@@ -47,7 +48,9 @@ pub enum BadBundle {
     #[error("it is not a bundle of this version: use a file that `mcomp init` has written")]
     Foreign,
     /// The sum is missing or wrong.
-    #[error("it is incomplete, or was changed: copy it again, or edit mcomp.cfg and run `mcomp bundle`")]
+    #[error(
+        "it is incomplete, or was changed: copy it again, or edit mcomp.cfg and run `mcomp bundle`"
+    )]
     Damaged,
 }
 
@@ -74,7 +77,10 @@ impl Bundle {
         if last.trim_end() != sum_line(body) {
             return Err(BadBundle::Damaged);
         }
-        let config = body.split_inclusive('\n').skip(1).filter(|line| !line.starts_with(MARK));
+        let config = body
+            .split_inclusive('\n')
+            .skip(1)
+            .filter(|line| !line.starts_with(MARK));
         Ok(Bundle {
             host: Part::Host.of(body).lines().next().map(str::to_owned),
             config: config.collect(),
@@ -88,13 +94,31 @@ impl Bundle {
 
 impl fmt::Display for Bundle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Bundle { host, config, secret, ca, cert, key } = self;
-        let mut text = format!("{HEAD} it has keys, so keep it private. `mcomp join` installs it.\n");
+        let Bundle {
+            host,
+            config,
+            secret,
+            ca,
+            cert,
+            key,
+        } = self;
+        let mut text =
+            format!("{HEAD} it has keys, so keep it private. `mcomp join` installs it.\n");
         text.extend(config.lines().map(|line| format!("{line}\n")));
         let host = host.as_deref().unwrap_or_default();
-        let parts = [(Part::Host, host), (Part::Secret, secret), (Part::Ca, ca), (Part::Cert, cert), (Part::Key, key)];
+        let parts = [
+            (Part::Host, host),
+            (Part::Secret, secret),
+            (Part::Ca, ca),
+            (Part::Cert, cert),
+            (Part::Key, key),
+        ];
         for (part, contents) in parts {
-            text.extend(contents.lines().map(|line| format!("{}{line}\n", part.prefix())));
+            text.extend(
+                contents
+                    .lines()
+                    .map(|line| format!("{}{line}\n", part.prefix())),
+            );
         }
         writeln!(f, "{text}{}", sum_line(&text))
     }
@@ -103,12 +127,19 @@ impl fmt::Display for Bundle {
 impl Part {
     /// This part if `file` is a bundle, and otherwise the whole file.
     pub(crate) fn or_whole(self, file: Vec<u8>) -> Vec<u8> {
-        if is_bundle(&file) { self.of(&String::from_utf8_lossy(&file)).into_bytes() } else { file }
+        if is_bundle(&file) {
+            self.of(&String::from_utf8_lossy(&file)).into_bytes()
+        } else {
+            file
+        }
     }
 
     fn of(self, bundle: &str) -> String {
         let prefix = self.prefix();
-        bundle.split_inclusive('\n').filter_map(|line| line.strip_prefix(&prefix)).collect()
+        bundle
+            .split_inclusive('\n')
+            .filter_map(|line| line.strip_prefix(&prefix))
+            .collect()
     }
 
     fn prefix(self) -> String {
@@ -129,7 +160,11 @@ pub(crate) fn is_bundle(file: &[u8]) -> bool {
 }
 
 fn sum_line(before: &str) -> String {
-    format!("{}{}", Part::Sum.prefix(), blake3::hash(before.as_bytes()).to_hex())
+    format!(
+        "{}{}",
+        Part::Sum.prefix(),
+        blake3::hash(before.as_bytes()).to_hex()
+    )
 }
 
 #[cfg(test)]
@@ -137,8 +172,16 @@ mod tests {
     use super::*;
 
     fn bundle(host: Option<&str>) -> Bundle {
-        let [config, secret, ca, cert, key] = ["[a]\n\nb = 1\n", "s\n\nt\n", "a\n", "c\n", "k\nl\n"].map(str::to_owned);
-        Bundle { host: host.map(str::to_owned), config, secret, ca, cert, key }
+        let [config, secret, ca, cert, key] =
+            ["[a]\n\nb = 1\n", "s\n\nt\n", "a\n", "c\n", "k\nl\n"].map(str::to_owned);
+        Bundle {
+            host: host.map(str::to_owned),
+            config,
+            secret,
+            ca,
+            cert,
+            key,
+        }
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Failures of a request, or of a step of the handshake. Each one tells whether the request may have been executed.
+//! Failures of a request, or of a step of the handshake. Each one tells whether the request may
+//! have been executed.
 
 use std::io;
 use std::time::Duration;
@@ -43,9 +44,15 @@ impl From<Malformed> for CallError {
 }
 
 pub(crate) fn denied(message: impl Into<String>) -> CallError {
-    CallError::Rejected { status: Status::Denied, message: message.into() }
+    CallError::Rejected {
+        status: Status::Denied,
+        message: message.into(),
+    }
 }
 
 pub(crate) fn closed() -> io::Error {
-    io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the connection")
+    io::Error::new(
+        io::ErrorKind::UnexpectedEof,
+        "the peer closed the connection",
+    )
 }

@@ -12,17 +12,18 @@ use std::time::{Duration, Instant};
 const INTERVAL: Duration = Duration::from_millis(50);
 
 thread_local! {
-    /// Whether the last answer in this thread was yes. Then the next wait asks before it begins, so a call with several
-    /// waits ends as quickly as one wait.
+    /// Whether the last answer in this thread was yes. Then the next wait asks before it begins, so
+    /// a call with several waits ends as quickly as one wait.
     static WAS_CANCELLED: Cell<bool> = const { Cell::new(false) };
-    /// In a helper thread: whether the call for which it works was cancelled. Then the program is not asked.
+    /// In a helper thread: whether the call for which it works was cancelled. Then the program is
+    /// not asked.
     static CALL: RefCell<Option<Arc<AtomicBool>>> = const { RefCell::new(None) };
 }
 
 /// A question to the program: whether to give up waiting.
 ///
-/// Each thread that waits asks it about every 50 ms. Calls that need not wait never ask. The answer must stay `true` until
-/// the call has returned. By default, nothing is cancelled.
+/// Each thread that waits asks it about every 50 ms. Calls that need not wait never ask. The answer
+/// must stay `true` until the call has returned. By default, nothing is cancelled.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -48,13 +49,17 @@ impl Cancellation {
     pub fn check(&self) -> Result<(), Cancelled> {
         let Some(ask) = &self.0 else { return Ok(()) };
         // Relaxed: the answer orders nothing.
-        let of_call = CALL.with_borrow(|call| call.as_ref().map(|is_cancelled| is_cancelled.load(Ordering::Relaxed)));
+        let of_call = CALL.with_borrow(|call| {
+            call.as_ref()
+                .map(|is_cancelled| is_cancelled.load(Ordering::Relaxed))
+        });
         let is_cancelled = of_call.unwrap_or_else(|| ask());
         WAS_CANCELLED.set(is_cancelled);
         if is_cancelled { Err(Cancelled) } else { Ok(()) }
     }
 
-    /// Lets the next wait of this thread begin before it asks. For commands that clean up after a cancelled call.
+    /// Lets the next wait of this thread begin before it asks. For commands that clean up after a
+    /// cancelled call.
     pub fn begin_anew() {
         WAS_CANCELLED.set(false);
     }
@@ -62,16 +67,25 @@ impl Cancellation {
     /// Asks the program if this thread's last wait was cancelled. Call this before a wait.
     #[inline]
     pub fn check_again(&self) -> Result<(), Cancelled> {
-        if self.0.is_some() && WAS_CANCELLED.get() { self.check() } else { Ok(()) }
+        if self.0.is_some() && WAS_CANCELLED.get() {
+            self.check()
+        } else {
+            Ok(())
+        }
     }
 
     /// Maximum time for one system call, of `left` until the deadline.
     #[inline]
     pub fn step(&self, left: Duration) -> Duration {
-        if self.0.is_some() { left.min(INTERVAL) } else { left }
+        if self.0.is_some() {
+            left.min(INTERVAL)
+        } else {
+            left
+        }
     }
 
-    /// Calls `wait` with the time for which it may block, until it returns a value. Returns `None` at the deadline.
+    /// Calls `wait` with the time for which it may block, until it returns a value. Returns `None`
+    /// at the deadline.
     pub fn wait<T>(
         &self,
         deadline: Instant,
@@ -98,8 +112,8 @@ impl Cancellation {
     }
 }
 
-/// Threads that work for one call. Only the calling thread asks the program whether to cancel, because the answer may depend on
-/// the thread.
+/// Threads that work for one call. Only the calling thread asks the program whether to cancel,
+/// because the answer may depend on the thread.
 #[derive(Clone, Debug)]
 pub struct HelperThreads {
     cancellation: Cancellation,
@@ -109,7 +123,10 @@ pub struct HelperThreads {
 impl HelperThreads {
     /// Begins a call with helper threads.
     pub fn new(cancellation: &Cancellation) -> HelperThreads {
-        HelperThreads { cancellation: cancellation.clone(), is_cancelled: Arc::default() }
+        HelperThreads {
+            cancellation: cancellation.clone(),
+            is_cancelled: Arc::default(),
+        }
     }
 
     /// Makes the present thread a helper. Its waits end when the call is cancelled.
@@ -117,8 +134,8 @@ impl HelperThreads {
         CALL.set(Some(Arc::clone(&self.is_cancelled)));
     }
 
-    /// Next value of the helpers, or `None` when they have dropped their senders. If the program cancels meanwhile, the
-    /// helpers stop waiting, so this ends soon.
+    /// Next value of the helpers, or `None` when they have dropped their senders. If the program
+    /// cancels meanwhile, the helpers stop waiting, so this ends soon.
     pub fn receive<T>(&self, helpers: &Receiver<T>) -> Option<T> {
         loop {
             match helpers.recv_timeout(INTERVAL) {
@@ -134,7 +151,11 @@ impl HelperThreads {
 
 impl fmt::Debug for Cancellation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.0.is_some() { "Cancellation::when(..)" } else { "Cancellation::default()" })
+        f.write_str(if self.0.is_some() {
+            "Cancellation::when(..)"
+        } else {
+            "Cancellation::default()"
+        })
     }
 }
 
@@ -151,7 +172,10 @@ pub(crate) fn is_cancelled(error: &io::Error) -> bool {
 
 /// Whether a socket has reached its timeout.
 pub(crate) fn is_timeout(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
+    matches!(
+        error.kind(),
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
+    )
 }
 
 #[cfg(test)]
@@ -169,7 +193,12 @@ mod tests {
         let began = Instant::now();
         assert_eq!(cancellation.sleep(Duration::from_secs(60)), Err(Cancelled));
         assert!(began.elapsed() >= 3 * INTERVAL && began.elapsed() < Duration::from_secs(30));
-        assert_eq!(cancellation.wait(Instant::now() + INTERVAL, |_| -> Option<()> { unreachable!() }), Err(Cancelled));
+        assert_eq!(
+            cancellation.wait(Instant::now() + INTERVAL, |_| -> Option<()> {
+                unreachable!()
+            }),
+            Err(Cancelled)
+        );
         assert_eq!(asked.load(Relaxed), 4);
     }
 
@@ -182,7 +211,10 @@ mod tests {
         stop.store(false, Relaxed);
         assert_eq!(cancellation.sleep(Duration::ZERO), Ok(()));
         assert_eq!(cancellation.wait(Instant::now(), |_| Some(7)), Ok(Some(7)));
-        assert_eq!(Cancellation::default().wait(Instant::now(), |_| None::<()>), Ok(None));
+        assert_eq!(
+            Cancellation::default().wait(Instant::now(), |_| None::<()>),
+            Ok(None)
+        );
     }
 
     #[test]
@@ -195,10 +227,17 @@ mod tests {
             scope.spawn(|| {
                 helpers.join();
                 let _ = send.send(1);
-                let _ = send.send(cancellation.sleep(Duration::from_secs(60)).map_or(2, |()| 3));
+                let _ = send.send(
+                    cancellation
+                        .sleep(Duration::from_secs(60))
+                        .map_or(2, |()| 3),
+                );
                 drop(send);
             });
-            assert_eq!([(); 3].map(|()| helpers.receive(&receive)), [Some(1), Some(2), None]);
+            assert_eq!(
+                [(); 3].map(|()| helpers.receive(&receive)),
+                [Some(1), Some(2), None]
+            );
         });
     }
 }

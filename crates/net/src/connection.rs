@@ -1,4 +1,5 @@
-//! Client side of a connection: the handshake, a deadline for every wait, and requests one after another or pipelined.
+//! Client side of a connection: the handshake, a deadline for every wait, and requests one after
+//! another or pipelined.
 //!
 //! The client library, the snapshot processes and the command line use it.
 //!
@@ -78,12 +79,18 @@ pub enum ConnectError {
 impl ConnectError {
     /// Whether the operating system reported that no process listens at the endpoint.
     pub fn has_no_listener(&self) -> bool {
-        let ConnectError::Unreachable { source, .. } = self else { return false };
-        matches!(source.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
+        let ConnectError::Unreachable { source, .. } = self else {
+            return false;
+        };
+        matches!(
+            source.kind(),
+            io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound
+        )
     }
 }
 
-/// A connection after its handshake. After any error except [`CallError::Rejected`], it must be closed.
+/// A connection after its handshake. After any error except [`CallError::Rejected`], it must be
+/// closed.
 #[derive(Debug)]
 pub struct Connection {
     stream: Stream,
@@ -99,11 +106,12 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to one endpoint, and performs the handshake. `hello.features` are the features that this side wants. A
-    /// [`Dialer`](crate::Dialer) also chooses the endpoint.
+    /// Connects to one endpoint, and performs the handshake. `hello.features` are the features that
+    /// this side wants. A [`Dialer`](crate::Dialer) also chooses the endpoint.
     ///
-    /// With a keyring, both sides must prove a key of the role, and a server without a secret is rejected. With
-    /// certificates, this side sends nothing over TCP to a peer without an accepted one.
+    /// With a keyring, both sides must prove a key of the role, and a server without a secret is
+    /// rejected. With certificates, this side sends nothing over TCP to a peer without an accepted
+    /// one.
     pub fn open(
         endpoint: &Endpoint,
         hello: &Hello,
@@ -111,8 +119,17 @@ impl Connection {
         credentials: Credentials<'_>,
     ) -> Result<Connection, ConnectError> {
         let failed = |error| handshake_error(endpoint, error, timeouts);
-        let stream = Stream::connect(endpoint, timeouts.connect).map_err(|error| failed(error.into()))?;
-        Connection::over(stream, endpoint, hello, timeouts, credentials, &Cancellation::default()).map_err(failed)
+        let stream =
+            Stream::connect(endpoint, timeouts.connect).map_err(|error| failed(error.into()))?;
+        Connection::over(
+            stream,
+            endpoint,
+            hello,
+            timeouts,
+            credentials,
+            &Cancellation::default(),
+        )
+        .map_err(failed)
     }
 
     /// Performs the handshake on a socket that is connected to `endpoint`.
@@ -131,7 +148,10 @@ impl Connection {
             input: ReceiveBuffer::new(limits::MAX_BODY),
             out: Vec::new(),
             encoder: FrameEncoder::default(),
-            handshake: HandshakeInfo { welcome: Welcome::default(), checksum: false },
+            handshake: HandshakeInfo {
+                welcome: Welcome::default(),
+                checksum: false,
+            },
             timeouts,
             spin: Duration::ZERO,
             next_id: 0,
@@ -142,18 +162,29 @@ impl Connection {
         // Features that this side has not requested are not in use.
         welcome.features &= hello.features;
         connection.encoder.checksum = welcome.features & features::CHECKSUM != 0;
-        connection.handshake = HandshakeInfo { checksum: connection.encoder.checksum, welcome };
+        connection.handshake = HandshakeInfo {
+            checksum: connection.encoder.checksum,
+            welcome,
+        };
         connection.set_request_timeout(timeouts.request)?;
         Ok(connection)
     }
 
-    fn shake_hands(&mut self, hello: &Hello, keyring: Option<&Keyring>) -> Result<Welcome, CallError> {
+    fn shake_hands(
+        &mut self,
+        hello: &Hello,
+        keyring: Option<&Keyring>,
+    ) -> Result<Welcome, CallError> {
         match keyring {
-            // A server that requires a proof cuts its sentence to the bytes that it has received. So this side explains
-            // the rejection.
+            // A server that requires a proof cuts its sentence to the bytes that it has received.
+            // So this side explains the rejection.
             None => self.call(Kind::Hello, hello).map_err(|error| match error {
-                CallError::Rejected { status: Status::Denied, ref message } if is_secret_required(message) => denied(
-                    "it requires a secret, and this side has none: set security.secret_file to that of the cluster",
+                CallError::Rejected {
+                    status: Status::Denied,
+                    ref message,
+                } if is_secret_required(message) => denied(
+                    "it requires a secret, and this side has none: set security.secret_file to \
+                     that of the cluster",
                 ),
                 error => error,
             }),
@@ -164,23 +195,39 @@ impl Connection {
         }
     }
 
-    /// Handshake with authentication over a Unix socket. Later frames have no MAC if the server sees the same users.
-    fn prove_with_users(&mut self, hello: &Hello, keyring: &Keyring, users: SocketUsers) -> Result<Welcome, CallError> {
-        let hello = Hello { features: hello.features | features::NO_MAC, ..hello.clone() };
+    /// Handshake with authentication over a Unix socket. Later frames have no MAC if the server
+    /// sees the same users.
+    fn prove_with_users(
+        &mut self,
+        hello: &Hello,
+        keyring: &Keyring,
+        users: SocketUsers,
+    ) -> Result<Welcome, CallError> {
+        let hello = Hello {
+            features: hello.features | features::NO_MAC,
+            ..hello.clone()
+        };
         let welcome = self.prove(hello, keyring, &users.emit())?;
         if welcome.features & features::NO_MAC != 0 {
             self.encoder.signer = None;
             self.input.omit_macs();
         } else if !users.is_listener_trusted() {
-            // A relay could read the frames. The error is that of a missing listener, so the caller tries TCP.
-            let message = "the process that listens there may be a relay: the server sees other users on its socket";
+            // A relay could read the frames. The error is that of a missing listener, so the caller
+            // tries TCP.
+            let message = "the process that listens there may be a relay: the server sees other \
+                           users on its socket";
             return Err(io::Error::new(io::ErrorKind::ConnectionRefused, message).into());
         }
         Ok(welcome)
     }
 
     /// Handshake with authentication.
-    fn prove(&mut self, mut hello: Hello, keyring: &Keyring, nonce_prefix: &[u8]) -> Result<Welcome, CallError> {
+    fn prove(
+        &mut self,
+        mut hello: Hello,
+        keyring: &Keyring,
+        nonce_prefix: &[u8],
+    ) -> Result<Welcome, CallError> {
         let mut prover = ClientProof::with_prefix(keyring, &mut hello, nonce_prefix)?;
         let body = control::encode(&hello);
         let id = self.start(Kind::Hello, &body)?;
@@ -188,14 +235,16 @@ impl Connection {
         let (header, reply) = self.next_reply()?;
         if header.kind != Kind::Challenge as u8 {
             return Err(denied(
-                "it has no secret, and this side has one: set security.secret_file there too, or check the address",
+                "it has no secret, and this side has one: set security.secret_file there too, or \
+                 check the address",
             ));
         }
         let challenge: Challenge = control::decode(reply)?;
         let Some((prove, signer, verifier)) = prover.prove(&header, reply, &challenge) else {
             let role = hello.role;
             return Err(denied(format!(
-                "it accepts no key that this side has for the role {role}: check security.secret_file on both sides"
+                "it accepts no key that this side has for the role {role}: check \
+                 security.secret_file on both sides"
             )));
         };
         let id = self.start(Kind::Prove, &control::encode(&prove))?;
@@ -205,14 +254,16 @@ impl Connection {
         let (header, welcome) = self.next_reply()?;
         match (header.kind, header.request_id) == (Kind::Prove as u8, id) {
             true => Ok(control::decode(welcome)?),
-            false => Err(CallError::BadReply(format!("expected a welcome, got {header}"))),
+            false => Err(CallError::BadReply(format!(
+                "expected a welcome, got {header}"
+            ))),
         }
     }
 
     /// Waits until the reply to PROVE begins to arrive.
     ///
-    /// Until the proof is accepted, a rejection has no MAC, so any process may have sent it. A reply with the status OK
-    /// must have a MAC.
+    /// Until the proof is accepted, a rejection has no MAC, so any process may have sent it. A
+    /// reply with the status OK must have a MAC.
     fn await_with_mac(&mut self) -> Result<(), CallError> {
         let deadline = Instant::now() + self.timeouts.request;
         loop {
@@ -240,10 +291,15 @@ impl Connection {
     /// Sets the timeout of later requests.
     pub fn set_request_timeout(&mut self, timeout: Duration) -> io::Result<()> {
         self.timeouts.request = timeout;
-        self.stream.set_timeout(Some(self.cancellation.step(timeout).max(Duration::from_millis(1))))
+        self.stream.set_timeout(Some(
+            self.cancellation
+                .step(timeout)
+                .max(Duration::from_millis(1)),
+        ))
     }
 
-    /// Receives at most `bytes` of a reply in one call, because other threads on the same core may have to wait for it.
+    /// Receives at most `bytes` of a reply in one call, because other threads on the same core may
+    /// have to wait for it.
     pub fn set_most_at_once(&mut self, bytes: usize) {
         self.input.set_most_at_once(bytes);
     }
@@ -254,7 +310,11 @@ impl Connection {
     }
 
     /// Sends a control request, and waits for the reply.
-    pub fn call<Q: Serialize, A: DeserializeOwned>(&mut self, kind: Kind, request: &Q) -> Result<A, CallError> {
+    pub fn call<Q: Serialize, A: DeserializeOwned>(
+        &mut self,
+        kind: Kind,
+        request: &Q,
+    ) -> Result<A, CallError> {
         let (_, reply) = self.call_raw(kind, &control::encode(request))?;
         Ok(control::decode(reply)?)
     }
@@ -265,7 +325,10 @@ impl Connection {
         let deadline = Instant::now() + self.timeouts.request;
         let received = self.receive(deadline)?;
         if received.header.request_id != id || received.header.kind != kind as u8 {
-            return Err(CallError::BadReply(format!("expected {kind} {id}, got {}", received.header)));
+            return Err(CallError::BadReply(format!(
+                "expected {kind} {id}, got {}",
+                received.header
+            )));
         }
         Ok((received.header, self.input.body(&received)))
     }
@@ -273,7 +336,9 @@ impl Connection {
     /// Sends a request, and returns its id. Take the replies with [`Connection::next_reply`].
     pub fn start(&mut self, kind: Kind, body: &[u8]) -> Result<u64, CallError> {
         self.next_id += 1;
-        let header = self.header(kind, self.next_id).for_body(body, self.encoder.checksum);
+        let header = self
+            .header(kind, self.next_id)
+            .for_body(body, self.encoder.checksum);
         self.send(header, &[body])?;
         Ok(self.next_id)
     }
@@ -287,7 +352,12 @@ impl Connection {
     /// Header of a request, with the restore epoch of the handshake.
     pub fn header(&self, kind: Kind, request_id: u64) -> Header {
         let restore_epoch = self.handshake.welcome.restore_epoch;
-        Header { kind: kind as u8, request_id, restore_epoch, ..Header::default() }
+        Header {
+            kind: kind as u8,
+            request_id,
+            restore_epoch,
+            ..Header::default()
+        }
     }
 
     /// Completes the frame that begins at `at` of `out`. Send it with [`Connection::send_frames`].
@@ -296,15 +366,20 @@ impl Connection {
         self.encoder.frame(out, at, header);
     }
 
-    /// Completes a frame whose body is in parts. Returns its header, and the MAC that follows the body, if frames have
-    /// one.
-    pub fn finish_parts(&mut self, header: Header, parts: &[&[u8]]) -> (Header, Option<[u8; MAC_LEN]>) {
+    /// Completes a frame whose body is in parts. Returns its header, and the MAC that follows the
+    /// body, if frames have one.
+    pub fn finish_parts(
+        &mut self,
+        header: Header,
+        parts: &[&[u8]],
+    ) -> (Header, Option<[u8; MAC_LEN]>) {
         let mut header = header.for_parts(parts, self.encoder.checksum);
         let mac = self.encoder.sign(&mut header, parts);
         (header, mac)
     }
 
-    /// Sends a header and its body, which is in parts, with as few system calls as the kernel allows.
+    /// Sends a header and its body, which is in parts, with as few system calls as the kernel
+    /// allows.
     pub fn send(&mut self, mut header: Header, parts: &[&[u8]]) -> Result<(), CallError> {
         let size: usize = parts.iter().map(|part| part.len()).sum();
         debug_assert_eq!(size, header.length as usize);
@@ -319,23 +394,38 @@ impl Connection {
                 self.out.extend_from_slice(part);
             }
             self.out.extend_from_slice(mac);
-            write_all(&mut self.stream, &self.cancellation, self.timeouts.request, &mut [IoSlice::new(&self.out)])
+            write_all(
+                &mut self.stream,
+                &self.cancellation,
+                self.timeouts.request,
+                &mut [IoSlice::new(&self.out)],
+            )
         } else {
             let mut slices: Vec<IoSlice<'_>> = Vec::with_capacity(parts.len() + 2);
             slices.push(IoSlice::new(&self.out));
             slices.extend(parts.iter().map(|part| IoSlice::new(part)));
             slices.push(IoSlice::new(mac));
-            write_all(&mut self.stream, &self.cancellation, self.timeouts.request, &mut slices)
+            write_all(
+                &mut self.stream,
+                &self.cancellation,
+                self.timeouts.request,
+                &mut slices,
+            )
         }
     }
 
     /// Sends complete frames.
     pub fn send_frames(&mut self, frames: &[u8]) -> Result<(), CallError> {
-        write_all(&mut self.stream, &self.cancellation, self.timeouts.request, &mut [IoSlice::new(frames)])
+        write_all(
+            &mut self.stream,
+            &self.cancellation,
+            self.timeouts.request,
+            &mut [IoSlice::new(frames)],
+        )
     }
 
-    /// Sends as much of these complete frames as the socket accepts at once, and returns the number of bytes. The
-    /// caller must send the rest.
+    /// Sends as much of these complete frames as the socket accepts at once, and returns the number
+    /// of bytes. The caller must send the rest.
     pub fn send_now(&mut self, frames: &[IoSlice<'_>]) -> Result<usize, CallError> {
         Ok(self.stream.write_now(frames)?)
     }
@@ -344,7 +434,12 @@ impl Connection {
     pub fn send_rest(&mut self, frames: &mut [IoSlice<'_>], sent: usize) -> Result<(), CallError> {
         let mut rest = frames;
         IoSlice::advance_slices(&mut rest, sent);
-        write_all(&mut self.stream, &self.cancellation, self.timeouts.request, rest)
+        write_all(
+            &mut self.stream,
+            &self.cancellation,
+            self.timeouts.request,
+            rest,
+        )
     }
 
     /// Waits until `deadline` for the next frame. A status other than OK becomes an error.
@@ -370,16 +465,22 @@ impl Connection {
         }
     }
 
-    /// Like [`Connection::receive_any`], but also returns the file descriptor that arrives with the frame, if there is
-    /// one. No other frame may be on its way.
-    pub fn receive_with_file(&mut self, deadline: Instant) -> Result<(ReceivedFrame, Option<OwnedFd>), CallError> {
+    /// Like [`Connection::receive_any`], but also returns the file descriptor that arrives with the
+    /// frame, if there is one. No other frame may be on its way.
+    pub fn receive_with_file(
+        &mut self,
+        deadline: Instant,
+    ) -> Result<(ReceivedFrame, Option<OwnedFd>), CallError> {
         let mut file = None;
         loop {
             if let Some(received) = self.take()? {
                 return Ok((received, file));
             }
             self.check_deadline(deadline)?;
-            match self.input.fill(&mut WithFile { stream: &self.stream, file: &mut file }) {
+            match self.input.fill(&mut WithFile {
+                stream: &self.stream,
+                file: &mut file,
+            }) {
                 Ok(0) => return Err(closed().into()),
                 Ok(_) => {}
                 Err(error) => self.go_on_after(error, deadline)?,
@@ -387,12 +488,12 @@ impl Connection {
         }
     }
 
-    /// Like [`Connection::receive_any`], but writes the body of a matching reply directly into `target`, and returns
-    /// `None` then.
+    /// Like [`Connection::receive_any`], but writes the body of a matching reply directly into
+    /// `target`, and returns `None` then.
     ///
-    /// The reply matches if it has request `id`, this `kind`, the status OK and the length of `target`, and if none of
-    /// it was received before. The server may correct a large read in a second frame. In all cases `target` may have
-    /// changed.
+    /// The reply matches if it has request `id`, this `kind`, the status OK and the length of
+    /// `target`, and if none of it was received before. The server may correct a large read in a
+    /// second frame. In all cases `target` may have changed.
     pub fn receive_into(
         &mut self,
         deadline: Instant,
@@ -431,7 +532,11 @@ impl Connection {
                 Ok(FillResult::Body { header, received }) => {
                     self.receive_rest(deadline, &mut target[received..])?;
                     header.check_body(target)?;
-                    return if header.has_more() { self.correct(deadline, id, kind, target) } else { Ok(None) };
+                    return if header.has_more() {
+                        self.correct(deadline, id, kind, target)
+                    } else {
+                        Ok(None)
+                    };
                 }
                 Ok(FillResult::End) => return Err(closed().into()),
                 Err(error) => self.go_on_after(error, deadline)?,
@@ -439,8 +544,8 @@ impl Connection {
         }
     }
 
-    /// Receives the second frame of a reply to a large read, and applies its corrections to `target`. Any other frame
-    /// is returned.
+    /// Receives the second frame of a reply to a large read, and applies its corrections to
+    /// `target`. Any other frame is returned.
     fn correct(
         &mut self,
         deadline: Instant,
@@ -450,7 +555,8 @@ impl Connection {
     ) -> Result<Option<ReceivedFrame>, CallError> {
         let is_last = |header: &Header| {
             let status = Status::from_wire(header.status);
-            (header.request_id, header.kind, status) == (id, kind as u8, Status::Ok) && !header.has_more()
+            (header.request_id, header.kind, status) == (id, kind as u8, Status::Ok)
+                && !header.has_more()
         };
         let received = loop {
             if let Some(received) = self.take()? {
@@ -461,9 +567,13 @@ impl Connection {
                 continue;
             }
             self.check_deadline(deadline)?;
-            // Usually there are no corrections, so only the header is received. The bytes after it stay in the socket,
-            // because they may belong to another large read.
-            match self.input.fill_around(&mut BusyPollSocket::new(&mut self.stream, self.spin), &mut [], is_last) {
+            // Usually there are no corrections, so only the header is received. The bytes after it
+            // stay in the socket, because they may belong to another large read.
+            match self.input.fill_around(
+                &mut BusyPollSocket::new(&mut self.stream, self.spin),
+                &mut [],
+                is_last,
+            ) {
                 Ok(FillResult::Buffer) => {}
                 Ok(FillResult::Body { .. }) => return Ok(None),
                 Ok(FillResult::End) => return Err(closed().into()),
@@ -481,18 +591,24 @@ impl Connection {
     #[inline]
     fn take(&mut self) -> Result<Option<ReceivedFrame>, CallError> {
         match self.input.take() {
-            Ok(Some(received)) if received.header.flags & flags::REPLY == 0 => Err(not_a_reply(&received.header)),
+            Ok(Some(received)) if received.header.flags & flags::REPLY == 0 => {
+                Err(not_a_reply(&received.header))
+            }
             Ok(received) => Ok(received),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Receives into the buffer. Returns without new bytes if only a part of the time until the deadline is over.
+    /// Receives into the buffer. Returns without new bytes if only a part of the time until the
+    /// deadline is over.
     fn fill(&mut self, deadline: Instant) -> Result<(), CallError> {
         if self.input.is_mid_frame() {
             self.check_deadline(deadline)?;
         }
-        match self.input.fill(&mut BusyPollSocket::new(&mut self.stream, self.spin)) {
+        match self
+            .input
+            .fill(&mut BusyPollSocket::new(&mut self.stream, self.spin))
+        {
             Ok(0) => Err(closed().into()),
             Ok(_) => Ok(()),
             Err(error) => self.go_on_after(error, deadline),
@@ -515,10 +631,15 @@ impl Connection {
     }
 
     fn check_deadline(&self, deadline: Instant) -> Result<(), CallError> {
-        if Instant::now() < deadline { Ok(()) } else { Err(CallError::TimedOut(self.timeouts.request)) }
+        if Instant::now() < deadline {
+            Ok(())
+        } else {
+            Err(CallError::TimedOut(self.timeouts.request))
+        }
     }
 
-    /// Whether bytes of a further frame were received already. poll(2) of the socket does not report them.
+    /// Whether bytes of a further frame were received already. poll(2) of the socket does not
+    /// report them.
     pub fn has_buffered(&self) -> bool {
         self.input.is_mid_frame() || self.stream.has_buffered()
     }
@@ -539,7 +660,9 @@ impl Connection {
         if !self.stream.is_own() {
             return;
         }
-        let header = self.header(Kind::Bye, 0).for_body(&[], self.encoder.checksum);
+        let header = self
+            .header(Kind::Bye, 0)
+            .for_body(&[], self.encoder.checksum);
         // BYE is optional: without it, the server deletes the session a little later.
         let _ = self.set_request_timeout(Duration::from_millis(10));
         let _ = self.send(header, &[]);
@@ -555,15 +678,15 @@ impl Connection {
 }
 
 impl Drop for Connection {
-    /// This shuts the socket down even if there are other handles, so the peer does not wait for them. The child of a
-    /// fork cannot use the socket, so it only closes its copy.
+    /// This shuts the socket down even if there are other handles, so the peer does not wait for
+    /// them. The child of a fork cannot use the socket, so it only closes its copy.
     fn drop(&mut self) {
         self.stream.shutdown();
     }
 }
 
-/// Decides after an error of the socket whether to go on until `deadline`: only after a timeout of the socket that is shorter
-/// than that of the request.
+/// Decides after an error of the socket whether to go on until `deadline`: only after a timeout of
+/// the socket that is shorter than that of the request.
 fn go_on_after(
     error: io::Error,
     cancellation: &Cancellation,
@@ -575,7 +698,11 @@ fn go_on_after(
     }
     cancellation.check()?;
     let is_step = cancellation.step(timeout) < timeout && Instant::now() < deadline;
-    if is_step { Ok(()) } else { Err(CallError::TimedOut(timeout)) }
+    if is_step {
+        Ok(())
+    } else {
+        Err(CallError::TimedOut(timeout))
+    }
 }
 
 /// Sends all parts. `timeout` is the maximum time without progress.
@@ -626,24 +753,43 @@ impl Read for WithFile<'_> {
     }
 }
 
-pub(crate) fn handshake_error(endpoint: &Endpoint, error: CallError, timeouts: Timeouts) -> ConnectError {
+pub(crate) fn handshake_error(
+    endpoint: &Endpoint,
+    error: CallError,
+    timeouts: Timeouts,
+) -> ConnectError {
     let endpoint = endpoint.clone();
-    // A server that rejects the client's certificate reports it after the client has completed its TLS handshake.
+    // A server that rejects the client's certificate reports it after the client has completed its
+    // TLS handshake.
     if let CallError::Lost(source) = &error
         && let Some((status, message)) = tls::objection(source)
     {
-        return ConnectError::Rejected { endpoint, status, message };
+        return ConnectError::Rejected {
+            endpoint,
+            status,
+            message,
+        };
     }
     match error {
-        CallError::Rejected { status, message } => ConnectError::Rejected { endpoint, status, message },
+        CallError::Rejected { status, message } => ConnectError::Rejected {
+            endpoint,
+            status,
+            message,
+        },
         CallError::Cancelled(cancelled) => ConnectError::Cancelled(cancelled),
         CallError::Lost(source) if is_cancelled(&source) => ConnectError::Cancelled(Cancelled),
         CallError::Lost(source) => ConnectError::Unreachable { endpoint, source },
         CallError::TimedOut(_) => {
-            let source = io::Error::new(io::ErrorKind::TimedOut, format!("no handshake within {:?}", timeouts.connect));
+            let source = io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("no handshake within {:?}", timeouts.connect),
+            );
             ConnectError::Unreachable { endpoint, source }
         }
-        CallError::Frame(_) | CallError::BadReply(_) => ConnectError::Protocol { endpoint, message: error.to_string() },
+        CallError::Frame(_) | CallError::BadReply(_) => ConnectError::Protocol {
+            endpoint,
+            message: error.to_string(),
+        },
     }
 }
 

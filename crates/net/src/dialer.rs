@@ -1,10 +1,12 @@
-//! Opening a connection to a server or snapshot process: the name lookup, the choice of the socket, and the handshake.
+//! Opening a connection to a server or snapshot process: the name lookup, the choice of the socket,
+//! and the handshake.
 //!
 //! Promises:
-//! - The lookup, all attempts to connect and TLS share one deadline, which a slow lookup may postpone by a given time.
-//!   Each reply of the handshake may take the time that was left until then. The program can cancel every step.
-//! - TCP follows a Unix socket only if no server listens there, its queue stays full, or the system forbids it. So a peer
-//!   that has rejected a HELLO does not get it again.
+//! - The lookup, all attempts to connect and TLS share one deadline, which a slow lookup may
+//!   postpone by a given time. Each reply of the handshake may take the time that was left until
+//!   then. The program can cancel every step.
+//! - TCP follows a Unix socket only if no server listens there, its queue stays full, or the system
+//!   forbids it. So a peer that has rejected a HELLO does not get it again.
 //!
 //! Leaves out retries, and the check of the WELCOME, which differ between the callers.
 
@@ -19,7 +21,9 @@ use crate::connection::handshake_error;
 use crate::peer::may_be_server;
 use crate::socket::dial;
 use crate::socket::local::{is_local, unix_name};
-use crate::{Cancellation, ConnectError, Connection, Credentials, Endpoint, Stream, Timeouts, socket_name};
+use crate::{
+    Cancellation, ConnectError, Connection, Credentials, Endpoint, Stream, Timeouts, socket_name,
+};
 
 /// Longest wait for space in the queue of a Unix socket, if TCP can be tried instead.
 const FULL_QUEUE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -33,7 +37,8 @@ pub struct Dialer<'a> {
     pub credentials: Credentials<'a>,
     /// Timeouts for the connection, and for its later requests.
     pub timeouts: Timeouts,
-    /// Time for the first lookup of an address that does not count as time to connect. Zero by default.
+    /// Time for the first lookup of an address that does not count as time to connect. Zero by
+    /// default.
     pub extra_lookup_time: Duration,
     /// Sockets to try. TCP by default.
     pub sockets: Sockets,
@@ -108,9 +113,14 @@ impl<'a> Dialer<'a> {
         self.open_tcp(address, found, deadline)
     }
 
-    fn look_up(&self, address: &PeerAddress, deadline: Instant) -> Result<Vec<SocketAddr>, ConnectError> {
+    fn look_up(
+        &self,
+        address: &PeerAddress,
+        deadline: Instant,
+    ) -> Result<Vec<SocketAddr>, ConnectError> {
         let found = dial::resolve(&address.text, deadline, &self.cancellation);
-        let found = found.map_err(|error| handshake_error(&address.tcp(), error.into(), self.timeouts))?;
+        let found =
+            found.map_err(|error| handshake_error(&address.tcp(), error.into(), self.timeouts))?;
         address.reach.get_or_init(|| Reach {
             is_local: found.iter().copied().any(is_local),
             is_loopback: found.iter().all(|one| one.ip().is_loopback()),
@@ -118,10 +128,17 @@ impl<'a> Dialer<'a> {
         Ok(found)
     }
 
-    fn connect_unix(&self, address: &PeerAddress, deadline: Instant) -> (io::Result<Stream>, Endpoint) {
+    fn connect_unix(
+        &self,
+        address: &PeerAddress,
+        deadline: Instant,
+    ) -> (io::Result<Stream>, Endpoint) {
         let name = unix_name(&self.hello.cluster, self.hello.server, &address.text);
         let is_trusted = |user| may_be_server(user, self.credentials);
-        (socket_name::connect(&name, is_trusted, deadline, &self.cancellation), Endpoint::Unix(name))
+        (
+            socket_name::connect(&name, is_trusted, deadline, &self.cancellation),
+            Endpoint::Unix(name),
+        )
     }
 
     fn open_tcp(
@@ -130,9 +147,22 @@ impl<'a> Dialer<'a> {
         found: Vec<SocketAddr>,
         deadline: Instant,
     ) -> Result<Connection, ConnectError> {
-        let features = self.network_features.filter(|_| !address.is_loopback()).unwrap_or(self.hello.features);
-        let stream = dial::tcp(found, deadline, &self.cancellation).map(Arc::new).map(Stream::Tcp);
-        self.shake_hands(stream, &address.tcp(), &Hello { features, ..self.hello.clone() }, deadline)
+        let features = self
+            .network_features
+            .filter(|_| !address.is_loopback())
+            .unwrap_or(self.hello.features);
+        let stream = dial::tcp(found, deadline, &self.cancellation)
+            .map(Arc::new)
+            .map(Stream::Tcp);
+        self.shake_hands(
+            stream,
+            &address.tcp(),
+            &Hello {
+                features,
+                ..self.hello.clone()
+            },
+            deadline,
+        )
     }
 
     fn shake_hands(
@@ -144,21 +174,40 @@ impl<'a> Dialer<'a> {
     ) -> Result<Connection, ConnectError> {
         let failed = |error| handshake_error(endpoint, error, self.timeouts);
         let stream = stream.map_err(|error| failed(error.into()))?;
-        let left = Timeouts { connect: deadline.saturating_duration_since(Instant::now()), ..self.timeouts };
-        let opened = Connection::over(stream, endpoint, hello, left, self.credentials, &self.cancellation);
+        let left = Timeouts {
+            connect: deadline.saturating_duration_since(Instant::now()),
+            ..self.timeouts
+        };
+        let opened = Connection::over(
+            stream,
+            endpoint,
+            hello,
+            left,
+            self.credentials,
+            &self.cancellation,
+        );
         opened.map_err(failed)
     }
 }
 
-/// Whether TCP may work after this error of a Unix socket. SELinux and AppArmor can forbid abstract sockets between containers.
+/// Whether TCP may work after this error of a Unix socket. SELinux and AppArmor can forbid abstract
+/// sockets between containers.
 fn leaves_tcp(error: &io::Error) -> bool {
-    [ErrorKind::ConnectionRefused, ErrorKind::WouldBlock, ErrorKind::PermissionDenied].contains(&error.kind())
+    [
+        ErrorKind::ConnectionRefused,
+        ErrorKind::WouldBlock,
+        ErrorKind::PermissionDenied,
+    ]
+    .contains(&error.kind())
 }
 
 impl PeerAddress {
     /// An address that was not looked up yet.
     pub fn new(text: impl Into<String>) -> PeerAddress {
-        PeerAddress { text: text.into(), reach: OnceLock::new() }
+        PeerAddress {
+            text: text.into(),
+            reach: OnceLock::new(),
+        }
     }
 
     /// The address as `host:port`.

@@ -1,8 +1,9 @@
 //! Frames in byte buffers.
 //!
-//! A [`ReceiveBuffer`] receives as much as the socket has with one system call, and returns every complete frame. So a
-//! burst of pipelined requests costs one `recv`. Replies are built in a plain `Vec<u8>` with [`begin_frame`] and
-//! [`finish_frame`]. So the replies of a burst need one `send`, and each body is written directly after its header.
+//! A [`ReceiveBuffer`] receives as much as the socket has with one system call, and returns every
+//! complete frame. So a burst of pipelined requests costs one `recv`. Replies are built in a plain
+//! `Vec<u8>` with [`begin_frame`] and [`finish_frame`]. So the replies of a burst need one `send`,
+//! and each body is written directly after its header.
 
 use std::io::{self, IoSliceMut, Read};
 use std::ops::Range;
@@ -25,8 +26,8 @@ const LARGE: usize = SMALL + PAGE;
 
 /// Received bytes, and the frames in them.
 ///
-/// Invariants: `start <= end <= buffer.len()`. `pending` is the parsed header at `start`, if it was parsed and its
-/// frame is incomplete.
+/// Invariants: `start <= end <= buffer.len()`. `pending` is the parsed header at `start`, if it was
+/// parsed and its frame is incomplete.
 #[derive(Debug)]
 pub struct ReceiveBuffer {
     buffer: Vec<u8>,
@@ -96,7 +97,8 @@ impl ReceiveBuffer {
         self.max_body = max_body;
     }
 
-    /// Receives at most `bytes` in one call, because other threads on the same core may have to wait for it.
+    /// Receives at most `bytes` in one call, because other threads on the same core may have to
+    /// wait for it.
     pub fn set_most_at_once(&mut self, bytes: usize) {
         self.max_at_once = bytes;
     }
@@ -145,7 +147,8 @@ impl ReceiveBuffer {
         Ok(Some(ReceivedFrame { header, body }))
     }
 
-    /// Header of the next frame as soon as it has arrived. Neither its MAC nor its body has been checked.
+    /// Header of the next frame as soon as it has arrived. Neither its MAC nor its body has been
+    /// checked.
     pub fn peek(&self) -> Result<Option<Header>, FrameError> {
         let head = self.buffer[self.start..self.end].first_chunk::<HEADER_LEN>();
         head.map(Header::parse).transpose()
@@ -157,8 +160,8 @@ impl ReceiveBuffer {
         if self.verifier.is_some() { MAC_LEN } else { 0 }
     }
 
-    /// Rejects a frame whose flag MAC does not match what the handshake agreed on. The flag says that the frame has
-    /// a MAC.
+    /// Rejects a frame whose flag MAC does not match what the handshake agreed on. The flag says
+    /// that the frame has a MAC.
     #[inline]
     fn check_mac_flag(&self, header: &Header) -> Result<(), FrameError> {
         match (header.flags & flags::MAC != 0, self.verifier.is_some()) {
@@ -171,9 +174,13 @@ impl ReceiveBuffer {
     /// Checks the MAC after `body`, if frames have one. The whole frame has been received.
     #[inline]
     fn check_mac(&mut self, body: Range<usize>) -> Result<(), FrameError> {
-        let Some(verifier) = &mut self.verifier else { return Ok(()) };
+        let Some(verifier) = &mut self.verifier else {
+            return Ok(());
+        };
         let header = &self.buffer[body.start - HEADER_LEN..body.start];
-        let mac = self.buffer[body.end..].first_chunk::<MAC_LEN>().expect("the frame is complete");
+        let mac = self.buffer[body.end..]
+            .first_chunk::<MAC_LEN>()
+            .expect("the frame is complete");
         match verifier.open(header, &self.buffer[body], mac) {
             true => Ok(()),
             false => Err(FrameError::Mac("is wrong")),
@@ -186,25 +193,29 @@ impl ReceiveBuffer {
         frame.body_in(&self.buffer)
     }
 
-    /// Moves the memory out, with the frame that [`ReceiveBuffer::take`] returned last. There must be no other received
-    /// bytes.
+    /// Moves the memory out, with the frame that [`ReceiveBuffer::take`] returned last. There must
+    /// be no other received bytes.
     pub fn lend(&mut self) -> Vec<u8> {
-        assert!(!self.is_mid_frame(), "the beginning of the next frame would be lost");
+        assert!(
+            !self.is_mid_frame(),
+            "the beginning of the next frame would be lost"
+        );
         self.start = 0;
         self.end = 0;
         std::mem::take(&mut self.buffer)
     }
 
-    /// Returns the memory of [`ReceiveBuffer::lend`]. It is dropped if new memory was allocated meanwhile.
+    /// Returns the memory of [`ReceiveBuffer::lend`]. It is dropped if new memory was allocated
+    /// meanwhile.
     pub fn take_back(&mut self, buffer: Vec<u8>) {
         if self.buffer.is_empty() {
             self.buffer = buffer;
         }
     }
 
-    /// Receives once, and writes what seems to be the body of the next frame directly into `target`. If that frame is
-    /// `wanted` and its body as long as `target`, this returns its header and the number of received body bytes.
-    /// Otherwise all bytes go into this buffer.
+    /// Receives once, and writes what seems to be the body of the next frame directly into
+    /// `target`. If that frame is `wanted` and its body as long as `target`, this returns its
+    /// header and the number of received body bytes. Otherwise all bytes go into this buffer.
     pub fn fill_around(
         &mut self,
         stream: &mut impl Read,
@@ -231,7 +242,10 @@ impl ReceiveBuffer {
             && self.check_mac_flag(&header).is_ok()
             && wanted(&header)
         {
-            return Ok(FillResult::Body { header, received: received - HEADER_LEN });
+            return Ok(FillResult::Body {
+                header,
+                received: received - HEADER_LEN,
+            });
         }
         let head = &head[..received.min(HEADER_LEN)];
         let body = &target[..received.saturating_sub(HEADER_LEN)];
@@ -258,10 +272,12 @@ impl ReceiveBuffer {
         self.start < self.end
     }
 
-    /// Bytes beyond those of a small buffer that [`ReceiveBuffer::fill`] will allocate for the pending frame.
+    /// Bytes beyond those of a small buffer that [`ReceiveBuffer::fill`] will allocate for the
+    /// pending frame.
     #[inline]
     pub fn growth(&self) -> usize {
-        self.target_len().saturating_sub(self.buffer.len().max(SMALL))
+        self.target_len()
+            .saturating_sub(self.buffer.len().max(SMALL))
     }
 
     /// Bytes of the buffer beyond those of a small one.
@@ -274,14 +290,18 @@ impl ReceiveBuffer {
         if self.start == self.end && self.buffer.len() > SMALL {
             let verifier = self.verifier.take();
             let max_at_once = self.max_at_once;
-            *self = ReceiveBuffer { verifier, max_at_once, ..ReceiveBuffer::new(self.max_body) };
+            *self = ReceiveBuffer {
+                verifier,
+                max_at_once,
+                ..ReceiveBuffer::new(self.max_body)
+            };
         }
     }
 
     /// Receives once, and blocks until there are bytes. `Ok(0)` is the end of the stream.
     ///
-    /// If a large frame is pending, only its own bytes are received. Otherwise the next frame would begin in the middle
-    /// of the buffer, and have to be moved.
+    /// If a large frame is pending, only its own bytes are received. Otherwise the next frame would
+    /// begin in the middle of the buffer, and have to be moved.
     #[inline]
     pub fn fill(&mut self, stream: &mut impl Read) -> io::Result<usize> {
         self.make_room();
@@ -313,8 +333,8 @@ impl ReceiveBuffer {
         }
     }
 
-    /// Size to which the buffer grows for [`ReceiveBuffer::wanted`]. These are powers of two up to the largest frame,
-    /// so a stream of growing frames grows it once or twice.
+    /// Size to which the buffer grows for [`ReceiveBuffer::wanted`]. These are powers of two up to
+    /// the largest frame, so a stream of growing frames grows it once or twice.
     #[inline]
     fn target_len(&self) -> usize {
         let wanted = match self.wanted() {
@@ -330,9 +350,10 @@ impl ReceiveBuffer {
 
     /// Position of the unread bytes after they have been moved to the front.
     ///
-    /// The kernel mostly stores what arrives over TCP at the beginning of a page. Some processors, such as AMD's Zen 3,
-    /// need several times as long to copy from there to a few bytes after the beginning of another page. That is where
-    /// all large buffers of `malloc` begin. So large frames begin in the middle of a page.
+    /// The kernel mostly stores what arrives over TCP at the beginning of a page. Some processors,
+    /// such as AMD's Zen 3, need several times as long to copy from there to a few bytes after the
+    /// beginning of another page. That is where all large buffers of `malloc` begin. So large
+    /// frames begin in the middle of a page.
     #[inline]
     fn front(&self) -> usize {
         match self.buffer.len() {
@@ -341,7 +362,8 @@ impl ReceiveBuffer {
         }
     }
 
-    /// Moves the unread bytes to the front if the frame does not fit after them, and grows the buffer.
+    /// Moves the unread bytes to the front if the frame does not fit after them, and grows the
+    /// buffer.
     #[inline]
     fn make_room(&mut self) {
         let wanted = self.wanted();
@@ -376,19 +398,21 @@ pub struct FrameEncoder {
 }
 
 impl FrameEncoder {
-    /// Completes the frame that begins at `at`: writes its header, and appends its MAC. Everything after the header is
-    /// the body.
+    /// Completes the frame that begins at `at`: writes its header, and appends its MAC. Everything
+    /// after the header is the body.
     #[inline]
     pub fn frame(&mut self, out: &mut Vec<u8>, at: usize, mut header: Header) {
-        let Some(signer) = &mut self.signer else { return finish_frame(out, at, header, self.checksum) };
+        let Some(signer) = &mut self.signer else {
+            return finish_frame(out, at, header, self.checksum);
+        };
         header.flags |= flags::MAC;
         finish_frame(out, at, header, self.checksum);
         let mac = signer.sign(&out[at..at + HEADER_LEN], &[&out[at + HEADER_LEN..]]);
         out.extend_from_slice(&mac);
     }
 
-    /// Returns the MAC of a frame whose header and body are separate, if frames have one, and sets the flag MAC of
-    /// the header.
+    /// Returns the MAC of a frame whose header and body are separate, if frames have one, and sets
+    /// the flag MAC of the header.
     pub fn sign(&mut self, header: &mut Header, body: &[&[u8]]) -> Option<[u8; MAC_LEN]> {
         let signer = self.signer.as_mut()?;
         header.flags |= flags::MAC;
@@ -396,21 +420,35 @@ impl FrameEncoder {
     }
 
     /// Appends a complete reply that rejects `request`. `message` is cut to `max` bytes.
-    pub fn rejection(&mut self, out: &mut Vec<u8>, request: &Header, status: Status, message: &str, max: usize) {
+    pub fn rejection(
+        &mut self,
+        out: &mut Vec<u8>,
+        request: &Header,
+        status: Status,
+        message: &str,
+        max: usize,
+    ) {
         let at = begin_frame(out);
         let cut = message.floor_char_boundary(max.min(limits::MAX_MESSAGE));
         out.extend_from_slice(&message.as_bytes()[..cut]);
         let kind = request.kind;
         let request_id = request.request_id;
         let flags = flags::REPLY;
-        let header = Header { kind, flags, request_id, status: status as u16, ..Header::default() };
+        let header = Header {
+            kind,
+            flags,
+            request_id,
+            status: status as u16,
+            ..Header::default()
+        };
         let checksum = std::mem::replace(&mut self.checksum, false);
         self.frame(out, at, header);
         self.checksum = checksum;
     }
 }
 
-/// Reserves space for a header at the end of `out`, and returns its position. The body is appended after it.
+/// Reserves space for a header at the end of `out`, and returns its position. The body is appended
+/// after it.
 #[inline]
 pub fn begin_frame(out: &mut Vec<u8>) -> usize {
     let at = out.len();
@@ -418,8 +456,8 @@ pub fn begin_frame(out: &mut Vec<u8>) -> usize {
     at
 }
 
-/// Writes the header of the frame that begins at `at`. Everything after the header is the body. For frames without a
-/// MAC.
+/// Writes the header of the frame that begins at `at`. Everything after the header is the body. For
+/// frames without a MAC.
 #[inline]
 pub fn finish_frame(out: &mut [u8], at: usize, header: Header, checksum: bool) {
     let (head, body) = out[at..].split_at_mut(HEADER_LEN);
@@ -428,7 +466,11 @@ pub fn finish_frame(out: &mut [u8], at: usize, header: Header, checksum: bool) {
 
 /// Appends a complete frame that rejects a peer. For a peer that has not sent a request yet.
 pub fn error_frame(out: &mut Vec<u8>, kind: u8, request_id: u64, status: Status, message: &str) {
-    let request = Header { kind, request_id, ..Header::default() };
+    let request = Header {
+        kind,
+        request_id,
+        ..Header::default()
+    };
     FrameEncoder::default().rejection(out, &request, status, message, limits::MAX_MESSAGE);
 }
 
@@ -448,7 +490,16 @@ mod tests {
         let mut out = Vec::new();
         let at = begin_frame(&mut out);
         out.extend_from_slice(body);
-        finish_frame(&mut out, at, Header { kind: 0x11, request_id: id, ..Header::default() }, true);
+        finish_frame(
+            &mut out,
+            at,
+            Header {
+                kind: 0x11,
+                request_id: id,
+                ..Header::default()
+            },
+            true,
+        );
         out
     }
 
@@ -458,7 +509,9 @@ mod tests {
     impl Read for Trickle<'_> {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
             let max = self.1.min(buffer.len()).min(self.0.len());
-            (&self.0[..max]).read(buffer).inspect(|&read| self.0 = &self.0[read..])
+            (&self.0[..max])
+                .read(buffer)
+                .inspect(|&read| self.0 = &self.0[read..])
         }
 
         fn read_vectored(&mut self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
@@ -494,7 +547,10 @@ mod tests {
     #[test]
     fn frames_arrive_whole_however_the_stream_is_split() {
         let sizes = [0, 1, 100, 16 << 10, 70_000, 3, 1 << 20, 5];
-        let bytes: Vec<u8> = (0u64..).zip(sizes).flat_map(|(id, size)| frame(id, &vec![id as u8; size])).collect();
+        let bytes: Vec<u8> = (0u64..)
+            .zip(sizes)
+            .flat_map(|(id, size)| frame(id, &vec![id as u8; size]))
+            .collect();
         for step in [7, 48, 4096, 1 << 21] {
             let mut input = ReceiveBuffer::new(limits::MAX_BODY);
             let mut stream = Trickle(&bytes, step);
@@ -502,7 +558,11 @@ mod tests {
                 let got = loop {
                     match input.take().unwrap() {
                         Some(got) => break got,
-                        None => assert_ne!(input.fill(&mut stream).unwrap(), 0, "ended before frame {id}"),
+                        None => assert_ne!(
+                            input.fill(&mut stream).unwrap(),
+                            0,
+                            "ended before frame {id}"
+                        ),
                     }
                 };
                 assert_eq!(got.header.request_id, id);
@@ -514,7 +574,12 @@ mod tests {
 
     #[test]
     fn large_frames_are_received_in_the_middle_of_a_page() {
-        let frames = [frame(1, &[1; 70_000]), frame(2, &[2; 70_000]), frame(3, &[3; 9]), frame(4, &[4; 70_000])];
+        let frames = [
+            frame(1, &[1; 70_000]),
+            frame(2, &[2; 70_000]),
+            frame(3, &[3; 9]),
+            frame(4, &[4; 70_000]),
+        ];
         let mut input = ReceiveBuffer::new(limits::MAX_BODY);
         for bytes in frames {
             let mut stream = &bytes[..];
@@ -524,13 +589,18 @@ mod tests {
                     None => assert_ne!(input.fill(&mut stream).unwrap(), 0),
                 }
             };
-            assert_eq!((input.body(&received).as_ptr().addr() - HEADER_LEN) % PAGE, PAGE / 2);
+            assert_eq!(
+                (input.body(&received).as_ptr().addr() - HEADER_LEN) % PAGE,
+                PAGE / 2
+            );
         }
     }
 
     #[test]
     fn a_receive_buffer_works_while_its_memory_is_lent() {
-        let bytes: Vec<u8> = (1..=3).flat_map(|id| frame(id, &[id as u8; 70_000])).collect();
+        let bytes: Vec<u8> = (1..=3)
+            .flat_map(|id| frame(id, &[id as u8; 70_000]))
+            .collect();
         let mut stream = &bytes[..];
         let mut input = ReceiveBuffer::new(limits::MAX_BODY);
         let mut lent = Vec::new();
@@ -558,7 +628,10 @@ mod tests {
     #[test]
     fn growth_is_known_before_the_buffer_grows() {
         let sizes = [10, 20_000, 600_000, 70_000, limits::MAX_BODY];
-        let bytes: Vec<u8> = (0u64..).zip(sizes).flat_map(|(id, size)| frame(id, &vec![0; size])).collect();
+        let bytes: Vec<u8> = (0u64..)
+            .zip(sizes)
+            .flat_map(|(id, size)| frame(id, &vec![0; size]))
+            .collect();
         let mut input = ReceiveBuffer::new(limits::MAX_BODY);
         let mut stream = &bytes[..];
         let mut taken = 0;
@@ -584,7 +657,9 @@ mod tests {
         let mut stream = Trickle(&bytes, 60_000);
         let mut target = vec![0; 70_000];
         let wants = |id| move |header: &Header| header.request_id == id;
-        let around = input.fill_around(&mut stream, &mut target, wants(2)).unwrap();
+        let around = input
+            .fill_around(&mut stream, &mut target, wants(2))
+            .unwrap();
         assert!(matches!(around, FillResult::Buffer), "{around:?}");
         let got = input.take().unwrap().unwrap();
         assert_eq!((got.header.request_id, input.body(&got)), (1, &[1; 5][..]));
@@ -595,15 +670,25 @@ mod tests {
                 None => assert_ne!(input.fill(&mut stream).unwrap(), 0),
             }
         };
-        assert_eq!((got.header.request_id, input.body(&got)), (2, &[2; 70_000][..]));
+        assert_eq!(
+            (got.header.request_id, input.body(&got)),
+            (2, &[2; 70_000][..])
+        );
         assert!(!input.is_mid_frame());
-        let around = input.fill_around(&mut stream, &mut target, wants(3)).unwrap();
-        let FillResult::Body { header, received } = around else { panic!("{around:?}") };
+        let around = input
+            .fill_around(&mut stream, &mut target, wants(3))
+            .unwrap();
+        let FillResult::Body { header, received } = around else {
+            panic!("{around:?}")
+        };
         assert_eq!(header.request_id, 3);
         assert!(received > 0 && target[..received].iter().all(|byte| *byte == 3));
         stream.read_exact(&mut target[received..]).unwrap();
         assert_eq!(target, [3; 70_000]);
-        assert!(matches!(input.fill_around(&mut stream, &mut target, wants(4)), Ok(FillResult::End)));
+        assert!(matches!(
+            input.fill_around(&mut stream, &mut target, wants(4)),
+            Ok(FillResult::End)
+        ));
     }
 
     #[test]
@@ -611,7 +696,13 @@ mod tests {
         let mut input = ReceiveBuffer::new(512);
         let bytes = frame(1, &[0; 513]);
         input.fill(&mut &bytes[..]).unwrap();
-        assert!(matches!(input.take(), Err(FrameError::TooLong { length: 513, max: 512 })));
+        assert!(matches!(
+            input.take(),
+            Err(FrameError::TooLong {
+                length: 513,
+                max: 512
+            })
+        ));
         assert_eq!(input.grown(), 0);
     }
 }

@@ -1,4 +1,5 @@
-//! Parser of HTTP/1 request heads, and responses, for the gateway and for the endpoint that serves monitors.
+//! Parser of HTTP/1 request heads, and responses, for the gateway and for the endpoint that serves
+//! monitors.
 //!
 //! Leaves out the meaning of header fields, and request bodies.
 
@@ -53,15 +54,34 @@ impl HttpHead<'_> {
             Ok(_) | Err(Error::TooManyHeaders) => return Err(HttpHeadError::TooLong),
             Err(_) => return Err(HttpHeadError::Malformed),
         };
-        let Request { method: Some(method), path: Some(target), version: Some(version), headers } = request else {
+        let Request {
+            method: Some(method),
+            path: Some(target),
+            version: Some(version),
+            headers,
+        } = request
+        else {
             return Err(HttpHeadError::Malformed);
         };
-        let headers: Vec<(&str, &[u8])> = headers.iter().map(|header| (header.name, header.value)).collect();
+        let headers: Vec<(&str, &[u8])> = headers
+            .iter()
+            .map(|header| (header.name, header.value))
+            .collect();
         let is_http_1_1 = version == 1;
-        if is_http_1_1 && !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
+        if is_http_1_1
+            && !headers
+                .iter()
+                .any(|(name, _)| name.eq_ignore_ascii_case("host"))
+        {
             return Err(HttpHeadError::Malformed);
         }
-        Ok(Some(HttpHead { method, path: path_of(target), is_http_1_1, headers, len }))
+        Ok(Some(HttpHead {
+            method,
+            path: path_of(target),
+            is_http_1_1,
+            headers,
+            len,
+        }))
     }
 }
 
@@ -89,13 +109,25 @@ mod tests {
             assert_eq!(parse(&text[..end]), Ok(None), "{end} bytes");
         }
         let headers = vec![("Host", &b"a:1"[..]), ("Accept", b"*/*")];
-        let head = HttpHead { method: "GET", path: "/metrics", is_http_1_1: true, headers, len: text.len() };
+        let head = HttpHead {
+            method: "GET",
+            path: "/metrics",
+            is_http_1_1: true,
+            headers,
+            len: text.len(),
+        };
         assert_eq!(parse(&format!("{text}body")), Ok(Some(head)));
     }
 
     #[test]
     fn targets_may_have_a_host() {
-        for (target, path) in [("/", "/"), ("http://a:1", "/"), ("http://a/b?c", "/b"), ("/b#c", "/b"), ("*", "*")] {
+        for (target, path) in [
+            ("/", "/"),
+            ("http://a:1", "/"),
+            ("http://a/b?c", "/b"),
+            ("/b#c", "/b"),
+            ("*", "*"),
+        ] {
             let text = format!("GET {target} HTTP/1.0\r\n\r\n");
             assert_eq!(parse(&text).unwrap().unwrap().path, path, "{target}");
         }
@@ -112,9 +144,15 @@ mod tests {
         ] {
             assert_eq!(parse(text), Err(HttpHeadError::Malformed), "{text:?}");
         }
-        let many = format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "a: b\r\n".repeat(MAX_HEADERS));
+        let many = format!(
+            "GET / HTTP/1.1\r\nHost: a\r\n{}\r\n",
+            "a: b\r\n".repeat(MAX_HEADERS)
+        );
         assert_eq!(parse(&many), Err(HttpHeadError::TooLong));
-        let long = format!("GET /{} HTTP/1.1\r\nHost: a\r\n\r\n", "x".repeat(MAX_HEAD_BYTES));
+        let long = format!(
+            "GET /{} HTTP/1.1\r\nHost: a\r\n\r\n",
+            "x".repeat(MAX_HEAD_BYTES)
+        );
         assert_eq!(parse(&long[..MAX_HEAD_BYTES - 1]), Ok(None));
         assert_eq!(parse(&long[..MAX_HEAD_BYTES]), Err(HttpHeadError::TooLong));
         assert_eq!(parse(&long), Err(HttpHeadError::TooLong));

@@ -1,8 +1,9 @@
 //! The secret and the certificates that a long-running process has accepted.
 //!
-//! Such a process needs them again and again: for each connection of a snapshot, and when a server starts again inside
-//! its process. The files may be wrong by then. So the process [`set`]s their contents at its start and after each
-//! accepted reload. A process that has set nothing reads the files.
+//! Such a process needs them again and again: for each connection of a snapshot, and when a server
+//! starts again inside its process. The files may be wrong by then. So the process [`set`]s their
+//! contents at its start and after each accepted reload. A process that has set nothing reads the
+//! files.
 //!
 //! A user's program sets nothing, so it takes no lock that a fork could inherit.
 
@@ -35,7 +36,10 @@ pub fn set(contents: Contents) {
 /// # Errors
 /// Those of [`Keyring::load`], if none is set.
 pub fn keyring(path: &Path) -> Result<Keyring, SecretError> {
-    let found = IN_EFFECT.get().and_then(|set| lock(set).secret.clone()).filter(|(of, _)| of == path);
+    let found = IN_EFFECT
+        .get()
+        .and_then(|set| lock(set).secret.clone())
+        .filter(|(of, _)| of == path);
     found.map_or_else(|| Keyring::load(path), |(_, keyring)| Ok(keyring))
 }
 
@@ -44,13 +48,17 @@ pub fn keyring(path: &Path) -> Result<Keyring, SecretError> {
 /// # Errors
 /// Those of [`Tls::load`], if none are set.
 pub fn tls(ca: &Path, cert: &Path, key: &Path) -> Result<Tls, TlsError> {
-    let found = IN_EFFECT.get().and_then(|set| lock(set).tls.clone()).filter(|(of, _)| of == cert);
+    let found = IN_EFFECT
+        .get()
+        .and_then(|set| lock(set).tls.clone())
+        .filter(|(of, _)| of == cert);
     found.map_or_else(|| Tls::load(ca, cert, key), |(_, tls)| Ok(tls))
 }
 
 impl Tls {
-    /// Like [`tls`], for a process that listens on `address`. A certificate that peers will reject is only logged. The clock
-    /// of this machine may be wrong, and Unix sockets need no certificate.
+    /// Like [`tls`], for a process that listens on `address`. A certificate that peers will reject
+    /// is only logged. The clock of this machine may be wrong, and Unix sockets need no
+    /// certificate.
     pub fn load_for(address: &str, ca: &Path, cert: &Path, key: &Path) -> Result<Tls, TlsError> {
         let tls = tls(ca, cert, key)?;
         if let Some(problem) = tls.doubt(Some(address), SystemTime::now()) {

@@ -3,10 +3,11 @@
 //! Promises:
 //! - A frame is returned only after its header and body have been checked.
 //! - A size that the peer chose is compared with a limit before memory is allocated for it.
-//! - The [`Watchdog`] cuts off a peer that stops inside a frame or does not read its replies. This adds no system call
-//!   to a request.
+//! - The [`Watchdog`] cuts off a peer that stops inside a frame or does not read its replies. This
+//!   adds no system call to a request.
 //! - Every wait on the client's side has a deadline, and the program can cancel it.
-//! - A process that accepts connections survives too many of them, and a lack of file descriptors or threads.
+//! - A process that accepts connections survives too many of them, and a lack of file descriptors
+//!   or threads.
 //! - Another user of the machine cannot take the name of a Unix socket away: see [`socket_name`].
 //!
 //! Leaves out: the meaning of messages, which servers, clients and snapshot processes define.
@@ -35,9 +36,13 @@ mod stream;
 pub mod tls;
 
 pub use accept::acceptor::{AcceptError, ConnectionHandler, accept};
-pub use accept::admission::{Admission, AdmissionStep, FrameKeys, UnprovenBytes, admit_without_secret};
+pub use accept::admission::{
+    Admission, AdmissionStep, FrameKeys, UnprovenBytes, admit_without_secret,
+};
 pub use accept::connection_limit::{ConnectionLimiter, ConnectionPermit, LimitReached};
-pub use accept::listener::{KeptListeners, ListenError, ListenScope, Listener, is_absent_address, listen_advice};
+pub use accept::listener::{
+    KeptListeners, ListenError, ListenScope, Listener, is_absent_address, listen_advice,
+};
 pub use accept::rejections::{Rejection, RejectionCause, RejectionCounters};
 pub use accept::waiting_room::Accepted;
 pub use accept::watchdog::{Phase, Watch, Watchdog, WatchdogLimits};
@@ -47,7 +52,9 @@ pub use clock::boot_time;
 pub use connection::{ConnectError, Connection, HandshakeInfo, Timeouts};
 pub use credentials::Credentials;
 pub use dialer::{Dialer, PeerAddress, Sockets};
-pub use frame::{FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame, begin_frame, error_frame, finish_frame};
+pub use frame::{
+    FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame, begin_frame, error_frame, finish_frame,
+};
 pub use origin::PeerOrigin;
 pub use peer::{PeerProcess, own_user};
 pub use probe::{Acceptance, probe};

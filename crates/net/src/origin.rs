@@ -1,7 +1,8 @@
-//! The origin of a connection is what the kernel knows about the peer: its network address, or its user on this machine.
-//! The peer cannot choose it.
+//! The origin of a connection is what the kernel knows about the peer: its network address, or its
+//! user on this machine. The peer cannot choose it.
 //!
-//! All users of a machine share its addresses. So other users than root and that of this process count as users over TCP too.
+//! All users of a machine share its addresses. So other users than root and that of this process
+//! count as users over TCP too.
 
 use std::net::IpAddr;
 use std::{fmt, io};
@@ -11,7 +12,8 @@ use crate::{PeerProcess, Stream};
 
 /// Origin of a connection.
 ///
-/// IPv6 addresses are counted one by one, not by network, because the machines of one cluster share a network.
+/// IPv6 addresses are counted one by one, not by network, because the machines of one cluster share
+/// a network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PeerOrigin {
     /// Network address. An IPv4 address is the same when it arrives over IPv6.
@@ -39,7 +41,9 @@ impl fmt::Display for PeerOrigin {
 impl Stream {
     /// Origin of the connection, for limits. Fails when the peer has left.
     pub fn origin(&self) -> io::Result<PeerOrigin> {
-        let Some((local, peer)) = self.addresses()? else { return Ok(PeerOrigin::User(PeerProcess::of(self)?.user)) };
+        let Some((local, peer)) = self.addresses()? else {
+            return Ok(PeerOrigin::User(PeerProcess::of(self)?.user));
+        };
         Ok(foreign_user(local, peer).map_or(PeerOrigin::address(peer.ip()), PeerOrigin::User))
     }
 }

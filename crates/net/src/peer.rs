@@ -1,8 +1,9 @@
 //! The process at the other end of a connection inside this machine.
 //!
-//! Any process on a machine can listen and connect in the abstract namespace of Unix sockets, and on loopback ports. So a
-//! connection that is meant for one user asks the kernel for the user of the peer. The kernel's answer cannot be forged. It
-//! describes the peer at the time of the connection.
+//! Any process on a machine can listen and connect in the abstract namespace of Unix sockets, and
+//! on loopback ports. So a connection that is meant for one user asks the kernel for the user of
+//! the peer. The kernel's answer cannot be forged. It describes the peer at the time of the
+//! connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,7 +23,8 @@ const ROOT: u32 = 0;
 /// Process id and user, as the kernel reports them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerProcess {
-    /// Process id. It is 0 if the process is in another PID namespace, such as a container that shares the network.
+    /// Process id. It is 0 if the process is in another PID namespace, such as a container that
+    /// shares the network.
     pub pid: u32,
     /// Effective user id.
     pub user: u32,
@@ -31,14 +33,19 @@ pub struct PeerProcess {
 impl PeerProcess {
     /// The process that connected or started to listen. Fails for TCP, which does not report it.
     pub fn of(stream: &Stream) -> io::Result<PeerProcess> {
-        let Stream::Unix(socket) = stream else { return Err(io::ErrorKind::Unsupported.into()) };
+        let Stream::Unix(socket) = stream else {
+            return Err(io::ErrorKind::Unsupported.into());
+        };
         PeerProcess::of_socket(socket)
     }
 
     /// Like [`PeerProcess::of`], for a Unix socket.
     pub fn of_socket(socket: &impl AsFd) -> io::Result<PeerProcess> {
         let found = getsockopt(socket, PeerCredentials)?;
-        Ok(PeerProcess { pid: found.pid().cast_unsigned(), user: found.uid() })
+        Ok(PeerProcess {
+            pid: found.pid().cast_unsigned(),
+            user: found.uid(),
+        })
     }
 
     /// Whether the peer runs as the user of this process.
@@ -49,7 +56,8 @@ impl PeerProcess {
 
 /// Checks whether a peer that proves no key may have `role`. The error is a sentence for the peer.
 ///
-/// Nodes and admins can read and replace all memory. Without a secret, only root and the user of this process can do that.
+/// Nodes and admins can read and replace all memory. Without a secret, only root and the user of
+/// this process can do that.
 pub(crate) fn check_role_without_secret(stream: &Stream, role: Role) -> Result<(), String> {
     if role == Role::Client {
         return Ok(());
@@ -62,24 +70,33 @@ pub(crate) fn check_role_without_secret(stream: &Stream, role: Role) -> Result<(
         Err(error) => format!("the user of this process is unknown: {error}"),
     };
     Err(format!(
-        "without a secret, the role {role} is for user {ours}, the owner of the server, and {found}: run it as that user, or \
-         create a secret with `mcomp secret create`"
+        "without a secret, the role {role} is for user {ours}, the owner of the server, and \
+         {found}: run it as that user, or create a secret with `mcomp secret create`"
     ))
 }
 
-/// User of the process at the other end of a connection. `None` if that process is not on this machine.
+/// User of the process at the other end of a connection. `None` if that process is not on this
+/// machine.
 ///
 /// Fails if the kernel cannot tell, for example because the peer has already closed the connection.
 fn peer_user(stream: &Stream) -> io::Result<Option<u32>> {
-    let Some((local, peer)) = stream.addresses()? else { return Ok(Some(PeerProcess::of(stream)?.user)) };
+    let Some((local, peer)) = stream.addresses()? else {
+        return Ok(Some(PeerProcess::of(stream)?.user));
+    };
     if !is_same_machine(local, peer) {
         return Ok(None);
     }
     let user = socket_table::peer_user(local, peer)?;
-    user.map(Some).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no process of this machine has its socket"))
+    user.map(Some).ok_or_else(|| {
+        io::Error::new(
+            io::ErrorKind::NotFound,
+            "no process of this machine has its socket",
+        )
+    })
 }
 
-/// User of the peer of a TCP connection, if it is on this machine and is neither root nor the user of this process.
+/// User of the peer of a TCP connection, if it is on this machine and is neither root nor the user
+/// of this process.
 pub(crate) fn foreign_user(local: SocketAddr, peer: SocketAddr) -> Option<u32> {
     if !is_same_machine(local, peer) {
         return None;
@@ -91,13 +108,16 @@ fn is_same_machine(local: SocketAddr, peer: SocketAddr) -> bool {
     peer.ip().to_canonical().is_loopback() || peer.ip() == local.ip()
 }
 
-/// Rejects a connection to a process of this machine that belongs to a foreign user. Such a process has taken the socket of
-/// a server that does not run. Over TCP, a secret or certificates tell more than the user.
+/// Rejects a connection to a process of this machine that belongs to a foreign user. Such a process
+/// has taken the socket of a server that does not run. Over TCP, a secret or certificates tell more
+/// than the user.
 pub(crate) fn check_server_user(stream: &Stream, credentials: Credentials<'_>) -> io::Result<()> {
     let found = match stream.addresses()? {
         None => Some(PeerProcess::of(stream)?.user),
         Some((local, peer))
-            if credentials.keyring.is_none() && credentials.tls.is_none() && is_same_machine(local, peer) =>
+            if credentials.keyring.is_none()
+                && credentials.tls.is_none()
+                && is_same_machine(local, peer) =>
         {
             // Without a listener, the system forwards the port to a container or another machine.
             socket_table::listener_user(peer)?
@@ -107,8 +127,8 @@ pub(crate) fn check_server_user(stream: &Stream, credentials: Credentials<'_>) -
     match found {
         Some(user) if !may_be_server(user, credentials) => {
             let message = format!(
-                "the process that listens there belongs to user {user}, and not to the user of the server: set \
-                 security.server_user if it is the server"
+                "the process that listens there belongs to user {user}, and not to the user of \
+                 the server: set security.server_user if it is the server"
             );
             // As if no process listened, so that the caller tries another socket of the server.
             Err(io::Error::new(io::ErrorKind::ConnectionRefused, message))
@@ -144,9 +164,21 @@ mod tests {
     fn a_socket_pair_has_this_process_at_both_ends() {
         let (near, _far) = UnixStream::pair().unwrap();
         let peer = PeerProcess::of(&Stream::from(near)).unwrap();
-        assert_eq!(peer, PeerProcess { pid: std::process::id(), user: own_user() });
+        assert_eq!(
+            peer,
+            PeerProcess {
+                pid: std::process::id(),
+                user: own_user()
+            }
+        );
         assert!(peer.is_own_user());
-        assert!(!PeerProcess { user: own_user() + 1, ..peer }.is_own_user());
+        assert!(
+            !PeerProcess {
+                user: own_user() + 1,
+                ..peer
+            }
+            .is_own_user()
+        );
     }
 
     /// Listens as `user`. The kernel remembers the user of the thread.
@@ -168,11 +200,19 @@ mod tests {
         let unix = Endpoint::Unix(format!("mcomp-net-foreign.{}", std::process::id()));
         for endpoint in [unix, Endpoint::Tcp("127.0.0.1:0".into())] {
             let listener = listen_as(FOREIGN, &endpoint);
-            let endpoint = listener.tcp_address().map_or(endpoint, |address| Endpoint::Tcp(address.to_string()));
+            let endpoint = listener
+                .tcp_address()
+                .map_or(endpoint, |address| Endpoint::Tcp(address.to_string()));
             let stream = Stream::connect(&endpoint, Duration::from_secs(10)).unwrap();
             let error = check_server_user(&stream, Credentials::default()).unwrap_err();
-            assert!(error.to_string().contains("belongs to user 65534"), "{error}");
-            let credentials = Credentials { server_users: &[7, FOREIGN], ..Credentials::default() };
+            assert!(
+                error.to_string().contains("belongs to user 65534"),
+                "{error}"
+            );
+            let credentials = Credentials {
+                server_users: &[7, FOREIGN],
+                ..Credentials::default()
+            };
             check_server_user(&stream, credentials).unwrap();
         }
     }
@@ -186,7 +226,10 @@ mod tests {
         check_role_without_secret(&far, Role::Admin).unwrap();
         drop(near);
         let message = check_role_without_secret(&far, Role::Node).unwrap_err();
-        assert!(message.contains("the user of this process is unknown"), "{message}");
+        assert!(
+            message.contains("the user of this process is unknown"),
+            "{message}"
+        );
         check_role_without_secret(&far, Role::Client).unwrap();
         if !is_root_or_skip("only root can act as another user") {
             return;
@@ -198,13 +241,19 @@ mod tests {
         let _near = std::thread::scope(|scope| scope.spawn(connect).join().unwrap());
         let far = Stream::from(listener.accept().unwrap().0);
         let message = check_role_without_secret(&far, Role::Admin).unwrap_err();
-        assert!(message.contains("this process belongs to user 7"), "{message}");
+        assert!(
+            message.contains("this process belongs to user 7"),
+            "{message}"
+        );
     }
 
     #[test]
     fn tcp_reports_no_peer_process() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        assert_eq!(PeerProcess::of(&Stream::from(stream)).unwrap_err().kind(), io::ErrorKind::Unsupported);
+        assert_eq!(
+            PeerProcess::of(&Stream::from(stream)).unwrap_err().kind(),
+            io::ErrorKind::Unsupported
+        );
     }
 }

@@ -7,7 +7,9 @@ use mcomp_wire::control::Hello;
 
 use crate::connection::handshake_error;
 use crate::tls::{CertificateProblem, problem_of_peer};
-use crate::{CallError, Cancellation, ConnectError, Connection, Credentials, Endpoint, Stream, Timeouts};
+use crate::{
+    CallError, Cancellation, ConnectError, Connection, Credentials, Endpoint, Stream, Timeouts,
+};
 
 /// Result of a [`probe`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,24 +18,46 @@ pub enum Acceptance {
     Accepted,
     /// One side rejects the credentials of the other, for this reason.
     Denied(String),
-    /// The process does not reply, or the handshake fails for a reason that other credentials would not change.
+    /// The process does not reply, or the handshake fails for a reason that other credentials would
+    /// not change.
     Unknown,
 }
 
-/// Performs a handshake with the process at `host:port`. `timeout` applies to each of its steps. The connection uses TCP,
-/// because a Unix socket needs no certificate.
-pub fn probe(address: &str, hello: &Hello, credentials: Credentials<'_>, timeout: Duration) -> Acceptance {
+/// Performs a handshake with the process at `host:port`. `timeout` applies to each of its steps.
+/// The connection uses TCP, because a Unix socket needs no certificate.
+pub fn probe(
+    address: &str,
+    hello: &Hello,
+    credentials: Credentials<'_>,
+    timeout: Duration,
+) -> Acceptance {
     let endpoint = Endpoint::Tcp(address.to_owned());
-    let timeouts = Timeouts { connect: timeout, request: timeout };
-    let Ok(stream) = Stream::connect(&endpoint, timeout) else { return Acceptance::Unknown };
-    match Connection::over(stream, &endpoint, hello, timeouts, credentials, &Cancellation::default()) {
+    let timeouts = Timeouts {
+        connect: timeout,
+        request: timeout,
+    };
+    let Ok(stream) = Stream::connect(&endpoint, timeout) else {
+        return Acceptance::Unknown;
+    };
+    match Connection::over(
+        stream,
+        &endpoint,
+        hello,
+        timeouts,
+        credentials,
+        &Cancellation::default(),
+    ) {
         Ok(connection) => {
             connection.close();
             Acceptance::Accepted
         }
         Err(error) if is_invalid_for_all(&error) => Acceptance::Unknown,
         Err(error) => match handshake_error(&endpoint, error, timeouts) {
-            ConnectError::Rejected { status: Status::Denied, message, .. } => Acceptance::Denied(message),
+            ConnectError::Rejected {
+                status: Status::Denied,
+                message,
+                ..
+            } => Acceptance::Denied(message),
             _ => Acceptance::Unknown,
         },
     }
@@ -41,6 +65,11 @@ pub fn probe(address: &str, hello: &Hello, credentials: Credentials<'_>, timeout
 
 /// Whether the certificate of the peer has expired, or is for another host.
 fn is_invalid_for_all(error: &CallError) -> bool {
-    let CallError::Lost(error) = error else { return false };
-    matches!(problem_of_peer(error), Some(CertificateProblem::Time(_) | CertificateProblem::Unfit(_)))
+    let CallError::Lost(error) = error else {
+        return false;
+    };
+    matches!(
+        problem_of_peer(error),
+        Some(CertificateProblem::Time(_) | CertificateProblem::Unfit(_))
+    )
 }

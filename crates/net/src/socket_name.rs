@@ -1,16 +1,18 @@
 //! Names of Unix sockets that no other user can take away.
 //!
-//! Every user of a machine can bind any name in the abstract namespace. A process that finds its name taken listens on a
-//! *substitute*: a prefix that follows from the name, and 128 random bits. A peer that finds no trusted user at the name looks
-//! for substitutes in the kernel's table. docs/protocol.md has the bytes.
+//! Every user of a machine can bind any name in the abstract namespace. A process that finds its
+//! name taken listens on a *substitute*: a prefix that follows from the name, and 128 random bits.
+//! A peer that finds no trusted user at the name looks for substitutes in the kernel's table.
+//! docs/protocol.md has the bytes.
 //!
 //! Promises:
 //! - The name itself is used if it is free.
 //! - A name is also a lock: a user has one listener for it and its substitutes together.
-//! - A peer sends nothing to a listener of a user that it does not trust, and never waits for one that the table shows as such.
+//! - A peer sends nothing to a listener of a user that it does not trust, and never waits for one
+//!   that the table shows as such.
 //!
-//! Caveat: the table is no snapshot, so a look can miss a socket while others close. The lock only saves work, and no rule
-//! about memory depends on it.
+//! Caveat: the table is no snapshot, so a look can miss a socket while others close. The lock only
+//! saves work, and no rule about memory depends on it.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -23,7 +25,8 @@ use crate::peer::{PeerProcess, own_user};
 use crate::socket::unix_table::{UnixEntry, unix_listeners};
 use crate::{Cancellation, Stream};
 
-/// Bytes of a name with which its substitutes begin. With the rest, they have at most 106 of 107 possible bytes.
+/// Bytes of a name with which its substitutes begin. With the rest, they have at most 106 of 107
+/// possible bytes.
 const KEPT_BYTES: usize = 56;
 /// Hexadecimal digits of the name's hash in a substitute.
 const HASH_DIGITS: usize = 16;
@@ -57,7 +60,8 @@ pub fn listen(name: &str) -> io::Result<UnixListener> {
     Err(Errno::ADDRINUSE.into())
 }
 
-/// Connects to a trusted user's listener for `name`. Waits until `deadline` while its queue is full.
+/// Connects to a trusted user's listener for `name`. Waits until `deadline` while its queue is
+/// full.
 ///
 /// # Errors
 /// As for [`try_connect`].
@@ -89,7 +93,10 @@ pub fn try_connect(name: &str, is_trusted: impl Fn(u32) -> bool) -> io::Result<U
         return Ok(socket);
     }
     let mut failure = Errno::CONNREFUSED.into();
-    for entry in listeners(name).iter().filter(|entry| entry.user.is_none_or(&is_trusted)) {
+    for entry in listeners(name)
+        .iter()
+        .filter(|entry| entry.user.is_none_or(&is_trusted))
+    {
         match connect_exactly(&entry.name, &is_trusted) {
             Ok(socket) => return Ok(socket),
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {}
@@ -114,7 +121,11 @@ fn bind_or_substitute(name: &str) -> io::Result<(UnixListener, String)> {
     }
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(io::Error::other)?;
-    let substitute = format!("{}{:032x}", substitute_prefix(name), u128::from_le_bytes(random));
+    let substitute = format!(
+        "{}{:032x}",
+        substitute_prefix(name),
+        u128::from_le_bytes(random)
+    );
     Ok((bind_exactly(&substitute)?, substitute))
 }
 
@@ -134,14 +145,23 @@ fn has_own_listener(name: &str, known: Option<&str>) -> bool {
         Some(user) => is_own_user(user),
         None => connect_exactly(&entry.name, is_own_user).is_ok(),
     };
-    listeners(name).iter().filter(|entry| Some(&*entry.name) != known).any(is_own)
+    listeners(name)
+        .iter()
+        .filter(|entry| Some(&*entry.name) != known)
+        .any(is_own)
 }
 
-/// Listeners of all users on `name` and its substitutes. Without a table, only the name itself can be tried.
+/// Listeners of all users on `name` and its substitutes. Without a table, only the name itself can
+/// be tried.
 fn listeners(name: &str) -> Vec<UnixEntry> {
     let prefix = substitute_prefix(name);
     let listed = unix_listeners(|found| found == name || found.starts_with(&prefix));
-    listed.unwrap_or_else(|_| vec![UnixEntry { name: name.to_owned(), user: None }])
+    listed.unwrap_or_else(|_| {
+        vec![UnixEntry {
+            name: name.to_owned(),
+            user: None,
+        }]
+    })
 }
 
 fn substitute_prefix(name: &str) -> String {
@@ -169,7 +189,15 @@ mod tests {
     }
 
     fn name_of(listener: &UnixListener) -> String {
-        String::from_utf8(listener.local_addr().unwrap().as_abstract_name().unwrap().to_vec()).unwrap()
+        String::from_utf8(
+            listener
+                .local_addr()
+                .unwrap()
+                .as_abstract_name()
+                .unwrap()
+                .to_vec(),
+        )
+        .unwrap()
     }
 
     fn connect_to_own(name: &str) -> io::Result<UnixStream> {
@@ -178,16 +206,25 @@ mod tests {
 
     #[test]
     fn substitutes_are_as_documented() {
-        assert_eq!(substitute_prefix("mcomp.demo.0.7401.127.0.0.1"), "mcomp.demo.0.7401.127.0.0.1~f39f9e2871c7f527.");
+        assert_eq!(
+            substitute_prefix("mcomp.demo.0.7401.127.0.0.1"),
+            "mcomp.demo.0.7401.127.0.0.1~f39f9e2871c7f527."
+        );
         let long = "é".repeat(53);
-        assert_ne!(substitute_prefix(&format!("{long}a")), substitute_prefix(&format!("{long}b")));
+        assert_ne!(
+            substitute_prefix(&format!("{long}a")),
+            substitute_prefix(&format!("{long}b"))
+        );
         assert!(substitute_prefix(&long).len() + 32 <= 107);
     }
 
     #[test]
     fn a_free_name_is_used_and_is_a_lock() {
         let name = unique("free");
-        assert_eq!(connect_to_own(&name).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        assert_eq!(
+            connect_to_own(&name).unwrap_err().kind(),
+            ErrorKind::ConnectionRefused
+        );
         let listener = listen(&name).unwrap();
         assert_eq!(name_of(&listener), name);
         assert_eq!(listen(&name).unwrap_err().kind(), ErrorKind::AddrInUse);
@@ -201,14 +238,28 @@ mod tests {
         for grip in Grip::ALL {
             let name = unique(&format!("{grip:?}"));
             let look_alike = |number: usize| format!("{}{number:032x}", substitute_prefix(&name));
-            let _look_alikes: Vec<_> = (0..60).map(|number| hold_name(&look_alike(number), grip)).collect();
+            let _look_alikes: Vec<_> = (0..60)
+                .map(|number| hold_name(&look_alike(number), grip))
+                .collect();
             let held = hold_name(&name, grip);
-            assert_eq!(connect_to_own(&name).unwrap_err().kind(), ErrorKind::ConnectionRefused, "{grip:?}");
+            assert_eq!(
+                connect_to_own(&name).unwrap_err().kind(),
+                ErrorKind::ConnectionRefused,
+                "{grip:?}"
+            );
             let listener = listen(&name).unwrap();
             let check = || {
                 let reached = connect_to_own(&name).unwrap().peer_addr().unwrap();
-                assert_eq!(reached.as_abstract_name(), Some(name_of(&listener).as_bytes()), "{grip:?}");
-                assert_eq!(listen(&name).unwrap_err().kind(), ErrorKind::AddrInUse, "{grip:?}");
+                assert_eq!(
+                    reached.as_abstract_name(),
+                    Some(name_of(&listener).as_bytes()),
+                    "{grip:?}"
+                );
+                assert_eq!(
+                    listen(&name).unwrap_err().kind(),
+                    ErrorKind::AddrInUse,
+                    "{grip:?}"
+                );
             };
             check();
             drop(held);
@@ -231,7 +282,10 @@ mod tests {
             };
             let winners: Vec<UnixListener> = std::thread::scope(|scope| {
                 let threads: Vec<_> = (0..16).map(|_| scope.spawn(compete)).collect();
-                threads.into_iter().filter_map(|thread| thread.join().unwrap().ok()).collect()
+                threads
+                    .into_iter()
+                    .filter_map(|thread| thread.join().unwrap().ok())
+                    .collect()
             });
             assert_eq!(winners.len(), 1);
         }
@@ -243,8 +297,18 @@ mod tests {
         let listener = listen(&name).unwrap();
         socket2::SockRef::from(&listener).listen(0).unwrap();
         let _first = connect_to_own(&name).unwrap();
-        let within = |time| connect(&name, |_| true, Instant::now() + time, &Cancellation::default());
-        assert_eq!(within(Duration::from_millis(20)).unwrap_err().kind(), ErrorKind::WouldBlock);
+        let within = |time| {
+            connect(
+                &name,
+                |_| true,
+                Instant::now() + time,
+                &Cancellation::default(),
+            )
+        };
+        assert_eq!(
+            within(Duration::from_millis(20)).unwrap_err().kind(),
+            ErrorKind::WouldBlock
+        );
         std::thread::scope(|scope| {
             scope.spawn(|| listener.accept().unwrap());
             within(Duration::from_secs(60)).unwrap();

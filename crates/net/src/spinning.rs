@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use crate::{SocketState, Stream};
 
-/// A socket that is polled for a while before a read blocks. Waking a thread costs far more than a small request.
-/// Polling avoids that, but keeps a core busy.
+/// A socket that is polled for a while before a read blocks. Waking a thread costs far more than a
+/// small request. Polling avoids that, but keeps a core busy.
 #[derive(Debug)]
 pub struct BusyPollSocket<'a> {
     stream: &'a mut Stream,

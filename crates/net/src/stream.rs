@@ -13,8 +13,8 @@ use mcomp_process::Descriptor;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, recv,
-    recvmsg, send, sendmsg,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recv, recvmsg, send, sendmsg,
 };
 use socket2::SockRef;
 
@@ -28,7 +28,8 @@ use crate::{CallError, Cancellation};
 pub enum Endpoint {
     /// `host:port`.
     Tcp(String),
-    /// Name in the abstract namespace of Unix sockets. It needs no file, and disappears with its process.
+    /// Name in the abstract namespace of Unix sockets. It needs no file, and disappears with its
+    /// process.
     Unix(String),
 }
 
@@ -100,13 +101,18 @@ impl Stream {
         match endpoint {
             Endpoint::Tcp(address) => {
                 let found = dial::resolve(address, deadline, &never)?;
-                dial::tcp(found, deadline, &never).map(Arc::new).map(Stream::Tcp)
+                dial::tcp(found, deadline, &never)
+                    .map(Arc::new)
+                    .map(Stream::Tcp)
             }
-            Endpoint::Unix(name) => dial::unix(name, deadline, &never).map(Arc::new).map(Stream::Unix),
+            Endpoint::Unix(name) => dial::unix(name, deadline, &never)
+                .map(Arc::new)
+                .map(Stream::Unix),
         }
     }
 
-    /// Adds TLS to a TCP connection if there are certificates, within `timeout`. Other connections stay as they are.
+    /// Adds TLS to a TCP connection if there are certificates, within `timeout`. Other connections
+    /// stay as they are.
     pub(crate) fn secure(
         self,
         tls: Option<&Tls>,
@@ -115,17 +121,20 @@ impl Stream {
         cancellation: &Cancellation,
     ) -> Result<Stream, CallError> {
         match (self, tls, endpoint) {
-            (Stream::Tcp(socket), Some(tls), Endpoint::Tcp(address)) => {
-                tls.connect(socket, address, timeout, cancellation).map(Box::new).map(Stream::Tls)
-            }
+            (Stream::Tcp(socket), Some(tls), Endpoint::Tcp(address)) => tls
+                .connect(socket, address, timeout, cancellation)
+                .map(Box::new)
+                .map(Stream::Tls),
             (stream, ..) => Ok(stream),
         }
     }
 
-    /// Performs the TLS handshake of an accepted connection, if it uses TLS. Must be called before the first frame. If
-    /// it fails, the peer has received the reason.
+    /// Performs the TLS handshake of an accepted connection, if it uses TLS. Must be called before
+    /// the first frame. If it fails, the peer has received the reason.
     pub fn shake_hands(&mut self) -> io::Result<()> {
-        let Stream::Tls(tls) = self else { return Ok(()) };
+        let Stream::Tls(tls) = self else {
+            return Ok(());
+        };
         let done = tls.shake_hands();
         if done.is_err() {
             self.drain();
@@ -133,8 +142,9 @@ impl Stream {
         done
     }
 
-    /// Another handle of the same socket, to shut it down or check its state from another thread. It needs no further
-    /// file descriptor. With TLS it is the TCP socket below, so do not read or write through it.
+    /// Another handle of the same socket, to shut it down or check its state from another thread.
+    /// It needs no further file descriptor. With TLS it is the TCP socket below, so do not read or
+    /// write through it.
     pub fn handle(&self) -> Stream {
         match self {
             Stream::Tcp(socket) => Stream::Tcp(Arc::clone(socket)),
@@ -176,14 +186,14 @@ impl Stream {
         let _ = on!(self, socket => socket.shutdown(Shutdown::Write));
     }
 
-    /// Ends the receiving direction. A thread that blocks in reading wakes up. Bytes that wait to be sent are still
-    /// sent.
+    /// Ends the receiving direction. A thread that blocks in reading wakes up. Bytes that wait to
+    /// be sent are still sent.
     pub fn finish_reading(&self) {
         let _ = on!(self, socket => socket.shutdown(Shutdown::Read));
     }
 
-    /// Closes the connection after the last frame. Ends the sending direction, and reads for a moment, because closing
-    /// a socket with unread bytes discards what was sent.
+    /// Closes the connection after the last frame. Ends the sending direction, and reads for a
+    /// moment, because closing a socket with unread bytes discards what was sent.
     pub fn linger(&mut self) {
         self.finish_writing();
         self.drain();
@@ -216,10 +226,12 @@ impl Stream {
         })
     }
 
-    /// Limits how long sent bytes may stay unconfirmed by the peer's machine before the connection fails.
+    /// Limits how long sent bytes may stay unconfirmed by the peer's machine before the connection
+    /// fails.
     ///
-    /// Without this, the kernel repeats them at growing intervals. If the network fails for a minute, it could take
-    /// another minute to notice that it works again. Unix sockets do not need this.
+    /// Without this, the kernel repeats them at growing intervals. If the network fails for a
+    /// minute, it could take another minute to notice that it works again. Unix sockets do not need
+    /// this.
     pub fn set_unconfirmed(&self, max: Duration) -> io::Result<()> {
         match self {
             Stream::Tcp(socket) => SockRef::from(&**socket).set_tcp_user_timeout(Some(max)),
@@ -228,8 +240,8 @@ impl Stream {
         }
     }
 
-    /// Sets how many sent bytes a Unix socket can hold, as far as the system allows it. For TCP the kernel adapts this
-    /// by itself.
+    /// Sets how many sent bytes a Unix socket can hold, as far as the system allows it. For TCP the
+    /// kernel adapts this by itself.
     pub fn set_unix_room(&self, bytes: usize) -> io::Result<()> {
         match self {
             Stream::Unix(socket) => SockRef::from(&**socket).set_send_buffer_size(bytes),
@@ -237,7 +249,8 @@ impl Stream {
         }
     }
 
-    /// Whether TLS has received bytes that were not read yet. poll(2) of the socket does not report them.
+    /// Whether TLS has received bytes that were not read yet. poll(2) of the socket does not report
+    /// them.
     pub fn has_buffered(&self) -> bool {
         matches!(self, Stream::Tls(tls) if tls.has_bytes())
     }
@@ -256,10 +269,12 @@ impl Stream {
         }
     }
 
-    /// Whether the socket accepts a few bytes without blocking: at least a quarter of its buffer is free.
+    /// Whether the socket accepts a few bytes without blocking: at least a quarter of its buffer is
+    /// free.
     pub fn has_room(&self) -> bool {
         let mut events = [on!(self, socket => PollFd::new(socket, PollFlags::OUT))];
-        poll(&mut events, Some(&Timespec::default())).is_ok() && events[0].revents().contains(PollFlags::OUT)
+        poll(&mut events, Some(&Timespec::default())).is_ok()
+            && events[0].revents().contains(PollFlags::OUT)
     }
 
     /// Whether the peer has stopped sending, even if there are unread bytes. Does not block.
@@ -268,14 +283,18 @@ impl Stream {
         let mut events = [on!(self, socket => PollFd::new(socket, flags))];
         // This does not block, so it is never interrupted. An error says nothing about the peer.
         poll(&mut events, Some(&Timespec::default())).is_ok()
-            && events[0].revents().intersects(flags | PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL)
+            && events[0]
+                .revents()
+                .intersects(flags | PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL)
     }
 
     /// Whether the peer runs on this machine: over a Unix socket or a loopback address.
     pub fn is_same_machine(&self) -> bool {
         match self {
             Stream::Unix(_) => true,
-            Stream::Tcp(_) | Stream::Tls(_) => self.peer_addr().is_ok_and(|peer| peer.ip().is_loopback()),
+            Stream::Tcp(_) | Stream::Tls(_) => {
+                self.peer_addr().is_ok_and(|peer| peer.ip().is_loopback())
+            }
         }
     }
 
@@ -283,16 +302,18 @@ impl Stream {
     pub fn peer(&self) -> String {
         match self {
             Stream::Unix(_) => "unix".to_owned(),
-            Stream::Tcp(_) | Stream::Tls(_) => {
-                self.peer_addr().map_or_else(|_| "gone".to_owned(), |peer| peer.to_string())
-            }
+            Stream::Tcp(_) | Stream::Tls(_) => self
+                .peer_addr()
+                .map_or_else(|_| "gone".to_owned(), |peer| peer.to_string()),
         }
     }
 
-    /// Writes as much of the parts as the socket accepts without blocking, and returns the number of bytes. With TLS it
-    /// writes nothing, because records must be written as a whole.
+    /// Writes as much of the parts as the socket accepts without blocking, and returns the number
+    /// of bytes. With TLS it writes nothing, because records must be written as a whole.
     pub fn write_now(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-        let Some(socket) = self.open_socket() else { return Ok(0) };
+        let Some(socket) = self.open_socket() else {
+            return Ok(0);
+        };
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
         let sent = match &parts[..parts.len().min(MAX_PARTS)] {
             [alone] => send(socket, alone, flags),
@@ -304,23 +325,45 @@ impl Stream {
         }
     }
 
-    /// Writes all bytes to a process of this machine, and passes a file descriptor with the first one.
+    /// Writes all bytes to a process of this machine, and passes a file descriptor with the first
+    /// one.
     pub fn write_with_file(&mut self, bytes: &[u8], file: BorrowedFd<'_>) -> io::Result<()> {
-        let Stream::Unix(socket) = self else { return Err(io::ErrorKind::Unsupported.into()) };
+        let Stream::Unix(socket) = self else {
+            return Err(io::ErrorKind::Unsupported.into());
+        };
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let files = [file];
         let mut with = SendAncillaryBuffer::new(&mut space);
-        assert!(with.push(SendAncillaryMessage::ScmRights(&files)), "there is space for one");
-        let sent = sendmsg(socket, &[IoSlice::new(bytes)], &mut with, SendFlags::NOSIGNAL)?;
+        assert!(
+            with.push(SendAncillaryMessage::ScmRights(&files)),
+            "there is space for one"
+        );
+        let sent = sendmsg(
+            socket,
+            &[IoSlice::new(bytes)],
+            &mut with,
+            SendFlags::NOSIGNAL,
+        )?;
         self.write_all(&bytes[sent..])
     }
 
     /// Reads once, and returns the file descriptor that arrives with the bytes, if there is one.
-    pub(crate) fn read_with_file(&self, buffer: &mut [u8], file: &mut Option<OwnedFd>) -> io::Result<usize> {
-        let Stream::Unix(socket) = self else { return Err(io::ErrorKind::Unsupported.into()) };
+    pub(crate) fn read_with_file(
+        &self,
+        buffer: &mut [u8],
+        file: &mut Option<OwnedFd>,
+    ) -> io::Result<usize> {
+        let Stream::Unix(socket) = self else {
+            return Err(io::ErrorKind::Unsupported.into());
+        };
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut with = RecvAncillaryBuffer::new(&mut space);
-        let received = recvmsg(socket, &mut [IoSliceMut::new(buffer)], &mut with, RecvFlags::CMSG_CLOEXEC);
+        let received = recvmsg(
+            socket,
+            &mut [IoSliceMut::new(buffer)],
+            &mut with,
+            RecvFlags::CMSG_CLOEXEC,
+        );
         let received = received.map_err(|errno| receive_error(socket, errno))?;
         for message in with.drain() {
             if let RecvAncillaryMessage::ScmRights(files) = message {
@@ -407,7 +450,11 @@ impl Write for Stream {
 
     /// Sends what an interrupted write has left in the TLS session.
     fn flush(&mut self) -> io::Result<()> {
-        if let Stream::Tls(tls) = self { tls.flush() } else { Ok(()) }
+        if let Stream::Tls(tls) = self {
+            tls.flush()
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -441,7 +488,11 @@ mod tests {
         assert!(near.write_now(&[IoSlice::new(b"more")]).unwrap() > 0);
         let (near, _far) = UnixStream::pair().unwrap();
         let parts = vec![IoSlice::new(b"x"); MAX_PARTS + 1];
-        assert_eq!(Stream::from(near).write_now(&parts).unwrap(), MAX_PARTS, "the kernel accepts no more");
+        assert_eq!(
+            Stream::from(near).write_now(&parts).unwrap(),
+            MAX_PARTS,
+            "the kernel accepts no more"
+        );
     }
 
     #[test]
@@ -461,9 +512,16 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let handle = socket.try_clone().unwrap();
-        Stream::from(socket).set_unconfirmed(Duration::from_secs(2)).unwrap();
-        assert_eq!(SockRef::from(&handle).tcp_user_timeout().unwrap(), Some(Duration::from_secs(2)));
-        Stream::from(UnixStream::pair().unwrap().0).set_unconfirmed(Duration::from_secs(2)).unwrap();
+        Stream::from(socket)
+            .set_unconfirmed(Duration::from_secs(2))
+            .unwrap();
+        assert_eq!(
+            SockRef::from(&handle).tcp_user_timeout().unwrap(),
+            Some(Duration::from_secs(2))
+        );
+        Stream::from(UnixStream::pair().unwrap().0)
+            .set_unconfirmed(Duration::from_secs(2))
+            .unwrap();
     }
 
     #[test]
@@ -476,7 +534,10 @@ mod tests {
         let endpoint = Endpoint::Unix(name);
         let limit = Duration::from_millis(50);
         let connected: Vec<_> = (0..3).map(|_| Stream::connect(&endpoint, limit)).collect();
-        assert!(connected[0].is_ok(), "the queue has space for the first one: {connected:?}");
+        assert!(
+            connected[0].is_ok(),
+            "the queue has space for the first one: {connected:?}"
+        );
         let last = connected[2].as_ref().unwrap_err();
         assert_eq!(last.kind(), io::ErrorKind::WouldBlock, "{last}");
     }

@@ -1,4 +1,5 @@
-//! *Areas* of 1 MiB, the unit in which a cache writes back and evicts, and in which a home searches the blocks of a pager.
+//! *Areas* of 1 MiB, the unit in which a cache writes back and evicts, and in which a home searches
+//! the blocks of a pager.
 
 use std::ops::Range;
 

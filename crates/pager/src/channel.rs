@@ -1,6 +1,8 @@
-//! The Unix socket between a program and a pager. No call waits, because the other side may be stopped for any time.
+//! The Unix socket between a program and a pager. No call waits, because the other side may be
+//! stopped for any time.
 //!
-//! Each message has a length of two bytes and a postcard body. It is short, so the kernel does not split it.
+//! Each message has a length of two bytes and a postcard body. It is short, so the kernel does not
+//! split it.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -15,8 +17,8 @@ use mcomp_wire::control;
 use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, recv,
-    recvmsg, sendmsg,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recv, recvmsg, sendmsg,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -30,17 +32,21 @@ type Unsent = (Vec<u8>, Vec<OwnedFd>);
 #[derive(Debug)]
 pub(crate) struct Channel {
     stream: Descriptor<UnixStream>,
-    /// Messages for which the socket had no room. A leaf lock. It is not of `parking_lot`, whose table of waiting threads may
-    /// stay locked in the child of a fork.
+    /// Messages for which the socket had no room. A leaf lock. It is not of `parking_lot`, whose
+    /// table of waiting threads may stay locked in the child of a fork.
     unsent: Mutex<VecDeque<Unsent>>,
 }
 
 impl Channel {
     pub(crate) fn new(stream: UnixStream) -> Channel {
-        Channel { stream: stream.into(), unsent: Mutex::default() }
+        Channel {
+            stream: stream.into(),
+            unsent: Mutex::default(),
+        }
     }
 
-    /// Sends a message, or keeps it for [`Channel::flush`]. An error ends the connection, which the receiving thread notices.
+    /// Sends a message, or keeps it for [`Channel::flush`]. An error ends the connection, which the
+    /// receiving thread notices.
     pub(crate) fn send(&self, message: &impl Serialize) {
         self.send_with(message, &[]);
     }
@@ -59,27 +65,43 @@ impl Channel {
         }
     }
 
-    /// Sends the messages that were kept, as far as the socket has room. Returns whether none is left.
+    /// Sends the messages that were kept, as far as the socket has room. Returns whether none is
+    /// left.
     pub(crate) fn flush(&self) -> bool {
         let mut unsent = self.unsent();
-        let is_sent =
-            |(bytes, files): &mut Unsent| self.try_send(bytes, &Vec::from_iter(files.iter().map(AsFd::as_fd)));
+        let is_sent = |(bytes, files): &mut Unsent| {
+            self.try_send(bytes, &Vec::from_iter(files.iter().map(AsFd::as_fd)))
+        };
         while unsent.pop_front_if(is_sent).is_some() {}
         unsent.is_empty()
     }
 
-    /// The event of room for kept messages if there are some, together with `also`. Otherwise that of a new message.
+    /// The event of room for kept messages if there are some, together with `also`. Otherwise that
+    /// of a new message.
     pub(crate) fn event(&self, also: PollFlags) -> PollFd<'_> {
-        PollFd::new(&self.stream, if self.unsent().is_empty() { PollFlags::IN } else { PollFlags::OUT | also })
+        PollFd::new(
+            &self.stream,
+            if self.unsent().is_empty() {
+                PollFlags::IN
+            } else {
+                PollFlags::OUT | also
+            },
+        )
     }
 
-    /// Takes the next message with its descriptors, if there is one. The kernel drops those for which the process has no room.
+    /// Takes the next message with its descriptors, if there is one. The kernel drops those for
+    /// which the process has no room.
     pub(crate) fn receive<T: DeserializeOwned>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
         let mut len = [0; 2];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
         let mut with = RecvAncillaryBuffer::new(&mut space);
         let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
-        let head = match recvmsg(&self.stream, &mut [IoSliceMut::new(&mut len)], &mut with, flags) {
+        let head = match recvmsg(
+            &self.stream,
+            &mut [IoSliceMut::new(&mut len)],
+            &mut with,
+            flags,
+        ) {
             Err(Errno::AGAIN) => return Ok(None),
             received => received?,
         };
@@ -89,13 +111,22 @@ impl Channel {
         });
         let files = files.flatten().collect();
         let mut body = vec![0; u16::from_le_bytes(len).into()];
-        if head.bytes < len.len() || recv(&self.stream, &mut body[..], RecvFlags::DONTWAIT)?.0 < body.len() {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection has ended"));
+        if head.bytes < len.len()
+            || recv(&self.stream, &mut body[..], RecvFlags::DONTWAIT)?.0 < body.len()
+        {
+            return Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "the connection has ended",
+            ));
         }
-        Ok(Some((control::decode(&body).map_err(io::Error::other)?, files)))
+        Ok(Some((
+            control::decode(&body).map_err(io::Error::other)?,
+            files,
+        )))
     }
 
-    /// Ends the connection, also if the child of a fork has a copy of the socket. Messages that have arrived can still be read.
+    /// Ends the connection, also if the child of a fork has a copy of the socket. Messages that
+    /// have arrived can still be read.
     pub(crate) fn close(&self) {
         // An error means that the connection has ended.
         let _ = self.is_own().then(|| self.stream.shutdown(Shutdown::Both));
@@ -110,8 +141,16 @@ impl Channel {
     fn try_send(&self, bytes: &[u8], files: &[BorrowedFd<'_>]) -> bool {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
         let mut with = SendAncillaryBuffer::new(&mut space);
-        assert!(with.push(SendAncillaryMessage::ScmRights(files)), "at most {FILES_MAX} descriptors");
-        match sendmsg(&self.stream, &[IoSlice::new(bytes)], &mut with, SendFlags::NOSIGNAL | SendFlags::DONTWAIT) {
+        assert!(
+            with.push(SendAncillaryMessage::ScmRights(files)),
+            "at most {FILES_MAX} descriptors"
+        );
+        match sendmsg(
+            &self.stream,
+            &[IoSlice::new(bytes)],
+            &mut with,
+            SendFlags::NOSIGNAL | SendFlags::DONTWAIT,
+        ) {
             Err(Errno::AGAIN) => return false,
             Ok(sent) if sent == bytes.len() => {}
             Ok(_) | Err(_) => self.close(),
@@ -147,7 +186,10 @@ mod tests {
         for expected in 0..=20_000 {
             near.flush();
             let (number, files) = far.receive::<u32>().unwrap().unwrap();
-            assert_eq!((number, files.len()), (expected, usize::from(expected == 20_000)));
+            assert_eq!(
+                (number, files.len()),
+                (expected, usize::from(expected == 20_000))
+            );
         }
         assert!(near.flush() && far.receive::<u32>().unwrap().is_none());
         drop(near);

@@ -13,7 +13,8 @@ use rustix::io::retry_on_intr;
 use crate::channel::Channel;
 use crate::message::PagerMessage;
 
-/// Delay after a connection could not be accepted, for example because there are too many open files.
+/// Delay after a connection could not be accepted, for example because there are too many open
+/// files.
 const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 
 /// An eventfd(2): readable from [`Waker::wake`] until [`Waker::reset`].
@@ -22,7 +23,9 @@ pub(crate) struct Waker(Descriptor<OwnedFd>);
 
 impl Waker {
     pub(crate) fn new() -> io::Result<Waker> {
-        Ok(Waker(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?.into()))
+        Ok(Waker(
+            eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?.into(),
+        ))
     }
 
     /// Whether the program has left the descriptor open.
@@ -52,7 +55,8 @@ pub(crate) fn readable(file: &impl AsFd) -> PollFd<'_> {
     PollFd::new(file, PollFlags::IN)
 }
 
-/// Whether a descriptor is readable or has ended now. One that cannot be asked counts as not readable.
+/// Whether a descriptor is readable or has ended now. One that cannot be asked counts as not
+/// readable.
 pub(crate) fn is_readable(file: &impl AsFd) -> bool {
     wait([readable(file)], Some(Duration::ZERO)).is_ok_and(|ready| ready[0])
 }
@@ -65,11 +69,19 @@ pub(crate) fn wait<'a>(
     let mut events: Vec<_> = events.into_iter().collect();
     let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
     retry_on_intr(|| poll(&mut events, timeout.as_ref()))?;
-    Ok(events.iter().map(|event| !event.revents().is_empty()).collect())
+    Ok(events
+        .iter()
+        .map(|event| !event.revents().is_empty())
+        .collect())
 }
 
-/// Passes each program of this user or of `others` to `serve`, until the listener is closed. Other users cost no thread.
-pub(crate) fn accept_programs(listener: &Listener, others: &[u32], serve: impl Fn(UnixStream) -> io::Result<()>) {
+/// Passes each program of this user or of `others` to `serve`, until the listener is closed. Other
+/// users cost no thread.
+pub(crate) fn accept_programs(
+    listener: &Listener,
+    others: &[u32],
+    serve: impl Fn(UnixStream) -> io::Result<()>,
+) {
     let is_allowed = |peer: PeerProcess| peer.is_own_user() || others.contains(&peer.user);
     loop {
         let served = match listener.accept_socket().map(UnixStream::from) {

@@ -1,7 +1,7 @@
 //! Messages between a program and a pager, and the names of their sockets.
 //!
-//! A process has one connection for each server, which serves all its mappings of that server. Messages name a mapping by its
-//! *base*, the address of its first page in the program.
+//! A process has one connection for each server, which serves all its mappings of that server.
+//! Messages name a mapping by its *base*, the address of its first page in the program.
 //!
 //! | the program sends | the pager replies | then the program |
 //! |---|---|---|
@@ -10,8 +10,8 @@
 //! | `Register` | `Registered` | allows access |
 //! | `Unmap`, after it has removed the pages | `Unmapped` | may use the addresses for other memory |
 //!
-//! The pager may send `Revoked` at any time, and the program then unmaps. After a restart of its server, the program sends
-//! `Hello`, and registers its mappings again.
+//! The pager may send `Revoked` at any time, and the program then unmaps. After a restart of its
+//! server, the program sends `Hello`, and registers its mappings again.
 
 use std::io;
 use std::ops::Range;
@@ -56,8 +56,13 @@ pub struct Traffic {
 /// A message of a program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ProgramMessage {
-    /// Carries the userfault descriptor, except in the plain userfault level, and then that of the process if the system has one.
-    Hello { pid: u32, userfault_level: UserfaultLevel, cache: Option<CacheId> },
+    /// Carries the userfault descriptor, except in the plain userfault level, and then that of the
+    /// process if the system has one.
+    Hello {
+        pid: u32,
+        userfault_level: UserfaultLevel,
+        cache: Option<CacheId>,
+    },
     /// Asks for the file in which to map these blocks.
     Open { base: u64, blocks: Range<u64> },
     /// Asks to serve the faults of a mapping.
@@ -65,20 +70,30 @@ pub(crate) enum ProgramMessage {
     /// Asks to give all earlier stores of a mapping to the server.
     Sync { base: u64 },
     /// Asks to free blocks with their changes. No other call of the part has the same number.
-    Discard { base: u64, call: u64, blocks: Range<u64> },
+    Discard {
+        base: u64,
+        call: u64,
+        blocks: Range<u64>,
+    },
     /// Asks for the traffic of a mapping.
     AskTraffic { base: u64, call: u64 },
     /// Asks to leave blocks writable. No other pin of the process has the same number.
-    Pin { base: u64, pin: u64, blocks: Range<u64> },
+    Pin {
+        base: u64,
+        pin: u64,
+        blocks: Range<u64>,
+    },
     /// Ends the pin with this number.
     Unpin(u64),
     /// Says that the pages of a mapping are gone.
     Unmap { base: u64 },
-    /// Says that the process exits. `mcomp pager` closes the connection when the server has all stores.
+    /// Says that the process exits. `mcomp pager` closes the connection when the server has all
+    /// stores.
     Leave,
     /// Says that the process has forked.
     Forked,
-    /// Carries the timer of a pager that the process uses too, under a number of its choice. Only a server gets this.
+    /// Carries the timer of a pager that the process uses too, under a number of its choice. Only a
+    /// server gets this.
     Watch(u64),
     /// Ends the watch with this number.
     Unwatch(u64),
@@ -93,19 +108,33 @@ pub(crate) enum ProgramMessage {
 /// A message of the pager.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PagerMessage {
-    /// That of `mcomp pager` carries a timer, which has expired while programs must not use the cache. `patience` is the
-    /// time for which the end of a mapping waits without progress.
+    /// That of `mcomp pager` carries a timer, which has expired while programs must not use the
+    /// cache. `patience` is the time for which the end of a mapping waits without progress.
     Welcome { patience: Duration },
     /// Carries the file. `offset` is the position of block 0, and `number` is for the registration.
-    File { base: u64, offset: u64, number: u32, cache_bytes: Option<u64> },
+    File {
+        base: u64,
+        offset: u64,
+        number: u32,
+        cache_bytes: Option<u64>,
+    },
     /// The pager serves the faults of the mapping.
     Registered { base: u64 },
     /// The oldest sync of the mapping is complete.
     Synced { base: u64 },
-    /// Replies to [`ProgramMessage::Discard`] and [`ProgramMessage::AskTraffic`], with the traffic of the mapping.
-    Done { base: u64, call: u64, traffic: Traffic },
+    /// Replies to [`ProgramMessage::Discard`] and [`ProgramMessage::AskTraffic`], with the traffic
+    /// of the mapping.
+    Done {
+        base: u64,
+        call: u64,
+        traffic: Traffic,
+    },
     /// Replies to a pin.
-    Pinned { base: u64, pin: u64, reply: PinReply },
+    Pinned {
+        base: u64,
+        pin: u64,
+        reply: PinReply,
+    },
     /// The mapping must not be used.
     Revoked { base: u64, reason: String },
     /// The server has all stores of the mapping, and the pager no longer touches its addresses.
@@ -154,7 +183,8 @@ impl ProgramMessage {
 
 /// Name of a server's socket. The id of a segment is random, so no other segment has the same.
 ///
-/// The id of the segment would not do, because both processes of a move have it, and they may share a network namespace.
+/// The id of the segment would not do, because both processes of a move have it, and they may share
+/// a network namespace.
 pub(crate) fn server_socket(FileId { device, inode }: FileId) -> String {
     format!("mcomp.map{VERSION}.{device:x}.{inode:x}")
 }

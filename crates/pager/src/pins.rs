@@ -1,7 +1,8 @@
 //! Blocks that a program has pinned, as its pager sees them.
 //!
-//! The kernel accesses buffers of io_uring(7) and O_DIRECT without the page table, so a pager cannot stop that. Instead it
-//! leaves pinned blocks with the program, until the program unpins them or the time is over.
+//! The kernel accesses buffers of io_uring(7) and O_DIRECT without the page table, so a pager
+//! cannot stop that. Instead it leaves pinned blocks with the program, until the program unpins
+//! them or the time is over.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -9,7 +10,8 @@ use std::time::{Duration, Instant};
 use mcomp_coherence::overlap;
 use parking_lot::{Condvar, Mutex};
 
-/// Longest time of a pin. Recalls wait for it, so it is below their timeout, and well below the lease of a pager.
+/// Longest time of a pin. Recalls wait for it, so it is below their timeout, and well below the
+/// lease of a pager.
 pub(crate) fn pin_time(lease: Duration) -> Duration {
     Duration::from_millis(1500).min(lease * 2 / 5)
 }
@@ -35,7 +37,12 @@ impl Pins {
     pub(crate) fn add(&self, number: u64, base: u64, blocks: Range<u64>, time: Duration) {
         let (mut pins, now) = (self.pins.lock(), Instant::now());
         pins.retain(|pin| now < pin.end);
-        pins.push(PinnedBlocks { number, base, blocks, end: now + time });
+        pins.push(PinnedBlocks {
+            number,
+            base,
+            blocks,
+            end: now + time,
+        });
     }
 
     pub(crate) fn remove(&self, number: u64) {
@@ -53,14 +60,18 @@ impl Pins {
     /// Blocks and end of each pin that has not ended.
     pub(crate) fn list(&self) -> Vec<(Range<u64>, Instant)> {
         let (pins, now) = (self.pins.lock(), Instant::now());
-        pins.iter().filter(|pin| now < pin.end).map(|pin| (pin.blocks.clone(), pin.end)).collect()
+        pins.iter()
+            .filter(|pin| now < pin.end)
+            .map(|pin| (pin.blocks.clone(), pin.end))
+            .collect()
     }
 
     /// Waits until none of these blocks is pinned.
     pub(crate) fn await_end(&self, blocks: &Range<u64>) {
         let mut pins = self.pins.lock();
-        while let Some(&PinnedBlocks { end, .. }) =
-            pins.iter().find(|pin| overlap(&pin.blocks, blocks) && Instant::now() < pin.end)
+        while let Some(&PinnedBlocks { end, .. }) = pins
+            .iter()
+            .find(|pin| overlap(&pin.blocks, blocks) && Instant::now() < pin.end)
         {
             self.removed.wait_until(&mut pins, end);
         }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use mcomp_coherence::common;
-use mcomp_wire::mapping::{UserfaultLevel, MappingInfo, Mode};
+use mcomp_wire::mapping::{MappingInfo, Mode, UserfaultLevel};
 use mcomp_wire::{BLOCK_SIZE, limits};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
@@ -20,7 +20,7 @@ use rustix::event::{PollFd, PollFlags};
 
 use crate::channel::Channel;
 use crate::event;
-use crate::message::{CacheId, ProgramMessage, PagerMessage, Registration, Traffic};
+use crate::message::{CacheId, PagerMessage, ProgramMessage, Registration, Traffic};
 use crate::pins::Pins;
 use crate::userfault::{Fault, Userfault};
 
@@ -28,13 +28,16 @@ use crate::userfault::{Fault, Userfault};
 pub(crate) const PROGRAMS_MAX: usize = 1024;
 /// Maximum number of mappings of one of them.
 const MAPPINGS_MAX: usize = 4 * limits::MAX_MAPPING_SPECS;
-/// Shortest time for which a block stays on a machine after a fault has brought it there. The thread has to wake up in it.
+/// Shortest time for which a block stays on a machine after a fault has brought it there. The
+/// thread has to wake up in it.
 pub(crate) const STAY_MIN: Duration = Duration::from_micros(50);
-/// Most bytes that one instruction accesses. So near to the border of a page, it may need the other page too.
+/// Most bytes that one instruction accesses. So near to the border of a page, it may need the other
+/// page too.
 pub(crate) const ACCESS_BYTES_MAX: u64 = 64;
 /// Time for the first message of a program.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time after a fork in which the child may still rely on the references of its parent. A session lasts as long by itself.
+/// Time after a fork in which the child may still rely on the references of its parent. A session
+/// lasts as long by itself.
 const FORK_TIME: Duration = Duration::from_secs(10);
 /// Time between the end of a connection and that of its process.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,8 +59,9 @@ pub(crate) struct Program {
     pub(crate) forked_at: Mutex<Option<Instant>>,
     /// In place: time of the oldest ping to which the program has not replied. A leaf lock.
     pub(crate) pinged_at: Mutex<Option<Instant>>,
-    /// In place: whether the process may have loaded stale bytes from a cache. Held while a fault is served, so that none is
-    /// served after a revocation or in doubt. Taken before the locks of blocks.
+    /// In place: whether the process may have loaded stale bytes from a cache. Held while a fault
+    /// is served, so that none is served after a revocation or in doubt. Taken before the locks of
+    /// blocks.
     pub(crate) has_overrun: Mutex<bool>,
 }
 
@@ -89,20 +93,51 @@ pub(crate) struct PageTable {
 pub(crate) struct Mappings(BTreeMap<u64, Arc<PageTable>>);
 
 impl Program {
-    /// Waits for the first message of a connection. Returns the cache that the program asks for, if any.
+    /// Waits for the first message of a connection. Returns the cache that the program asks for, if
+    /// any.
     pub(crate) fn greet(stream: UnixStream) -> io::Result<(Program, Option<CacheId>)> {
-        let local_pid = getsockopt(&stream, PeerCredentials).ok().map(|peer| peer.pid()).filter(|pid| *pid > 0);
+        let local_pid = getsockopt(&stream, PeerCredentials)
+            .ok()
+            .map(|peer| peer.pid())
+            .filter(|pid| *pid > 0);
         let channel = Channel::new(stream);
         event::wait([channel.event(PollFlags::IN)], Some(HELLO_TIMEOUT))?;
-        let (message, files) = channel.receive::<ProgramMessage>()?.ok_or(io::ErrorKind::TimedOut)?;
-        let ProgramMessage::Hello { pid, userfault_level, cache } = message else { return Err(message.out_of_order()) };
+        let (message, files) = channel
+            .receive::<ProgramMessage>()?
+            .ok_or(io::ErrorKind::TimedOut)?;
+        let ProgramMessage::Hello {
+            pid,
+            userfault_level,
+            cache,
+        } = message
+        else {
+            return Err(message.out_of_order());
+        };
         let mut files = files.into_iter();
-        let userfault = (userfault_level != UserfaultLevel::Plain).then(|| files.next().ok_or(io::Error::from_raw_os_error(libc::EMFILE)));
-        let userfault = userfault.transpose()?.map(Userfault::of_program).map(Arc::new);
+        let userfault = (userfault_level != UserfaultLevel::Plain).then(|| {
+            files
+                .next()
+                .ok_or(io::Error::from_raw_os_error(libc::EMFILE))
+        });
+        let userfault = userfault
+            .transpose()?
+            .map(Userfault::of_program)
+            .map(Arc::new);
         let process = files.next().map(Arc::new);
         let (pins, forked_at, pinged_at, has_overrun) = Default::default();
         Ok((
-            Program { channel, userfault, process, pid, local_pid, userfault_level, pins, forked_at, pinged_at, has_overrun },
+            Program {
+                channel,
+                userfault,
+                process,
+                pid,
+                local_pid,
+                userfault_level,
+                pins,
+                forked_at,
+                pinged_at,
+                has_overrun,
+            },
             cache,
         ))
     }
@@ -117,7 +152,10 @@ impl Program {
 
     /// Rejects or ends a mapping.
     pub(crate) fn revoke(&self, base: u64, reason: &str) {
-        self.notify(&PagerMessage::Revoked { base, reason: limits::cut_message(reason).to_owned() });
+        self.notify(&PagerMessage::Revoked {
+            base,
+            reason: limits::cut_message(reason).to_owned(),
+        });
     }
 
     /// Rejects or ends all mappings.
@@ -128,15 +166,25 @@ impl Program {
     /// The two events after which to call [`Program::receive_message`].
     pub(crate) fn events(&self) -> [PollFd<'_>; 2] {
         let of_channel = || self.channel.event(PollFlags::empty());
-        [of_channel(), self.process.as_deref().map_or_else(of_channel, event::readable)]
+        [
+            of_channel(),
+            self.process
+                .as_deref()
+                .map_or_else(of_channel, event::readable),
+        ]
     }
 
-    /// Takes the next message. A program that does not read its notices has to wait, so that their number is limited.
+    /// Takes the next message. A program that does not read its notices has to wait, so that their
+    /// number is limited.
     ///
     /// # Errors
     /// The connection or the process has ended.
     pub(crate) fn receive_message(&self) -> io::Result<Option<(ProgramMessage, Vec<OwnedFd>)>> {
-        let message = if self.channel.flush() { self.channel.receive()? } else { None };
+        let message = if self.channel.flush() {
+            self.channel.receive()?
+        } else {
+            None
+        };
         if message.is_none() && self.has_ended() {
             return Err(io::Error::other("the process has ended"));
         }
@@ -147,21 +195,28 @@ impl Program {
         self.process.as_deref().is_some_and(event::is_readable)
     }
 
-    /// Processor time of all threads of the process. `None` if it has ended, or is not visible from this namespace.
+    /// Processor time of all threads of the process. `None` if it has ended, or is not visible from
+    /// this namespace.
     pub(crate) fn processor_time(&self) -> Option<Duration> {
         let pid = self.local_pid?;
         let mut clock = 0;
-        let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+        let mut time = libc::timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        };
         // SAFETY: each call writes only the variable that it gets.
-        let is_read =
-            unsafe { libc::clock_getcpuclockid(pid, &mut clock) == 0 && libc::clock_gettime(clock, &mut time) == 0 };
+        let is_read = unsafe {
+            libc::clock_getcpuclockid(pid, &mut clock) == 0
+                && libc::clock_gettime(clock, &mut time) == 0
+        };
         is_read.then(|| Duration::new(time.tv_sec.cast_unsigned(), time.tv_nsec as u32))
     }
 
     /// Whether the process ends together with its connection. It may have closed only that.
     pub(crate) fn await_exit(&self) -> bool {
-        let has_ended =
-            |process| event::wait([event::readable(process)], Some(EXIT_TIMEOUT)).is_ok_and(|ready| ready[0]);
+        let has_ended = |process| {
+            event::wait([event::readable(process)], Some(EXIT_TIMEOUT)).is_ok_and(|ready| ready[0])
+        };
         self.process.as_deref().is_some_and(has_ended)
     }
 
@@ -188,12 +243,17 @@ impl Mappings {
         let base = registration.base;
         let fits = start < end && end <= k_bytes && base.checked_add(k_bytes).is_some();
         if !fits || !base.is_multiple_of(BLOCK_SIZE) || self.0.contains_key(&base) {
-            return Err(format!("bytes {start} to {end} cannot be mapped at {base:#x}"));
+            return Err(format!(
+                "bytes {start} to {end} cannot be mapped at {base:#x}"
+            ));
         }
         if self.0.len() >= MAPPINGS_MAX {
-            return Err(format!("this process has {MAPPINGS_MAX} mappings of the server already: end some"));
+            return Err(format!(
+                "this process has {MAPPINGS_MAX} mappings of the server already: end some"
+            ));
         }
-        let (is_admitted, is_gone, revoked_at, keeps_at_home, faults, last_run, traffic) = Default::default();
+        let (is_admitted, is_gone, revoked_at, keeps_at_home, faults, last_run, traffic) =
+            Default::default();
         let (program, blocks) = (Arc::clone(program), registration.spec.blocks());
         let mapping = PageTable {
             program,
@@ -222,16 +282,23 @@ impl Mappings {
         self.0.values()
     }
 
-    /// The mapping and the block of a fault. If there is none, the program repeats the fault after its registration or end.
+    /// The mapping and the block of a fault. If there is none, the program repeats the fault after
+    /// its registration or end.
     pub(crate) fn find(&self, fault: Fault) -> Option<(Arc<PageTable>, u64)> {
         let (base, mapping) = self.0.range(..=fault.address).next_back()?;
         let block = mapping.blocks.start + (fault.address - base) / BLOCK_SIZE;
-        (mapping.blocks.contains(&block) && mapping.is_admitted.load(Relaxed)).then(|| (Arc::clone(mapping), block))
+        (mapping.blocks.contains(&block) && mapping.is_admitted.load(Relaxed))
+            .then(|| (Arc::clone(mapping), block))
     }
 
     /// Sessions to close now that the process ends.
     pub(crate) fn sessions(&self) -> BTreeSet<u128> {
-        let has_child = |program: &Program| program.forked_at.lock().is_some_and(|at| at.elapsed() < FORK_TIME);
+        let has_child = |program: &Program| {
+            program
+                .forked_at
+                .lock()
+                .is_some_and(|at| at.elapsed() < FORK_TIME)
+        };
         self.iter()
             .filter(|mapping| !has_child(&mapping.program))
             .filter_map(|mapping| mapping.registration.session)
@@ -245,35 +312,50 @@ impl PageTable {
     }
 
     pub(crate) fn info(&self) -> MappingInfo {
-        MappingInfo { pid: self.program.pid, userfault_level: self.program.userfault_level, spec: self.registration.spec.clone() }
+        MappingInfo {
+            pid: self.program.pid,
+            userfault_level: self.program.userfault_level,
+            spec: self.registration.spec.clone(),
+        }
     }
 
     /// Tells the program that it is registered, unless it knows that.
     pub(crate) fn admit(&self) {
         if !self.is_admitted.swap(true, Relaxed) {
-            self.program.notify(&PagerMessage::Registered { base: self.base() });
+            self.program
+                .notify(&PagerMessage::Registered { base: self.base() });
         }
     }
 
     /// Replies to a call of the program.
     pub(crate) fn reply(&self, call: u64) {
         let traffic = *self.traffic.lock();
-        self.program.notify(&PagerMessage::Done { base: self.base(), call, traffic });
+        self.program.notify(&PagerMessage::Done {
+            base: self.base(),
+            call,
+            traffic,
+        });
     }
 
     /// Address and length of blocks in the program.
     fn pages(&self, blocks: &Range<u64>) -> (u64, u64) {
-        (self.base() + (blocks.start - self.blocks.start) * BLOCK_SIZE, (blocks.end - blocks.start) * BLOCK_SIZE)
+        (
+            self.base() + (blocks.start - self.blocks.start) * BLOCK_SIZE,
+            (blocks.end - blocks.start) * BLOCK_SIZE,
+        )
     }
 
     /// Protects those of the blocks that the program maps.
     pub(crate) fn protect(&self, blocks: &Range<u64>) {
         let own = common(blocks, &self.blocks);
         let is_needed = !own.is_empty() && !self.is_gone.load(Relaxed);
-        let Some(userfault) = self.program.userfault.as_ref().filter(|_| is_needed) else { return };
+        let Some(userfault) = self.program.userfault.as_ref().filter(|_| is_needed) else {
+            return;
+        };
         let (start, len) = self.pages(&own);
         match userfault.protect(start, len) {
-            // A part of the range has other memory. The kernel stops there, and the rest may still be writable.
+            // A part of the range has other memory. The kernel stops there, and the rest may still
+            // be writable.
             Err(error) if is_outside_area(&error) && len > BLOCK_SIZE => {
                 own.for_each(|block| self.protect(&(block..block + 1)));
             }
@@ -282,26 +364,48 @@ impl PageTable {
         }
     }
 
-    /// Lets the program access the first of `blocks`, and the others as far as one system call reaches. Threads that wait for
-    /// them continue. `are_present` says that the pages are probably in the page table, and protected.
+    /// Lets the program access the first of `blocks`, and the others as far as one system call
+    /// reaches. Threads that wait for them continue. `are_present` says that the pages are probably
+    /// in the page table, and protected.
     ///
     /// # Errors
     /// `InvalidInput` for [`Mode::Read`] before Linux 6.4, which shows no protected pages.
-    pub(crate) fn allow(&self, blocks: &Range<u64>, mode: Mode, are_present: bool) -> io::Result<()> {
-        let Some(userfault) = self.program.userfault.as_ref().filter(|_| !blocks.is_empty()) else { return Ok(()) };
+    pub(crate) fn allow(
+        &self,
+        blocks: &Range<u64>,
+        mode: Mode,
+        are_present: bool,
+    ) -> io::Result<()> {
+        let Some(userfault) = self
+            .program
+            .userfault
+            .as_ref()
+            .filter(|_| !blocks.is_empty())
+        else {
+            return Ok(());
+        };
         let (start, len) = self.pages(blocks);
         let stores = mode == Mode::Write;
         let first = blocks.start..blocks.start + 1;
-        let allowed =
-            if are_present && stores { userfault.unprotect(start, len) } else { userfault.show(start, len, !stores) };
+        let allowed = if are_present && stores {
+            userfault.unprotect(start, len)
+        } else {
+            userfault.show(start, len, !stores)
+        };
         match allowed {
             // madvise(2), mlock(2) or mprotect(2) has split the mapping into several areas.
-            Err(error) if is_outside_area(&error) && len > BLOCK_SIZE => {
-                self.allow(&(blocks.start..blocks.start.midpoint(blocks.end)), mode, are_present)
+            Err(error) if is_outside_area(&error) && len > BLOCK_SIZE => self.allow(
+                &(blocks.start..blocks.start.midpoint(blocks.end)),
+                mode,
+                are_present,
+            ),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && stores => {
+                self.allow(&first, mode, true)
             }
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && stores => self.allow(&first, mode, true),
             // Another thread had the same fault, or the program has unmapped the page.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists || is_outside_area(&error) => {
+            Err(error)
+                if error.kind() == io::ErrorKind::AlreadyExists || is_outside_area(&error) =>
+            {
                 userfault.wake(start, BLOCK_SIZE)
             }
             // The process is gone, and its connection ends soon.

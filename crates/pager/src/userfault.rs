@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use mcomp_process::Descriptor;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{UserfaultLevel, Mode};
+use mcomp_wire::mapping::{Mode, UserfaultLevel};
 
 use crate::error::MapError;
 use crate::event;
@@ -23,9 +23,11 @@ const POISON: u64 = 0xc020_aa08;
 
 /// Version of the interface.
 const UFFD_API: u64 = 0xaa;
-/// Faults of pages that are in shared memory and not in the page table; exact addresses; write protection of shared memory.
+/// Faults of pages that are in shared memory and not in the page table; exact addresses; write
+/// protection of shared memory.
 const FEATURES: u64 = 1 << 10 | 1 << 11 | 1 << 12;
-/// Modes of a registration: missing pages, protected pages, and pages that are only missing in the page table.
+/// Modes of a registration: missing pages, protected pages, and pages that are only missing in the
+/// page table.
 const MODES: u64 = 1 | 2 | 4;
 /// Only faults of user code are reported.
 const USER_MODE_ONLY: i32 = 1;
@@ -62,12 +64,20 @@ pub(crate) struct Fault {
 impl Fault {
     fn parse(message: &[u8]) -> io::Result<Fault> {
         if message.len() != MESSAGE_BYTES || message[0] != EVENT_FAULT {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "an unknown message of userfaultfd"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "an unknown message of userfaultfd",
+            ));
         }
-        let word = |at: usize| u64::from_le_bytes(message[at..at + 8].try_into().expect("eight bytes"));
+        let word =
+            |at: usize| u64::from_le_bytes(message[at..at + 8].try_into().expect("eight bytes"));
         let stores = word(8) & (FAULT_WRITE | FAULT_PROTECTED) != 0;
         let is_protected = word(8) & FAULT_PROTECTED != 0;
-        Ok(Fault { address: word(16), stores, is_protected })
+        Ok(Fault {
+            address: word(16),
+            stores,
+            is_protected,
+        })
     }
 
     /// Right that the thread needs.
@@ -76,7 +86,10 @@ impl Fault {
     }
 
     pub(crate) fn with_mode(self, mode: Mode) -> Fault {
-        Fault { stores: mode == Mode::Write, ..self }
+        Fault {
+            stores: mode == Mode::Write,
+            ..self
+        }
     }
 
     /// Accessed byte of the page.
@@ -86,11 +99,16 @@ impl Fault {
 }
 
 impl Userfault {
-    /// Creates a descriptor for the memory of this process, with the best userfault level that the system allows.
+    /// Creates a descriptor for the memory of this process, with the best userfault level that the
+    /// system allows.
     pub(crate) fn create() -> Result<(Userfault, UserfaultLevel), MapError> {
         let flags = libc::O_CLOEXEC | libc::O_NONBLOCK;
-        let created = from_device(flags).or_else(|_| from_system_call(flags)).map(|file| (file, UserfaultLevel::Full));
-        let created = created.or_else(|_| from_system_call(flags | USER_MODE_ONLY).map(|file| (file, UserfaultLevel::UserCode)));
+        let created = from_device(flags)
+            .or_else(|_| from_system_call(flags))
+            .map(|file| (file, UserfaultLevel::Full));
+        let created = created.or_else(|_| {
+            from_system_call(flags | USER_MODE_ONLY).map(|file| (file, UserfaultLevel::UserCode))
+        });
         let (file, userfault_level) = created.map_err(|error| match error.raw_os_error() {
             Some(libc::ENOSYS) => MapError::Kernel(error),
             // Linux before 5.11 does not know the flag.
@@ -98,7 +116,9 @@ impl Userfault {
             _ => MapError::io("create a userfaultfd")(error),
         })?;
         let userfault = Userfault(file.into());
-        userfault.call(API, &mut [UFFD_API, FEATURES, 0]).map_err(MapError::Kernel)?;
+        userfault
+            .call(API, &mut [UFFD_API, FEATURES, 0])
+            .map_err(MapError::Kernel)?;
         Ok((userfault, userfault_level))
     }
 
@@ -112,17 +132,23 @@ impl Userfault {
         !self.0.is_own()
     }
 
-    /// Whether a thread waits for a page. Without /proc, only faults count that the pager has not read.
+    /// Whether a thread waits for a page. Without /proc, only faults count that the pager has not
+    /// read.
     pub(crate) fn has_waiting_threads(&self) -> bool {
         let info =
-            std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", self.0.as_raw_fd())).unwrap_or_default();
+            std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", self.0.as_raw_fd()))
+                .unwrap_or_default();
         let total = info.lines().find_map(|line| line.strip_prefix("total:"));
         total.map_or_else(|| event::is_readable(self), |total| total.trim() != "0")
     }
 
-    /// Whether the memory of the process still exists. The request is for a page that no program registers.
+    /// Whether the memory of the process still exists. The request is for a page that no program
+    /// registers.
     pub(crate) fn has_address_space(&self) -> bool {
-        self.protect(1 << 20, BLOCK_SIZE).err().and_then(|error| error.raw_os_error()) != Some(libc::ESRCH)
+        self.protect(1 << 20, BLOCK_SIZE)
+            .err()
+            .and_then(|error| error.raw_os_error())
+            != Some(libc::ESRCH)
     }
 
     /// Reports faults in this range of this process's memory from now on.
@@ -140,12 +166,13 @@ impl Userfault {
         self.call(WRITEPROTECT, &mut [start, len, 0])
     }
 
-    /// Puts pages into the page table, and continues the threads that wait for them. Stops at the first page that is there
-    /// already: the error is `AlreadyExists` if that is the first one.
+    /// Puts pages into the page table, and continues the threads that wait for them. Stops at the
+    /// first page that is there already: the error is `AlreadyExists` if that is the first one.
     pub(crate) fn show(&self, start: u64, len: u64, is_protected: bool) -> io::Result<()> {
         let mode = if is_protected { 2 } else { 0 };
         loop {
-            // The kernel replaces the last word by the number of bytes that it has mapped, or by an error.
+            // The kernel replaces the last word by the number of bytes that it has mapped, or by an
+            // error.
             let mut request = [start, len, mode, 0];
             match self.call_once(CONTINUE, &mut request) {
                 Err(_) if request[3].cast_signed() > 0 => return Ok(()),
@@ -155,7 +182,8 @@ impl Userfault {
         }
     }
 
-    /// Makes each access to the page of a fault fail. It needs Linux 6.6, and a page that is not in the page table.
+    /// Makes each access to the page of a fault fail. It needs Linux 6.6, and a page that is not in
+    /// the page table.
     pub(crate) fn poison(&self, fault: Fault) -> io::Result<()> {
         let page = fault.address / BLOCK_SIZE * BLOCK_SIZE;
         // A missing page may keep its protection, which is in the way.
@@ -175,7 +203,10 @@ impl Userfault {
         let mut messages = [0; 16 * MESSAGE_BYTES];
         match rustix::io::read(&self.0, &mut messages) {
             Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(len) => messages[..len].chunks(MESSAGE_BYTES).map(Fault::parse).collect(),
+            Ok(len) => messages[..len]
+                .chunks(MESSAGE_BYTES)
+                .map(Fault::parse)
+                .collect(),
             Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => Ok(Vec::new()),
             Err(errno) => Err(errno.into()),
         }
@@ -191,9 +222,14 @@ impl Userfault {
         }
     }
 
-    fn call_once<const WORDS: usize>(&self, request: u64, words: &mut [u64; WORDS]) -> io::Result<()> {
-        // SAFETY: the kernel reads and writes as many words as the request has, which is the length of the array. The pages of
-        // other processes that change are those of shared memory, which no Rust reference covers.
+    fn call_once<const WORDS: usize>(
+        &self,
+        request: u64,
+        words: &mut [u64; WORDS],
+    ) -> io::Result<()> {
+        // SAFETY: the kernel reads and writes as many words as the request has, which is the length
+        // of the array. The pages of other processes that change are those of shared memory, which
+        // no Rust reference covers.
         match unsafe { libc::ioctl(self.0.as_raw_fd(), request as _, words.as_mut_ptr()) } {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),
@@ -213,7 +249,11 @@ impl AsFd for Userfault {
 
 /// The device has permissions like any other file, so an administrator can allow it to a user.
 fn from_device(flags: i32) -> io::Result<OwnedFd> {
-    let device = OpenOptions::new().read(true).write(true).custom_flags(libc::O_CLOEXEC).open("/dev/userfaultfd")?;
+    let device = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_CLOEXEC)
+        .open("/dev/userfaultfd")?;
     // SAFETY: the request has a number as its argument, and returns a new descriptor.
     owned(unsafe { libc::ioctl(device.as_raw_fd(), IOC_NEW as _, flags) })
 }

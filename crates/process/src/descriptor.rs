@@ -1,19 +1,21 @@
 //! File descriptors that the program may close behind the library's back.
 //!
-//! A daemon begins with a fork, closes all descriptors, and opens its log. The log then has the number of one of the library's
-//! sockets. So a [`Descriptor`] remembers its file, and compares it with the file that has the number now.
+//! A daemon begins with a fork, closes all descriptors, and opens its log. The log then has the
+//! number of one of the library's sockets. So a [`Descriptor`] remembers its file, and compares it
+//! with the file that has the number now.
 //!
 //! - No process closes a number that has another file.
-//! - The child of a fork uses a descriptor of its parent only through [`Descriptor::shared`].
-//!   It compares before each use of its own ones, at the cost of a
-//!   system call, or once for all uses between [`Descriptor::begin_call`] and [`Descriptor::end_call`]. A process is such a
-//!   child until it calls exec, also if the fork came before its first use of the library.
-//! - Any other process compares only in [`Descriptor::is_own`], because a system call would slow each request of each program.
-//!   Owners call that after a pause and before the last use. After it has found another file, each use fails.
+//! - The child of a fork uses a descriptor of its parent only through [`Descriptor::shared`]. It
+//!   compares before each use of its own ones, at the cost of a system call, or once for all uses
+//!   between [`Descriptor::begin_call`] and [`Descriptor::end_call`]. A process is such a child
+//!   until it calls exec, also if the fork came before its first use of the library.
+//! - Any other process compares only in [`Descriptor::is_own`], because a system call would slow
+//!   each request of each program. Owners call that after a pause and before the last use. After it
+//!   has found another file, each use fails.
 //! - The number is above 2, so a program without stdout prints nothing into a socket.
 //!
-//! Leaves out a program that replaces a descriptor while another thread uses it. Timers and event counters share one inode,
-//! so the comparison does not tell them apart.
+//! Leaves out a program that replaces a descriptor while another thread uses it. Timers and event
+//! counters share one inode, so the comparison does not tell them apart.
 
 use std::fmt;
 use std::mem::ManuallyDrop;
@@ -33,7 +35,8 @@ const NEVER_OPEN: RawFd = RawFd::MAX;
 /// A number that no process has.
 const NO_PROCESS: u32 = 0;
 
-/// Owner of a socket or another file. If the descriptor is no longer its own, each use fails with `EBADF`.
+/// Owner of a socket or another file. If the descriptor is no longer its own, each use fails with
+/// `EBADF`.
 pub struct Descriptor<T: AsFd> {
     file: ManuallyDrop<T>,
     /// Stands in for a `file` that must not be used.
@@ -54,7 +57,10 @@ struct FileId {
 impl FileId {
     /// `None` for a closed descriptor.
     fn of(file: impl AsFd) -> Option<FileId> {
-        fstat(file).ok().map(|stat| FileId { device: stat.st_dev, inode: stat.st_ino })
+        fstat(file).ok().map(|stat| FileId {
+            device: stat.st_dev,
+            inode: stat.st_ino,
+        })
     }
 }
 
@@ -66,8 +72,8 @@ impl<T: AsFd + From<OwnedFd>> From<T> for Descriptor<T> {
         {
             file = copy.into();
         }
-        // SAFETY: the contract asks for an open descriptor, so that no call reaches the file of another owner. No file can
-        // have this number, and the value is never dropped.
+        // SAFETY: the contract asks for an open descriptor, so that no call reaches the file of
+        // another owner. No file can have this number, and the value is never dropped.
         let closed = unsafe { OwnedFd::from_raw_fd(NEVER_OPEN) };
         Descriptor {
             id: FileId::of(&file),
@@ -97,9 +103,11 @@ impl<T: AsFd> Descriptor<T> {
         self.has_same_file().then_some(&*self.file)
     }
 
-    /// Compares once for all uses until [`Descriptor::end_call`], and returns whether they can succeed.
+    /// Compares once for all uses until [`Descriptor::end_call`], and returns whether they can
+    /// succeed.
     ///
-    /// The program must be inside a call of the library for all that time. So this is not for threads in the background.
+    /// The program must be inside a call of the library for all that time. So this is not for
+    /// threads in the background.
     #[inline]
     pub fn begin_call(&self) -> bool {
         self.is_trusted() || self.trust_if_own()
@@ -137,7 +145,11 @@ impl<T: AsFd> Deref for Descriptor<T> {
 
     #[inline]
     fn deref(&self) -> &T {
-        if self.is_trusted() || self.is_own() { &self.file } else { &self.closed }
+        if self.is_trusted() || self.is_own() {
+            &self.file
+        } else {
+            &self.closed
+        }
     }
 }
 
@@ -149,7 +161,8 @@ impl<T: AsFd> AsFd for Descriptor<T> {
 }
 
 impl<T: AsFd> Drop for Descriptor<T> {
-    /// The child of a fork closes its copy too. Otherwise the peer would not notice the end of the parent.
+    /// The child of a fork closes its copy too. Otherwise the peer would not notice the end of the
+    /// parent.
     fn drop(&mut self) {
         if self.has_same_file() {
             // SAFETY: dropped once, and not used afterwards.
@@ -160,7 +173,9 @@ impl<T: AsFd> Drop for Descriptor<T> {
 
 impl<T: AsFd> fmt::Debug for Descriptor<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Descriptor").field(&self.file.as_fd().as_raw_fd()).finish()
+        f.debug_tuple("Descriptor")
+            .field(&self.file.as_fd().as_raw_fd())
+            .finish()
     }
 }
 

@@ -1,8 +1,9 @@
 //! State of which each process has its own, also after a fork.
 //!
-//! `fork` copies the whole memory of a process: its connections, the numbers that must be unique, and locks that are held
-//! by threads which the new process does not have. The kernel can zero a page in the new process. So one load tells
-//! whether this is still the process that created a value.
+//! `fork` copies the whole memory of a process: its connections, the numbers that must be unique,
+//! and locks that are held by threads which the new process does not have. The kernel can zero a
+//! page in the new process. So one load tells whether this is still the process that created a
+//! value.
 
 use std::fmt;
 use std::mem::ManuallyDrop;
@@ -25,7 +26,8 @@ static LAST: AtomicU32 = AtomicU32::new(NOT_FORKED);
 
 /// Number of this process, which differs from that of each process from which it was forked.
 ///
-/// Costs two loads. Kernels without `MADV_WIPEONFORK` (before Linux 4.14, and gVisor) need a system call.
+/// Costs two loads. Kernels without `MADV_WIPEONFORK` (before Linux 4.14, and gVisor) need a system
+/// call.
 #[inline]
 pub fn process_number() -> u32 {
     // SAFETY: a word that is never freed.
@@ -37,7 +39,8 @@ pub fn process_number() -> u32 {
     }
 }
 
-/// Whether this process is the child of a fork, and has not called exec since. `true` if the kernel cannot tell.
+/// Whether this process is the child of a fork, and has not called exec since. `true` if the kernel
+/// cannot tell.
 #[inline]
 pub(crate) fn is_forked() -> bool {
     process_number() != NOT_FORKED
@@ -58,18 +61,28 @@ fn new_number() -> u32 {
     // SAFETY: a page that is never freed.
     let number = unsafe { &*page };
     let new = LAST.fetch_add(1, Ordering::Relaxed) + 1;
-    number.compare_exchange(0, new, Ordering::Relaxed, Ordering::Relaxed).map_or_else(|found| found, |_| new)
+    number
+        .compare_exchange(0, new, Ordering::Relaxed, Ordering::Relaxed)
+        .map_or_else(|found| found, |_| new)
 }
 
 fn map_page() -> Option<*mut AtomicU32> {
     const PAGE: usize = 4096;
     // SAFETY: a new mapping at an address that the kernel chooses overlaps nothing.
-    let page = unsafe { mmap_anonymous(ptr::null_mut(), PAGE, ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE) };
+    let page = unsafe {
+        mmap_anonymous(
+            ptr::null_mut(),
+            PAGE,
+            ProtFlags::READ | ProtFlags::WRITE,
+            MapFlags::PRIVATE,
+        )
+    };
     let page = page.ok()?;
     // SAFETY: the mapping above, which nothing uses yet.
     unsafe { madvise(page, PAGE, Advice::LinuxWipeOnFork) }.ok()?;
     let number = page.cast::<AtomicU32>();
-    // The fork may have come before the first use of the library, and even before the library was loaded.
+    // The fork may have come before the first use of the library, and even before the library was
+    // loaded.
     let stat = std::fs::read("/proc/self/stat").unwrap_or_default();
     if has_fork_flag(&stat) == Some(false) {
         // SAFETY: as above.
@@ -89,7 +102,8 @@ fn has_fork_flag(stat: &[u8]) -> Option<bool> {
 
 /// A value of which each process has its own.
 ///
-/// Values of other processes are neither dropped nor changed. After a fork, another process still uses what they stand for.
+/// Values of other processes are neither dropped nor changed. After a fork, another process still
+/// uses what they stand for.
 pub struct PerProcess<T> {
     first: Entry<T>,
 }
@@ -105,23 +119,33 @@ struct Entry<T> {
 
 impl<T> Entry<T> {
     fn new(value: T) -> Entry<T> {
-        Entry { process: process_number(), value: ManuallyDrop::new(value), next: AtomicPtr::default() }
+        Entry {
+            process: process_number(),
+            value: ManuallyDrop::new(value),
+            next: AtomicPtr::default(),
+        }
     }
 }
 
 impl<T: Send + Sync> PerProcess<T> {
     /// Wraps the value of this process.
     pub fn new(value: T) -> PerProcess<T> {
-        PerProcess { first: Entry::new(value) }
+        PerProcess {
+            first: Entry::new(value),
+        }
     }
 
     /// Value of this process. After a fork, `renew` makes it from that of the parent.
     ///
-    /// `renew` must not wait for a lock in the parent's value, because its holder may not exist here. If several threads run
-    /// it at once, one result is kept.
+    /// `renew` must not wait for a lock in the parent's value, because its holder may not exist
+    /// here. If several threads run it at once, one result is kept.
     #[inline]
     pub fn get(&self, renew: impl Fn(&T) -> T) -> &T {
-        if self.first.process == process_number() { &self.first.value } else { self.find(renew) }
+        if self.first.process == process_number() {
+            &self.first.value
+        } else {
+            self.find(renew)
+        }
     }
 
     #[cold]
@@ -132,7 +156,12 @@ impl<T: Send + Sync> PerProcess<T> {
             let mut next = entry.next.load(Ordering::Acquire);
             if next.is_null() {
                 let new = Box::into_raw(Box::new(Entry::new(renew(&entry.value))));
-                let set = entry.next.compare_exchange(ptr::null_mut(), new, Ordering::AcqRel, Ordering::Acquire);
+                let set = entry.next.compare_exchange(
+                    ptr::null_mut(),
+                    new,
+                    Ordering::AcqRel,
+                    Ordering::Acquire,
+                );
                 next = set.map_or_else(|found| found, |_| new);
                 if next != new {
                     // SAFETY: from `Box::into_raw` above, and not shared.
@@ -168,7 +197,9 @@ impl<T> Drop for PerProcess<T> {
 
 impl<T> fmt::Debug for PerProcess<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PerProcess").field("process", &self.first.process).finish_non_exhaustive()
+        f.debug_struct("PerProcess")
+            .field("process", &self.first.process)
+            .finish_non_exhaustive()
     }
 }
 
@@ -185,8 +216,14 @@ mod tests {
 
     #[test]
     fn the_fork_flag_is_found_after_any_name() {
-        assert_eq!(has_fork_flag(b"7 (cat) R 1 7 7 0 -1 4194304 80 0"), Some(false));
-        assert_eq!(has_fork_flag(b"7 (a) 1 \xff) R 1 7 7 0 -1 4194368 80 0"), Some(true));
+        assert_eq!(
+            has_fork_flag(b"7 (cat) R 1 7 7 0 -1 4194304 80 0"),
+            Some(false)
+        );
+        assert_eq!(
+            has_fork_flag(b"7 (a) 1 \xff) R 1 7 7 0 -1 4194368 80 0"),
+            Some(true)
+        );
         assert_eq!(has_fork_flag(b""), None);
     }
 
@@ -208,7 +245,11 @@ mod tests {
             }
         });
         assert_eq!(value.get(renew).load(Ordering::Relaxed), 88);
-        assert_eq!(value.first.value.load(Ordering::Relaxed), 7, "the parent's value is as it was");
+        assert_eq!(
+            value.first.value.load(Ordering::Relaxed),
+            7,
+            "the parent's value is as it was"
+        );
     }
 
     #[test]
@@ -218,8 +259,14 @@ mod tests {
         let mut value = PerProcess::new(Arc::clone(&parents));
         act_as_forked(&mut value);
         value.get(|_| Arc::clone(&own));
-        assert_eq!((Arc::strong_count(&parents), Arc::strong_count(&own)), (2, 2));
+        assert_eq!(
+            (Arc::strong_count(&parents), Arc::strong_count(&own)),
+            (2, 2)
+        );
         drop(value);
-        assert_eq!((Arc::strong_count(&parents), Arc::strong_count(&own)), (2, 1));
+        assert_eq!(
+            (Arc::strong_count(&parents), Arc::strong_count(&own)),
+            (2, 1)
+        );
     }
 }

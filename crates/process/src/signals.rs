@@ -1,8 +1,8 @@
 //! Signals belong to the program.
 //!
-//! The kernel delivers a signal to any thread that does not block it. A program that blocks SIGTERM and waits for it with
-//! sigwait(3) would die in a thread of the library. So those threads block all signals, except those of their own faults.
-//! The library installs no handler.
+//! The kernel delivers a signal to any thread that does not block it. A program that blocks SIGTERM
+//! and waits for it with sigwait(3) would die in a thread of the library. So those threads block
+//! all signals, except those of their own faults. The library installs no handler.
 
 use std::ffi::c_int;
 use std::mem::MaybeUninit;
@@ -10,13 +10,22 @@ use std::ptr;
 
 use libc::sigset_t;
 
-/// Signals that a thread causes itself. If one of them is blocked, the kernel ends the process without the program's handler.
-const FAULTS: [c_int; 6] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGTRAP, libc::SIGSYS];
+/// Signals that a thread causes itself. If one of them is blocked, the kernel ends the process
+/// without the program's handler.
+const FAULTS: [c_int; 6] = [
+    libc::SIGSEGV,
+    libc::SIGBUS,
+    libc::SIGFPE,
+    libc::SIGILL,
+    libc::SIGTRAP,
+    libc::SIGSYS,
+];
 
 /// Restores the earlier mask of this thread when it is dropped.
 struct EarlierMask(sigset_t);
 
-/// Runs `start` while this thread takes only faults. A thread or process that it starts has that mask from its first instruction.
+/// Runs `start` while this thread takes only faults. A thread or process that it starts has that
+/// mask from its first instruction.
 pub(crate) fn blocked<T>(start: impl FnOnce() -> T) -> T {
     let mut signals = no_signals();
     // SAFETY: the set is initialized, and the numbers are valid.
@@ -30,7 +39,8 @@ pub(crate) fn blocked<T>(start: impl FnOnce() -> T) -> T {
     start()
 }
 
-/// Gives all signals their default action, and unblocks them. A process may call this before its exec.
+/// Gives all signals their default action, and unblocks them. A process may call this before its
+/// exec.
 pub(crate) fn reset() {
     // SAFETY: zeros are the default action, without flags.
     let default: libc::sigaction = unsafe { MaybeUninit::zeroed().assume_init() };
@@ -74,7 +84,16 @@ mod tests {
     fn a_thread_of_the_library_takes_only_faults() {
         replace_mask(&no_signals());
         let check = || {
-            assert!([libc::SIGTERM, libc::SIGPIPE, libc::SIGCHLD, libc::SIGRTMAX()].into_iter().all(is_blocked));
+            assert!(
+                [
+                    libc::SIGTERM,
+                    libc::SIGPIPE,
+                    libc::SIGCHLD,
+                    libc::SIGRTMAX()
+                ]
+                .into_iter()
+                .all(is_blocked)
+            );
             assert!(!is_blocked(libc::SIGSEGV) && !is_blocked(libc::SIGBUS));
         };
         assert!(crate::thread::spawn(c"masked", check).unwrap().join());

@@ -1,11 +1,12 @@
 //! Threads that start and end without a lock of the standard library.
 //!
-//! In a program whose `main` is Rust, each thread of `std::thread` takes one global lock when it starts and when it ends, to
-//! register its stack for the report of an overflow. After a fork in such a moment, no such thread can start in the child. So
-//! the library starts its threads with pthread_create(3). They neither hold that lock nor wait for it.
+//! In a program whose `main` is Rust, each thread of `std::thread` takes one global lock when it
+//! starts and when it ends, to register its stack for the report of an overflow. After a fork in
+//! such a moment, no such thread can start in the child. So the library starts its threads with
+//! pthread_create(3). They neither hold that lock nor wait for it.
 //!
-//! They block all signals except those of their own faults. A stack overflow in one of them is a plain SIGSEGV, as in a
-//! program in C or Python.
+//! They block all signals except those of their own faults. A stack overflow in one of them is a
+//! plain SIGSEGV, as in a program in C or Python.
 
 use std::cell::RefCell;
 use std::ffi::{CStr, c_int, c_void};
@@ -19,7 +20,8 @@ use crate::{process_number, signals};
 /// The default of `std::thread`.
 const STACK_BYTES: usize = 2 << 20;
 
-/// Handle of a thread. After its drop the thread continues. In the child of a fork the handle has no effect.
+/// Handle of a thread. After its drop the thread continues. In the child of a fork the handle has
+/// no effect.
 #[derive(Debug)]
 pub struct Thread {
     /// `None` after the join.
@@ -48,7 +50,12 @@ struct Start<'env> {
 /// Those of pthread_create(3), such as a limit on threads.
 pub fn spawn(name: &'static CStr, main: impl FnOnce() + Send + 'static) -> io::Result<Thread> {
     // SAFETY: `main` borrows nothing.
-    unsafe { create(Start { name, main: Box::new(main) }) }
+    unsafe {
+        create(Start {
+            name,
+            main: Box::new(main),
+        })
+    }
 }
 
 /// Runs `body`, and waits for the threads that it has started, also if it panics.
@@ -57,7 +64,10 @@ pub fn spawn(name: &'static CStr, main: impl FnOnce() + Send + 'static) -> io::R
 ///
 /// If one of the threads has panicked.
 pub fn scope<'env, T>(body: impl FnOnce(&Scope<'env>) -> T) -> T {
-    let mut scope = Scope { threads: RefCell::default(), env: PhantomData };
+    let mut scope = Scope {
+        threads: RefCell::default(),
+        env: PhantomData,
+    };
     let result = body(&scope);
     assert!(scope.join_all(), "a thread of the library panicked");
     result
@@ -68,7 +78,9 @@ impl Thread {
     ///
     /// Returns `false` at once in the thread itself, and in the child of a fork.
     pub fn join(mut self) -> bool {
-        let Some(id) = self.own_id() else { return false };
+        let Some(id) = self.own_id() else {
+            return false;
+        };
         // SAFETY: `pthread_self` has no preconditions.
         if id == unsafe { libc::pthread_self() } {
             return false;
@@ -97,8 +109,14 @@ impl Drop for Thread {
 impl<'env> Scope<'env> {
     /// Like [`spawn`], for a thread that ends before the scope.
     pub fn spawn(&self, name: &'static CStr, main: impl FnOnce() + Send + 'env) -> io::Result<()> {
-        // SAFETY: `'env` outlives the call of `scope`, which owns `self` and joins its threads before it returns or unwinds.
-        let thread = unsafe { create(Start { name, main: Box::new(main) }) }?;
+        // SAFETY: `'env` outlives the call of `scope`, which owns `self` and joins its threads
+        // before it returns or unwinds.
+        let thread = unsafe {
+            create(Start {
+                name,
+                main: Box::new(main),
+            })
+        }?;
         self.threads.borrow_mut().push(thread);
         Ok(())
     }
@@ -129,10 +147,13 @@ unsafe fn create(start: Start<'_>) -> io::Result<Thread> {
     check(unsafe { libc::pthread_attr_init(attributes) })?;
     let start = Box::into_raw(Box::new(start));
     let mut id = MaybeUninit::uninit();
-    // SAFETY: the attributes are initialized, and destroyed once. The new thread becomes the only owner of `start`.
+    // SAFETY: the attributes are initialized, and destroyed once. The new thread becomes the only
+    // owner of `start`.
     let created = unsafe {
         libc::pthread_attr_setstacksize(attributes, STACK_BYTES);
-        let code = signals::blocked(|| libc::pthread_create(id.as_mut_ptr(), attributes, run, start.cast()));
+        let code = signals::blocked(|| {
+            libc::pthread_create(id.as_mut_ptr(), attributes, run, start.cast())
+        });
         libc::pthread_attr_destroy(attributes);
         check(code)
     };
@@ -142,7 +163,10 @@ unsafe fn create(start: Start<'_>) -> io::Result<Thread> {
         return Err(error);
     }
     // SAFETY: `pthread_create` has stored the id.
-    Ok(Thread { id: Some(unsafe { id.assume_init() }), process: process_number() })
+    Ok(Thread {
+        id: Some(unsafe { id.assume_init() }),
+        process: process_number(),
+    })
 }
 
 /// Main function of a thread. Returns null unless the thread has panicked.
@@ -159,7 +183,11 @@ extern "C" fn run(start: *mut c_void) -> *mut c_void {
 }
 
 fn check(code: c_int) -> io::Result<()> {
-    if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(code)) }
+    if code == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::from_raw_os_error(code))
+    }
 }
 
 #[cfg(test)]
@@ -179,14 +207,24 @@ mod tests {
     fn a_thread_does_not_wait_for_itself() {
         let (give, take) = channel::<Thread>();
         let (tell, told) = channel();
-        give.send(spawn(c"self", move || tell.send(take.recv().unwrap().join()).unwrap()).unwrap()).unwrap();
+        give.send(
+            spawn(c"self", move || {
+                tell.send(take.recv().unwrap().join()).unwrap()
+            })
+            .unwrap(),
+        )
+        .unwrap();
         assert_eq!(told.recv(), Ok(false));
     }
 
     #[test]
     fn a_scope_waits_for_200_threads() {
         let mut numbers = [0; 200];
-        scope(|scope| (1..).zip(&mut numbers).for_each(|(n, number)| scope.spawn(c"n", move || *number = n).unwrap()));
+        scope(|scope| {
+            (1..)
+                .zip(&mut numbers)
+                .for_each(|(n, number)| scope.spawn(c"n", move || *number = n).unwrap())
+        });
         assert_eq!(numbers.iter().sum::<u32>(), 20_100);
     }
 
@@ -197,7 +235,9 @@ mod tests {
             scope(|scope| {
                 let (_dropped_by_the_panic, panicked) = channel::<()>();
                 let has_ended = &mut has_ended;
-                scope.spawn(c"late", move || *has_ended = panicked.recv().is_err()).unwrap();
+                scope
+                    .spawn(c"late", move || *has_ended = panicked.recv().is_err())
+                    .unwrap();
                 panic!("in the body");
             })
         });

@@ -1,7 +1,8 @@
 //! Acceptor: the part of a replica that votes.
 //!
-//! It promises to reject ballots below the highest one that it has seen, and stores the value with the highest ballot
-//! that it has accepted. A replica that has lost either of them must not vote ([`Replica::votes`]).
+//! It promises to reject ballots below the highest one that it has seen, and stores the value with
+//! the highest ballot that it has accepted. A replica that has lost either of them must not vote
+//! ([`Replica::votes`]).
 
 use crate::history::{Proposal, Recalled, Search, Steps};
 use crate::mutant::{self, Mutant};
@@ -24,7 +25,8 @@ pub trait Replica {
     fn accepted(&self) -> Ballot;
     /// The accepted value.
     fn value(&self) -> Self::Value;
-    /// The value for a write that replaces its contents. An implementation can omit the contents to save work.
+    /// The value for a write that replaces its contents. An implementation can omit the contents to
+    /// save work.
     fn value_without_contents(&self) -> Self::Value {
         self.value()
     }
@@ -35,7 +37,11 @@ pub trait Replica {
     /// Stores a value, and rejects lower ballots than `promised` from now on.
     fn accept(&mut self, ballot: Ballot, promised: Ballot, value: &Self::Value);
     /// Records a proposal in the history, if the replica has one.
-    fn witness(&mut self, _proposal: Proposal<impl ExactSizeIterator<Item = (OpId, OutputOf<Self>)>>) {}
+    fn witness(
+        &mut self,
+        _proposal: Proposal<impl ExactSizeIterator<Item = (OpId, OutputOf<Self>)>>,
+    ) {
+    }
     /// Runs a search through the history.
     fn search(&mut self, _search: Search<OutputOf<Self>>) -> Recalled<OutputOf<Self>> {
         Recalled::Unknown
@@ -71,7 +77,10 @@ pub enum ReplicaReply<V> {
 }
 
 /// Handles a request. A replica that may not vote does not reply.
-pub fn handle<R: Replica>(replica: &mut R, ask: ReplicaRequest<R::Value>) -> Option<ReplicaReply<R::Value>> {
+pub fn handle<R: Replica>(
+    replica: &mut R,
+    ask: ReplicaRequest<R::Value>,
+) -> Option<ReplicaReply<R::Value>> {
     if !replica.votes() && mutant::active() != Mutant::AmnesiacVoter {
         return None;
     }
@@ -92,14 +101,16 @@ pub fn handle<R: Replica>(replica: &mut R, ask: ReplicaRequest<R::Value>) -> Opt
             };
             return accept(replica, ballot, hold);
         }
-        ReplicaRequest::GetState => ReplicaReply::State(replica.promised(), replica.accepted(), replica.value()),
+        ReplicaRequest::GetState => {
+            ReplicaReply::State(replica.promised(), replica.accepted(), replica.value())
+        }
         ReplicaRequest::Prepare(_) => ReplicaReply::Nack(replica.promised()),
     })
 }
 
-/// Handles a [`ReplicaRequest::Accept`]. `hold` stores the value under the ballot, and promises the ballot that it
-/// gets. There is no reply if it returns false, or if the ballot has no successor. The caller records the proposal in
-/// the history, whatever the reply is.
+/// Handles a [`ReplicaRequest::Accept`]. `hold` stores the value under the ballot, and promises the
+/// ballot that it gets. There is no reply if it returns false, or if the ballot has no successor.
+/// The caller records the proposal in the history, whatever the reply is.
 pub fn accept<R: Replica>(
     replica: &mut R,
     ballot: Ballot,
@@ -108,8 +119,8 @@ pub fn accept<R: Replica>(
     if !replica.votes() && mutant::active() != Mutant::AmnesiacVoter {
         return None;
     }
-    // This is a repetition, and the first reply may be lost. The replica has accepted the ballot, whatever it has
-    // promised since.
+    // This is a repetition, and the first reply may be lost. The replica has accepted the ballot,
+    // whatever it has promised since.
     if ballot == replica.accepted() {
         return Some(ReplicaReply::Accepted);
     }
@@ -136,12 +147,21 @@ pub struct InMemoryReplica<V: Value> {
 impl<V: Value> InMemoryReplica<V> {
     /// A block of a new cluster. All replicas begin with the same value.
     pub fn new(value: V) -> InMemoryReplica<V> {
-        InMemoryReplica { votes: true, promised: Ballot::ZERO, accepted: Ballot::ZERO, value, history: None }
+        InMemoryReplica {
+            votes: true,
+            promised: Ballot::ZERO,
+            accepted: Ballot::ZERO,
+            value,
+            history: None,
+        }
     }
 
     /// A replica that has lost its memory. It does not vote.
     pub fn lost(value: V) -> InMemoryReplica<V> {
-        InMemoryReplica { votes: false, ..InMemoryReplica::new(value) }
+        InMemoryReplica {
+            votes: false,
+            ..InMemoryReplica::new(value)
+        }
     }
 
     /// Begins an empty history without a bound, as a server does after a kill.
@@ -193,7 +213,10 @@ impl<V: Value> Replica for InMemoryReplica<V> {
     }
 
     fn search(&mut self, mut search: Search<V::Output>) -> Recalled<V::Output> {
-        let found = self.history.as_ref().and_then(|steps| search.resume(0, steps));
+        let found = self
+            .history
+            .as_ref()
+            .and_then(|steps| search.resume(0, steps));
         found.unwrap_or(Recalled::Unknown)
     }
 }

@@ -1,16 +1,18 @@
 //! Coordinator: executes operations on one block.
 //!
-//! Each coordinator belongs to a replica, and this replica accepts each ballot first. So its memory shows which ballots
-//! were used, and a restart reuses none.
+//! Each coordinator belongs to a replica, and this replica accepts each ballot first. So its memory
+//! shows which ballots were used, and a restart reuses none.
 //!
-//! One round runs at a time. Operations that arrive during a round are executed together in the next one. A replica
-//! that accepts a value also promises the coordinator's next ballot. So the next round needs no prepare phase, unless
-//! another coordinator has used a higher ballot.
+//! One round runs at a time. Operations that arrive during a round are executed together in the
+//! next one. A replica that accepts a value also promises the coordinator's next ballot. So the
+//! next round needs no prepare phase, unless another coordinator has used a higher ballot.
 //!
-//! Any replica can coordinate at any time. Several coordinators of a block delay each other, but do no harm.
+//! Any replica can coordinate at any time. Several coordinators of a block delay each other, but do
+//! no harm.
 //!
-//! Leaves out time and the network. The caller calls [`Coordinator::resend`] if replies are missing, and
-//! [`Coordinator::retry`] after a random delay when it gets [`CoordinatorAction::BackOff`].
+//! Leaves out time and the network. The caller calls [`Coordinator::resend`] if replies are
+//! missing, and [`Coordinator::retry`] after a random delay when it gets
+//! [`CoordinatorAction::BackOff`].
 
 use std::collections::VecDeque;
 use std::vec::Drain;
@@ -59,13 +61,14 @@ pub enum OpOutcome<O: Object> {
     },
     /// The operation was not executed, because it may have been executed before.
     RetryExpired {
-        /// Whether this coordinator may have executed it. Otherwise only another one may have, if it has received the
-        /// operation.
+        /// Whether this coordinator may have executed it. Otherwise only another one may have, if
+        /// it has received the operation.
         was_tried: bool,
         /// Clock of the block. The client continues its numbers from here.
         clock: u64,
     },
-    /// The operation was not executed, because the contents do not admit it. It may be repeated with the same id.
+    /// The operation was not executed, because the contents do not admit it. It may be repeated
+    /// with the same id.
     Rejected,
     /// Value of the block at an instant since the read began.
     Read(O),
@@ -143,16 +146,18 @@ pub(crate) struct AcceptRound<O: Object> {
 /// Executes operations on one block.
 ///
 /// - `attempt` grows with each request. Replies to earlier requests are ignored.
-/// - `leads` means that the next round can skip the prepare phase: a majority has accepted the last value of this
-///   replica, and promised the next ballot of this coordinator.
-/// - `writes` has the writes that are not part of the present round. Those of a lost round return to it.
+/// - `leads` means that the next round can skip the prepare phase: a majority has accepted the last
+///   value of this replica, and promised the next ballot of this coordinator.
+/// - `writes` has the writes that are not part of the present round. Those of a lost round return
+///   to it.
 ///
 /// Invariants, asserted when a phase ends and in [`Coordinator::take_effects`]:
 /// - A phase ends with the votes of a majority, and the own replica is among them.
 /// - No operation waits while there is no round, and no write waits during a query.
 /// - A round that changes the block has a ballot of this incarnation. It has used up `leads`.
 ///
-/// No assertion depends on the contents of a message or of the replica, because those may be forged or damaged.
+/// No assertion depends on the contents of a message or of the replica, because those may be forged
+/// or damaged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Coordinator<O: Object> {
     pub(crate) place: ReplicaGroup,
@@ -171,8 +176,8 @@ pub struct Coordinator<O: Object> {
 }
 
 impl<O: Object> Coordinator<O> {
-    /// Creates an idle coordinator. `attempt` must be higher than any that an earlier coordinator of this replica has
-    /// used.
+    /// Creates an idle coordinator. `attempt` must be higher than any that an earlier coordinator
+    /// of this replica has used.
     pub fn new(place: ReplicaGroup, attempt: u64) -> Coordinator<O> {
         place.assert_valid();
         Coordinator {
@@ -189,11 +194,16 @@ impl<O: Object> Coordinator<O> {
         }
     }
 
-    /// Reuses an idle coordinator for another block. `leads` is the last value of [`Coordinator::can_skip_prepare`] for
-    /// that block, if the membership epoch is still the same.
+    /// Reuses an idle coordinator for another block. `leads` is the last value of
+    /// [`Coordinator::can_skip_prepare`] for that block, if the membership epoch is still the same.
     pub fn begin(&mut self, place: ReplicaGroup, attempt: u64, leads: bool) {
         place.assert_valid();
-        assert!(self.is_idle(), "{:?} is reused during attempt {}", self.place, self.attempt);
+        assert!(
+            self.is_idle(),
+            "{:?} is reused during attempt {}",
+            self.place,
+            self.attempt
+        );
         self.place = place;
         self.attempt = attempt;
         self.leads = leads;
@@ -206,11 +216,24 @@ impl<O: Object> Coordinator<O> {
     }
 
     /// Starts a write.
-    pub fn write(&mut self, local: &mut impl Replica<Value = Register<O>>, ticket: Ticket, id: OpId, op: O::Op) {
+    pub fn write(
+        &mut self,
+        local: &mut impl Replica<Value = Register<O>>,
+        ticket: Ticket,
+        id: OpId,
+        op: O::Op,
+    ) {
         if !local.votes() {
-            return self.out.push(CoordinatorAction::Done(ticket, OpOutcome::NotApplied));
+            return self
+                .out
+                .push(CoordinatorAction::Done(ticket, OpOutcome::NotApplied));
         }
-        self.writes.push_back(PendingWrite { ticket: Some(ticket), id, op, was_tried: false });
+        self.writes.push_back(PendingWrite {
+            ticket: Some(ticket),
+            id,
+            op,
+            was_tried: false,
+        });
         // The write also determines the value that the waiting reads get.
         if let Round::Query(query) = &mut self.work {
             self.reads.append(&mut query.reads);
@@ -222,7 +245,9 @@ impl<O: Object> Coordinator<O> {
     /// Starts a read.
     pub fn read(&mut self, local: &mut impl Replica<Value = Register<O>>, ticket: Ticket) {
         if !local.votes() {
-            return self.out.push(CoordinatorAction::Done(ticket, OpOutcome::NotApplied));
+            return self
+                .out
+                .push(CoordinatorAction::Done(ticket, OpOutcome::NotApplied));
         }
         self.reads.push(ticket);
         self.start_next_round(local);
@@ -252,7 +277,9 @@ impl<O: Object> Coordinator<O> {
         }
         match (&mut self.work, reply) {
             (Round::Query(_), ReplicaReply::Ballot(ballot)) => self.reported(local, from, ballot),
-            (Round::Prepare(_), ReplicaReply::Promise(ballot, value)) => self.promised(local, from, ballot, value),
+            (Round::Prepare(_), ReplicaReply::Promise(ballot, value)) => {
+                self.promised(local, from, ballot, value)
+            }
             (Round::Prepare(prepare), ReplicaReply::Nack(_)) => {
                 prepare.rejected.add(from);
                 self.rejected();
@@ -269,16 +296,22 @@ impl<O: Object> Coordinator<O> {
 
     /// Repeats the request to all replicas that have not replied.
     ///
-    /// A round with a rejection is given up instead, because the missing replies may never arrive. A round is also
-    /// given up if all its operations were cancelled.
+    /// A round with a rejection is given up instead, because the missing replies may never arrive.
+    /// A round is also given up if all its operations were cancelled.
     pub fn resend(&mut self, local: &mut impl Replica<Value = Register<O>>) {
         let has_asker = match &self.work {
             Round::Idle | Round::BackedOff => return,
             Round::Query(query) => !query.reads.is_empty(),
             Round::Prepare(prepare) => !prepare.reads.is_empty() || !self.writes.is_empty(),
             Round::Accept(accept) => {
-                accept.reads.as_ref().is_some_and(|(reads, _)| !reads.is_empty())
-                    || accept.writes.iter().any(|(write, _)| write.ticket.is_some())
+                accept
+                    .reads
+                    .as_ref()
+                    .is_some_and(|(reads, _)| !reads.is_empty())
+                    || accept
+                        .writes
+                        .iter()
+                        .any(|(write, _)| write.ticket.is_some())
             }
         };
         if !has_asker {
@@ -302,19 +335,25 @@ impl<O: Object> Coordinator<O> {
         let (replied, ask) = match &mut self.work {
             Round::Idle | Round::BackedOff => return,
             Round::Query(query) => {
-                let replied = ReplicaSet::of(self.place.me).union(query.agree.from()).union(query.differ.from());
+                let replied = ReplicaSet::of(self.place.me)
+                    .union(query.agree.from())
+                    .union(query.differ.from());
                 if replied.len() >= self.place.majority() {
                     return self.write_back(local);
                 }
                 query.asked = others;
                 (replied, ReplicaRequest::GetBallot)
             }
-            Round::Prepare(prepare) => {
-                (prepare.promised.from().union(prepare.rejected.from()), ReplicaRequest::Prepare(prepare.ballot))
-            }
+            Round::Prepare(prepare) => (
+                prepare.promised.from().union(prepare.rejected.from()),
+                ReplicaRequest::Prepare(prepare.ballot),
+            ),
             Round::Accept(accept) => {
                 let replied = accept.accepted.from().union(accept.rejected.from());
-                (replied, ReplicaRequest::Accept(accept.ballot, local.value()))
+                (
+                    replied,
+                    ReplicaRequest::Accept(accept.ballot, local.value()),
+                )
             }
         };
         let to = others.without(replied);
@@ -354,12 +393,19 @@ impl<O: Object> Coordinator<O> {
         }
         if let Some(at) = self.writes.iter().position(of) {
             let write = self.writes.remove(at).expect("it was found");
-            return if write.was_tried { CancelOutcome::Unknown } else { CancelOutcome::NotDone };
+            return if write.was_tried {
+                CancelOutcome::Unknown
+            } else {
+                CancelOutcome::NotDone
+            };
         }
         let in_work = match &mut self.work {
             Round::Query(query) => &mut query.reads,
             Round::Prepare(prepare) => &mut prepare.reads,
-            Round::Accept(AcceptRound { reads: Some((reads, _)), .. }) => reads,
+            Round::Accept(AcceptRound {
+                reads: Some((reads, _)),
+                ..
+            }) => reads,
             Round::Idle | Round::BackedOff | Round::Accept(_) => &mut Vec::new(),
         };
         in_work.retain(|of| *of != ticket);
@@ -367,7 +413,8 @@ impl<O: Object> Coordinator<O> {
         CancelOutcome::NotDone
     }
 
-    /// Sets the replicas that seem to be down. They get requests last, and the size of a majority does not change.
+    /// Sets the replicas that seem to be down. They get requests last, and the size of a majority
+    /// does not change.
     pub fn suspect(&mut self, suspected: ReplicaSet) {
         self.suspected = suspected;
     }
@@ -401,13 +448,29 @@ impl<O: Object> Coordinator<O> {
         let writes = self.writes.len();
         let reads = self.reads.len();
         let assert_ballot = |ballot: Ballot| {
-            assert_eq!(ballot.incarnation(), group.incarnation, "{group:?} uses ballot {ballot:?}");
-            assert!(!leads, "{group:?} may skip the next prepare phase before ballot {ballot:?} is accepted");
+            assert_eq!(
+                ballot.incarnation(),
+                group.incarnation,
+                "{group:?} uses ballot {ballot:?}"
+            );
+            assert!(
+                !leads,
+                "{group:?} may skip the next prepare phase before ballot {ballot:?} is accepted"
+            );
         };
         match &self.work {
-            Round::Idle => assert!(writes + reads == 0, "{group:?} is idle with {writes} writes and {reads} reads"),
-            Round::BackedOff => assert!(!leads, "{group:?} may skip the prepare phase after a lost round"),
-            Round::Query(_) => assert!(writes == 0, "{group:?} lets {writes} writes wait for a query"),
+            Round::Idle => assert!(
+                writes + reads == 0,
+                "{group:?} is idle with {writes} writes and {reads} reads"
+            ),
+            Round::BackedOff => assert!(
+                !leads,
+                "{group:?} may skip the prepare phase after a lost round"
+            ),
+            Round::Query(_) => assert!(
+                writes == 0,
+                "{group:?} lets {writes} writes wait for a query"
+            ),
             Round::Prepare(prepare) => assert_ballot(prepare.ballot),
             Round::Accept(accept) => assert_ballot(accept.ballot),
         }

@@ -36,13 +36,19 @@ impl ReplicaGroup {
     }
 
     pub(crate) fn assert_valid(self) {
-        assert!(self.me < self.replicas && self.replicas <= MAX_REPLICAS, "{self:?} is no group of replicas");
+        assert!(
+            self.me < self.replicas && self.replicas <= MAX_REPLICAS,
+            "{self:?} is no group of replicas"
+        );
     }
 
     /// Asserts that the votes with which a phase ends are those of a majority with this replica.
     pub(crate) fn assert_majority(self, votes: Votes) {
         let is_majority = votes.from.len() >= self.majority() && votes.from.has(self.me);
-        assert!(is_majority || mutant::is_any_active(), "{self:?} ends a phase with {votes:?}");
+        assert!(
+            is_majority || mutant::is_any_active(),
+            "{self:?} ends a phase with {votes:?}"
+        );
     }
 
     /// Number of required replies. Suspicion does not change it.
@@ -124,7 +130,10 @@ pub(crate) struct Votes {
 
 impl Votes {
     pub(crate) fn of(replica: u8) -> Votes {
-        Votes { from: ReplicaSet::of(replica), count: 1 }
+        Votes {
+            from: ReplicaSet::of(replica),
+            count: 1,
+        }
     }
 
     pub(crate) fn add(&mut self, replica: u8) {
@@ -150,7 +159,11 @@ mod tests {
     #[test]
     fn majorities() {
         for (replicas, majority) in [(1, 1), (3, 2), (5, 3)] {
-            let place = ReplicaGroup { me: 0, replicas, incarnation: Incarnation(1) };
+            let place = ReplicaGroup {
+                me: 0,
+                replicas,
+                incarnation: Incarnation(1),
+            };
             assert_eq!(place.majority(), majority);
             assert_eq!(place.others().len(), u32::from(replicas) - 1);
         }
@@ -162,7 +175,10 @@ mod tests {
         votes.add(0);
         votes.add(2);
         votes.add(0);
-        assert_eq!((votes.count(), votes.from().iter().collect::<Vec<_>>()), (2, vec![0, 2]));
+        assert_eq!(
+            (votes.count(), votes.from().iter().collect::<Vec<_>>()),
+            (2, vec![0, 2])
+        );
         assert_eq!(votes.from().first(1), ReplicaSet::of(0));
     }
 }

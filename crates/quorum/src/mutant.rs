@@ -1,5 +1,5 @@
-//! Known bugs, so that tests can prove that they detect them. Without the feature `mutants`, [`active`] is the constant
-//! [`Mutant::None`].
+//! Known bugs, so that tests can prove that they detect them. Without the feature `mutants`,
+//! [`active`] is the constant [`Mutant::None`].
 
 /// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +44,8 @@ pub enum Mutant {
 
 mcomp_mutant::per_thread_switch!();
 
-/// Whether a bug is active. The assertions that it breaks pass then, because the models must detect it by themselves.
+/// Whether a bug is active. The assertions that it breaks pass then, because the models must detect
+/// it by themselves.
 pub(crate) fn is_any_active() -> bool {
     active() != Mutant::None
 }

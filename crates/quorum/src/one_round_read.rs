@@ -1,6 +1,8 @@
-//! Reads without a coordinator: the client asks a majority of the replicas itself, in one round trip.
+//! Reads without a coordinator: the client asks a majority of the replicas itself, in one round
+//! trip.
 //!
-//! If the replicas differ, the client must read through a coordinator, which writes the newest value back.
+//! If the replicas differ, the client must read through a coordinator, which writes the newest
+//! value back.
 
 use crate::Ballot;
 use crate::mutant::{self, Mutant};
@@ -14,15 +16,17 @@ pub struct ReplicaVersion {
     pub accepted: Ballot,
 }
 
-/// Whether these versions prove that the value is final. Each one comes from another replica, and was sent after the
-/// read began.
+/// Whether these versions prove that the value is final. Each one comes from another replica, and
+/// was sent after the read began.
 ///
-/// They do if a majority has the same ballot. A majority that has accepted a newer value would have a member among
-/// these replicas. All replies must be of one membership epoch, because later another server may have replaced a
-/// replica.
+/// They do if a majority has the same ballot. A majority that has accepted a newer value would have
+/// a member among these replicas. All replies must be of one membership epoch, because later
+/// another server may have replaced a replica.
 pub fn is_chosen(replicas: u8, stands: impl IntoIterator<Item = ReplicaVersion>) -> bool {
     let mut stands = stands.into_iter();
-    let Some(first) = stands.next() else { return false };
+    let Some(first) = stands.next() else {
+        return false;
+    };
     let agrees = |stand: &ReplicaVersion| match mutant::active() {
         Mutant::OneRoundRead => true,
         Mutant::ReadOverEpochs => stand.accepted == first.accepted,
@@ -42,8 +46,14 @@ mod tests {
 
     #[test]
     fn a_read_needs_equal_versions_of_a_majority() {
-        let old = ReplicaVersion { epoch: 1, accepted: Ballot::ZERO };
-        let new = ReplicaVersion { epoch: 1, accepted: Ballot::ZERO.next(Incarnation(1)).unwrap() };
+        let old = ReplicaVersion {
+            epoch: 1,
+            accepted: Ballot::ZERO,
+        };
+        let new = ReplicaVersion {
+            epoch: 1,
+            accepted: Ballot::ZERO.next(Incarnation(1)).unwrap(),
+        };
         let later = ReplicaVersion { epoch: 2, ..new };
         assert!(is_chosen(3, [new, new]) && is_chosen(3, [old, old]) && is_chosen(5, [new; 3]));
         assert!(!is_chosen(3, [new]) && !is_chosen(5, [new, new]) && !is_chosen(3, []));

@@ -1,8 +1,9 @@
 //! Rebuild of a replica that has lost its memory.
 //!
-//! The replica votes again only afterwards, in a new membership epoch. It asks so many others that every majority with
-//! the old replica has another member among them. So it promises at least the ballots that the old replica had
-//! promised, and has at least the values that the old one helped to accept.
+//! The replica votes again only afterwards, in a new membership epoch. It asks so many others that
+//! every majority with the old replica has another member among them. So it promises at least the
+//! ballots that the old replica had promised, and has at least the values that the old one helped
+//! to accept.
 
 use crate::Ballot;
 use crate::acceptor::{Replica, ReplicaReply};
@@ -11,7 +12,8 @@ use crate::mutant::{self, Mutant};
 
 /// States that other replicas have sent for one block.
 ///
-/// Invariant, asserted before the replica votes: every majority has a member among the senders of the states.
+/// Invariant, asserted before the replica votes: every majority has a member among the senders of
+/// the states.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Rebuild<V> {
     place: ReplicaGroup,
@@ -22,26 +24,45 @@ pub struct Rebuild<V> {
 }
 
 impl<V> Rebuild<V> {
-    /// Starts a rebuild. The caller sends [`crate::ReplicaRequest::GetState`] to all other replicas.
+    /// Starts a rebuild. The caller sends [`crate::ReplicaRequest::GetState`] to all other
+    /// replicas.
     pub fn new(place: ReplicaGroup) -> Rebuild<V> {
         place.assert_valid();
-        Rebuild { place, shown: Votes::default(), promised: Ballot::ZERO, newest: None, needs_all: false }
+        Rebuild {
+            place,
+            shown: Votes::default(),
+            promised: Ballot::ZERO,
+            newest: None,
+            needs_all: false,
+        }
     }
 
-    /// Sets whether all other replicas must reply. That is necessary while replicas without memory reply too.
+    /// Sets whether all other replicas must reply. That is necessary while replicas without memory
+    /// reply too.
     pub fn set_needs_all(&mut self, needs_all: bool) {
         self.needs_all = needs_all;
     }
 
     /// Handles a reply of this membership epoch. Returns whether the replica is rebuilt.
-    pub fn on_reply(&mut self, local: &mut impl Replica<Value = V>, from: u8, reply: ReplicaReply<V>) -> bool {
-        let ReplicaReply::State(promised, accepted, value) = reply else { return local.votes() };
+    pub fn on_reply(
+        &mut self,
+        local: &mut impl Replica<Value = V>,
+        from: u8,
+        reply: ReplicaReply<V>,
+    ) -> bool {
+        let ReplicaReply::State(promised, accepted, value) = reply else {
+            return local.votes();
+        };
         if !self.place.is_other(from) {
             return local.votes();
         }
         self.shown.add(from);
         self.promised = self.promised.max(promised);
-        if self.newest.as_ref().is_none_or(|(ballot, _)| accepted > *ballot) {
+        if self
+            .newest
+            .as_ref()
+            .is_none_or(|(ballot, _)| accepted > *ballot)
+        {
             self.newest = Some((accepted, value));
         }
         let enough = match mutant::active() {
@@ -63,6 +84,9 @@ impl<V> Rebuild<V> {
         let group = self.place;
         let senders = self.shown.from();
         let unheard = u32::from(group.replicas) - senders.len();
-        assert!(unheard < group.majority() || mutant::is_any_active(), "{group:?} is rebuilt from {senders:?}");
+        assert!(
+            unheard < group.majority() || mutant::is_any_active(),
+            "{group:?} is rebuilt from {senders:?}"
+        );
     }
 }

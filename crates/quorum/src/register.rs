@@ -1,13 +1,14 @@
 //! Value of a block: its contents, and the results of the last operations.
 //!
-//! The results are part of the replicated value. So each later coordinator knows which operations were executed, and a
-//! repeated operation gets its first result.
+//! The results are part of the replicated value. So each later coordinator knows which operations
+//! were executed, and a repeated operation gets its first result.
 //!
-//! Only the last results are stored. An operation whose result may have been dropped must not be executed again,
-//! however late a copy of its request arrives. Therefore the numbers of operations are a Lamport clock: each client
-//! continues from the highest number that a reply has shown. All dropped results have numbers up to
-//! [`Register::expired_up_to`]. An operation with such a number is looked up in the replica's history ([`crate::Steps`]).
-//! If the history cannot tell, it is rejected ([`Applied::RetryExpired`]), and the client learns the clock from the reply.
+//! Only the last results are stored. An operation whose result may have been dropped must not be
+//! executed again, however late a copy of its request arrives. Therefore the numbers of operations
+//! are a Lamport clock: each client continues from the highest number that a reply has shown. All
+//! dropped results have numbers up to [`Register::expired_up_to`]. An operation with such a number
+//! is looked up in the replica's history ([`crate::Steps`]). If the history cannot tell, it is
+//! rejected ([`Applied::RetryExpired`]), and the client learns the clock from the reply.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -29,15 +30,15 @@ pub trait Object: Clone + Debug + Eq + Hash {
     /// Storage of the last results: [`RecentResults`], or another form that saves work.
     type ResultWindow: Results<Self::Output>;
 
-    /// Whether the operation may be executed on these contents. A rejected one leaves no trace, and may be repeated with the
-    /// same id.
+    /// Whether the operation may be executed on these contents. A rejected one leaves no trace, and
+    /// may be repeated with the same id.
     fn admits(&self, _op: &Self::Op) -> bool {
         true
     }
     /// Executes an operation. It must be deterministic.
     fn apply(&mut self, op: &Self::Op) -> Self::Output;
-    /// Whether operations with lower numbers must not be executed after this one, if they share one of its parts. Those
-    /// executed before it keep their results.
+    /// Whether operations with lower numbers must not be executed after this one, if they share one
+    /// of its parts. Those executed before it keep their results.
     fn expires_older(_op: &Self::Op, _reply: &Self::Output) -> bool {
         false
     }
@@ -45,7 +46,8 @@ pub trait Object: Clone + Debug + Eq + Hash {
     fn parts(_op: &Self::Op) -> u64 {
         u64::MAX
     }
-    /// Whether the operation replaces everything that [`crate::Replica::value_without_contents`] omits.
+    /// Whether the operation replaces everything that [`crate::Replica::value_without_contents`]
+    /// omits.
     fn replaces(_op: &Self::Op) -> bool {
         false
     }
@@ -57,7 +59,10 @@ pub trait Value: Clone + Debug + Eq + Hash {
     type Output: Clone + Debug + Eq + Hash;
 
     /// The parts that a history records of this value, which has the ballot.
-    fn proposal(&self, ballot: Ballot) -> Proposal<impl ExactSizeIterator<Item = (OpId, Self::Output)>>;
+    fn proposal(
+        &self,
+        ballot: Ballot,
+    ) -> Proposal<impl ExactSizeIterator<Item = (OpId, Self::Output)>>;
 }
 
 /// Result of [`Register::apply`].
@@ -102,11 +107,19 @@ impl<A: Clone + Debug + Eq + Hash, const MAX: usize> Results<A> for RecentResult
     }
 
     fn find(&self, id: OpId) -> Option<A> {
-        self.0.iter().rev().find(|(of, _)| *of == id).map(|(_, reply)| reply.clone())
+        self.0
+            .iter()
+            .rev()
+            .find(|(of, _)| *of == id)
+            .map(|(_, reply)| reply.clone())
     }
 
     fn keep(&mut self, id: OpId, reply: A) -> Option<OpId> {
-        let dropped = if self.0.len() == MAX { self.0.pop_front() } else { None };
+        let dropped = if self.0.len() == MAX {
+            self.0.pop_front()
+        } else {
+            None
+        };
         self.0.push_back((id, reply));
         dropped.map(|(id, _)| id)
     }
@@ -117,7 +130,8 @@ impl<A: Clone + Debug + Eq + Hash, const MAX: usize> Results<A> for RecentResult
 /// - `results` has the results of the last operations in order, without repetitions.
 /// - No result with a number above `expired_up_to` was dropped.
 /// - No operation with a number above `clock` was executed.
-/// - Each executed operation is among the last `origin.added` results, or in the value of the ballot `origin.parent`.
+/// - Each executed operation is among the last `origin.added` results, or in the value of the
+///   ballot `origin.parent`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Register<O: Object> {
     object: O,
@@ -130,8 +144,16 @@ pub struct Register<O: Object> {
 impl<O: Object> Value for Register<O> {
     type Output = O::Output;
 
-    fn proposal(&self, ballot: Ballot) -> Proposal<impl ExactSizeIterator<Item = (OpId, O::Output)>> {
-        Proposal { ballot, origin: self.origin, expired_up_to: self.expired_up_to, results: self.results.iter() }
+    fn proposal(
+        &self,
+        ballot: Ballot,
+    ) -> Proposal<impl ExactSizeIterator<Item = (OpId, O::Output)>> {
+        Proposal {
+            ballot,
+            origin: self.origin,
+            expired_up_to: self.expired_up_to,
+            results: self.results.iter(),
+        }
     }
 }
 
@@ -163,7 +185,13 @@ impl<O: Object> Register<O> {
 
     /// Restores a value from its parts.
     pub fn kept(object: O, clock: u64, forgotten: u64, results: O::ResultWindow) -> Register<O> {
-        Register { object, clock, expired_up_to: forgotten, results, origin: Origin::NONE }
+        Register {
+            object,
+            clock,
+            expired_up_to: forgotten,
+            results,
+            origin: Origin::NONE,
+        }
     }
 
     /// Relation to the value from which this one was made.
@@ -181,8 +209,8 @@ impl<O: Object> Register<O> {
         id.number > self.expired_up_to && self.results.find(id).is_none()
     }
 
-    /// Whether this value contains an operation on these [`Object::parts`]. `history` is asked only if the operation may
-    /// have expired.
+    /// Whether this value contains an operation on these [`Object::parts`]. `history` is asked only
+    /// if the operation may have expired.
     pub fn recall(
         &self,
         id: OpId,
@@ -274,10 +302,31 @@ mod tests {
             register.apply(id(number), &1);
         }
         let before = register.clone();
-        assert_eq!(register.apply(id(1), &1), Applied::RetryExpired, "it was done, and dropped");
-        assert_eq!(register.apply(OpId { session: 2, number: 1 }, &1), Applied::RetryExpired, "it might have been");
+        assert_eq!(
+            register.apply(id(1), &1),
+            Applied::RetryExpired,
+            "it was done, and dropped"
+        );
+        assert_eq!(
+            register.apply(
+                OpId {
+                    session: 2,
+                    number: 1
+                },
+                &1
+            ),
+            Applied::RetryExpired,
+            "it might have been"
+        );
         assert_eq!(register, before);
-        let next = OpId { session: 2, number: register.expired_up_to() + 1 };
-        assert_eq!(register.apply(next, &1), Applied::Done(RESULTS as u64 + 1), "nothing with its number was dropped");
+        let next = OpId {
+            session: 2,
+            number: register.expired_up_to() + 1,
+        };
+        assert_eq!(
+            register.apply(next, &1),
+            Applied::Done(RESULTS as u64 + 1),
+            "nothing with its number was dropped"
+        );
     }
 }

@@ -1,15 +1,17 @@
 //! Rounds of a coordinator: a query for reads, and the prepare and accept phases.
 
 use crate::acceptor::{self, Replica, ReplicaReply, ReplicaRequest};
-use crate::coordinator::{AcceptRound, CoordinatorAction, OpOutcome, PrepareRound, QueryRound, Round};
+use crate::coordinator::{
+    AcceptRound, CoordinatorAction, OpOutcome, PrepareRound, QueryRound, Round,
+};
 use crate::group::{ReplicaSet, Votes};
 use crate::history::Origin;
 use crate::mutant::{self, Mutant};
 use crate::register::{Applied, Object, Register, Results, Value};
 use crate::{Ballot, Coordinator};
 
-/// Maximum number of writes in a round, including repeated ones. Each of those may search the whole history, and the caller
-/// can cancel overdue ones only between rounds.
+/// Maximum number of writes in a round, including repeated ones. Each of those may search the whole
+/// history, and the caller can cancel overdue ones only between rounds.
 const MAX_WRITES: usize = 256;
 
 impl<O: Object> Coordinator<O> {
@@ -19,17 +21,35 @@ impl<O: Object> Coordinator<O> {
         let others = self.place.others();
         let wanted = self.place.majority() - 1;
         let likely = others.without(self.suspected);
-        let asked = if likely.len() >= wanted { likely.first(wanted) } else { others };
+        let asked = if likely.len() >= wanted {
+            likely.first(wanted)
+        } else {
+            others
+        };
         let agree = Votes::of(self.place.me);
         let reads = std::mem::take(&mut self.reads);
-        self.work = Round::Query(QueryRound { reads, here, asked, agree, differ: Votes::default() });
+        self.work = Round::Query(QueryRound {
+            reads,
+            here,
+            asked,
+            agree,
+            differ: Votes::default(),
+        });
         self.ask(asked, ReplicaRequest::GetBallot);
         self.reply_to_reads(local);
     }
 
-    pub(crate) fn reported(&mut self, local: &mut impl Replica<Value = Register<O>>, from: u8, ballot: Ballot) {
-        let Round::Query(query) = &mut self.work else { return };
-        let agrees = ballot == query.here.0 || mutant::active() == Mutant::OneRoundRead && ballot < query.here.0;
+    pub(crate) fn reported(
+        &mut self,
+        local: &mut impl Replica<Value = Register<O>>,
+        from: u8,
+        ballot: Ballot,
+    ) {
+        let Round::Query(query) = &mut self.work else {
+            return;
+        };
+        let agrees = ballot == query.here.0
+            || mutant::active() == Mutant::OneRoundRead && ballot < query.here.0;
         if agrees {
             query.agree.add(from)
         } else {
@@ -38,11 +58,14 @@ impl<O: Object> Coordinator<O> {
         self.reply_to_reads(local);
     }
 
-    /// Completes the reads if a majority has the same ballot as this replica. Then the value is final, and contains
-    /// every write that ended before the query. If the replies differ, the newest value is written back.
+    /// Completes the reads if a majority has the same ballot as this replica. Then the value is
+    /// final, and contains every write that ended before the query. If the replies differ, the
+    /// newest value is written back.
     fn reply_to_reads(&mut self, local: &mut impl Replica<Value = Register<O>>) {
         let enough = self.place.enough(self.suspected);
-        let Round::Query(query) = &mut self.work else { return };
+        let Round::Query(query) = &mut self.work else {
+            return;
+        };
         if query.agree.count() >= enough {
             self.place.assert_majority(query.agree);
             let value = query.here.1.clone();
@@ -51,19 +74,30 @@ impl<O: Object> Coordinator<O> {
             self.work = Round::Idle;
             return self.start_next_round(local);
         }
-        if query.asked.without(query.agree.from()).without(query.differ.from()).is_empty() {
+        if query
+            .asked
+            .without(query.agree.from())
+            .without(query.differ.from())
+            .is_empty()
+        {
             self.write_back(local);
         }
     }
 
     /// Ends a query, and makes a majority accept the newest value.
     pub(crate) fn write_back(&mut self, local: &mut impl Replica<Value = Register<O>>) {
-        let Round::Query(query) = std::mem::replace(&mut self.work, Round::Idle) else { return };
+        let Round::Query(query) = std::mem::replace(&mut self.work, Round::Idle) else {
+            return;
+        };
         self.propose(local, query.reads);
     }
 
     /// Starts a round. It begins with the accept phase if the prepare phase can be skipped.
-    pub(crate) fn propose(&mut self, local: &mut impl Replica<Value = Register<O>>, reads: Vec<u64>) {
+    pub(crate) fn propose(
+        &mut self,
+        local: &mut impl Replica<Value = Register<O>>,
+        reads: Vec<u64>,
+    ) {
         if std::mem::take(&mut self.leads)
             && let Some(ballot) = local.accepted().next(self.place.incarnation)
             && local.promised() == ballot
@@ -71,26 +105,38 @@ impl<O: Object> Coordinator<O> {
             let newest = (local.accepted(), self.value_for_writes(local));
             return self.propose_value(local, ballot, newest, reads);
         }
-        let Some(ballot) = self.heard.max(local.promised()).next(self.place.incarnation) else {
+        let Some(ballot) = self
+            .heard
+            .max(local.promised())
+            .next(self.place.incarnation)
+        else {
             return self.give_up(reads);
         };
         let mut promised = Votes::default();
         let newest = if mutant::active() == Mutant::OthersFirst {
             (local.accepted(), local.value())
         } else {
-            let Some(ReplicaReply::Promise(accepted, value)) = acceptor::handle(local, ReplicaRequest::Prepare(ballot))
+            let Some(ReplicaReply::Promise(accepted, value)) =
+                acceptor::handle(local, ReplicaRequest::Prepare(ballot))
             else {
                 return self.give_up(reads);
             };
             promised.add(self.place.me);
             (accepted, value)
         };
-        self.work = Round::Prepare(PrepareRound { ballot, reads, newest, promised, rejected: Votes::default() });
+        self.work = Round::Prepare(PrepareRound {
+            ballot,
+            reads,
+            newest,
+            promised,
+            rejected: Votes::default(),
+        });
         self.ask(self.place.others(), ReplicaRequest::Prepare(ballot));
         self.go_on_when_promised(local);
     }
 
-    /// The value on which the waiting writes operate. If the first one replaces the contents, they are not read.
+    /// The value on which the waiting writes operate. If the first one replaces the contents, they
+    /// are not read.
     fn value_for_writes(&self, local: &impl Replica<Value = Register<O>>) -> Register<O> {
         let first = self.writes.iter().min_by_key(|write| write.id.number);
         if let Some(first) = first.filter(|first| O::replaces(&first.op)) {
@@ -109,7 +155,9 @@ impl<O: Object> Coordinator<O> {
         accepted: Ballot,
         value: Register<O>,
     ) {
-        let Round::Prepare(prepare) = &mut self.work else { return };
+        let Round::Prepare(prepare) = &mut self.work else {
+            return;
+        };
         prepare.promised.add(from);
         if accepted > prepare.newest.0 {
             prepare.newest = (accepted, value);
@@ -139,10 +187,16 @@ impl<O: Object> Coordinator<O> {
         (parent, newest): (Ballot, Register<O>),
         mut reads: Vec<u64>,
     ) {
-        self.writes.make_contiguous().sort_by_key(|write| write.id.number);
-        let mut register = newest.with_origin(Origin { parent, ..Origin::NONE });
+        self.writes
+            .make_contiguous()
+            .sort_by_key(|write| write.id.number);
+        let mut register = newest.with_origin(Origin {
+            parent,
+            ..Origin::NONE
+        });
         let mut writes = std::mem::take(&mut self.room);
-        // The value must have the results of this round. Repeated writes add none, so they delay no new ones.
+        // The value must have the results of this round. Repeated writes add none, so they delay no
+        // new ones.
         while usize::from(register.origin().added) < O::ResultWindow::MAX
             && writes.len() < MAX_WRITES
             && let Some(write) = self.writes.pop_front()
@@ -176,15 +230,21 @@ impl<O: Object> Coordinator<O> {
             round.accepted.add(self.place.me);
         }
         self.work = Round::Accept(round);
-        self.ask(self.place.others(), ReplicaRequest::Accept(ballot, register));
+        self.ask(
+            self.place.others(),
+            ReplicaRequest::Accept(ballot, register),
+        );
         self.end_when_accepted(local);
     }
 
     pub(crate) fn accepted(&mut self, local: &mut impl Replica<Value = Register<O>>, from: u8) {
-        let Round::Accept(accept) = &mut self.work else { return };
+        let Round::Accept(accept) = &mut self.work else {
+            return;
+        };
         accept.accepted.add(from);
         if let Some(register) = accept.late.take()
-            && acceptor::handle(local, ReplicaRequest::Accept(accept.ballot, register)) == Some(ReplicaReply::Accepted)
+            && acceptor::handle(local, ReplicaRequest::Accept(accept.ballot, register))
+                == Some(ReplicaReply::Accepted)
         {
             accept.accepted.add(self.place.me);
         }
@@ -196,17 +256,26 @@ impl<O: Object> Coordinator<O> {
         if !matches!(&self.work, Round::Accept(accept) if accept.accepted.count() >= enough) {
             return;
         }
-        let Round::Accept(mut accept) = std::mem::replace(&mut self.work, Round::Idle) else { return };
+        let Round::Accept(mut accept) = std::mem::replace(&mut self.work, Round::Idle) else {
+            return;
+        };
         self.place.assert_majority(accept.accepted);
         self.leads = true;
         let clock = accept.clock;
         for (write, told) in accept.writes.drain(..) {
             let outcome = match told {
                 Applied::Done(reply) => OpOutcome::Wrote { reply, clock },
-                Applied::RetryExpired => OpOutcome::RetryExpired { was_tried: write.was_tried, clock },
+                Applied::RetryExpired => OpOutcome::RetryExpired {
+                    was_tried: write.was_tried,
+                    clock,
+                },
                 Applied::Rejected => OpOutcome::Rejected,
             };
-            self.out.extend(write.ticket.map(|ticket| CoordinatorAction::Done(ticket, outcome)));
+            self.out.extend(
+                write
+                    .ticket
+                    .map(|ticket| CoordinatorAction::Done(ticket, outcome)),
+            );
         }
         self.room = accept.writes;
         if let Some((reads, value)) = accept.reads {
@@ -215,8 +284,9 @@ impl<O: Object> Coordinator<O> {
         self.start_next_round(local);
     }
 
-    /// Gives up the round if a majority is no longer possible. If some replicas have accepted the value, another
-    /// coordinator may still complete it. So its writes are repeated and not reported as failed.
+    /// Gives up the round if a majority is no longer possible. If some replicas have accepted the
+    /// value, another coordinator may still complete it. So its writes are repeated and not
+    /// reported as failed.
     pub(crate) fn rejected(&mut self) {
         let rejected = match &self.work {
             Round::Prepare(prepare) => prepare.rejected,
@@ -233,12 +303,14 @@ impl<O: Object> Coordinator<O> {
             Round::Query(query) => self.reads.extend(query.reads),
             Round::Prepare(prepare) => self.reads.extend(prepare.reads),
             Round::Accept(accept) => {
-                self.reads.extend(accept.reads.into_iter().flat_map(|(reads, _)| reads));
+                self.reads
+                    .extend(accept.reads.into_iter().flat_map(|(reads, _)| reads));
                 for (mut write, told) in accept.writes.into_iter().rev() {
                     write.was_tried |= matches!(told, Applied::Done(_));
                     match write.ticket {
                         Some(ticket) if mutant::active() == Mutant::NackIsFail => {
-                            self.out.push(CoordinatorAction::Done(ticket, OpOutcome::NotApplied));
+                            self.out
+                                .push(CoordinatorAction::Done(ticket, OpOutcome::NotApplied));
                         }
                         Some(_) => self.writes.push_front(write),
                         None => {}
@@ -250,28 +322,51 @@ impl<O: Object> Coordinator<O> {
         self.out.push(CoordinatorAction::BackOff);
     }
 
-    /// Ends all operations, because this replica may no longer vote, or the block has no further ballot.
+    /// Ends all operations, because this replica may no longer vote, or the block has no further
+    /// ballot.
     fn give_up(&mut self, reads: Vec<u64>) {
         let writes = std::mem::take(&mut self.writes).into_iter();
-        let writes = writes.filter_map(|write| write.ticket.map(|ticket| (ticket, write.was_tried)));
-        let reads = reads.into_iter().chain(std::mem::take(&mut self.reads)).map(|ticket| (ticket, false));
-        self.out.extend(writes.chain(reads).map(|(ticket, was_tried)| {
-            // Other replicas may have accepted the write, and this one will not learn of it.
-            let unknown = OpOutcome::RetryExpired { was_tried, clock: 0 };
-            CoordinatorAction::Done(ticket, if was_tried { unknown } else { OpOutcome::NotApplied })
-        }));
+        let writes =
+            writes.filter_map(|write| write.ticket.map(|ticket| (ticket, write.was_tried)));
+        let reads = reads
+            .into_iter()
+            .chain(std::mem::take(&mut self.reads))
+            .map(|ticket| (ticket, false));
+        self.out
+            .extend(writes.chain(reads).map(|(ticket, was_tried)| {
+                // Other replicas may have accepted the write, and this one will not learn of it.
+                let unknown = OpOutcome::RetryExpired {
+                    was_tried,
+                    clock: 0,
+                };
+                CoordinatorAction::Done(
+                    ticket,
+                    if was_tried {
+                        unknown
+                    } else {
+                        OpOutcome::NotApplied
+                    },
+                )
+            }));
     }
 
     fn end_reads(&mut self, reads: Vec<u64>, value: &O) {
-        self.out
-            .extend(reads.into_iter().map(|ticket| CoordinatorAction::Done(ticket, OpOutcome::Read(value.clone()))));
+        self.out.extend(
+            reads
+                .into_iter()
+                .map(|ticket| CoordinatorAction::Done(ticket, OpOutcome::Read(value.clone()))),
+        );
     }
 
     /// Sends the next request.
     fn ask(&mut self, to: ReplicaSet, ask: ReplicaRequest<Register<O>>) {
         self.attempt += 1;
         if !to.is_empty() {
-            self.out.push(CoordinatorAction::Send { to, attempt: self.attempt, ask });
+            self.out.push(CoordinatorAction::Send {
+                to,
+                attempt: self.attempt,
+                ask,
+            });
         }
     }
 }

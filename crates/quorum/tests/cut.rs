@@ -1,16 +1,17 @@
 //! Model of a cut of replicated blocks, under every order of messages.
 //!
-//! 1. The master sends SWITCH to all servers. A server that has switched starts no operations, completes those in
-//!    progress, and defers changes that servers before their switch request.
+//! 1. The master sends SWITCH to all servers. A server that has switched starts no operations,
+//!    completes those in progress, and defers changes that servers before their switch request.
 //! 2. When a majority is quiet, SYNC updates each block on the server from which it will be copied.
 //! 3. RELEASE ends the cut. The copy of a block is its value at the release of that server.
 //!
-//! Between the last switch and the first release no value is accepted, because each majority has a member that has
-//! switched. So the cut contains every write that was complete before, and none that began after it.
+//! Between the last switch and the first release no value is accepted, because each majority has a
+//! member that has switched. So the cut contains every write that was complete before, and none
+//! that began after it.
 //!
-//! Bounds: three servers, of which the master reaches two; two blocks; and one client that writes to the first block
-//! and then to the second. Without any one of the rules, the model finds a cut with the second write but without the
-//! first.
+//! Bounds: three servers, of which the master reaches two; two blocks; and one client that writes
+//! to the first block and then to the second. Without any one of the rules, the model finds a cut
+//! with the second write but without the first.
 //!
 //! Leaves out digests of ballots, and membership epochs.
 
@@ -20,8 +21,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use mcomp_quorum::{
-    Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome, RecentResults, Register,
-    RegisterReply, RegisterRequest, Replica, ReplicaGroup, handle,
+    Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome,
+    RecentResults, Register, RegisterReply, RegisterRequest, Replica, ReplicaGroup, handle,
 };
 
 /// Value of a block.
@@ -152,9 +153,17 @@ impl State {
     }
 
     fn send(&mut self, from: u8, to: u8, body: Body) {
-        let phase = self.servers.get(usize::from(from)).map(|server| server.phase);
+        let phase = self
+            .servers
+            .get(usize::from(from))
+            .map(|server| server.phase);
         let held = matches!(phase, Some(Phase::Busy | Phase::Quiet));
-        let message = Message { from, to, held, body };
+        let message = Message {
+            from,
+            to,
+            held,
+            body,
+        };
         let mut hasher = DefaultHasher::new();
         message.hash(&mut hasher);
         self.net.insert(hasher.finish(), message);
@@ -168,14 +177,22 @@ impl State {
         act: impl FnOnce(&mut Coordinator<Number>, &mut InMemoryReplica<Register<Number>>),
     ) {
         let server = &mut self.servers[usize::from(me)];
-        let place = ReplicaGroup { me, replicas: SERVERS, incarnation: Incarnation(u16::from(me) + 1) };
-        let coordinator = server.coordinators.entry(block).or_insert_with(|| Coordinator::new(place, 0));
+        let place = ReplicaGroup {
+            me,
+            replicas: SERVERS,
+            incarnation: Incarnation(u16::from(me) + 1),
+        };
+        let coordinator = server
+            .coordinators
+            .entry(block)
+            .or_insert_with(|| Coordinator::new(place, 0));
         act(coordinator, &mut server.copies[block]);
         let effects: Vec<_> = coordinator.take_effects().collect();
         for effect in effects {
             match effect {
                 CoordinatorAction::Send { to, attempt, ask } => {
-                    to.iter().for_each(|to| self.send(me, to, Body::Ask(block, attempt, ask.clone())));
+                    to.iter()
+                        .for_each(|to| self.send(me, to, Body::Ask(block, attempt, ask.clone())));
                 }
                 CoordinatorAction::Done(SETTLE, _) => self.send(me, MASTER, Body::Settled(block)),
                 CoordinatorAction::Done(_, OpOutcome::Wrote { .. }) => self.replied += 1,
@@ -206,7 +223,9 @@ impl Cluster {
         match message.body {
             // A request for a ballot changes nothing.
             Body::Ask(_, _, RegisterRequest::Prepare(_) | RegisterRequest::Accept(..))
-                if is_held && !message.held && !matches!(self.broken, Broken::Aside | Broken::Hold) =>
+                if is_held
+                    && !message.held
+                    && !matches!(self.broken, Broken::Aside | Broken::Hold) =>
             {
                 server.aside.push(message);
             }
@@ -216,24 +235,34 @@ impl Cluster {
                 }
             }
             Body::Reply(block, attempt, reply) => {
-                state.drive(me, block, |coordinator, copy| coordinator.on_reply(copy, message.from, attempt, reply));
+                state.drive(me, block, |coordinator, copy| {
+                    coordinator.on_reply(copy, message.from, attempt, reply)
+                });
             }
             Body::Switch => {
                 server.phase = Phase::Busy;
                 let blocks: Vec<usize> = server.coordinators.keys().copied().collect();
                 // Servers that switched earlier have deferred the first request.
-                blocks.into_iter().for_each(|block| state.drive(me, block, Coordinator::resend));
+                blocks
+                    .into_iter()
+                    .for_each(|block| state.drive(me, block, Coordinator::resend));
                 state.look_if_quiet(me);
             }
-            Body::Settle(block) => state.drive(me, block, |coordinator, copy| coordinator.read(copy, SETTLE)),
+            Body::Settle(block) => state.drive(me, block, |coordinator, copy| {
+                coordinator.read(copy, SETTLE)
+            }),
             Body::Release => {
                 server.phase = Phase::Released;
                 let held = [0, 1].map(|block: usize| server.copies[block].value().object().0);
                 let aside = std::mem::take(&mut server.aside);
                 state.send(me, MASTER, Body::Released(held));
-                aside.into_iter().for_each(|message| self.deliver(state, message));
+                aside
+                    .into_iter()
+                    .for_each(|message| self.deliver(state, message));
             }
-            Body::Quiet | Body::Settled(_) | Body::Released(_) => unreachable!("those are for the master"),
+            Body::Quiet | Body::Settled(_) | Body::Released(_) => {
+                unreachable!("those are for the master")
+            }
         }
     }
 
@@ -243,12 +272,16 @@ impl Cluster {
                 quiet.push(message.from);
                 quiet.sort_unstable();
                 if quiet.len() == MAJORITY {
-                    // Each block comes from another server, so they are not copied at the same instant.
+                    // Each block comes from another server, so they are not copied at the same
+                    // instant.
                     let sources = [quiet[1], quiet[0]];
-                    state.master = Master::Settling(sources, [self.broken == Broken::Settle; BLOCKS]);
+                    state.master =
+                        Master::Settling(sources, [self.broken == Broken::Settle; BLOCKS]);
                     match self.broken {
                         Broken::Settle => self.release(state),
-                        _ => (0..BLOCKS).for_each(|block| state.send(MASTER, sources[block], Body::Settle(block))),
+                        _ => (0..BLOCKS).for_each(|block| {
+                            state.send(MASTER, sources[block], Body::Settle(block))
+                        }),
                     }
                 }
             }
@@ -274,12 +307,19 @@ impl Cluster {
 
     fn write(state: &mut State, server: u8, block: usize, number: u64, value: u8) {
         let id = OpId { session: 1, number };
-        state.drive(server, block, |coordinator, copy| coordinator.write(copy, number, id, value));
+        state.drive(server, block, |coordinator, copy| {
+            coordinator.write(copy, number, id, value)
+        });
     }
 
     fn may_begin(&self, state: &State) -> bool {
         let is_due = state.begun == state.replied && state.begun < BLOCKS;
-        let is_held = |server: u8| matches!(state.servers[usize::from(server)].phase, Phase::Busy | Phase::Quiet);
+        let is_held = |server: u8| {
+            matches!(
+                state.servers[usize::from(server)].phase,
+                Phase::Busy | Phase::Quiet
+            )
+        };
         is_due && (self.broken == Broken::Hold || !is_held(self.asked[state.begun]))
     }
 }
@@ -290,14 +330,24 @@ impl Model for Cluster {
 
     fn init_states(&self) -> Vec<State> {
         let server = || Server {
-            copies: (0..BLOCKS).map(|_| InMemoryReplica::new(Register::new(Number(0)))).collect(),
+            copies: (0..BLOCKS)
+                .map(|_| InMemoryReplica::new(Register::new(Number(0))))
+                .collect(),
             coordinators: BTreeMap::new(),
             phase: Phase::Before,
             aside: Vec::new(),
         };
         let servers = (0..SERVERS).map(|_| server()).collect();
         let (net, beaten) = (BTreeMap::new(), Vec::new());
-        let mut state = State { servers, net, master: Master::Idle, begun: 0, replied: 0, beaten, retries: 0 };
+        let mut state = State {
+            servers,
+            net,
+            master: Master::Idle,
+            begun: 0,
+            replied: 0,
+            beaten,
+            retries: 0,
+        };
         // The coordinators begin after a first round, which would otherwise make the model larger.
         for (block, server) in self.asked.into_iter().enumerate() {
             Cluster::write(&mut state, server, block, 1, 0);
@@ -317,7 +367,12 @@ impl Model for Cluster {
             actions.push(Action::Cut);
         }
         if state.retries < RETRIES {
-            actions.extend(state.beaten.iter().map(|(server, block)| Action::Retry(*server, *block)));
+            actions.extend(
+                state
+                    .beaten
+                    .iter()
+                    .map(|(server, block)| Action::Retry(*server, *block)),
+            );
         }
         actions.extend(state.net.values().cloned().map(Action::Deliver));
     }
@@ -350,35 +405,72 @@ impl Model for Cluster {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             // The cut may contain the second write only with the first one.
-            Property::always("exact", |_, state: &State| state.cut().is_none_or(|[first, second]| first >= second)),
-            Property::sometimes("a cut in the middle", |_, state: &State| state.cut() == Some([1, 0])),
+            Property::always("exact", |_, state: &State| {
+                state.cut().is_none_or(|[first, second]| first >= second)
+            }),
+            Property::sometimes("a cut in the middle", |_, state: &State| {
+                state.cut() == Some([1, 0])
+            }),
         ]
     }
 }
 
 /// The server that the master does not reach executes both writes.
-const ASTRAY: Cluster = Cluster { broken: Broken::None, asked: [0, 0] };
+const ASTRAY: Cluster = Cluster {
+    broken: Broken::None,
+    asked: [0, 0],
+};
 /// The other servers execute the writes.
-const AWAY: Cluster = Cluster { broken: Broken::None, asked: [2, 1] };
+const AWAY: Cluster = Cluster {
+    broken: Broken::None,
+    asked: [2, 1],
+};
 
 #[test]
 fn a_cut_is_exact() {
     let mut in_the_middle = false;
     for model in [ASTRAY, AWAY] {
-        let checker = model.checker().threads(2).target_max_depth(crate::depth() + 8).spawn_bfs().join();
-        println!("{model:?}: {} states, {} deep", checker.unique_state_count(), checker.max_depth());
+        let checker = model
+            .checker()
+            .threads(2)
+            .target_max_depth(crate::depth() + 8)
+            .spawn_bfs()
+            .join();
+        println!(
+            "{model:?}: {} states, {} deep",
+            checker.unique_state_count(),
+            checker.max_depth()
+        );
         checker.assert_no_discovery("exact");
         in_the_middle |= checker.discovery("a cut in the middle").is_some();
     }
-    assert!(in_the_middle, "no cut came between the writes: the depth is too small to tell");
+    assert!(
+        in_the_middle,
+        "no cut came between the writes: the depth is too small to tell"
+    );
 }
 
 #[test]
 fn each_rule_is_needed() {
-    for (broken, course) in [(Broken::Hold, AWAY), (Broken::Aside, ASTRAY), (Broken::Settle, ASTRAY)] {
+    for (broken, course) in [
+        (Broken::Hold, AWAY),
+        (Broken::Aside, ASTRAY),
+        (Broken::Settle, ASTRAY),
+    ] {
         let model = Cluster { broken, ..course };
-        let checker = model.checker().threads(2).finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
-        let found = checker.discovery("exact").unwrap_or_else(|| panic!("{broken:?} does no harm"));
-        println!("{broken:?}: found after {} steps, {} states", found.into_actions().len(), checker.state_count());
+        let checker = model
+            .checker()
+            .threads(2)
+            .finish_when(HasDiscoveries::AnyFailures)
+            .spawn_bfs()
+            .join();
+        let found = checker
+            .discovery("exact")
+            .unwrap_or_else(|| panic!("{broken:?} does no harm"));
+        println!(
+            "{broken:?}: found after {} steps, {} states",
+            found.into_actions().len(),
+            checker.state_count()
+        );
     }
 }

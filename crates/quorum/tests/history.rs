@@ -1,13 +1,14 @@
-//! Model of the history of a block whose value stores one result. Two replicas propose three operations in every order, and
-//! repeat them. Each proposal reaches no other replica, the third one, or all.
+//! Model of the history of a block whose value stores one result. Two replicas propose three
+//! operations in every order, and repeat them. Each proposal reaches no other replica, the third
+//! one, or all.
 //!
-//! No operation is executed twice, and each reply is that of the chosen value. A replica that has seen all proposals knows
-//! each outcome. `register.rs` covers the orders of single messages.
+//! No operation is executed twice, and each reply is that of the chosen value. A replica that has
+//! seen all proposals knows each outcome. `register.rs` covers the orders of single messages.
 
 use mcomp_quorum::mutant::{self, Mutant};
 use mcomp_quorum::{
-    Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome, RecentResults, Register,
-    Replica, ReplicaGroup, ReplicaRequest, handle,
+    Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome,
+    RecentResults, Register, Replica, ReplicaGroup, ReplicaRequest, handle,
 };
 
 /// Number of proposals in a sequence.
@@ -56,11 +57,24 @@ struct State {
 }
 
 impl State {
-    /// Replica `me` gets the promise of the third one, and proposes `op`. Its Accept reaches the replicas in `reach`.
+    /// Replica `me` gets the promise of the third one, and proposes `op`. Its Accept reaches the
+    /// replicas in `reach`.
     fn propose(&mut self, me: u8, op: Op, reach: &[u8]) -> Option<OpOutcome<Executed>> {
-        let group = ReplicaGroup { me, replicas: 3, incarnation: Incarnation(u16::from(me) + 1) };
+        let group = ReplicaGroup {
+            me,
+            replicas: 3,
+            incarnation: Incarnation(u16::from(me) + 1),
+        };
         let (mut coordinator, own) = (Coordinator::new(group, 0), usize::from(me));
-        coordinator.write(&mut self.replicas[own], 0, OpId { session: 1, number: op.number }, op);
+        coordinator.write(
+            &mut self.replicas[own],
+            0,
+            OpId {
+                session: 1,
+                number: op.number,
+            },
+            op,
+        );
         loop {
             let action = coordinator.take_effects().next();
             let (attempt, ask) = match action {
@@ -75,12 +89,17 @@ impl State {
                     continue;
                 }
             };
-            let receivers = if matches!(ask, ReplicaRequest::Accept(..)) { reach } else { &[THIRD] };
+            let receivers = if matches!(ask, ReplicaRequest::Accept(..)) {
+                reach
+            } else {
+                &[THIRD]
+            };
             if receivers.is_empty() {
                 return None;
             }
             for &to in receivers {
-                let reply = handle(&mut self.replicas[usize::from(to)], ask.clone()).expect("it votes");
+                let reply =
+                    handle(&mut self.replicas[usize::from(to)], ask.clone()).expect("it votes");
                 coordinator.on_reply(&mut self.replicas[own], to, attempt, reply);
             }
         }
@@ -108,18 +127,29 @@ impl State {
             if earlier.contains(op) {
                 return Err("an operation is executed twice");
             }
-            let expires = |other: &Op| other.expires_older && other.number > op.number && other.parts & op.parts != 0;
+            let expires = |other: &Op| {
+                other.expires_older && other.number > op.number && other.parts & op.parts != 0
+            };
             if earlier.iter().any(expires) {
                 return Err("an expired operation is executed");
             }
         }
-        let is_right = self.replies.iter().all(|(op, position)| chosen.get(*position) == Some(op));
-        if is_right { Ok(()) } else { Err("a reply is wrong") }
+        let is_right = self
+            .replies
+            .iter()
+            .all(|(op, position)| chosen.get(*position) == Some(op));
+        if is_right {
+            Ok(())
+        } else {
+            Err("a reply is wrong")
+        }
     }
 
     /// Checks all sequences of `depth` further proposals.
     fn explore(&self, ops: &[Op], depth: usize) -> Result<(), &'static str> {
-        let Some(depth) = depth.checked_sub(1) else { return Ok(()) };
+        let Some(depth) = depth.checked_sub(1) else {
+            return Ok(());
+        };
         for me in [0, 1] {
             for reach in [&[][..], &[THIRD], &[THIRD, 1 - me]] {
                 for op in ops {
@@ -138,15 +168,34 @@ fn check(mutant: Mutant, expiring: Option<u64>) -> Result<(), &'static str> {
     mutant::set(mutant);
     let mut replica = InMemoryReplica::new(Register::new(Executed(Vec::new())));
     replica.begin_history();
-    let mut state =
-        State { replicas: std::array::from_fn(|_| replica.clone()), knows_all: [true; 3], replies: Vec::new() };
-    let mut ops = [10, 20, 30].map(|number| Op { number, expires_older: false, parts: COMMON });
+    let mut state = State {
+        replicas: std::array::from_fn(|_| replica.clone()),
+        knows_all: [true; 3],
+        replies: Vec::new(),
+    };
+    let mut ops = [10, 20, 30].map(|number| Op {
+        number,
+        expires_older: false,
+        parts: COMMON,
+    });
     if let Some(parts) = expiring {
-        ops[1] = Op { number: 20, expires_older: true, parts };
+        ops[1] = Op {
+            number: 20,
+            expires_older: true,
+            parts,
+        };
     }
     if expiring.is_some() {
         // A search cannot pass the first value of a block.
-        state.step(0, Op { number: 1, expires_older: false, parts: COMMON }, &[THIRD, 1])?;
+        state.step(
+            0,
+            Op {
+                number: 1,
+                expires_older: false,
+                parts: COMMON,
+            },
+            &[THIRD, 1],
+        )?;
     }
     state.explore(&ops, DEPTH)
 }
@@ -155,13 +204,19 @@ fn check(mutant: Mutant, expiring: Option<u64>) -> Result<(), &'static str> {
 fn a_repeated_operation_gets_its_first_result() {
     assert_eq!(check(Mutant::None, None), Ok(()));
     assert_eq!(check(Mutant::AnyBranch, None), Err("a reply is wrong"));
-    assert_eq!(check(Mutant::SkipGap, None), Err("an operation is executed twice"));
+    assert_eq!(
+        check(Mutant::SkipGap, None),
+        Err("an operation is executed twice")
+    );
 }
 
 #[test]
 fn the_history_revives_no_expired_operation() {
     assert_eq!(check(Mutant::None, Some(COMMON)), Ok(()));
-    assert_eq!(check(Mutant::PastExpiry, Some(COMMON)), Err("an expired operation is executed"));
+    assert_eq!(
+        check(Mutant::PastExpiry, Some(COMMON)),
+        Err("an expired operation is executed")
+    );
 }
 
 #[test]

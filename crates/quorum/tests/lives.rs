@@ -1,10 +1,12 @@
-//! Cases that random histories rarely reach: votes of a replica that has lost its memory, ballots that two coordinators
-//! of one replica use, and cancelled operations. The first two fail under a mutant.
+//! Cases that random histories rarely reach: votes of a replica that has lost its memory, ballots
+//! that two coordinators of one replica use, and cancelled operations. The first two fail under a
+//! mutant.
 
 use mcomp_quorum::mutant::{self, Mutant};
 use mcomp_quorum::{
-    Ballot, CancelOutcome, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome,
-    Rebuild, RecentResults, Register, RegisterRequest, ReplicaGroup, ReplicaReply, ReplicaSet, handle,
+    Ballot, CancelOutcome, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object,
+    OpId, OpOutcome, Rebuild, RecentResults, Register, RegisterRequest, ReplicaGroup, ReplicaReply,
+    ReplicaSet, handle,
 };
 
 /// A block with operations that set bits.
@@ -36,7 +38,11 @@ struct Said {
 }
 
 fn place(me: u8, replicas: u8) -> ReplicaGroup {
-    ReplicaGroup { me, replicas, incarnation: Incarnation(u16::from(me) + 1) }
+    ReplicaGroup {
+        me,
+        replicas,
+        incarnation: Incarnation(u16::from(me) + 1),
+    }
 }
 
 fn take(coordinator: &mut Coordinator<Bits>) -> Said {
@@ -53,11 +59,18 @@ fn take(coordinator: &mut Coordinator<Bits>) -> Said {
 
 impl Block {
     fn new(replicas: u8) -> Block {
-        Block { copies: (0..replicas).map(|_| InMemoryReplica::new(Register::new(Bits(0)))).collect() }
+        Block {
+            copies: (0..replicas)
+                .map(|_| InMemoryReplica::new(Register::new(Bits(0))))
+                .collect(),
+        }
     }
 
     fn write(&mut self, coordinator: &mut Coordinator<Bits>, me: u8, number: u64, bit: u8) {
-        let id = OpId { session: u64::from(me), number };
+        let id = OpId {
+            session: u64::from(me),
+            number,
+        };
         coordinator.write(&mut self.copies[usize::from(me)], number, id, bit);
     }
 
@@ -84,7 +97,12 @@ impl Block {
     }
 
     /// Completes the operations of a coordinator with the help of these replicas.
-    fn run(&mut self, coordinator: &mut Coordinator<Bits>, me: u8, by: &[u8]) -> Vec<OpOutcome<Bits>> {
+    fn run(
+        &mut self,
+        coordinator: &mut Coordinator<Bits>,
+        me: u8,
+        by: &[u8],
+    ) -> Vec<OpOutcome<Bits>> {
         let mut done = Vec::new();
         for _ in 0..10 {
             coordinator.resend(&mut self.copies[usize::from(me)]);
@@ -111,9 +129,9 @@ impl Block {
     }
 }
 
-/// Five replicas. Replica 1 promises a ballot to the last one, loses its memory, and is rebuilt from replicas that have
-/// not received the request. Then the first replica writes with its help under a lower ballot, and the last one
-/// continues. Returns the final value.
+/// Five replicas. Replica 1 promises a ballot to the last one, loses its memory, and is rebuilt
+/// from replicas that have not received the request. Then the first replica writes with its help
+/// under a lower ballot, and the last one continues. Returns the final value.
 fn a_promise_outlives_a_memory() -> u8 {
     let mut block = Block::new(5);
     // The first ballot would be too low for this case.
@@ -127,8 +145,11 @@ fn a_promise_outlives_a_memory() -> u8 {
     last.on_epoch_change();
     let mut refill = Rebuild::new(place(1, 5));
     for from in [0, 2, 3] {
-        let shown =
-            handle(&mut block.copies[usize::from(from)], mcomp_quorum::ReplicaRequest::GetState).expect("it votes");
+        let shown = handle(
+            &mut block.copies[usize::from(from)],
+            mcomp_quorum::ReplicaRequest::GetState,
+        )
+        .expect("it votes");
         assert!(matches!(shown, ReplicaReply::State(..)));
         let is_filled = refill.on_reply(&mut block.copies[1], from, shown);
         assert_eq!(is_filled, from == 3, "three of the other four are needed");
@@ -136,13 +157,22 @@ fn a_promise_outlives_a_memory() -> u8 {
 
     let mut first = Coordinator::new(place(0, 5), 0);
     block.write(&mut first, 0, 3, 1);
-    assert_eq!(block.run(&mut first, 0, &[1, 2]).len(), 1, "three of five have it");
-    assert_eq!(block.run(&mut last, 4, &[1, 3]).len(), 1, "and these three have that");
+    assert_eq!(
+        block.run(&mut first, 0, &[1, 2]).len(),
+        1,
+        "three of five have it"
+    );
+    assert_eq!(
+        block.run(&mut last, 4, &[1, 3]).len(),
+        1,
+        "and these three have that"
+    );
     block.read(4, &[1, 3])
 }
 
-/// Three replicas. The first one proposes a value and restarts before the others receive it. Then it proposes another
-/// value, and the others receive both in different orders. Returns the results of two reads.
+/// Three replicas. The first one proposes a value and restarts before the others receive it. Then
+/// it proposes another value, and the others receive both in different orders. Returns the results
+/// of two reads.
 fn a_ballot_in_two_lives() -> [u8; 2] {
     let mut block = Block::new(3);
     let mut former = Coordinator::new(place(0, 3), 0);
@@ -158,16 +188,28 @@ fn a_ballot_in_two_lives() -> [u8; 2] {
     let (_, attempt, accept) = take(&mut latter).asks.remove(0);
     handle(&mut block.copies[1], late);
     block.hear(&mut latter, 0, &[1, 2], (attempt, accept));
-    assert_eq!(take(&mut latter).done.len(), 1, "a majority says that it holds the second value");
+    assert_eq!(
+        take(&mut latter).done.len(),
+        1,
+        "a majority says that it holds the second value"
+    );
     [block.read(1, &[0]), block.read(2, &[0])]
 }
 
 #[test]
 fn votes_end_with_the_epoch() {
     mutant::set(Mutant::None);
-    assert_eq!(a_promise_outlives_a_memory(), 1 | 4, "what was chosen is kept");
+    assert_eq!(
+        a_promise_outlives_a_memory(),
+        1 | 4,
+        "what was chosen is kept"
+    );
     mutant::set(Mutant::OldVotes);
-    assert_eq!(a_promise_outlives_a_memory(), 4, "without the rule, a write is lost");
+    assert_eq!(
+        a_promise_outlives_a_memory(),
+        4,
+        "without the rule, a write is lost"
+    );
 }
 
 #[test]
@@ -178,7 +220,10 @@ fn no_ballot_is_used_by_two_lives() {
     assert!(one & 2 == 2, "which has what was answered: {one}");
     mutant::set(Mutant::OthersFirst);
     let [one, other] = a_ballot_in_two_lives();
-    assert!(one != other || one & 2 == 0, "without the rule, one ballot has two values: {one}, {other}");
+    assert!(
+        one != other || one & 2 == 0,
+        "without the rule, one ballot has two values: {one}, {other}"
+    );
 }
 
 #[test]
@@ -187,11 +232,26 @@ fn what_nobody_waits_for_was_not_done_or_may_have_been() {
     let mut block = Block::new(3);
     let mut home = Coordinator::new(place(0, 3), 0);
     block.write(&mut home, 0, 1, 1);
-    assert_eq!(home.cancel(1), CancelOutcome::NotDone, "no replica has the value in the prepare phase");
+    assert_eq!(
+        home.cancel(1),
+        CancelOutcome::NotDone,
+        "no replica has the value in the prepare phase"
+    );
     block.propose(&mut home, 2, 2);
-    assert_eq!(home.cancel(2), CancelOutcome::Unknown, "its value is on its way");
-    assert!(block.run(&mut home, 0, &[1, 2]).is_empty(), "there is no outcome to report");
-    assert_eq!(block.read(1, &[0, 2]), 2, "what was given up in time is not there, the rest may be");
+    assert_eq!(
+        home.cancel(2),
+        CancelOutcome::Unknown,
+        "its value is on its way"
+    );
+    assert!(
+        block.run(&mut home, 0, &[1, 2]).is_empty(),
+        "there is no outcome to report"
+    );
+    assert_eq!(
+        block.read(1, &[0, 2]),
+        2,
+        "what was given up in time is not there, the rest may be"
+    );
 }
 
 #[test]
@@ -227,7 +287,10 @@ fn who_votes_no_more_does_not_deny_what_others_may_hold() {
     block.copies[0] = InMemoryReplica::lost(Register::new(Bits(0)));
     take(&mut home);
     home.retry(&mut block.copies[0]);
-    let unknown = OpOutcome::RetryExpired { was_tried: true, clock: 0 };
+    let unknown = OpOutcome::RetryExpired {
+        was_tried: true,
+        clock: 0,
+    };
     assert_eq!(take(&mut home).done, [unknown, OpOutcome::NotApplied]);
 }
 
@@ -237,7 +300,11 @@ fn a_block_at_the_last_ballot_rejects_writes() {
     let mut block = Block::new(3);
     let last = Ballot::from_bits(u64::MAX);
     let accept = RegisterRequest::Accept(last, Register::new(Bits(1)));
-    assert_eq!(handle(&mut block.copies[0], accept), None, "no later ballot can be promised");
+    assert_eq!(
+        handle(&mut block.copies[0], accept),
+        None,
+        "no later ballot can be promised"
+    );
     handle(&mut block.copies[0], RegisterRequest::Prepare(last));
     let mut home = Coordinator::new(place(0, 3), 0);
     block.write(&mut home, 0, 1, 1);

@@ -21,7 +21,8 @@ mod outline;
 /// Sequences of operations and messages, with their expected traces.
 mod scripts;
 
-/// Number of steps up to which a model is checked. A scale of 4,096 covers all states of a block, which take 40 steps.
+/// Number of steps up to which a model is checked. A scale of 4,096 covers all states of a block,
+/// which take 40 steps.
 fn depth() -> usize {
     17 + 2 * mcomp_test_support::scale::doublings() as usize
 }

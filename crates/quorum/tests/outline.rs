@@ -1,8 +1,9 @@
-//! Writes that replace the contents do not read them, and have the same results as with the contents.
+//! Writes that replace the contents do not read them, and have the same results as with the
+//! contents.
 
 use mcomp_quorum::{
-    Ballot, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome, RecentResults,
-    Register, Replica, ReplicaGroup,
+    Ballot, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome,
+    RecentResults, Register, Replica, ReplicaGroup,
 };
 
 /// Marks omitted contents.
@@ -59,7 +60,12 @@ impl Replica for Sparing {
 
     fn value_without_contents(&self) -> Register<Number> {
         let value = self.value();
-        Register::kept(Number(LEFT_OUT), value.clock(), value.expired_up_to(), value.results().clone())
+        Register::kept(
+            Number(LEFT_OUT),
+            value.clock(),
+            value.expired_up_to(),
+            value.results().clone(),
+        )
     }
 
     fn promise(&mut self, ballot: Ballot) {
@@ -80,15 +86,31 @@ fn outcomes(
     mut replica: impl Replica<Value = Register<Number>>,
     writes: &[(u64, Op)],
 ) -> (Vec<OpOutcome<Number>>, u64) {
-    let place = ReplicaGroup { me: 0, replicas: 1, incarnation: Incarnation(1) };
+    let place = ReplicaGroup {
+        me: 0,
+        replicas: 1,
+        incarnation: Incarnation(1),
+    };
     let mut coordinator = Coordinator::new(place, 0);
     let mut done = Vec::new();
     for (number, op) in writes {
-        coordinator.write(&mut replica, 0, OpId { session: 1, number: *number }, *op);
-        done.extend(coordinator.take_effects().filter_map(|effect| match effect {
-            CoordinatorAction::Done(_, outcome) => Some(outcome),
-            _ => None,
-        }));
+        coordinator.write(
+            &mut replica,
+            0,
+            OpId {
+                session: 1,
+                number: *number,
+            },
+            *op,
+        );
+        done.extend(
+            coordinator
+                .take_effects()
+                .filter_map(|effect| match effect {
+                    CoordinatorAction::Done(_, outcome) => Some(outcome),
+                    _ => None,
+                }),
+        );
     }
     (done, replica.value().object().0)
 }
@@ -97,7 +119,12 @@ fn outcomes(
 fn replacing_writes_do_not_need_the_contents() {
     let block = || InMemoryReplica::new(Register::new(Number(0)));
     // With new ids, with a repeated id, and with an expired one.
-    let steps = [(true, Op::Set(5)), (true, Op::Add(1)), (false, Op::Set(6)), (false, Op::Add(2))];
+    let steps = [
+        (true, Op::Set(5)),
+        (true, Op::Add(1)),
+        (false, Op::Set(6)),
+        (false, Op::Add(2)),
+    ];
     for sequence in 0..steps.len().pow(5) {
         let mut number = 100;
         let mut writes: Vec<(u64, Op)> = (1..=14).map(|number| (number, Op::Add(1))).collect();
@@ -108,7 +135,11 @@ fn replacing_writes_do_not_need_the_contents() {
         }
         writes.push((1, Op::Set(7)));
         let (outcomes_of_sparing, left) = outcomes(Sparing(block()), &writes);
-        assert_eq!((outcomes_of_sparing, left), outcomes(block(), &writes), "{writes:?}");
+        assert_eq!(
+            (outcomes_of_sparing, left),
+            outcomes(block(), &writes),
+            "{writes:?}"
+        );
         assert!(left < LEFT_OUT, "{writes:?}");
     }
 }

@@ -1,13 +1,17 @@
-//! Model of memory that gets a new owner while a server is late: the former owner never changes it afterwards.
+//! Model of memory that gets a new owner while a server is late: the former owner never changes it
+//! afterwards.
 //!
-//! An entry of the Raft log gives the block to a new owner. A server that has applied the entry rejects the former owner,
-//! and prepares the block: it zeroes it and stores the entry in it. Then the new owner is told. The other server may apply
-//! the entry much later, or never, because its link is cut. Until then it accepts the former owner.
+//! An entry of the Raft log gives the block to a new owner. A server that has applied the entry
+//! rejects the former owner, and prepares the block: it zeroes it and stores the entry in it. Then
+//! the new owner is told. The other server may apply the entry much later, or never, because its
+//! link is cut. Until then it accepts the former owner.
 //!
-//! So each operation carries the last entry that its server had applied before it checked the request, and a block rejects
-//! an operation that is older than its own entry. The model breaks each part of this rule, and finds the lost memory.
+//! So each operation carries the last entry that its server had applied before it checked the
+//! request, and a block rejects an operation that is older than its own entry. The model breaks
+//! each part of this rule, and finds the lost memory.
 //!
-//! Bounds: three replicas, two of which coordinate, one write of the former owner, and ballots up to a number.
+//! Bounds: three replicas, two of which coordinate, one write of the former owner, and ballots up
+//! to a number.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -16,8 +20,8 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use mcomp_quorum::mutant::{self, Mutant};
 use mcomp_quorum::{
-    Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome, RecentResults, Register,
-    RegisterReply, RegisterRequest, Replica, ReplicaGroup, handle,
+    Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome,
+    RecentResults, Register, RegisterReply, RegisterRequest, Replica, ReplicaGroup, handle,
 };
 
 const REPLICAS: u8 = 3;
@@ -51,15 +55,30 @@ impl Object for Block {
         match op {
             Op::Write { .. } => self.has_old_bytes = true,
             Op::Prepare if self.has_new_owner => {}
-            Op::Prepare => *self = Block { has_old_bytes: false, has_new_owner: true },
+            Op::Prepare => {
+                *self = Block {
+                    has_old_bytes: false,
+                    has_new_owner: true,
+                }
+            }
         }
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Message {
-    Request { from: u8, to: u8, attempt: u64, request: RegisterRequest<Block> },
-    Reply { from: u8, to: u8, attempt: u64, reply: RegisterReply<Block> },
+    Request {
+        from: u8,
+        to: u8,
+        attempt: u64,
+        request: RegisterRequest<Block>,
+    },
+    Reply {
+        from: u8,
+        to: u8,
+        attempt: u64,
+        reply: RegisterReply<Block>,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -100,9 +119,11 @@ enum Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
     None,
-    /// The operation carries the entry that the server knows when it begins, and not the one before the check.
+    /// The operation carries the entry that the server knows when it begins, and not the one before
+    /// the check.
     IndexAfterCheck,
-    /// The new owner is told when a server has applied the entry, and not when the block is prepared.
+    /// The new owner is told when a server has applied the entry, and not when the block is
+    /// prepared.
     ToldEarly,
 }
 
@@ -132,11 +153,18 @@ impl State {
             match action {
                 CoordinatorAction::Send { to, attempt, ask } => {
                     to.iter().for_each(|to| {
-                        self.send(Message::Request { from: server, to, attempt, request: ask.clone() });
+                        self.send(Message::Request {
+                            from: server,
+                            to,
+                            attempt,
+                            request: ask.clone(),
+                        });
                     });
                 }
                 CoordinatorAction::BackOff => self.backed_off[at] = true,
-                CoordinatorAction::Done(0, OpOutcome::Wrote { .. }) => self.new_owner_was_told = true,
+                CoordinatorAction::Done(0, OpOutcome::Wrote { .. }) => {
+                    self.new_owner_was_told = true
+                }
                 CoordinatorAction::Done(..) => {}
             }
         }
@@ -145,7 +173,10 @@ impl State {
     /// Whether a majority has accepted bytes of the former owner.
     fn has_old_bytes(&self) -> bool {
         self.replicas.iter().any(|replica| {
-            let same = self.replicas.iter().filter(|other| other.accepted() == replica.accepted());
+            let same = self
+                .replicas
+                .iter()
+                .filter(|other| other.accepted() == replica.accepted());
             replica.value().object().has_old_bytes && same.count() > usize::from(REPLICAS / 2)
         })
     }
@@ -156,11 +187,24 @@ impl Model for Cluster {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let block = || Register::new(Block { has_old_bytes: false, has_new_owner: false });
-        let group = |me| ReplicaGroup { me, replicas: REPLICAS, incarnation: Incarnation(u16::from(me) + 1) };
+        let block = || {
+            Register::new(Block {
+                has_old_bytes: false,
+                has_new_owner: false,
+            })
+        };
+        let group = |me| ReplicaGroup {
+            me,
+            replicas: REPLICAS,
+            incarnation: Incarnation(u16::from(me) + 1),
+        };
         vec![State {
-            replicas: (0..REPLICAS).map(|_| InMemoryReplica::new(block())).collect(),
-            coordinators: (0..SERVERS).map(|me| Coordinator::new(group(me), 0)).collect(),
+            replicas: (0..REPLICAS)
+                .map(|_| InMemoryReplica::new(block()))
+                .collect(),
+            coordinators: (0..SERVERS)
+                .map(|me| Coordinator::new(group(me), 0))
+                .collect(),
             backed_off: Default::default(),
             has_applied: Default::default(),
             prepares: Default::default(),
@@ -202,31 +246,68 @@ impl Model for Cluster {
             }
             Action::Prepare(server) => {
                 state.prepares[usize::from(server)] = true;
-                let id = OpId { session: server.into(), number: 1 };
-                state.coordinate(server, |coordinator, replica| coordinator.write(replica, 0, id, Op::Prepare));
+                let id = OpId {
+                    session: server.into(),
+                    number: 1,
+                };
+                state.coordinate(server, |coordinator, replica| {
+                    coordinator.write(replica, 0, id, Op::Prepare)
+                });
             }
             Action::Admit(server) => {
                 let knew_entry = state.has_applied[usize::from(server)];
                 state.former_owner = FormerOwner::Admitted { server, knew_entry };
             }
             Action::Begin => {
-                let FormerOwner::Admitted { server, mut knew_entry } = state.former_owner else { return None };
-                knew_entry |= self.bug == Bug::IndexAfterCheck && state.has_applied[usize::from(server)];
+                let FormerOwner::Admitted {
+                    server,
+                    mut knew_entry,
+                } = state.former_owner
+                else {
+                    return None;
+                };
+                knew_entry |=
+                    self.bug == Bug::IndexAfterCheck && state.has_applied[usize::from(server)];
                 state.former_owner = FormerOwner::HasWritten;
-                let (id, op) = (OpId { session: 9, number: 1 }, Op::Write { knew_entry });
-                state.coordinate(server, |coordinator, replica| coordinator.write(replica, 1, id, op));
+                let (id, op) = (
+                    OpId {
+                        session: 9,
+                        number: 1,
+                    },
+                    Op::Write { knew_entry },
+                );
+                state.coordinate(server, |coordinator, replica| {
+                    coordinator.write(replica, 1, id, op)
+                });
             }
             Action::Retry(server) => {
                 state.backed_off[usize::from(server)] = false;
                 state.coordinate(server, |coordinator, replica| coordinator.retry(replica));
             }
             Action::Deliver(key) => match state.net.remove(&key)? {
-                Message::Request { from, to, attempt, request } => {
+                Message::Request {
+                    from,
+                    to,
+                    attempt,
+                    request,
+                } => {
                     let reply = handle(&mut state.replicas[usize::from(to)], request)?;
-                    state.send(Message::Reply { from: to, to: from, attempt, reply });
+                    state.send(Message::Reply {
+                        from: to,
+                        to: from,
+                        attempt,
+                        reply,
+                    });
                 }
-                Message::Reply { from, to, attempt, reply } => {
-                    state.coordinate(to, |coordinator, replica| coordinator.on_reply(replica, from, attempt, reply));
+                Message::Reply {
+                    from,
+                    to,
+                    attempt,
+                    reply,
+                } => {
+                    state.coordinate(to, |coordinator, replica| {
+                        coordinator.on_reply(replica, from, attempt, reply)
+                    });
                 }
             },
         }
@@ -238,31 +319,59 @@ impl Model for Cluster {
             Property::always("only the new owner writes", |_, state: &State| {
                 !state.new_owner_was_told || !state.has_old_bytes()
             }),
-            Property::sometimes("the former owner writes", |_, state: &State| state.has_old_bytes()),
-            Property::sometimes("the new owner is told", |_, state: &State| state.new_owner_was_told),
+            Property::sometimes("the former owner writes", |_, state: &State| {
+                state.has_old_bytes()
+            }),
+            Property::sometimes("the new owner is told", |_, state: &State| {
+                state.new_owner_was_told
+            }),
         ]
     }
 
     fn within_boundary(&self, state: &State) -> bool {
-        state.replicas.iter().all(|replica| replica.promised().number() <= MAX_BALLOT)
+        state
+            .replicas
+            .iter()
+            .all(|replica| replica.promised().number() <= MAX_BALLOT)
     }
 }
 
 #[test]
 fn a_former_owner_never_writes_through_a_late_server() {
-    let checker = Cluster { bug: Bug::None, mutant: Mutant::None }.checker().threads(2).target_max_depth(16);
+    let checker = Cluster {
+        bug: Bug::None,
+        mutant: Mutant::None,
+    }
+    .checker()
+    .threads(2)
+    .target_max_depth(16);
     let checker = checker.spawn_bfs().join();
-    println!("{} states, {} deep", checker.unique_state_count(), checker.max_depth());
+    println!(
+        "{} states, {} deep",
+        checker.unique_state_count(),
+        checker.max_depth()
+    );
     checker.assert_properties();
 }
 
 #[test]
 fn each_part_of_the_rule_is_needed() {
-    for (bug, mutant) in
-        [(Bug::None, Mutant::AdmitAll), (Bug::IndexAfterCheck, Mutant::None), (Bug::ToldEarly, Mutant::None)]
-    {
-        let checker = Cluster { bug, mutant }.checker().threads(2).finish_when(HasDiscoveries::AnyFailures);
-        let found = checker.spawn_bfs().join().discovery("only the new owner writes");
-        println!("{bug:?}, {mutant:?}: found after {} steps", found.expect("the bug is found").into_actions().len());
+    for (bug, mutant) in [
+        (Bug::None, Mutant::AdmitAll),
+        (Bug::IndexAfterCheck, Mutant::None),
+        (Bug::ToldEarly, Mutant::None),
+    ] {
+        let checker = Cluster { bug, mutant }
+            .checker()
+            .threads(2)
+            .finish_when(HasDiscoveries::AnyFailures);
+        let found = checker
+            .spawn_bfs()
+            .join()
+            .discovery("only the new owner writes");
+        println!(
+            "{bug:?}, {mutant:?}: found after {} steps",
+            found.expect("the bug is found").into_actions().len()
+        );
     }
 }

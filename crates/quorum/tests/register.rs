@@ -1,9 +1,10 @@
-//! Model of a replicated block, under every order of messages. It uses the real coordinators and acceptors. Messages
-//! are lost and repeated, clients repeat requests at other replicas, one replica loses its memory, and one is suspected
-//! wrongly. Without any one of the rules, a model finds a history that is not linearizable.
+//! Model of a replicated block, under every order of messages. It uses the real coordinators and
+//! acceptors. Messages are lost and repeated, clients repeat requests at other replicas, one
+//! replica loses its memory, and one is suspected wrongly. Without any one of the rules, a model
+//! finds a history that is not linearizable.
 //!
-//! Bounds: three replicas with two coordinators, a few operations, and a maximum ballot. The simulator (crate `sim`)
-//! covers longer histories, and mutants that only they reveal.
+//! Bounds: three replicas with two coordinators, a few operations, and a maximum ballot. The
+//! simulator (crate `sim`) covers longer histories, and mutants that only they reveal.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -13,8 +14,8 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use mcomp_quorum::mutant::{self, Mutant};
 use mcomp_quorum::{
-    Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome, RecentResults, Register,
-    RegisterReply, RegisterRequest, Replica, ReplicaGroup, handle,
+    Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome,
+    RecentResults, Register, RegisterReply, RegisterRequest, Replica, ReplicaGroup, handle,
 };
 
 /// A block with two fields.
@@ -78,8 +79,18 @@ type Value = Register<Block>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Message {
-    Ask { from: u8, to: u8, attempt: u64, ask: RegisterRequest<Block> },
-    Reply { from: u8, to: u8, attempt: u64, reply: RegisterReply<Block> },
+    Ask {
+        from: u8,
+        to: u8,
+        attempt: u64,
+        ask: RegisterRequest<Block>,
+    },
+    Reply {
+        from: u8,
+        to: u8,
+        attempt: u64,
+        reply: RegisterReply<Block>,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -147,14 +158,30 @@ const REPLICAS: u8 = 3;
 const COORDINATORS: u8 = 2;
 
 fn place(me: u8) -> ReplicaGroup {
-    ReplicaGroup { me, replicas: REPLICAS, incarnation: Incarnation(u16::from(me) + 1) }
+    ReplicaGroup {
+        me,
+        replicas: REPLICAS,
+        incarnation: Incarnation(u16::from(me) + 1),
+    }
 }
 
 impl Cluster {
     fn of(clients: &[(u8, &[Wish])]) -> Cluster {
-        let clients = clients.iter().map(|(of, wishes)| (*of, wishes.to_vec())).collect();
+        let clients = clients
+            .iter()
+            .map(|(of, wishes)| (*of, wishes.to_vec()))
+            .collect();
         let mutant = Mutant::None;
-        Cluster { mutant, clients, tries: 1, loses: false, suspects: false, restarts: 0, doubles: false, ballots: 0 }
+        Cluster {
+            mutant,
+            clients,
+            tries: 1,
+            loses: false,
+            suspects: false,
+            restarts: 0,
+            doubles: false,
+            ballots: 0,
+        }
     }
 
     /// Executes the actions of a coordinator.
@@ -164,7 +191,12 @@ impl Cluster {
             match effect {
                 CoordinatorAction::Send { to, attempt, ask } => {
                     for to in to.iter() {
-                        state.send(Message::Ask { from: me, to, attempt, ask: ask.clone() });
+                        state.send(Message::Ask {
+                            from: me,
+                            to,
+                            attempt,
+                            ask: ask.clone(),
+                        });
                     }
                 }
                 CoordinatorAction::BackOff => state.backed_off[usize::from(me)] = true,
@@ -187,7 +219,10 @@ impl Cluster {
             OpOutcome::NotApplied | OpOutcome::RetryExpired { .. } | OpOutcome::Rejected => return,
         };
         state.clients[client] = (at + 1, 0);
-        state.history.on_return(client, reply).expect("it has asked");
+        state
+            .history
+            .on_return(client, reply)
+            .expect("it has asked");
     }
 
     fn ask(&self, state: &mut State, client: usize, of: u8) {
@@ -195,14 +230,23 @@ impl Cluster {
         let wish = self.clients[client].1[at];
         state.clients[client].1 += 1;
         if tries == 0 {
-            state.history.on_invoke(client, wish).expect("it has its answer");
+            state
+                .history
+                .on_invoke(client, wish)
+                .expect("it has its answer");
         }
         let ticket = (client * 16 + at) as u64;
-        let (coordinator, copy) = (&mut state.coordinators[usize::from(of)], &mut state.copies[usize::from(of)]);
+        let (coordinator, copy) = (
+            &mut state.coordinators[usize::from(of)],
+            &mut state.copies[usize::from(of)],
+        );
         if wish == Wish::Read {
             coordinator.read(copy, ticket);
         } else {
-            let id = OpId { session: client as u64, number: at as u64 + 1 };
+            let id = OpId {
+                session: client as u64,
+                number: at as u64 + 1,
+            };
             coordinator.write(copy, ticket, id, wish);
         }
         self.drive(state, of);
@@ -213,12 +257,27 @@ impl Cluster {
             state.net.remove(&message.key());
         }
         match message {
-            Message::Ask { from, to, attempt, ask } => {
+            Message::Ask {
+                from,
+                to,
+                attempt,
+                ask,
+            } => {
                 if let Some(reply) = handle(&mut state.copies[usize::from(to)], ask) {
-                    state.send(Message::Reply { from: to, to: from, attempt, reply });
+                    state.send(Message::Reply {
+                        from: to,
+                        to: from,
+                        attempt,
+                        reply,
+                    });
                 }
             }
-            Message::Reply { from, to, attempt, reply } => {
+            Message::Reply {
+                from,
+                to,
+                attempt,
+                reply,
+            } => {
                 let at = usize::from(to);
                 state.coordinators[at].on_reply(&mut state.copies[at], from, attempt, reply);
                 self.drive(state, to);
@@ -234,8 +293,12 @@ impl Model for Cluster {
     fn init_states(&self) -> Vec<State> {
         let block = || Register::new(Block([0; 2]));
         vec![State {
-            copies: (0..REPLICAS).map(|_| InMemoryReplica::new(block())).collect(),
-            coordinators: (0..COORDINATORS).map(|me| Coordinator::new(place(me), 0)).collect(),
+            copies: (0..REPLICAS)
+                .map(|_| InMemoryReplica::new(block()))
+                .collect(),
+            coordinators: (0..COORDINATORS)
+                .map(|me| Coordinator::new(place(me), 0))
+                .collect(),
             backed_off: vec![false; usize::from(COORDINATORS)],
             net: BTreeMap::new(),
             clients: vec![(0, 0); self.clients.len()],
@@ -285,7 +348,8 @@ impl Model for Cluster {
             }
             Action::Lose => {
                 state.has_lost = true;
-                state.copies[usize::from(REPLICAS) - 1] = InMemoryReplica::lost(Register::new(Block([0; 2])));
+                state.copies[usize::from(REPLICAS) - 1] =
+                    InMemoryReplica::lost(Register::new(Block([0; 2])));
             }
             Action::Suspect(me) => {
                 state.has_suspected = true;
@@ -294,7 +358,8 @@ impl Model for Cluster {
             Action::Restart(me) => {
                 let at = usize::from(me);
                 state.restarts += 1;
-                state.coordinators[at] = Coordinator::new(place(me), 100 * u64::from(state.restarts));
+                state.coordinators[at] =
+                    Coordinator::new(place(me), 100 * u64::from(state.restarts));
                 state.backed_off[at] = false;
             }
         }
@@ -303,10 +368,19 @@ impl Model for Cluster {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("linearizable", |_, state: &State| state.history.is_consistent()),
-            Property::sometimes("all clients have replies", |model: &Cluster, state: &State| {
-                state.clients.iter().zip(&model.clients).all(|((at, _), (_, wishes))| *at == wishes.len())
+            Property::always("linearizable", |_, state: &State| {
+                state.history.is_consistent()
             }),
+            Property::sometimes(
+                "all clients have replies",
+                |model: &Cluster, state: &State| {
+                    state
+                        .clients
+                        .iter()
+                        .zip(&model.clients)
+                        .all(|((at, _), (_, wishes))| *at == wishes.len())
+                },
+            ),
         ]
     }
 
@@ -320,17 +394,37 @@ impl Model for Cluster {
 
 /// Checks all states up to a depth.
 fn holds(model: Cluster) {
-    let checker = model.checker().threads(2).target_max_depth(crate::depth()).spawn_bfs().join();
-    println!("{} states, {} deep", checker.unique_state_count(), checker.max_depth());
+    let checker = model
+        .checker()
+        .threads(2)
+        .target_max_depth(crate::depth())
+        .spawn_bfs()
+        .join();
+    println!(
+        "{} states, {} deep",
+        checker.unique_state_count(),
+        checker.max_depth()
+    );
     checker.assert_properties();
 }
 
 /// Searches until the model fails.
 fn is_found(mutant: Mutant, model: Cluster) {
     let model = Cluster { mutant, ..model };
-    let checker = model.checker().threads(2).finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
-    let found = checker.discovery("linearizable").unwrap_or_else(|| panic!("{mutant:?} was not noticed"));
-    println!("{mutant:?} was noticed after {} steps, {} states", found.into_actions().len(), checker.state_count());
+    let checker = model
+        .checker()
+        .threads(2)
+        .finish_when(HasDiscoveries::AnyFailures)
+        .spawn_bfs()
+        .join();
+    let found = checker
+        .discovery("linearizable")
+        .unwrap_or_else(|| panic!("{mutant:?} was not noticed"));
+    println!(
+        "{mutant:?} was noticed after {} steps, {} states",
+        found.into_actions().len(),
+        checker.state_count()
+    );
 }
 
 use Wish::{Add, Patch, Read};
@@ -347,12 +441,19 @@ fn read() -> Cluster {
 
 /// Two writes to different fields.
 fn patches() -> Cluster {
-    Cluster { ballots: 1, ..Cluster::of(&[(0, &[Patch(0, 1)]), (1, &[Patch(1, 1)])]) }
+    Cluster {
+        ballots: 1,
+        ..Cluster::of(&[(0, &[Patch(0, 1)]), (1, &[Patch(1, 1)])])
+    }
 }
 
 /// One operation that is sent to two coordinators.
 fn retries() -> Cluster {
-    Cluster { tries: 2, ballots: 1, ..Cluster::of(&[(0, &[Add])]) }
+    Cluster {
+        tries: 2,
+        ballots: 1,
+        ..Cluster::of(&[(0, &[Add])])
+    }
 }
 
 #[test]
@@ -372,31 +473,61 @@ fn what_is_sent_again_is_done_once() {
 
 #[test]
 fn a_lost_memory_loses_nothing() {
-    holds(Cluster { loses: true, ..reads() });
+    holds(Cluster {
+        loses: true,
+        ..reads()
+    });
 }
 
 #[test]
 fn suspicion_is_harmless() {
-    holds(Cluster { suspects: true, ..reads() });
+    holds(Cluster {
+        suspects: true,
+        ..reads()
+    });
 }
 
 #[test]
 fn a_coordinator_may_restart_at_any_time() {
-    holds(Cluster { restarts: 1, ..reads() });
+    holds(Cluster {
+        restarts: 1,
+        ..reads()
+    });
 }
 
 #[test]
 fn messages_may_come_twice() {
-    holds(Cluster { doubles: true, ..read() });
+    holds(Cluster {
+        doubles: true,
+        ..read()
+    });
 }
 
 #[test]
 fn wrong_versions_are_found() {
     // A value that only the coordinator's replica has, and a coordinator that has restarted.
     let two_reads = Cluster::of(&[(0, &[Patch(0, 1)]), (0, &[Read]), (1, &[Read])]);
-    is_found(Mutant::OneRoundRead, Cluster { restarts: 1, ..two_reads });
-    is_found(Mutant::ShrunkQuorum, Cluster { suspects: true, ..reads() });
-    is_found(Mutant::AmnesiacVoter, Cluster { loses: true, ..reads() });
+    is_found(
+        Mutant::OneRoundRead,
+        Cluster {
+            restarts: 1,
+            ..two_reads
+        },
+    );
+    is_found(
+        Mutant::ShrunkQuorum,
+        Cluster {
+            suspects: true,
+            ..reads()
+        },
+    );
+    is_found(
+        Mutant::AmnesiacVoter,
+        Cluster {
+            loses: true,
+            ..reads()
+        },
+    );
     is_found(Mutant::PatchByAbd, patches());
     is_found(Mutant::NoOpId, retries());
 }

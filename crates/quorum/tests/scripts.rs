@@ -1,7 +1,9 @@
-//! Scripts for a replicated block that contains one number: operations, the messages that arrive, and the outcomes.
+//! Scripts for a replicated block that contains one number: operations, the messages that arrive,
+//! and the outcomes.
 //!
-//! `crates/meta/tests/scripts/format.rs` describes the format. Replicas are numbered from 0. A ballot is shown as
-//! `NUMBER.INCARNATION`. A message stays in the network until a command delivers it. The value stores two results.
+//! `crates/meta/tests/scripts/format.rs` describes the format. Replicas are numbered from 0. A
+//! ballot is shown as `NUMBER.INCARNATION`. A message stays in the network until a command delivers
+//! it. The value stores two results.
 //!
 //! | command | |
 //! |---|---|
@@ -18,8 +20,9 @@
 
 use mcomp_quorum::mutant::{self, Mutant};
 use mcomp_quorum::{
-    Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome, Rebuild, RecentResults,
-    Register, RegisterReply, RegisterRequest, Replica, ReplicaGroup, ReplicaReply, ReplicaRequest, ReplicaSet, handle,
+    Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome, Rebuild,
+    RecentResults, Register, RegisterReply, RegisterRequest, Replica, ReplicaGroup, ReplicaReply,
+    ReplicaRequest, ReplicaSet, handle,
 };
 
 use format::Words;
@@ -41,12 +44,20 @@ const MUTANTS: [Mutant; 9] = [
 
 #[test]
 fn scripts_leave_their_traces() {
-    format::check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), |broken| {
-        let broken = broken.map(|name| MUTANTS.into_iter().find(|mutant| format!("{mutant:?}") == name).expect(name));
-        mutant::set(broken.unwrap_or(Mutant::None));
-        let mut runner = Runner::new(3);
-        Box::new(move |command| runner.run(&Words::of(command)))
-    });
+    format::check(
+        concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"),
+        |broken| {
+            let broken = broken.map(|name| {
+                MUTANTS
+                    .into_iter()
+                    .find(|mutant| format!("{mutant:?}") == name)
+                    .expect(name)
+            });
+            mutant::set(broken.unwrap_or(Mutant::None));
+            let mut runner = Runner::new(3);
+            Box::new(move |command| runner.run(&Words::of(command)))
+        },
+    );
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -92,16 +103,32 @@ struct Runner {
 impl Runner {
     fn new(replicas: u8) -> Runner {
         let server = |me| {
-            let group = ReplicaGroup { me, replicas, incarnation: Incarnation(u16::from(me) + 1) };
+            let group = ReplicaGroup {
+                me,
+                replicas,
+                incarnation: Incarnation(u16::from(me) + 1),
+            };
             let mut replica = InMemoryReplica::new(Register::new(Counter(0)));
             replica.begin_history();
-            Server { group, replica, coordinator: Coordinator::new(group, 0) }
+            Server {
+                group,
+                replica,
+                coordinator: Coordinator::new(group, 0),
+            }
         };
-        Runner { servers: (0..replicas).map(server).collect(), network: Vec::new(), trace: Vec::new() }
+        Runner {
+            servers: (0..replicas).map(server).collect(),
+            network: Vec::new(),
+            trace: Vec::new(),
+        }
     }
 
     fn run(&mut self, words: &Words<'_>) -> Vec<String> {
-        let numbers: Vec<u8> = words.0.iter().filter_map(|word| word.parse().ok()).collect();
+        let numbers: Vec<u8> = words
+            .0
+            .iter()
+            .filter_map(|word| word.parse().ok())
+            .collect();
         match words.at(0) {
             "replicas" => *self = Runner::new(numbers[0]),
             "deliver" => self.deliver_between(&numbers, words.has("twice")),
@@ -113,10 +140,17 @@ impl Runner {
     }
 
     fn run_at(&mut self, me: u8, others: &[u8], words: &Words<'_>) {
-        let Server { group, replica, coordinator } = &mut self.servers[usize::from(me)];
+        let Server {
+            group,
+            replica,
+            coordinator,
+        } = &mut self.servers[usize::from(me)];
         match words.at(0) {
             "add" => {
-                let number = words.option("id").and_then(|id| id.parse().ok()).expect("id=N");
+                let number = words
+                    .option("id")
+                    .and_then(|id| id.parse().ok())
+                    .expect("id=N");
                 coordinator.write(
                     replica,
                     number,
@@ -129,8 +163,13 @@ impl Runner {
                 coordinator.resend(replica);
                 coordinator.retry(replica);
             }
-            "suspect" => coordinator
-                .suspect(others.iter().copied().map(ReplicaSet::of).fold(ReplicaSet::default(), ReplicaSet::union)),
+            "suspect" => coordinator.suspect(
+                others
+                    .iter()
+                    .copied()
+                    .map(ReplicaSet::of)
+                    .fold(ReplicaSet::default(), ReplicaSet::union),
+            ),
             "restart" => *coordinator = Coordinator::new(*group, coordinator.attempt() + 1),
             "lose" => {
                 group.incarnation.0 += u16::from(group.replicas);
@@ -139,7 +178,9 @@ impl Runner {
                 *coordinator = Coordinator::new(*group, coordinator.attempt() + 1);
                 // Messages and votes of the old membership epoch are invalid.
                 self.network.clear();
-                self.servers.iter_mut().for_each(|server| server.coordinator.on_epoch_change());
+                self.servers
+                    .iter_mut()
+                    .for_each(|server| server.coordinator.on_epoch_change());
             }
             other => panic!("unknown command {other}"),
         }
@@ -150,7 +191,10 @@ impl Runner {
         let at = usize::from(me);
         let mut rebuild = Rebuild::new(self.servers[at].group);
         for &other in others {
-            if let Some(state) = handle(&mut self.servers[usize::from(other)].replica, ReplicaRequest::GetState) {
+            if let Some(state) = handle(
+                &mut self.servers[usize::from(other)].replica,
+                ReplicaRequest::GetState,
+            ) {
                 rebuild.on_reply(&mut self.servers[at].replica, other, state);
             }
         }
@@ -162,7 +206,11 @@ impl Runner {
     }
 
     fn deliver_between(&mut self, side: &[u8], twice: bool) {
-        while let Some(at) = self.network.iter().position(|one| side.contains(&one.from) && side.contains(&one.to)) {
+        while let Some(at) = self
+            .network
+            .iter()
+            .position(|one| side.contains(&one.from) && side.contains(&one.to))
+        {
             let message = self.network.remove(at);
             if twice && matches!(message.body, Body::Request(_)) {
                 self.deliver(message.clone());
@@ -171,13 +219,31 @@ impl Runner {
         }
     }
 
-    fn deliver(&mut self, Message { from, to, attempt, body }: Message) {
-        self.trace.push(format!("{from} -> {to} {}", describe(&body)));
-        let Server { replica, coordinator, .. } = &mut self.servers[usize::from(to)];
+    fn deliver(
+        &mut self,
+        Message {
+            from,
+            to,
+            attempt,
+            body,
+        }: Message,
+    ) {
+        self.trace
+            .push(format!("{from} -> {to} {}", describe(&body)));
+        let Server {
+            replica,
+            coordinator,
+            ..
+        } = &mut self.servers[usize::from(to)];
         match body {
             Body::Request(request) => {
                 let reply = handle(replica, request).map(Body::Reply);
-                self.network.extend(reply.map(|body| Message { from: to, to: from, attempt, body }));
+                self.network.extend(reply.map(|body| Message {
+                    from: to,
+                    to: from,
+                    attempt,
+                    body,
+                }));
             }
             Body::Reply(reply) => coordinator.on_reply(replica, from, attempt, reply),
         }
@@ -188,13 +254,22 @@ impl Runner {
         for action in self.servers[usize::from(me)].coordinator.take_effects() {
             let event = match action {
                 CoordinatorAction::Send { to, attempt, ask } => {
-                    let message = |to| Message { from: me, to, attempt, body: Body::Request(ask.clone()) };
+                    let message = |to| Message {
+                        from: me,
+                        to,
+                        attempt,
+                        body: Body::Request(ask.clone()),
+                    };
                     self.network.extend(to.iter().map(message));
                     continue;
                 }
                 CoordinatorAction::BackOff => "round lost".to_owned(),
-                CoordinatorAction::Done(id, OpOutcome::Wrote { reply, .. }) => format!("add {id} returns {reply}"),
-                CoordinatorAction::Done(_, OpOutcome::Read(Counter(value))) => format!("read returns {value}"),
+                CoordinatorAction::Done(id, OpOutcome::Wrote { reply, .. }) => {
+                    format!("add {id} returns {reply}")
+                }
+                CoordinatorAction::Done(_, OpOutcome::Read(Counter(value))) => {
+                    format!("read returns {value}")
+                }
                 CoordinatorAction::Done(_, outcome) => format!("{outcome:?}"),
             };
             self.trace.push(format!("{me}: {event}"));
@@ -207,7 +282,9 @@ fn describe(body: &Body) -> String {
         Body::Request(ReplicaRequest::Accept(ballot, value)) => {
             format!("Accept({ballot:?}, value {})", value.object().0)
         }
-        Body::Reply(ReplicaReply::Promise(ballot, value)) => format!("Promise({ballot:?}, value {})", value.object().0),
+        Body::Reply(ReplicaReply::Promise(ballot, value)) => {
+            format!("Promise({ballot:?}, value {})", value.object().0)
+        }
         Body::Request(request) => format!("{request:?}"),
         Body::Reply(reply) => format!("{reply:?}"),
     }

@@ -1,14 +1,17 @@
-//! Accumulation: changes whose result depends on the old bytes, made once even if the server is killed.
+//! Accumulation: changes whose result depends on the old bytes, made once even if the server is
+//! killed.
 //!
-//! A request is a sequence of parts, one for each block of each span. The word of its session's progress record has the id of
-//! the request and the number of its finished parts.
+//! A request is a sequence of parts, one for each block of each span. The word of its session's
+//! progress record has the id of the request and the number of its finished parts.
 //!
-//! Example: request 7 adds 1 to three words. The second word is 40. The writer locks its block, and records the result 41 and
-//! the progress (7, 2) in its redo slot. It makes `seq` odd, and is killed. Recovery stores 41 and (7, 2), and makes `seq` even.
-//! The client sends request 7 again, and the next server begins with the third word.
+//! Example: request 7 adds 1 to three words. The second word is 40. The writer locks its block, and
+//! records the result 41 and the progress (7, 2) in its redo slot. It makes `seq` odd, and is
+//! killed. Recovery stores 41 and (7, 2), and makes `seq` even. The client sends request 7 again,
+//! and the next server begins with the third word.
 //!
 //! - The slot has the result, and not the operand. So recovery can be repeated.
-//! - The word changes only while `seq` is odd. So after recovery it counts exactly the parts whose bytes have changed.
+//! - The word changes only while `seq` is odd. So after recovery it counts exactly the parts whose
+//!   bytes have changed.
 
 use crate::copy;
 use crate::error::BlockError;
@@ -39,7 +42,10 @@ impl Progress {
     /// The word after `parts` parts.
     #[inline]
     fn word(self, parts: usize) -> u64 {
-        assert!(self.request <= Progress::MAX_REQUEST && parts <= Progress::MAX_PARTS, "{parts} parts of {self:?}");
+        assert!(
+            self.request <= Progress::MAX_REQUEST && parts <= Progress::MAX_PARTS,
+            "{parts} parts of {self:?}"
+        );
         self.request << PART_BITS | parts as u64
     }
 }
@@ -48,13 +54,15 @@ impl Segment {
     /// Number of finished parts of a request. `None` if a later request has replaced that number.
     pub fn finished_parts(&self, progress: Progress) -> Option<usize> {
         let word = self.map.progress(progress.record).word.load(Relaxed);
-        (word >> PART_BITS <= progress.request).then(|| word.saturating_sub(progress.word(0)) as usize)
+        (word >> PART_BITS <= progress.request)
+            .then(|| word.saturating_sub(progress.word(0)) as usize)
     }
 
-    /// Changes the spans in order, and skips the parts that `progress` has finished. `operands` has the bytes for all spans.
+    /// Changes the spans in order, and skips the parts that `progress` has finished. `operands` has
+    /// the bytes for all spans.
     ///
-    /// `combine` gets a copy of a part and its operands, and turns the copy into the result. The block is locked meanwhile, so
-    /// `combine` must be short, and must not use the segment.
+    /// `combine` gets a copy of a part and its operands, and turns the copy into the result. The
+    /// block is locked meanwhile, so `combine` must be short, and must not use the segment.
     ///
     /// Never inlined: its stack frame contains a block.
     ///
@@ -71,11 +79,15 @@ impl Segment {
         progress: Option<Progress>,
         combine: impl Fn(&mut [u8], &[u8]),
     ) -> Result<(), BlockError> {
-        let finished = progress.map_or(0, |progress| self.finished_parts(progress).unwrap_or(usize::MAX));
+        let finished = progress.map_or(0, |progress| {
+            self.finished_parts(progress).unwrap_or(usize::MAX)
+        });
         let slot = RedoSlot::lock(&self.map);
         let mut page = [0; BLOCK_BYTES];
         for (count, part) in (1..).zip(spans.iter().flat_map(|span| span.block_spans())) {
-            let own = operands.split_off(..part.len_bytes).expect("operands for each span");
+            let own = operands
+                .split_off(..part.len_bytes)
+                .expect("operands for each span");
             if count > finished {
                 let next = progress.map(|progress| (progress.record, progress.word(count)));
                 self.accumulate_part(&slot, part, &mut page, next, |bytes| combine(bytes, own))?;
@@ -96,8 +108,15 @@ impl Segment {
     ) -> Result<(), BlockError> {
         let result = &mut page[..part.len_bytes];
         let guard = self.lock_whole_block(part.block)?;
-        // SAFETY: the part lies inside its block, which is mapped. `result` has its length, and is borrowed exclusively.
-        unsafe { copy::from_shared(self.map.block(part.block).add(part.within), result.as_mut_ptr(), part.len_bytes) };
+        // SAFETY: the part lies inside its block, which is mapped. `result` has its length, and is
+        // borrowed exclusively.
+        unsafe {
+            copy::from_shared(
+                self.map.block(part.block).add(part.within),
+                result.as_mut_ptr(),
+                part.len_bytes,
+            )
+        };
         combine(result);
         match next {
             Some((record, word)) => slot.record_with_progress(&part, result, record, word),

@@ -1,10 +1,10 @@
 //! Applied index: how far this memory follows the log of the metadata (Raft).
 //!
-//! The server stores the index after it has zeroed the memory for its new owner. After a restart it does not zero that memory
-//! again, to which the owner may have written.
+//! The server stores the index after it has zeroed the memory for its new owner. After a restart it
+//! does not zero that memory again, to which the owner may have written.
 //!
-//! The word `ended` names the last entry that has ended an allocation here. Clients that read the segment watch it, and a
-//! restarted server accepts no generation before it has that entry again.
+//! The word `ended` names the last entry that has ended an allocation here. Clients that read the
+//! segment watch it, and a restarted server accepts no generation before it has that entry again.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -16,22 +16,31 @@ use crate::segment::Segment;
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
-/// Bits of `ended` for the index. The others have a part of the log's id, so that no value returns with a new log.
+/// Bits of `ended` for the index. The others have a part of the log's id, so that no value returns
+/// with a new log.
 const INDEX_BITS: u32 = 48;
 
 impl Segment {
-    /// Id of the log that this memory follows, 0 if there is none. It is also the id of the cluster.
+    /// Id of the log that this memory follows, 0 if there is none. It is also the id of the
+    /// cluster.
     pub fn log_id(&self) -> u64 {
         self.header().applied_log.load(Acquire)
     }
 
-    /// Last entry of the log `log` for which memory with a new owner was zeroed, 0 if there is none.
+    /// Last entry of the log `log` for which memory with a new owner was zeroed, 0 if there is
+    /// none.
     pub fn applied_index(&self, log: u64) -> u64 {
-        // One thread of the server writes these words. Acquire: the zeros precede the switch of a cut that notes the index.
-        if self.log_id() == log { self.header().applied_index.load(Acquire) } else { 0 }
+        // One thread of the server writes these words. Acquire: the zeros precede the switch of a
+        // cut that notes the index.
+        if self.log_id() == log {
+            self.header().applied_index.load(Acquire)
+        } else {
+            0
+        }
     }
 
-    /// Stores the applied index. Call it after the memory was zeroed: a server that is killed in between zeroes it again.
+    /// Stores the applied index. Call it after the memory was zeroed: a server that is killed in
+    /// between zeroes it again.
     pub fn set_applied_index(&self, log: u64, index: u64) {
         let header = self.header();
         if header.applied_log.load(Relaxed) != log {
@@ -45,12 +54,20 @@ impl Segment {
 
     /// Last entry of the log `log` that has ended an allocation in this memory, 0 if there is none.
     pub fn ended_index(&self, log: u64) -> u64 {
-        if self.log_id() == log { self.header().ended.load(Relaxed) % (1 << INDEX_BITS) } else { 0 }
+        if self.log_id() == log {
+            self.header().ended.load(Relaxed) % (1 << INDEX_BITS)
+        } else {
+            0
+        }
     }
 
-    /// Raises the index of [`Segment::ended_index`]. Call it before the memory of that allocation is zeroed.
+    /// Raises the index of [`Segment::ended_index`]. Call it before the memory of that allocation
+    /// is zeroed.
     pub fn raise_ended_index(&self, log: u64, index: u64) {
-        self.header().ended.store(log << INDEX_BITS | index.max(self.ended_index(log)), Release);
+        self.header().ended.store(
+            log << INDEX_BITS | index.max(self.ended_index(log)),
+            Release,
+        );
     }
 
     /// Path of the log that was applied last, if it was stored.
@@ -63,12 +80,16 @@ impl Segment {
         store_bytes(&self.header().log_path, path.as_os_str().as_bytes());
     }
 
-    /// Text with the addresses of other servers, for a server that has lost its log. It may be empty.
+    /// Text with the addresses of other servers, for a server that has lost its log. It may be
+    /// empty.
     pub fn seeds(&self) -> String {
-        load_bytes(&self.header().seeds).and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default()
+        load_bytes(&self.header().seeds)
+            .and_then(|bytes| String::from_utf8(bytes).ok())
+            .unwrap_or_default()
     }
 
-    /// Stores [`Segment::seeds`]. A text above [`SEEDS_MAX_BYTES`](crate::SEEDS_MAX_BYTES) is not stored.
+    /// Stores [`Segment::seeds`]. A text above [`SEEDS_MAX_BYTES`](crate::SEEDS_MAX_BYTES) is not
+    /// stored.
     pub fn set_seeds(&self, text: &str) {
         store_bytes(&self.header().seeds, text.as_bytes());
     }
@@ -111,6 +132,12 @@ fn store_bytes(field: &[AtomicU64], bytes: &[u8]) {
 /// The bytes of [`store_bytes`], unless there are none.
 fn load_bytes(field: &[AtomicU64]) -> Option<Vec<u8>> {
     let len_bytes = usize::try_from(field[0].load(Acquire)).ok()?;
-    let bytes: Vec<u8> = field[1..].iter().flat_map(|word| word.load(Relaxed).to_le_bytes()).collect();
-    bytes.get(..len_bytes).filter(|bytes| !bytes.is_empty()).map(<[u8]>::to_vec)
+    let bytes: Vec<u8> = field[1..]
+        .iter()
+        .flat_map(|word| word.load(Relaxed).to_le_bytes())
+        .collect();
+    bytes
+        .get(..len_bytes)
+        .filter(|bytes| !bytes.is_empty())
+        .map(<[u8]>::to_vec)
 }

@@ -1,10 +1,12 @@
 //! Background work: threads with low priority that process whole segments for a snapshot.
 //!
-//! A snapshot copies, sends and writes up to all memory, which keeps all cores busy for a while. With a low priority this
-//! hardly delays writers: their p99 is 2 to 3 times that without a snapshot, instead of 12 to 14 times. The threads that make
-//! the cut keep their priority, because replies are withheld until they have finished.
+//! A snapshot copies, sends and writes up to all memory, which keeps all cores busy for a while.
+//! With a low priority this hardly delays writers: their p99 is 2 to 3 times that without a
+//! snapshot, instead of 12 to 14 times. The threads that make the cut keep their priority, because
+//! replies are withheld until they have finished.
 //!
-//! On a machine without idle time, work of low priority would never end. So a starved thread continues at normal priority.
+//! On a machine without idle time, work of low priority would never end. So a starved thread
+//! continues at normal priority.
 
 use std::fs;
 use std::mem::size_of;
@@ -18,14 +20,15 @@ const NICE: i32 = 15;
 
 /// Requested time slice, longer than the default of at most 3 ms.
 ///
-/// A thread that wakes up interrupts a running thread only if its own slice is shorter. Otherwise it waits for up to a tick
-/// of the clock, 4 ms with 250 ticks a second. Linux uses the requested slice since version 6.12.
+/// A thread that wakes up interrupts a running thread only if its own slice is shorter. Otherwise
+/// it waits for up to a tick of the clock, 4 ms with 250 ticks a second. Linux uses the requested
+/// slice since version 6.12.
 const SLICE_NS: u64 = 5_000_000;
 
 /// Bytes that a background thread should move in one system call.
 ///
-/// Most server kernels finish a system call before another thread gets the core. To send, receive or write a megabyte takes
-/// about a quarter of a millisecond.
+/// Most server kernels finish a system call before another thread gets the core. To send, receive
+/// or write a megabyte takes about a quarter of a millisecond.
 pub const STEP_BYTES: usize = 64 << 10;
 
 /// Minimum total time that a thread has waited for a core before it counts as starved.
@@ -34,15 +37,16 @@ const MIN_WAIT: Duration = Duration::from_millis(200);
 /// Work on less memory takes a few milliseconds, and keeps its priority.
 const MIN_BYTES: u64 = 16 << 20;
 
-/// Maximum ratio of waiting to running before a thread counts as starved. Background threads also wait for each other, up to
-/// ten times as long as they run if a master and three servers share two cores. One busy thread of normal priority makes them
-/// wait thirty times as long.
+/// Maximum ratio of waiting to running before a thread counts as starved. Background threads also
+/// wait for each other, up to ten times as long as they run if a master and three servers share two
+/// cores. One busy thread of normal priority makes them wait thirty times as long.
 const MAX_WAIT_RATIO: u32 = 20;
 
-/// Calls `step` until it returns a result, in a thread of low priority. All steps together process `bytes` of memory.
+/// Calls `step` until it returns a result, in a thread of low priority. All steps together process
+/// `bytes` of memory.
 ///
-/// A thread cannot raise its priority again, so the steps need a thread of their own. If that thread is starved, the caller
-/// continues with the next step.
+/// A thread cannot raise its priority again, so the steps need a thread of their own. If that
+/// thread is starved, the caller continues with the next step.
 pub fn in_background<T: Send>(bytes: u64, mut step: impl FnMut() -> ControlFlow<T> + Send) -> T {
     let done = scope(|scope| {
         if bytes < MIN_BYTES {
@@ -58,7 +62,11 @@ pub fn in_background<T: Send>(bytes: u64, mut step: impl FnMut() -> ControlFlow<
             None
         };
         // If no thread can be started, the caller does the work at its own priority.
-        let thread = Builder::new().name("background".into()).stack_size(512 << 10).spawn_scoped(scope, steps).ok()?;
+        let thread = Builder::new()
+            .name("background".into())
+            .stack_size(512 << 10)
+            .spawn_scoped(scope, steps)
+            .ok()?;
         thread.join().unwrap_or_else(|panic| resume_unwind(panic))
     });
     done.unwrap_or_else(|| {
@@ -70,19 +78,28 @@ pub fn in_background<T: Send>(bytes: u64, mut step: impl FnMut() -> ControlFlow<
     })
 }
 
-/// Whether the calling thread gets almost no time on a core. Without statistics from the kernel, the result is `true`.
+/// Whether the calling thread gets almost no time on a core. Without statistics from the kernel,
+/// the result is `true`.
 fn is_starved() -> bool {
     // Nanoseconds on a core, and nanoseconds in the run queue.
     let times = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    let mut times = times.split_whitespace().map_while(|time| time.parse().ok()).map(Duration::from_nanos);
-    let (Some(ran), Some(waited)) = (times.next(), times.next()) else { return true };
+    let mut times = times
+        .split_whitespace()
+        .map_while(|time| time.parse().ok())
+        .map(Duration::from_nanos);
+    let (Some(ran), Some(waited)) = (times.next(), times.next()) else {
+        return true;
+    };
     waited > MIN_WAIT && waited > ran * MAX_WAIT_RATIO
 }
 
-/// Lowers the priority of the calling thread, for ever. Other threads keep theirs, see `sched_setattr(2)`.
+/// Lowers the priority of the calling thread, for ever. Other threads keep theirs, see
+/// `sched_setattr(2)`.
 pub fn step_back() {
     // A sandbox may forbid these calls. Then the thread keeps its priority.
-    let Ok(nice) = rustix::process::nice(NICE) else { return };
+    let Ok(nice) = rustix::process::nice(NICE) else {
+        return;
+    };
     let attributes = libc::sched_attr {
         size: size_of::<libc::sched_attr>() as u32,
         sched_policy: libc::SCHED_BATCH as u32,
@@ -95,8 +112,16 @@ pub fn step_back() {
     };
     let this_thread = 0;
     let no_flags = 0u32;
-    // SAFETY: the kernel reads `size` bytes of `attributes`, which outlives the call, and writes nothing.
-    let _ = unsafe { libc::syscall(libc::SYS_sched_setattr, this_thread, &raw const attributes, no_flags) };
+    // SAFETY: the kernel reads `size` bytes of `attributes`, which outlives the call, and writes
+    // nothing.
+    let _ = unsafe {
+        libc::syscall(
+            libc::SYS_sched_setattr,
+            this_thread,
+            &raw const attributes,
+            no_flags,
+        )
+    };
 }
 
 #[cfg(test)]
@@ -114,7 +139,11 @@ mod tests {
         for bytes in [0, MIN_BYTES] {
             let last = in_background(bytes, || {
                 count += 1;
-                if count % 5 == 0 { ControlFlow::Break(count) } else { ControlFlow::Continue(()) }
+                if count % 5 == 0 {
+                    ControlFlow::Break(count)
+                } else {
+                    ControlFlow::Continue(())
+                }
             });
             assert_eq!(last, count);
         }
@@ -124,7 +153,9 @@ mod tests {
     /// Busy threads of normal priority use all cores, and the work still ends.
     #[test]
     fn starved_work_continues_at_normal_priority() {
-        let priority = || rustix::process::getpriority_process(None).expect("a thread can read its own priority");
+        let priority = || {
+            rustix::process::getpriority_process(None).expect("a thread can read its own priority")
+        };
         let usual = priority();
         let mut began_lower = false;
         let is_done = AtomicBool::new(false);
@@ -142,7 +173,11 @@ mod tests {
                 in_background(MIN_BYTES, || {
                     began_lower |= priority() > usual;
                     (0..10_000).for_each(|_| spin_loop());
-                    if priority() == usual { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                    if priority() == usual {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    }
                 });
                 if began_lower {
                     break;
@@ -159,7 +194,8 @@ mod tests {
                 if steps_back {
                     step_back();
                 }
-                rustix::process::getpriority_process(None).expect("a thread can read its own priority")
+                rustix::process::getpriority_process(None)
+                    .expect("a thread can read its own priority")
             });
             thread.join().expect("no panic")
         };

@@ -1,12 +1,14 @@
 //! Operations on blocks: read, write, fill, copy, compare and atomics.
 //!
-//! - **Atomicity.** Each block's part of an operation is atomic. An operation on several blocks is a sequence of such parts.
-//! - **Reads** take no lock: they read `seq`, copy, and read `seq` again. The copy is valid if both are the same even
-//!   number. An acquire fence after the first read of `seq` and one before the second keep the copy between them. After
-//!   [`READ_TRIES`] tries the reader locks the block: the scheduler may have suspended the writer.
+//! - **Atomicity.** Each block's part of an operation is atomic. An operation on several blocks is
+//!   a sequence of such parts.
+//! - **Reads** take no lock: they read `seq`, copy, and read `seq` again. The copy is valid if both
+//!   are the same even number. An acquire fence after the first read of `seq` and one before the
+//!   second keep the copy between them. After [`READ_TRIES`] tries the reader locks the block: the
+//!   scheduler may have suspended the writer.
 //! - **Changes** are in `change`.
-//! - **Lock order:** a redo slot, then one block at a time. Nothing else is locked meanwhile. `copy` moves its bytes through
-//!   the slot, so that it never locks two blocks.
+//! - **Lock order:** a redo slot, then one block at a time. Nothing else is locked meanwhile.
+//!   `copy` moves its bytes through the slot, so that it never locks two blocks.
 
 use std::marker::PhantomData;
 use std::mem::MaybeUninit;
@@ -27,7 +29,8 @@ impl Segment {
     /// Copies the span into `bytes`, which has its length.
     ///
     /// # Errors
-    /// [`BlockError`] for the first block that cannot be read; the bytes before it have been copied.
+    /// [`BlockError`] for the first block that cannot be read; the bytes before it have been
+    /// copied.
     ///
     /// # Panics
     /// If `bytes` has another length than the span, or the span is of a larger segment.
@@ -38,7 +41,8 @@ impl Segment {
         unsafe { self.read_to(span, bytes.as_mut_ptr()) }
     }
 
-    /// Appends the span to `bytes`, and allocates if the capacity is too small. The new bytes are not zeroed first.
+    /// Appends the span to `bytes`, and allocates if the capacity is too small. The new bytes are
+    /// not zeroed first.
     ///
     /// # Errors
     /// [`BlockError`] for the first block that cannot be read; `bytes` has its old length then.
@@ -52,11 +56,12 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes `bytes`, which has the span's length. A torn block that is written completely is no longer torn.
+    /// Writes `bytes`, which has the span's length. A torn block that is written completely is no
+    /// longer torn.
     ///
     /// # Errors
-    /// [`BlockError::Torn`] if the span covers a part of a torn block. Nothing has been written then. After
-    /// [`BlockError::Mapped`] the blocks before that one have been written.
+    /// [`BlockError::Torn`] if the span covers a part of a torn block. Nothing has been written
+    /// then. After [`BlockError::Mapped`] the blocks before that one have been written.
     ///
     /// # Panics
     /// If `bytes` has another length than the span, or the span is of a larger segment.
@@ -65,14 +70,20 @@ impl Segment {
         self.writer().write(span, bytes)
     }
 
-    /// Returns a writer for several writes in sequence, which locks the redo slot once. Until the writer is dropped, the
-    /// calling thread must not change the segment in any other way, because it would wait for its own slot.
+    /// Returns a writer for several writes in sequence, which locks the redo slot once. Until the
+    /// writer is dropped, the calling thread must not change the segment in any other way, because
+    /// it would wait for its own slot.
     #[inline]
     pub fn writer(&self) -> SegmentWriter<'_> {
-        SegmentWriter { segment: self, slot: RedoSlot::lock(&self.map), of_thread: PhantomData }
+        SegmentWriter {
+            segment: self,
+            slot: RedoSlot::lock(&self.map),
+            of_thread: PhantomData,
+        }
     }
 
-    /// Sets every byte of the span to `byte`. A torn block that is filled completely is no longer torn.
+    /// Sets every byte of the span to `byte`. A torn block that is filled completely is no longer
+    /// torn.
     ///
     /// # Errors
     /// [`BlockError`] as for [`Segment::write`].
@@ -88,12 +99,13 @@ impl Segment {
         Ok(())
     }
 
-    /// Copies a span to another one of the same length. If they overlap and no other client writes, the result is that of
-    /// `memmove`.
+    /// Copies a span to another one of the same length. If they overlap and no other client writes,
+    /// the result is that of `memmove`.
     ///
     /// # Errors
-    /// [`BlockError::Torn`] if a source block is torn, or if the target covers a part of a torn block. Nothing has been
-    /// written then. After [`BlockError::Mapped`] a part of the target may have been written.
+    /// [`BlockError::Torn`] if a source block is torn, or if the target covers a part of a torn
+    /// block. Nothing has been written then. After [`BlockError::Mapped`] a part of the target may
+    /// have been written.
     ///
     /// # Panics
     /// If the lengths differ, or a span is of a larger segment.
@@ -110,8 +122,8 @@ impl Segment {
             // SAFETY: the read has written these bytes, and the slot is still locked.
             unsafe { self.write_part(&slot, part, bytes) }
         };
-        // A copy to higher addresses begins with the last part, because otherwise it could overwrite bytes that it has not
-        // read yet.
+        // A copy to higher addresses begins with the last part, because otherwise it could
+        // overwrite bytes that it has not read yet.
         if to.offset() > from.offset() {
             to.block_spans().rev().try_for_each(copy_part)
         } else {
@@ -119,7 +131,8 @@ impl Segment {
         }
     }
 
-    /// Compares the span with `bytes`, which has its length. Returns the first index at which they differ.
+    /// Compares the span with `bytes`, which has its length. Returns the first index at which they
+    /// differ.
     ///
     /// # Errors
     /// [`BlockError`] if a block before the first difference cannot be read.
@@ -133,19 +146,28 @@ impl Segment {
             let found = bounce.read(self, span.part(part.skip_bytes, part.len_bytes))?;
             let expected = &bytes[part.skip_bytes..][..part.len_bytes];
             if found != expected {
-                let equal = found.iter().zip(expected).take_while(|(found, expected)| found == expected).count();
+                let equal = found
+                    .iter()
+                    .zip(expected)
+                    .take_while(|(found, expected)| found == expected)
+                    .count();
                 return Ok(Some((part.skip_bytes + equal) as u64));
             }
         }
         Ok(None)
     }
 
-    /// Calls `visit` with a private copy of each block's part of the span, in ascending order. Each copy is the part at one
-    /// instant.
+    /// Calls `visit` with a private copy of each block's part of the span, in ascending order. Each
+    /// copy is the part at one instant.
     ///
     /// # Errors
-    /// [`BlockError`] for the first block that cannot be read; `visit` has been called with the parts before it.
-    pub fn for_each_block(&self, span: Span, mut visit: impl FnMut(&[u8])) -> Result<(), BlockError> {
+    /// [`BlockError`] for the first block that cannot be read; `visit` has been called with the
+    /// parts before it.
+    pub fn for_each_block(
+        &self,
+        span: Span,
+        mut visit: impl FnMut(&[u8]),
+    ) -> Result<(), BlockError> {
         let mut bounce = BounceBuffer::new();
         for part in span.block_spans() {
             visit(bounce.read(self, span.part(part.skip_bytes, part.len_bytes))?);
@@ -153,21 +175,28 @@ impl Segment {
         Ok(())
     }
 
-    /// Replaces a word of 8 bytes atomically. `decide` gets the value and returns the new one, or `None` to keep the old.
-    /// Returns the value before the change.
+    /// Replaces a word of 8 bytes atomically. `decide` gets the value and returns the new one, or
+    /// `None` to keep the old. Returns the value before the change.
     ///
-    /// The block is locked while `decide` runs: it must be short, and must not use the segment. It runs again if a program
-    /// that maps the block changes the word meanwhile.
+    /// The block is locked while `decide` runs: it must be short, and must not use the segment. It
+    /// runs again if a program that maps the block changes the word meanwhile.
     ///
     /// # Errors
     /// [`BlockError`]; the word is unchanged, and `decide` has not been called.
     #[inline]
-    pub fn update8(&self, word: Word8, mut decide: impl FnMut(u64) -> Option<u64>) -> Result<u64, BlockError> {
+    pub fn update8(
+        &self,
+        word: Word8,
+        mut decide: impl FnMut(u64) -> Option<u64>,
+    ) -> Result<u64, BlockError> {
         let part = part_of_word(word.span());
         let slot = RedoSlot::lock(&self.map);
         let mut guard = self.lock_block(part.block);
         if guard.is_exported() {
-            let update = |word: &AtomicU64| word.fetch_update(SeqCst, SeqCst, &mut decide).unwrap_or_else(|old| old);
+            let update = |word: &AtomicU64| {
+                word.fetch_update(SeqCst, SeqCst, &mut decide)
+                    .unwrap_or_else(|old| old)
+            };
             if let Some(old) = self.in_exported_word(part, update) {
                 return Ok(old);
             }
@@ -181,7 +210,9 @@ impl Segment {
             self.change(part.block, &guard, &slot, false, || {
                 // Only a program with a plain mapping changes a locked block that is not exported.
                 if target.compare_exchange(old, new, Relaxed, Relaxed).is_err() {
-                    old = target.fetch_update(SeqCst, SeqCst, &mut decide).unwrap_or_else(|old| old);
+                    old = target
+                        .fetch_update(SeqCst, SeqCst, &mut decide)
+                        .unwrap_or_else(|old| old);
                 }
             });
         }
@@ -193,7 +224,11 @@ impl Segment {
     /// # Errors
     /// [`BlockError`]; the word is unchanged.
     #[inline]
-    pub fn update16(&self, word: Word16, decide: impl FnOnce(u128) -> Option<u128>) -> Result<u128, BlockError> {
+    pub fn update16(
+        &self,
+        word: Word16,
+        decide: impl FnOnce(u128) -> Option<u128>,
+    ) -> Result<u128, BlockError> {
         let part = part_of_word(word.span());
         let slot = RedoSlot::lock(&self.map);
         let guard = self.lock_whole_block(part.block)?;
@@ -249,7 +284,13 @@ impl Segment {
         }
         let _guard = self.lock_whole_block(part.block)?;
         // SAFETY: the part lies inside its block, which is mapped. `bytes` is the caller's promise.
-        unsafe { copy::from_shared(self.map.block(part.block).add(part.within), bytes, part.len_bytes) };
+        unsafe {
+            copy::from_shared(
+                self.map.block(part.block).add(part.within),
+                bytes,
+                part.len_bytes,
+            )
+        };
         Ok(())
     }
 
@@ -259,17 +300,22 @@ impl Segment {
     /// As for [`Segment::reject_torn_edges`].
     #[inline]
     pub fn reject_torn(&self, span: Span) -> Result<(), Torn> {
-        span.block_spans().try_for_each(|part| self.reject_torn_block(part.block))
+        span.block_spans()
+            .try_for_each(|part| self.reject_torn_block(part.block))
     }
 
-    /// Rejects a span that covers a part of a torn block, because only a write of the whole block repairs it. A request of
-    /// several writes checks all of them first, so that it is rejected without effect.
+    /// Rejects a span that covers a part of a torn block, because only a write of the whole block
+    /// repairs it. A request of several writes checks all of them first, so that it is rejected
+    /// without effect.
     ///
     /// # Errors
-    /// [`Torn`] for the first such block. No block becomes torn while the server uses it, so the result stays valid.
+    /// [`Torn`] for the first such block. No block becomes torn while the server uses it, so the
+    /// result stays valid.
     #[inline]
     pub fn reject_torn_edges(&self, span: Span) -> Result<(), Torn> {
-        span.block_spans().filter(|part| !part.is_whole()).try_for_each(|part| self.reject_torn_block(part.block))
+        span.block_spans()
+            .filter(|part| !part.is_whole())
+            .try_for_each(|part| self.reject_torn_block(part.block))
     }
 }
 
@@ -307,7 +353,12 @@ impl SegmentWriter<'_> {
 #[inline]
 fn part_of_word(span: Span) -> BlockSpan {
     let within = (span.offset() % BLOCK_BYTES as u64) as usize;
-    BlockSpan { block: span.offset() / BLOCK_BYTES as u64, within, len_bytes: span.len_bytes(), skip_bytes: 0 }
+    BlockSpan {
+        block: span.offset() / BLOCK_BYTES as u64,
+        within,
+        len_bytes: span.len_bytes(),
+        skip_bytes: 0,
+    }
 }
 
 /// Result of one try to read a part of a block without a lock.
@@ -333,32 +384,50 @@ pub(crate) unsafe fn attempt(map: &Map, part: BlockSpan, bytes: *mut u8) -> Read
         return ReadAttempt::Changing;
     }
     // SAFETY: the part lies inside its block, which is mapped. `bytes` is the caller's promise.
-    unsafe { copy::from_shared(map.block(part.block).add(part.within), bytes, part.len_bytes) };
+    unsafe {
+        copy::from_shared(
+            map.block(part.block).add(part.within),
+            bytes,
+            part.len_bytes,
+        )
+    };
     let flags = entry.flags.load(Relaxed);
     fence(Acquire);
     if entry.seq.load(Relaxed) != seq {
         return ReadAttempt::Changing;
     }
-    if flags & FLAG_TORN != 0 { ReadAttempt::Torn } else { ReadAttempt::Done }
+    if flags & FLAG_TORN != 0 {
+        ReadAttempt::Torn
+    } else {
+        ReadAttempt::Done
+    }
 }
 
-/// A private page on the stack. It is not zeroed, which would cost four times as much as the read of a small part.
+/// A private page on the stack. It is not zeroed, which would cost four times as much as the read
+/// of a small part.
 struct BounceBuffer {
     bytes: MaybeUninit<[u8; BLOCK_BYTES]>,
 }
 
 impl BounceBuffer {
     fn new() -> BounceBuffer {
-        BounceBuffer { bytes: MaybeUninit::uninit() }
+        BounceBuffer {
+            bytes: MaybeUninit::uninit(),
+        }
     }
 
     /// Reads at most a page, which may lie in two blocks.
     fn read(&mut self, segment: &Segment, span: Span) -> Result<&[u8], BlockError> {
-        assert!(span.len_bytes() <= BLOCK_BYTES, "{} bytes into a page", span.len_bytes());
+        assert!(
+            span.len_bytes() <= BLOCK_BYTES,
+            "{} bytes into a page",
+            span.len_bytes()
+        );
         let start = self.bytes.as_mut_ptr().cast::<u8>();
         // SAFETY: the page has room for the span by the assertion, and is borrowed exclusively.
         unsafe { segment.read_to(span, start)? };
-        // SAFETY: the read has initialised these bytes, and the borrow of `self` protects them from changes.
+        // SAFETY: the read has initialised these bytes, and the borrow of `self` protects them from
+        // changes.
         Ok(unsafe { std::slice::from_raw_parts(start, span.len_bytes()) })
     }
 }

@@ -1,7 +1,8 @@
 //! Changes of blocks.
 //!
-//! The writer has recorded the change in its redo slot (`slot`). It locks the block, names the slot in the block's entry,
-//! makes `seq` odd, saves the shadow page if a cut needs it, changes the bytes, makes `seq` even, and unlocks the block.
+//! The writer has recorded the change in its redo slot (`slot`). It locks the block, names the slot
+//! in the block's entry, makes `seq` odd, saves the shadow page if a cut needs it, changes the
+//! bytes, makes `seq` even, and unlocks the block.
 //!
 //! | order | reason |
 //! |---|---|
@@ -10,8 +11,8 @@
 //! | release fence after these two | a thread that sees a byte of the change or of the shadow page also sees the odd `seq` and the cut word |
 //! | release store of the even `seq` | a thread that sees it also sees the whole change |
 //!
-//! Between odd and even nothing panics or waits for another thread, because readers cannot use an odd block. The only system
-//! calls save a shadow page, or hide a page from programs (`holders`).
+//! Between odd and even nothing panics or waits for another thread, because readers cannot use an
+//! odd block. The only system calls save a shadow page, or hide a page from programs (`holders`).
 
 use crate::copy;
 use crate::error::{BlockError, Torn};
@@ -33,7 +34,8 @@ pub(crate) struct BlockGuard<'a> {
 }
 
 impl BlockGuard<'_> {
-    /// Whether programs may store to the block. The `seq` of a locked block is odd for no other reason.
+    /// Whether programs may store to the block. The `seq` of a locked block is odd for no other
+    /// reason.
     #[inline]
     pub(crate) fn is_exported(&self) -> bool {
         self.seq % 2 == 1
@@ -55,7 +57,9 @@ impl Segment {
         let mut guard = self.lock_block(part.block);
         if guard.is_exported() {
             // SAFETY: the caller's promise, for a part of one word.
-            let store = |word: &AtomicU64| word.store(unsafe { from.cast::<u64>().read_unaligned() }, Relaxed);
+            let store = |word: &AtomicU64| {
+                word.store(unsafe { from.cast::<u64>().read_unaligned() }, Relaxed)
+            };
             if self.in_exported_word(part, store).is_some() {
                 return Ok(());
             }
@@ -65,7 +69,9 @@ impl Segment {
             self.reject_torn_block(part.block)?;
         }
         // SAFETY: the caller's promise.
-        self.change(part.block, &guard, slot, part.is_whole(), || unsafe { self.store_part(part, from) });
+        self.change(part.block, &guard, slot, part.is_whole(), || unsafe {
+            self.store_part(part, from)
+        });
         Ok(())
     }
 
@@ -81,7 +87,8 @@ impl Segment {
             // SAFETY: `half` is at most the part's length; the rest as below.
             unsafe { copy::to_shared(from, to, half) }
         });
-        // SAFETY: the part lies inside its block, which is mapped and writable. `from` is the caller's promise.
+        // SAFETY: the part lies inside its block, which is mapped and writable. `from` is the
+        // caller's promise.
         unsafe { copy::to_shared(from.add(done), to.add(done), part.len_bytes - done) };
     }
 
@@ -90,7 +97,10 @@ impl Segment {
     pub(crate) fn lock_block(&self, block: u64) -> BlockGuard<'_> {
         let entry = self.map.entry(block);
         let semaphore = semaphore::lock(&entry.sem);
-        BlockGuard { _semaphore: semaphore, seq: entry.seq.load(Relaxed) }
+        BlockGuard {
+            _semaphore: semaphore,
+            seq: entry.seq.load(Relaxed),
+        }
     }
 
     /// Locks a block, and takes it back if it is exported. Fails if it is torn.
@@ -104,8 +114,8 @@ impl Segment {
         Ok(guard)
     }
 
-    /// Changes a locked block with `store`, as `slot` records it. `is_whole` says that `store` writes the whole block, so
-    /// that it is no longer torn. `store` must neither panic nor wait.
+    /// Changes a locked block with `store`, as `slot` records it. `is_whole` says that `store`
+    /// writes the whole block, so that it is no longer torn. `store` must neither panic nor wait.
     #[inline]
     pub(crate) fn change(
         &self,
@@ -118,7 +128,8 @@ impl Segment {
         let entry = self.map.entry(block);
         let seq = self.begin_change(block, guard.seq, slot.writer());
         store();
-        // The flags go after the bytes, because a program gets the page without the lock as soon as they are clear.
+        // The flags go after the bytes, because a program gets the page without the lock as soon as
+        // they are clear.
         if is_whole && entry.flags.load(Relaxed) & FLAG_TORN != 0 {
             entry.flags.fetch_and(!(FLAG_TORN | FLAG_LOST), Release);
             self.torn.fetch_sub(1, Relaxed);
@@ -126,10 +137,15 @@ impl Segment {
         entry.seq.store(seq.wrapping_add(1), Release);
     }
 
-    /// Makes the `seq` of a locked block odd and returns it: from now on `writer` may store to the block.
+    /// Makes the `seq` of a locked block odd and returns it: from now on `writer` may store to the
+    /// block.
     #[inline]
     pub(crate) fn begin_change(&self, block: u64, mut seq: u64, writer: u32) -> u64 {
-        debug_assert_eq!(seq % 2, 0, "seq of block {block}, which has just been locked");
+        debug_assert_eq!(
+            seq % 2,
+            0,
+            "seq of block {block}, which has just been locked"
+        );
         let entry = self.map.entry(block);
         loop {
             seq = seq.wrapping_add(1);
@@ -138,7 +154,10 @@ impl Segment {
             let cut = self.header().cut.load(SeqCst);
             fence(Release);
             let epoch = cut >> 1;
-            if cut & 1 == 1 && entry.shadow_epoch.load(Relaxed) < epoch && self.mutant != Mutant::NaiveCopy {
+            if cut & 1 == 1
+                && entry.shadow_epoch.load(Relaxed) < epoch
+                && self.mutant != Mutant::NaiveCopy
+            {
                 if self.is_change_held(block, epoch) {
                     // Nothing has changed yet.
                     seq = seq.wrapping_add(1);
@@ -157,16 +176,21 @@ impl Segment {
         }
     }
 
-    /// Saves the block in its shadow page for the cut of `epoch`, before the first change after that cut.
+    /// Saves the block in its shadow page for the cut of `epoch`, before the first change after
+    /// that cut.
     #[cold]
     fn save_shadow_page(&self, block: u64, entry: &BlockEntry, epoch: u64) {
         let is_torn = entry.flags.load(Relaxed) & FLAG_TORN != 0;
         let change = entry.change_epoch.load(Relaxed) | if is_torn { TORN_AT_CUT } else { 0 };
-        // `end_cut` frees the page only after the `seq` of this block, which is odd now, has changed.
+        // `end_cut` frees the page only after the `seq` of this block, which is odd now, has
+        // changed.
         if !self.write_shadow_page(block) {
-            // The write continues without a copy, so the cut is given up. A reader of the changed block sees that, because
-            // it sees the new `seq`, which is stored later.
-            let _ = self.header().cut.compare_exchange(epoch << 1 | 1, epoch << 1, Relaxed, Relaxed);
+            // The write continues without a copy, so the cut is given up. A reader of the changed
+            // block sees that, because it sees the new `seq`, which is stored later.
+            let _ =
+                self.header()
+                    .cut
+                    .compare_exchange(epoch << 1 | 1, epoch << 1, Relaxed, Relaxed);
             return;
         }
         entry.shadow_change.store(change, Relaxed);

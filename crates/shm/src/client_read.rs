@@ -1,7 +1,7 @@
 //! Reads of a client on the same machine, without the server.
 //!
-//! The client copies the bytes first. Then it checks the words of the header that could make them invalid. If a check fails,
-//! the client sends the read to the server.
+//! The client copies the bytes first. Then it checks the words of the header that could make them
+//! invalid. If a check fails, the client sends the read to the server.
 
 use crate::block::{self, ReadAttempt};
 use crate::error::{ReadError, Torn};
@@ -15,8 +15,8 @@ use crate::sync::atomic::fence;
 use crate::sync::{READ_TRIES, spin_loop};
 
 impl SegmentReader {
-    /// Copies the span into `bytes`, which has its length, without a system call. Each block's part is the part at one
-    /// instant. After an error, a part of `bytes` may have changed.
+    /// Copies the span into `bytes`, which has its length, without a system call. Each block's part
+    /// is the part at one instant. After an error, a part of `bytes` may have changed.
     ///
     /// # Errors
     /// [`ReadError`]: send the read to the server.
@@ -37,15 +37,18 @@ impl SegmentReader {
         }
     }
 
-    /// Copies the span like [`SegmentReader::read_into`], for a client that connected in `restore_epoch`.
+    /// Copies the span like [`SegmentReader::read_into`], for a client that connected in
+    /// `restore_epoch`.
     ///
     /// All checks follow the copy, in this order:
-    /// * **Restore.** A restore closes the gate, writes, raises the restore epoch and opens the gate. A read that saw one of
-    ///   its bytes finds the gate closed; or it finds the gate open again, and then the new epoch.
-    /// * **Cut.** The hold of a cut begins before the first write of its epoch. A read that saw such a write finds the hold,
-    ///   or the hold has ended.
-    /// * **Owner.** The word `ended` changes before memory is zeroed for another owner. A read that saw a byte of that owner
-    ///   returns the new word. The bytes are those of an allocation if the server has confirmed it after this value was seen.
+    /// * **Restore.** A restore closes the gate, writes, raises the restore epoch and opens the
+    ///   gate. A read that saw one of its bytes finds the gate closed; or it finds the gate open
+    ///   again, and then the new epoch.
+    /// * **Cut.** The hold of a cut begins before the first write of its epoch. A read that saw
+    ///   such a write finds the hold, or the hold has ended.
+    /// * **Owner.** The word `ended` changes before memory is zeroed for another owner. A read that
+    ///   saw a byte of that owner returns the new word. The bytes are those of an allocation if the
+    ///   server has confirmed it after this value was seen.
     ///
     /// # Errors
     /// [`ReadError`]: send the read to the server.
@@ -53,7 +56,12 @@ impl SegmentReader {
     /// # Panics
     /// As [`SegmentReader::read_into`].
     #[inline]
-    pub fn read_as_client(&self, span: Span, bytes: &mut [u8], restore_epoch: u64) -> Result<u64, ReadError> {
+    pub fn read_as_client(
+        &self,
+        span: Span,
+        bytes: &mut [u8],
+        restore_epoch: u64,
+    ) -> Result<u64, ReadError> {
         self.read_into(span, bytes)?;
         if self.is_closed() || self.restore_epoch() != restore_epoch {
             return Err(ReadError::Restored);
@@ -76,7 +84,8 @@ impl SegmentReader {
                 ReadAttempt::Done => return Ok(()),
                 ReadAttempt::Torn => return Err(ReadError::Torn(Torn { block: part.block })),
                 ReadAttempt::Changing if export::is_exported(self.map.entry(part.block)) => {
-                    let word = export::read_word(&self.map, part).ok_or(ReadError::Contended { block: part.block })?;
+                    let word = export::read_word(&self.map, part)
+                        .ok_or(ReadError::Contended { block: part.block })?;
                     bytes.copy_from_slice(&word[..part.len_bytes]);
                     return Ok(());
                 }
@@ -118,8 +127,8 @@ impl SegmentReader {
         word
     }
 
-    /// Epoch whose replies are withheld, 0 for none. A client checks it after a read. If it is not 0, the client sends the
-    /// read to the server, which withholds the reply.
+    /// Epoch whose replies are withheld, 0 for none. A client checks it after a read. If it is not
+    /// 0, the client sends the read to the server, which withholds the reply.
     #[inline]
     pub fn held(&self) -> u64 {
         let word = self.header().hold.load(Relaxed);

@@ -1,10 +1,11 @@
 //! The server's part of a cut: the instant from which writes belong to the new epoch.
 //!
-//! The order is `switch`, `release` and later `end_cut`. From `switch` on, the first writer of each block
-//! saves the block in its shadow page before it changes it. So a process without any lock can read the memory as it was at
-//! the switch ([`crate::SegmentReader::cut_block`]).
+//! The order is `switch`, `release` and later `end_cut`. From `switch` on, the first writer of each
+//! block saves the block in its shadow page before it changes it. So a process without any lock can
+//! read the memory as it was at the switch ([`crate::SegmentReader::cut_block`]).
 //!
-//! Leaves out: the order of these calls on several servers, and withholding replies while [`Segment::held`] is not 0.
+//! Leaves out: the order of these calls on several servers, and withholding replies while
+//! [`Segment::held`] is not 0.
 
 use crate::error::ShmError;
 use crate::export;
@@ -13,18 +14,22 @@ use crate::semaphore;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, SeqCst};
 use crate::sync::{wake_all, yield_now};
 
-/// Largest step from one epoch to the next: more than one cut a millisecond needs in a month. It prevents a message from
-/// using up all epochs, after which no cut and no restore would be possible.
+/// Largest step from one epoch to the next: more than one cut a millisecond needs in a month. It
+/// prevents a message from using up all epochs, after which no cut and no restore would be
+/// possible.
 const MAX_EPOCHS_AHEAD: u64 = 1 << 32;
 
 /// Whether `epoch` may come after `current`.
 pub(crate) fn follows(current: u64, epoch: u64) -> bool {
-    epoch.checked_sub(current).is_some_and(|ahead| (1..=MAX_EPOCHS_AHEAD).contains(&ahead))
+    epoch
+        .checked_sub(current)
+        .is_some_and(|ahead| (1..=MAX_EPOCHS_AHEAD).contains(&ahead))
 }
 
 impl Segment {
-    /// Makes the cut: later writes belong to `epoch`, and replies are withheld until [`Segment::release`]. An active cut is
-    /// superseded. Programs that map the segment cannot store to it until the release.
+    /// Makes the cut: later writes belong to `epoch`, and replies are withheld until
+    /// [`Segment::release`]. An active cut is superseded. Programs that map the segment cannot
+    /// store to it until the release.
     ///
     /// # Errors
     /// [`ShmError::EpochNotNewer`] and [`ShmError::Mapped`]; there is no new cut then.
@@ -33,10 +38,14 @@ impl Segment {
         let current = self.epoch();
         // The cut word has 63 bits for the epoch.
         if !follows(current, epoch) || epoch > u64::MAX >> 1 {
-            return Err(ShmError::EpochNotNewer { asked: epoch, current });
+            return Err(ShmError::EpochNotNewer {
+                asked: epoch,
+                current,
+            });
         }
         shadow.is_in_use = true;
-        // The hold comes first: a thread that has seen the new epoch, here or in a block, must find its reply withheld.
+        // The hold comes first: a thread that has seen the new epoch, here or in a block, must find
+        // its reply withheld.
         self.header().hold.store(epoch, SeqCst);
         let is_mapped = self.stop_programs().inspect_err(|_| {
             self.release(epoch);
@@ -48,15 +57,21 @@ impl Segment {
         Ok(())
     }
 
-    /// Ends the hold of `epoch`. Returns `false` if that epoch is not held: it was released before, or a newer cut holds.
+    /// Ends the hold of `epoch`. Returns `false` if that epoch is not held: it was released before,
+    /// or a newer cut holds.
     pub fn release(&self, epoch: u64) -> bool {
-        let is_released = epoch != 0 && self.header().hold.compare_exchange(epoch, 0, SeqCst, Relaxed).is_ok();
+        let is_released = epoch != 0
+            && self
+                .header()
+                .hold
+                .compare_exchange(epoch, 0, SeqCst, Relaxed)
+                .is_ok();
         wake_all(&self.header().hold);
         is_released
     }
 
-    /// Epoch whose replies are withheld, 0 for none. Call it after the operation: if the operation saw anything of a new
-    /// epoch, this call sees the hold.
+    /// Epoch whose replies are withheld, 0 for none. Call it after the operation: if the operation
+    /// saw anything of a new epoch, this call sees the hold.
     #[inline]
     pub fn held(&self) -> u64 {
         self.header().hold.load(Acquire)
@@ -79,11 +94,12 @@ impl Segment {
         self.header().cut.load(SeqCst)
     }
 
-    /// Ends the cut and frees the shadow pages; the epoch stays. Readers of the cut find that it is superseded. Without a cut
-    /// nothing happens.
+    /// Ends the cut and frees the shadow pages; the epoch stays. Readers of the cut find that it is
+    /// superseded. Without a cut nothing happens.
     ///
     /// # Errors
-    /// [`ShmError::CutFull`] if the cut was given up, because a writer got no memory for a shadow page.
+    /// [`ShmError::CutFull`] if the cut was given up, because a writer got no memory for a shadow
+    /// page.
     pub fn end_cut(&self) -> Result<(), ShmError> {
         let mut shadow = self.lock_shadow();
         if !shadow.is_in_use {
@@ -97,8 +113,9 @@ impl Segment {
         given_up.map_or(Ok(()), Err)
     }
 
-    /// Waits until all changes in progress have ended. A writer that has seen the active cut had made `seq` odd before, so
-    /// this thread sees the odd `seq`. Any other writer sees that the cut has ended.
+    /// Waits until all changes in progress have ended. A writer that has seen the active cut had
+    /// made `seq` odd before, so this thread sees the odd `seq`. Any other writer sees that the cut
+    /// has ended.
     fn await_writers(&self) {
         for block in 0..self.blocks() {
             let entry = self.map.entry(block);
@@ -109,7 +126,8 @@ impl Segment {
                 continue;
             }
             while seq % 2 == 1 && entry.seq.load(Acquire) == seq {
-                // The writer is a thread of this process that copies at most two pages. It may need this core.
+                // The writer is a thread of this process that copies at most two pages. It may need
+                // this core.
                 yield_now();
             }
         }

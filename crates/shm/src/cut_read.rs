@@ -14,10 +14,11 @@ use crate::sync::{CUT_SPINS, spin_loop, yield_now};
 /// Metadata of a block in a cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockMeta {
-    /// Epoch of the block's last change before the cut, 0 if it was never written. The block has changed since the cut of
-    /// epoch P if this is at least P.
+    /// Epoch of the block's last change before the cut, 0 if it was never written. The block has
+    /// changed since the cut of epoch P if this is at least P.
     pub change_epoch: u64,
-    /// Whether the block was torn or lost at the cut. Its bytes are then the last ones of the segment, and not its value.
+    /// Whether the block was torn or lost at the cut. Its bytes are then the last ones of the
+    /// segment, and not its value.
     pub is_torn: bool,
 }
 
@@ -40,15 +41,20 @@ impl SegmentReader {
         self.cut_with(block, epoch, Some(bytes), deadline)
     }
 
-    /// Metadata of a block at the cut of `epoch`, without its bytes. An incremental snapshot copies only blocks whose
-    /// change epoch is at least the epoch of the parent's cut.
+    /// Metadata of a block at the cut of `epoch`, without its bytes. An incremental snapshot copies
+    /// only blocks whose change epoch is at least the epoch of the parent's cut.
     ///
     /// # Errors
     /// As [`SegmentReader::cut_block`].
     ///
     /// # Panics
     /// If the segment has no such block.
-    pub fn cut_meta(&self, block: u64, epoch: u64, deadline: Instant) -> Result<BlockMeta, CutError> {
+    pub fn cut_meta(
+        &self,
+        block: u64,
+        epoch: u64,
+        deadline: Instant,
+    ) -> Result<BlockMeta, CutError> {
         self.cut_with(block, epoch, None, deadline)
     }
 
@@ -62,7 +68,10 @@ impl SegmentReader {
         let mut tries = 0;
         loop {
             if let Some(change) = self.cut_attempt(block, epoch, bytes.as_deref_mut())? {
-                return Ok(BlockMeta { change_epoch: change & !TORN_AT_CUT, is_torn: change & TORN_AT_CUT != 0 });
+                return Ok(BlockMeta {
+                    change_epoch: change & !TORN_AT_CUT,
+                    is_torn: change & TORN_AT_CUT != 0,
+                });
             }
             tries += 1;
             if tries < CUT_SPINS {
@@ -75,10 +84,12 @@ impl SegmentReader {
         }
     }
 
-    /// Tries once. Returns the change epoch with the bit `TORN_AT_CUT`, or `None` if a writer changed the block meanwhile.
+    /// Tries once. Returns the change epoch with the bit `TORN_AT_CUT`, or `None` if a writer
+    /// changed the block meanwhile.
     ///
-    /// `seq` is read before the shadow epoch. In the other order a whole write could fit between the two reads: the shadow
-    /// epoch would say that no page was saved, and the changed block would pass for the old one.
+    /// `seq` is read before the shadow epoch. In the other order a whole write could fit between
+    /// the two reads: the shadow epoch would say that no page was saved, and the changed block
+    /// would pass for the old one.
     pub(crate) fn cut_attempt(
         &self,
         block: u64,
@@ -89,8 +100,9 @@ impl SegmentReader {
         let seq = entry.seq.load(Relaxed);
         fence(Acquire);
         self.check_cut(epoch)?;
-        // Counterpart of the writer's SeqCst accesses to `seq` and `cut`. A writer that missed this cut had made `seq` odd
-        // before. After this fence, the shadow epoch or the second read of `seq` shows that writer.
+        // Counterpart of the writer's SeqCst accesses to `seq` and `cut`. A writer that missed this
+        // cut had made `seq` odd before. After this fence, the shadow epoch or the second read of
+        // `seq` shows that writer.
         fence(SeqCst);
         let shadow_epoch = entry.shadow_epoch.load(Relaxed);
         fence(Acquire);
@@ -109,8 +121,14 @@ impl SegmentReader {
         Ok(Some(change))
     }
 
-    /// Reads a block that has not changed since the cut. Returns `None` if `seq` is odd, or no longer the block's `seq`.
-    fn read_live(&self, block: u64, seq: u64, bytes: Option<&mut [u8; BLOCK_BYTES]>) -> Option<u64> {
+    /// Reads a block that has not changed since the cut. Returns `None` if `seq` is odd, or no
+    /// longer the block's `seq`.
+    fn read_live(
+        &self,
+        block: u64,
+        seq: u64,
+        bytes: Option<&mut [u8; BLOCK_BYTES]>,
+    ) -> Option<u64> {
         if seq % 2 == 1 {
             return None;
         }
@@ -125,12 +143,21 @@ impl SegmentReader {
         if entry.seq.load(Relaxed) != seq {
             return None;
         }
-        Some(if flags & FLAG_TORN == 0 { change_epoch } else { change_epoch | TORN_AT_CUT })
+        Some(if flags & FLAG_TORN == 0 {
+            change_epoch
+        } else {
+            change_epoch | TORN_AT_CUT
+        })
     }
 
-    fn read_shadow(&self, block: u64, bytes: Option<&mut [u8; BLOCK_BYTES]>) -> Result<(), CutError> {
+    fn read_shadow(
+        &self,
+        block: u64,
+        bytes: Option<&mut [u8; BLOCK_BYTES]>,
+    ) -> Result<(), CutError> {
         let Some(bytes) = bytes else { return Ok(()) };
-        self.pread_shadow(block, bytes).map_err(|source| CutError::Shadow { block, source })
+        self.pread_shadow(block, bytes)
+            .map_err(|source| CutError::Shadow { block, source })
     }
 
     /// Fails unless the cut of `epoch` is active.
@@ -142,7 +169,11 @@ impl SegmentReader {
         if word == epoch << 1 | 1 {
             return Ok(());
         }
-        Err(CutError::Superseded { asked: epoch, current: word >> 1, active: word & 1 == 1 })
+        Err(CutError::Superseded {
+            asked: epoch,
+            current: word >> 1,
+            active: word & 1 == 1,
+        })
     }
 
     /// Cut word of the header: epoch × 2 + (1 while a cut is active).

@@ -1,7 +1,7 @@
 //! Errors.
 //!
-//! [`ShmError`] is about a whole segment and usually needs an operator. [`Torn`], [`ReadError`] and [`CutError`] are about
-//! one block.
+//! [`ShmError`] is about a whole segment and usually needs an operator. [`Torn`], [`ReadError`] and
+//! [`CutError`] are about one block.
 
 use std::io;
 use std::path::PathBuf;
@@ -63,7 +63,8 @@ pub enum ShmError {
         ours: u32,
     },
 
-    /// A field of the header has an unexpected value: the segment has another size, cluster or boot, or is damaged.
+    /// A field of the header has an unexpected value: the segment has another size, cluster or
+    /// boot, or is damaged.
     #[error("{path} has {what} {found}, and {expected} is expected: use the configuration that made it, or delete the old memory with `mcomp purge`", path = .path.display())]
     Mismatch {
         /// Path of the segment's file.
@@ -77,7 +78,10 @@ pub enum ShmError {
     },
 
     /// There is not enough memory. Nothing was allocated.
-    #[error("{needed_bytes} bytes are needed, and {what} has {free_bytes} free of {total_bytes}: {remedy}")]
+    #[error(
+        "{needed_bytes} bytes are needed, and {what} has {free_bytes} free of {total_bytes}: \
+         {remedy}"
+    )]
     Full {
         /// Bytes that were to be allocated.
         needed_bytes: u64,
@@ -123,7 +127,8 @@ pub enum ShmError {
 
     /// Writers got no more memory for the blocks that they changed during a cut.
     #[error(
-        "the snapshot was given up: blocks that changed meanwhile took {saved_bytes} bytes, and {what} has {free_bytes} free of {total_bytes}: {remedy}"
+        "the snapshot was given up: blocks that changed meanwhile took {saved_bytes} bytes, and \
+         {what} has {free_bytes} free of {total_bytes}: {remedy}"
     )]
     CutFull {
         /// Bytes of shadow pages.
@@ -145,7 +150,8 @@ pub enum ShmError {
         path: PathBuf,
     },
 
-    /// The saved memory cannot be loaded, because another file has the name of the segment. Neither file was changed.
+    /// The saved memory cannot be loaded, because another file has the name of the segment. Neither
+    /// file was changed.
     #[error("the memory is saved in {saved}, and another file has the name of its segment: stop any server that uses that file, run `mv {path} {path}.displaced` as its owner or as root, and start again; if that file has newer memory of this server, move the saved memory away instead", saved = .saved.display(), path = .path.display())]
     NameTaken {
         /// Path of the segment's file.
@@ -182,7 +188,11 @@ pub enum ShmError {
 
 impl ShmError {
     pub(crate) fn io(action: &'static str, path: impl Into<PathBuf>, errno: Errno) -> ShmError {
-        ShmError::Io { action, path: path.into(), source: errno.into() }
+        ShmError::Io {
+            action,
+            path: path.into(),
+            source: errno.into(),
+        }
     }
 }
 
@@ -192,16 +202,19 @@ pub enum BlockError {
     /// The block is torn.
     #[error(transparent)]
     Torn(#[from] Torn),
-    /// A program has stored to the block through its mapping, and has not registered the mapping since the server restarted.
-    /// The block had no change.
-    #[error("block {block} is mapped by a program that does not answer: continue or end that program")]
+    /// A program has stored to the block through its mapping, and has not registered the mapping
+    /// since the server restarted. The block had no change.
+    #[error(
+        "block {block} is mapped by a program that does not answer: continue or end that program"
+    )]
     Mapped {
         /// Index of the block in the segment.
         block: u64,
     },
 }
 
-/// A torn block: its last write was cut off by the death of a server, and recovery could not repeat it.
+/// A torn block: its last write was cut off by the death of a server, and recovery could not repeat
+/// it.
 ///
 /// The operation that returned this had no effect. A write or fill of the whole block repairs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -211,14 +224,16 @@ pub struct Torn {
     pub block: u64,
 }
 
-/// Failure to read a block from a read-only mapping. After each of these errors, the client sends the read to the server.
+/// Failure to read a block from a read-only mapping. After each of these errors, the client sends
+/// the read to the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
     /// The block is torn.
     #[error(transparent)]
     Torn(#[from] Torn),
-    /// The block changed during every try, a writer has stopped in the middle of a change, or a program may store to it.
+    /// The block changed during every try, a writer has stopped in the middle of a change, or a
+    /// program may store to it.
     #[error("block {block} changed during every read: ask the server")]
     Contended {
         /// Index of the block in the segment.
@@ -250,7 +265,9 @@ pub enum CutError {
         active: bool,
     },
     /// A change of the block did not end before the deadline.
-    #[error("a change of block {block} did not end before the deadline: its server is frozen or dead")]
+    #[error(
+        "a change of block {block} did not end before the deadline: its server is frozen or dead"
+    )]
     Contended {
         /// Index of the block in the segment.
         block: u64,

@@ -1,7 +1,7 @@
 //! The gate, which is closed while the memory must not be served, and the restore epoch.
 //!
-//! A restore closes the gate, writes, raises the restore epoch and opens the gate, in this order. A client that has read
-//! the segment directly checks both afterwards (`client_read`).
+//! A restore closes the gate, writes, raises the restore epoch and opens the gate, in this order. A
+//! client that has read the segment directly checks both afterwards (`client_read`).
 
 use crate::cut::follows;
 use crate::layout::{GATE_LOST, GATE_NEW, GATE_OPEN, GATE_REMOVAL, GATE_RESTORING, GATE_UNCHANGED};
@@ -26,17 +26,22 @@ impl Segment {
         self.header().restore_epoch.load(Acquire)
     }
 
-    /// Raises the restore epoch. Returns `false`, without effect, if `epoch` is not newer or impossibly far ahead.
+    /// Raises the restore epoch. Returns `false`, without effect, if `epoch` is not newer or
+    /// impossibly far ahead.
     pub fn raise_restore_epoch(&self, epoch: u64) -> bool {
         let raise = |current| follows(current, epoch).then_some(epoch);
-        self.header().restore_epoch.fetch_update(SeqCst, SeqCst, raise).is_ok()
+        self.header()
+            .restore_epoch
+            .fetch_update(SeqCst, SeqCst, raise)
+            .is_ok()
     }
 
-    /// Whether the memory must not be served. The gate stays closed when the server is killed, so the next server does not
-    /// serve partly restored or lost memory.
+    /// Whether the memory must not be served. The gate stays closed when the server is killed, so
+    /// the next server does not serve partly restored or lost memory.
     ///
-    /// SeqCst, like all changes of the gate: a thread registers its operation and then calls this. Either the thread that
-    /// closes the gate sees the registration, or this call sees the closed gate.
+    /// SeqCst, like all changes of the gate: a thread registers its operation and then calls this.
+    /// Either the thread that closes the gate sees the registration, or this call sees the closed
+    /// gate.
     #[inline]
     pub fn is_closed(&self) -> bool {
         self.gate() != GATE_OPEN
@@ -49,7 +54,10 @@ impl Segment {
 
     /// Closes the gate for a restore that has not written yet.
     pub fn close_unchanged(&self) {
-        self.change_gate(GATE_RESTORING | GATE_UNCHANGED, GATE_RESTORING | GATE_UNCHANGED);
+        self.change_gate(
+            GATE_RESTORING | GATE_UNCHANGED,
+            GATE_RESTORING | GATE_UNCHANGED,
+        );
     }
 
     /// Whether a restore has closed the gate, and has not written yet.
@@ -59,7 +67,10 @@ impl Segment {
 
     /// Closes the gate before a restore writes, opens it when the restore has ended.
     pub fn set_restoring(&self, restoring: bool) {
-        self.change_gate(GATE_RESTORING | GATE_UNCHANGED, if restoring { GATE_RESTORING } else { 0 });
+        self.change_gate(
+            GATE_RESTORING | GATE_UNCHANGED,
+            if restoring { GATE_RESTORING } else { 0 },
+        );
     }
 
     /// Whether this is the memory of the server.
@@ -98,7 +109,10 @@ impl Segment {
 
     /// Replaces the bits of `mask`.
     fn change_gate(&self, mask: u32, bits: u32) {
-        let changed = self.header().gate.fetch_update(SeqCst, SeqCst, |gate| Some(gate & !mask | bits));
+        let changed = self
+            .header()
+            .gate
+            .fetch_update(SeqCst, SeqCst, |gate| Some(gate & !mask | bits));
         debug_assert!(changed.is_ok());
     }
 }

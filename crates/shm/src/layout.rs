@@ -1,7 +1,9 @@
-//! Layout of a segment, version 4: header, block table, redo slots, progress records, and the position of each region.
+//! Layout of a segment, version 4: header, block table, redo slots, progress records, and the
+//! position of each region.
 //!
-//! `docs/internals/segment.md` describes the same bytes; change both together. All words are little-endian and naturally aligned. They
-//! are atomics, because other processes may access them at any time, and Rust allows that only for atomics.
+//! `docs/internals/segment.md` describes the same bytes; change both together. All words are
+//! little-endian and naturally aligned. They are atomics, because other processes may access them
+//! at any time, and Rust allows that only for atomics.
 
 use std::mem::{offset_of, size_of};
 use std::sync::atomic::{AtomicU32, AtomicU64};
@@ -32,11 +34,12 @@ pub(crate) const MAGIC: u64 = u64::from_le_bytes(*b"MCOMPSEG");
 /// Bytes of the header page.
 pub(crate) const HEADER_BYTES: usize = 4096;
 
-/// Bytes of an entry of the block table: one cache line, so that two busy blocks do not slow each other down.
+/// Bytes of an entry of the block table: one cache line, so that two busy blocks do not slow each
+/// other down.
 pub(crate) const ENTRY_BYTES: usize = 64;
 
-/// Redo slots of a new segment. Each thread uses the slot of its number; with more threads, some share a slot and wait for each
-/// other.
+/// Redo slots of a new segment. Each thread uses the slot of its number; with more threads, some
+/// share a slot and wait for each other.
 pub(crate) const SLOT_COUNT: u32 = 128;
 
 /// Maximum number of redo slots in a header, so that a damaged one cannot overflow a sum.
@@ -105,7 +108,8 @@ pub(crate) const FLAG_REBUILT: u32 = 2;
 /// Bit 2 of an entry's `flags`: a pager may store to the block.
 pub(crate) const FLAG_EXCLUSIVE: u32 = 4;
 
-/// Bit 3 of an entry's `flags`, only together with bit 0: the block is whole, but newer bytes were lost with a pager.
+/// Bit 3 of an entry's `flags`, only together with bit 0: the block is whole, but newer bytes were
+/// lost with a pager.
 pub(crate) const FLAG_LOST: u32 = 8;
 
 /// Bit 4 of an entry's `flags`: the bytes of the block are those of a freed allocation.
@@ -119,7 +123,8 @@ pub(crate) const TORN_AT_CUT: u64 = 1 << 63;
 
 /// The header page.
 ///
-/// Every write reads `cut`, so `cut`, `hold` and `ended`, which rarely change, have a cache line of their own.
+/// Every write reads `cut`, so `cut`, `hold` and `ended`, which rarely change, have a cache line of
+/// their own.
 #[repr(C, align(4096))]
 pub(crate) struct SegmentHeader {
     pub(crate) magic: AtomicU64,
@@ -149,7 +154,8 @@ pub(crate) struct SegmentHeader {
     pub(crate) cut: AtomicU64,
     /// Epoch whose replies are withheld, 0 for none.
     pub(crate) hold: AtomicU64,
-    /// Last entry that has ended an allocation in this memory, with the id of its log in the upper 16 bits.
+    /// Last entry that has ended an allocation in this memory, with the id of its log in the upper
+    /// 16 bits.
     pub(crate) ended: AtomicU64,
     reserved_2: [AtomicU64; 5],
     pub(crate) region_table: RegionTable,
@@ -170,7 +176,8 @@ pub(crate) struct SegmentHeader {
     pub(crate) expired_pagers: [AtomicU64; 2],
     /// One bit for each expired one from which a block was taken.
     pub(crate) broken_leases: [AtomicU64; 2],
-    /// Blocks around all claims of each pager: the first one in the lower half, the end in the upper one.
+    /// Blocks around all claims of each pager: the first one in the lower half, the end in the
+    /// upper one.
     pub(crate) pager_spans: [AtomicU64; 128],
     /// One bit for each pager that has not confirmed the end of a mapping of freed memory.
     pub(crate) uninformed_pagers: [AtomicU64; 2],
@@ -178,7 +185,8 @@ pub(crate) struct SegmentHeader {
     pub(crate) seeds: [AtomicU64; 1 + SEEDS_MAX_BYTES / 8],
 }
 
-/// Positions of the regions in the header. Each process that opens a segment computes them from k, and compares.
+/// Positions of the regions in the header. Each process that opens a segment computes them from k,
+/// and compares.
 #[repr(C)]
 pub(crate) struct RegionTable {
     pub(crate) table_offset: AtomicU64,
@@ -197,45 +205,52 @@ pub(crate) struct RegionTable {
 /// An entry of the block table.
 ///
 /// * `seq` is odd while the bytes of the block may change. Only the owner of `sem` changes `seq`.
-/// * While `seq` is odd, `writer` names the redo slot with the record of the change, or says that the block is exported (see
-///   `export`). While `seq` is even, `writer` has no meaning.
-/// * `shadow_epoch` = e means that the shadow page contains the block as it was at the cut of epoch e. It never decreases, and
-///   it is written after the shadow page.
+/// * While `seq` is odd, `writer` names the redo slot with the record of the change, or says that
+///   the block is exported (see `export`). While `seq` is even, `writer` has no meaning.
+/// * `shadow_epoch` = e means that the shadow page contains the block as it was at the cut of epoch
+///   e. It never decreases, and it is written after the shadow page.
 /// * `change_epoch` is the epoch of the last change, 0 if the block was never written.
-/// * `shadow_change` is the value of `change_epoch` at that cut, plus `TORN_AT_CUT` if the block was torn.
+/// * `shadow_change` is the value of `change_epoch` at that cut, plus `TORN_AT_CUT` if the block
+///   was torn.
 #[repr(C, align(64))]
 pub(crate) struct BlockEntry {
     pub(crate) sem: AtomicU32,
-    /// Redo slot + 1 of the write in progress, or [`crate::export::EXPORTED`] + the number of a mapping.
+    /// Redo slot + 1 of the write in progress, or [`crate::export::EXPORTED`] + the number of a
+    /// mapping.
     pub(crate) writer: AtomicU32,
     pub(crate) seq: AtomicU64,
     pub(crate) shadow_epoch: AtomicU64,
     pub(crate) change_epoch: AtomicU64,
     pub(crate) shadow_change: AtomicU64,
-    /// Promised and accepted ballot of a replicated block. Without replicas: the pagers that hold the block.
+    /// Promised and accepted ballot of a replicated block. Without replicas: the pagers that hold
+    /// the block.
     pub(crate) promised: AtomicU64,
     pub(crate) accepted: AtomicU64,
     pub(crate) flags: AtomicU32,
-    /// Number + 1 of the last pager that could store to the block, or 0. It only limits reading ahead.
+    /// Number + 1 of the last pager that could store to the block, or 0. It only limits reading
+    /// ahead.
     pub(crate) last_pager: AtomicU32,
 }
 
 /// Record of a redo slot: a complete description of the write in progress.
 ///
-/// * Only the owner of `sem` writes the record and the slot's page, and only while no odd block names this slot. So recovery
-///   finds the complete record of every odd block.
+/// * Only the owner of `sem` writes the record and the slot's page, and only while no odd block
+///   names this slot. So recovery finds the complete record of every odd block.
 #[repr(C, align(64))]
 pub(crate) struct RedoRecord {
     pub(crate) sem: AtomicU32,
-    /// `SLOT_BYTES_OF_PAGE`, `SLOT_FILL`, `SLOT_REGISTER` or `SLOT_PROGRESS`; 0 if the slot was never used.
+    /// `SLOT_BYTES_OF_PAGE`, `SLOT_FILL`, `SLOT_REGISTER` or `SLOT_PROGRESS`; 0 if the slot was
+    /// never used.
     pub(crate) kind: AtomicU32,
     pub(crate) block: AtomicU64,
-    /// First byte of the change, counted from the start of the block. The bytes have the same position in the slot's page.
+    /// First byte of the change, counted from the start of the block. The bytes have the same
+    /// position in the slot's page.
     pub(crate) within: AtomicU32,
     pub(crate) len_bytes: AtomicU32,
     /// Byte of a fill.
     pub(crate) byte: AtomicU32,
-    /// With `SLOT_PROGRESS`: the number of a progress record, and the value of its word after the change.
+    /// With `SLOT_PROGRESS`: the number of a progress record, and the value of its word after the
+    /// change.
     pub(crate) progress_record: AtomicU32,
     pub(crate) progress_word: AtomicU64,
     reserved: [AtomicU64; 3],
@@ -275,7 +290,8 @@ pub struct SegmentSpec {
     pub cluster: String,
     /// Id of the server, below `n`.
     pub id: u32,
-    /// Number of servers of the cluster. An existing segment may have another number, because clusters grow.
+    /// Number of servers of the cluster. An existing segment may have another number, because
+    /// clusters grow.
     pub n: u32,
     /// Size of the data in bytes: a multiple of 4 KiB, above 0 and at most [`K_MAX_BYTES`].
     pub k_bytes: u64,
@@ -286,7 +302,8 @@ pub struct SegmentSpec {
 /// Memory that a segment needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// Bytes that the server allocates when it creates the segment: all regions except the shadow area.
+    /// Bytes that the server allocates when it creates the segment: all regions except the shadow
+    /// area.
     pub start_bytes: u64,
     /// Size of the file, which the server maps completely.
     pub file_bytes: u64,
@@ -300,12 +317,19 @@ impl SegmentSpec {
     pub fn sizes(&self) -> Result<Sizes, ShmError> {
         self.check()?;
         let regions = self.regions();
-        Ok(Sizes { start_bytes: regions.shadow_offset, file_bytes: regions.file_bytes })
+        Ok(Sizes {
+            start_bytes: regions.shadow_offset,
+            file_bytes: regions.file_bytes,
+        })
     }
 
     /// Regions of a new segment. The specification has been checked.
     pub(crate) fn regions(&self) -> Regions {
-        let slot_bytes = if self.registers { SLOT_BYTES_WITH_REGISTER } else { BLOCK_BYTES as u32 };
+        let slot_bytes = if self.registers {
+            SLOT_BYTES_WITH_REGISTER
+        } else {
+            BLOCK_BYTES as u32
+        };
         Regions::new(self.k_bytes, SLOT_COUNT, slot_bytes)
             .unwrap_or_else(|| unreachable!("the specification was checked: k = {}", self.k_bytes))
     }
@@ -314,11 +338,18 @@ impl SegmentSpec {
     pub(crate) fn check(&self) -> Result<(), ShmError> {
         check_cluster(&self.cluster)?;
         if self.id >= self.n {
-            return Err(ShmError::Spec(format!("server {} of {}: ids run from 0 to n - 1", self.id, self.n)));
-        }
-        if self.k_bytes == 0 || self.k_bytes > K_MAX_BYTES || !self.k_bytes.is_multiple_of(BLOCK_BYTES as u64) {
             return Err(ShmError::Spec(format!(
-                "k = {} bytes: choose a multiple of {BLOCK_BYTES} from {BLOCK_BYTES} to {K_MAX_BYTES}",
+                "server {} of {}: ids run from 0 to n - 1",
+                self.id, self.n
+            )));
+        }
+        if self.k_bytes == 0
+            || self.k_bytes > K_MAX_BYTES
+            || !self.k_bytes.is_multiple_of(BLOCK_BYTES as u64)
+        {
+            return Err(ShmError::Spec(format!(
+                "k = {} bytes: choose a multiple of {BLOCK_BYTES} from {BLOCK_BYTES} to \
+                 {K_MAX_BYTES}",
                 self.k_bytes
             )));
         }
@@ -326,20 +357,24 @@ impl SegmentSpec {
     }
 }
 
-/// Rejects a cluster name that is not possible in a file name, or could be confused with another one.
+/// Rejects a cluster name that is not possible in a file name, or could be confused with another
+/// one.
 pub(crate) fn check_cluster(cluster: &str) -> Result<(), ShmError> {
     let fits = (1..=CLUSTER_NAME_MAX_BYTES).contains(&cluster.len());
-    let plain = cluster.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
+    let plain = cluster
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
     if fits && plain {
         return Ok(());
     }
     Err(ShmError::Spec(format!(
-        "cluster name {cluster:?}: use 1 to {CLUSTER_NAME_MAX_BYTES} ASCII letters, digits, - and _"
+        "cluster name {cluster:?}: use 1 to {CLUSTER_NAME_MAX_BYTES} ASCII letters, digits, - and \
+         _"
     )))
 }
 
-/// Positions of the regions in a segment. Their order is: header, block table, data, redo slots, registers if the blocks are
-/// replicated and otherwise progress records, shadow area.
+/// Positions of the regions in a segment. Their order is: header, block table, data, redo slots,
+/// registers if the blocks are replicated and otherwise progress records, shadow area.
 ///
 /// * Every offset and size is a multiple of the page size.
 /// * The regions are contiguous, and the shadow area ends the file.
@@ -374,14 +409,17 @@ impl Regions {
             return None;
         }
         let has_registers = slot_bytes == SLOT_BYTES_WITH_REGISTER;
-        if !(1..=SLOT_COUNT_MAX).contains(&slot_count) || !has_registers && u64::from(slot_bytes) != page {
+        if !(1..=SLOT_COUNT_MAX).contains(&slot_count)
+            || !has_registers && u64::from(slot_bytes) != page
+        {
             return None;
         }
         let registers = |count: u64| match has_registers {
             true => (count * REGISTER_BYTES as u64).next_multiple_of(page),
             false => 0,
         };
-        let slot_pages_offset = (u64::from(slot_count) * SLOT_RECORD_BYTES as u64).next_multiple_of(page);
+        let slot_pages_offset =
+            (u64::from(slot_count) * SLOT_RECORD_BYTES as u64).next_multiple_of(page);
         let slot_registers_offset = slot_pages_offset + u64::from(slot_count) * page;
         let slots_bytes = slot_registers_offset + registers(u64::from(slot_count));
         let table_bytes = (k_bytes / page * ENTRY_BYTES as u64).next_multiple_of(page);
@@ -449,17 +487,50 @@ mod tests {
             (offset_of!(SegmentHeader, created_unix_ms), 160),
             (offset_of!(SegmentHeader, cut), 192),
             (offset_of!(SegmentHeader, hold), 200),
-            (offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, table_offset), 256),
-            (offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, table_bytes), 264),
-            (offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, data_offset), 272),
-            (offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, data_bytes), 280),
-            (offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, slots_offset), 288),
-            (offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, slots_bytes), 296),
-            (offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, slot_count), 304),
-            (offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, slot_bytes), 308),
-            (offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, shadow_offset), 312),
-            (offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, shadow_bytes), 320),
-            (offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, file_bytes), 328),
+            (
+                offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, table_offset),
+                256,
+            ),
+            (
+                offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, table_bytes),
+                264,
+            ),
+            (
+                offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, data_offset),
+                272,
+            ),
+            (
+                offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, data_bytes),
+                280,
+            ),
+            (
+                offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, slots_offset),
+                288,
+            ),
+            (
+                offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, slots_bytes),
+                296,
+            ),
+            (
+                offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, slot_count),
+                304,
+            ),
+            (
+                offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, slot_bytes),
+                308,
+            ),
+            (
+                offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, shadow_offset),
+                312,
+            ),
+            (
+                offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, shadow_bytes),
+                320,
+            ),
+            (
+                offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, file_bytes),
+                328,
+            ),
             (offset_of!(SegmentHeader, replica_state), 336),
             (offset_of!(SegmentHeader, replica_epoch), 344),
             (offset_of!(SegmentHeader, move_gate), 352),
@@ -538,8 +609,18 @@ mod tests {
         for k in [0, 1, 4095, 4097, K_MAX_BYTES + 4096, u64::MAX - 4095] {
             assert_eq!(Regions::new(k, 1, 4096), None, "k = {k}");
         }
-        for (slot_count, slot_bytes) in [(0, 4096), (1, 0), (1, 8192), (u32::MAX, 4096), (u32::MAX, u32::MAX)] {
-            assert_eq!(Regions::new(4096, slot_count, slot_bytes), None, "{slot_count} slots of {slot_bytes}");
+        for (slot_count, slot_bytes) in [
+            (0, 4096),
+            (1, 0),
+            (1, 8192),
+            (u32::MAX, 4096),
+            (u32::MAX, u32::MAX),
+        ] {
+            assert_eq!(
+                Regions::new(4096, slot_count, slot_bytes),
+                None,
+                "{slot_count} slots of {slot_bytes}"
+            );
         }
         assert!(Regions::new(K_MAX_BYTES, SLOT_COUNT_MAX, 4096).is_some());
     }
@@ -547,7 +628,15 @@ mod tests {
     #[test]
     fn impossible_specs_are_rejected() {
         let spec = |cluster: &str, id, n, k_bytes| {
-            SegmentSpec { cluster: cluster.into(), id, n, k_bytes, registers: false }.check().is_ok()
+            SegmentSpec {
+                cluster: cluster.into(),
+                id,
+                n,
+                k_bytes,
+                registers: false,
+            }
+            .check()
+            .is_ok()
         };
         assert!(spec("demo-1_x", 2, 3, 4096));
         assert!(spec(&"x".repeat(63), 0, 1, 4096));

@@ -1,7 +1,8 @@
 //! Known mistakes in the protocol. Tests switch them on to prove that they find them.
 //!
-//! These mistakes are rare: a test without this purpose passes hundreds of times. At least one test fails with each of them.
-//! The feature `mutants` enables the environment variables below. Without it, [`active`] is the constant [`Mutant::None`].
+//! These mistakes are rare: a test without this purpose passes hundreds of times. At least one test
+//! fails with each of them. The feature `mutants` enables the environment variables below. Without
+//! it, [`active`] is the constant [`Mutant::None`].
 
 /// A known mistake in the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,17 +21,20 @@ pub enum Mutant {
     NoRecord,
     /// Recovery completes a part of an accumulation, and does not count it in the progress record.
     NoProgress,
-    /// Snapshots copy replicated blocks without a comparison with the other replicas. It has no effect in this crate.
+    /// Snapshots copy replicated blocks without a comparison with the other replicas. It has no
+    /// effect in this crate.
     Unsettled,
     /// A zero-copy send does not report the blocks that changed meanwhile.
     Uncorrected,
     /// The server accepts requests for allocations that have ended. It has no effect in this crate.
     UncheckedGeneration,
-    /// A late coordinator reads replicated blocks that have a newer owner. It has no effect in this crate.
+    /// A late coordinator reads replicated blocks that have a newer owner. It has no effect in this
+    /// crate.
     LateRead,
 }
 
-/// The mistake in `MCOMP_MUTANT` (its name in lower case, with hyphens). It is read once in each process.
+/// The mistake in `MCOMP_MUTANT` (its name in lower case, with hyphens). It is read once in each
+/// process.
 #[cfg(feature = "mutants")]
 pub fn active() -> Mutant {
     static ACTIVE: std::sync::OnceLock<Mutant> = std::sync::OnceLock::new();
@@ -55,13 +59,18 @@ pub const fn active() -> Mutant {
     Mutant::None
 }
 
-/// Waits between the switches of two servers, or their releases with replicated blocks, where a wrong cut becomes visible.
-/// `MCOMP_STRETCH_SWITCH_US` is the time in microseconds, at most a second.
+/// Waits between the switches of two servers, or their releases with replicated blocks, where a
+/// wrong cut becomes visible. `MCOMP_STRETCH_SWITCH_US` is the time in microseconds, at most a
+/// second.
 #[cfg(feature = "mutants")]
 pub fn stretch_switch() {
-    let asked = std::env::var("MCOMP_STRETCH_SWITCH_US").ok().and_then(|text| text.parse().ok());
+    let asked = std::env::var("MCOMP_STRETCH_SWITCH_US")
+        .ok()
+        .and_then(|text| text.parse().ok());
     if let Some(micros) = asked {
-        std::thread::sleep(std::time::Duration::from_micros(u64::min(micros, 1_000_000)));
+        std::thread::sleep(std::time::Duration::from_micros(u64::min(
+            micros, 1_000_000,
+        )));
     }
 }
 
@@ -69,12 +78,14 @@ pub fn stretch_switch() {
 #[cfg(not(feature = "mutants"))]
 pub const fn stretch_switch() {}
 
-/// Stops this process with SIGSTOP, when it first reaches the step in `MCOMP_FREEZE_AT`. A test can then kill it there.
+/// Stops this process with SIGSTOP, when it first reaches the step in `MCOMP_FREEZE_AT`. A test can
+/// then kill it there.
 #[cfg(feature = "mutants")]
 pub fn freeze_at(step: &str) {
     static FROZEN: std::sync::Once = std::sync::Once::new();
     if std::env::var("MCOMP_FREEZE_AT").is_ok_and(|asked| asked == step) {
-        // SAFETY: SIGSTOP has no handler. It is sent to this thread, so the thread does not continue meanwhile.
+        // SAFETY: SIGSTOP has no handler. It is sent to this thread, so the thread does not
+        // continue meanwhile.
         FROZEN.call_once(|| _ = unsafe { libc::raise(libc::SIGSTOP) });
     }
 }
@@ -83,14 +94,20 @@ pub fn freeze_at(step: &str) {
 #[cfg(not(feature = "mutants"))]
 pub const fn freeze_at(_step: &str) {}
 
-/// Interrupts a copy, so that a server that is killed under load dies in the middle of one. It calls `copy_half` with half of
-/// the bytes, waits for `MCOMP_STRETCH_COPY_US` microseconds, at most a second, and returns how many bytes were copied.
+/// Interrupts a copy, so that a server that is killed under load dies in the middle of one. It
+/// calls `copy_half` with half of the bytes, waits for `MCOMP_STRETCH_COPY_US` microseconds, at
+/// most a second, and returns how many bytes were copied.
 #[cfg(feature = "mutants")]
 #[inline]
 pub(crate) fn pause_in_copy(len_bytes: usize, copy_half: impl FnOnce(usize)) -> usize {
     static PAUSE: std::sync::OnceLock<Option<std::time::Duration>> = std::sync::OnceLock::new();
-    let asked = || std::env::var("MCOMP_STRETCH_COPY_US").ok().and_then(|text| text.parse().ok());
-    let pause = PAUSE.get_or_init(|| asked().map(|us: u64| std::time::Duration::from_micros(us.min(1_000_000))));
+    let asked = || {
+        std::env::var("MCOMP_STRETCH_COPY_US")
+            .ok()
+            .and_then(|text| text.parse().ok())
+    };
+    let pause = PAUSE
+        .get_or_init(|| asked().map(|us: u64| std::time::Duration::from_micros(us.min(1_000_000))));
     let Some(pause) = pause else { return 0 };
     copy_half(len_bytes / 2);
     std::thread::sleep(*pause);

@@ -1,7 +1,8 @@
-//! Owners of progress records. `accumulate` uses the word of a record, and the server decides which session has which record.
+//! Owners of progress records. `accumulate` uses the word of a record, and the server decides which
+//! session has which record.
 //!
-//! A session leaves its record before the word is reset. So a kill between two stores never shows a session another word than
-//! its own. All stores are SeqCst for that order.
+//! A session leaves its record before the word is reset. So a kill between two stores never shows a
+//! session another word than its own. All stores are SeqCst for that order.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
@@ -30,7 +31,11 @@ impl Segment {
         let record = self.map.progress(record);
         let session = load(&record.session);
         let origin = load(&record.origin);
-        (session != 0).then(|| ProgressOwner { session, origin, left_at: record.left_at.load(SeqCst) })
+        (session != 0).then(|| ProgressOwner {
+            session,
+            origin,
+            left_at: record.left_at.load(SeqCst),
+        })
     }
 
     /// Gives a record to a new session that has a connection.

@@ -1,11 +1,14 @@
-//! A segment of another process, mapped read-only by a snapshot process, a client or another server.
+//! A segment of another process, mapped read-only by a snapshot process, a client or another
+//! server.
 //!
-//! A `SegmentReader` holds nothing for which the server could wait: it may be killed or frozen at any time without an effect
-//! on writers. It checks everything after the read. After a freeze it finds that the memory has changed, and gives up. The
-//! reads are in `client_read`, `cut_read` and `replica_read`.
+//! A `SegmentReader` holds nothing for which the server could wait: it may be killed or frozen at
+//! any time without an effect on writers. It checks everything after the read. After a freeze it
+//! finds that the memory has changed, and gives up. The reads are in `client_read`, `cut_read` and
+//! `replica_read`.
 //!
-//! Shadow pages are read with `pread` instead of the mapping. The reader may have been frozen beyond the end of its cut, and
-//! an access to a freed page would allocate it again, or cause a SIGBUS on a full machine.
+//! Shadow pages are read with `pread` instead of the mapping. The reader may have been frozen
+//! beyond the end of its cut, and an access to a freed page would allocate it again, or cause a
+//! SIGBUS on a full machine.
 
 use std::fs::File;
 use std::io;
@@ -37,7 +40,9 @@ pub struct SegmentReader {
 
 impl std::fmt::Debug for SegmentReader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SegmentReader").field("path", &self.path).finish_non_exhaustive()
+        f.debug_struct("SegmentReader")
+            .field("path", &self.path)
+            .finish_non_exhaustive()
     }
 }
 
@@ -45,8 +50,8 @@ impl SegmentReader {
     /// Maps the segment of a server on this machine.
     ///
     /// # Errors
-    /// [`ShmError::Missing`], [`ShmError::Unfinished`] and [`ShmError::Retired`] end when the server starts; the others need
-    /// an operator.
+    /// [`ShmError::Missing`], [`ShmError::Unfinished`] and [`ShmError::Retired`] end when the
+    /// server starts; the others need an operator.
     pub fn open(cluster: &str, id: u32) -> Result<SegmentReader, ShmError> {
         layout::check_cluster(cluster)?;
         let file = SegmentFile::open(cluster, id, OpenMode::ReadOnly)?;
@@ -59,16 +64,25 @@ impl SegmentReader {
             return Err(ShmError::Retired { path: file.path });
         }
         let regions = header.verify(&file.path, file.file_bytes()?, cluster, id)?;
-        let map = Map::new(&file.file, regions, Access::ReadOnly).map_err(|source| ShmError::Io {
-            action: "map",
-            path: file.path.clone(),
-            source,
-        })?;
+        let map =
+            Map::new(&file.file, regions, Access::ReadOnly).map_err(|source| ShmError::Io {
+                action: "map",
+                path: file.path.clone(),
+                source,
+            })?;
         let SegmentFile { file, path } = file;
-        Ok(SegmentReader { map, file: Some(file), path, n: header.n(), id: header.id(), mutant: mutant::active() })
+        Ok(SegmentReader {
+            map,
+            file: Some(file),
+            path,
+            n: header.n(),
+            id: header.id(),
+            mutant: mutant::active(),
+        })
     }
 
-    /// Closes the descriptor, which only reads of a cut need. So a client keeps none that its program could close.
+    /// Closes the descriptor, which only reads of a cut need. So a client keeps none that its
+    /// program could close.
     #[must_use]
     pub fn without_file(self) -> SegmentReader {
         SegmentReader { file: None, ..self }
@@ -93,7 +107,8 @@ impl SegmentReader {
         self.map.regions().blocks()
     }
 
-    /// Bytes in blocks that have ever been written, as [`Segment::bytes_used`](crate::Segment::bytes_used).
+    /// Bytes in blocks that have ever been written, as
+    /// [`Segment::bytes_used`](crate::Segment::bytes_used).
     pub fn bytes_used(&self) -> u64 {
         self.map.bytes_used()
     }
@@ -123,7 +138,8 @@ impl SegmentReader {
         words_to_bytes(&self.header().segment_id)
     }
 
-    /// Incarnation of the server process; it grows each time a server opens the segment, or replaces its contents.
+    /// Incarnation of the server process; it grows each time a server opens the segment, or
+    /// replaces its contents.
     #[inline]
     pub fn incarnation(&self) -> u64 {
         self.header().incarnation.load(Relaxed)

@@ -1,5 +1,5 @@
-//! Recovery: the first steps of a server on the segment of an earlier one. They end its cut, clear its semaphores and
-//! repeat its unfinished writes.
+//! Recovery: the first steps of a server on the segment of an earlier one. They end its cut, clear
+//! its semaphores and repeat its unfinished writes.
 
 use crate::layout::{FLAG_TORN, SegmentHeader};
 use crate::map::Map;
@@ -19,10 +19,15 @@ pub(crate) struct RecoveryReport {
 
 /// Clears all semaphores and repeats the unfinished writes.
 ///
-/// The caller has locked the segment's file, so no other server runs: every locked semaphore and every odd `seq` is left
-/// from a crash. If this server is killed here, the next one repeats these steps.
+/// The caller has locked the segment's file, so no other server runs: every locked semaphore and
+/// every odd `seq` is left from a crash. If this server is killed here, the next one repeats these
+/// steps.
 pub(crate) fn recover_blocks(map: &Map, epoch: u64) -> RecoveryReport {
-    let mut report = RecoveryReport { repaired: 0, torn: 0, newly_torn: 0 };
+    let mut report = RecoveryReport {
+        repaired: 0,
+        torn: 0,
+        newly_torn: 0,
+    };
     if mutant::active() == Mutant::RedoEven {
         slot::redo_all(map);
     }
@@ -40,8 +45,8 @@ pub(crate) fn recover_blocks(map: &Map, epoch: u64) -> RecoveryReport {
     report
 }
 
-/// Ends the cut of the earlier server, and returns the current epoch. An active cut is followed by the next epoch, which
-/// tells the readers of that cut that it is superseded.
+/// Ends the cut of the earlier server, and returns the current epoch. An active cut is followed by
+/// the next epoch, which tells the readers of that cut that it is superseded.
 pub(crate) fn end_old_cut(header: &SegmentHeader) -> u64 {
     let cut = header.cut.load(Relaxed);
     if cut & 1 == 1 {

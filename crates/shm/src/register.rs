@@ -1,10 +1,11 @@
 //! Replicated blocks: each has a register of ballots and results beside its contents.
 //!
-//! The server interprets the bytes of a register. This module changes a block and its register together: after a crash,
-//! recovery gives either both old or both new values. A promise is a single word.
+//! The server interprets the bytes of a register. This module changes a block and its register
+//! together: after a crash, recovery gives either both old or both new values. A promise is a
+//! single word.
 //!
-//! Lock order: as for any write. The caller excludes other threads from a block's register, because comparing and setting
-//! ballots takes several steps.
+//! Lock order: as for any write. The caller excludes other threads from a block's register, because
+//! comparing and setting ballots takes several steps.
 
 use crate::change::BlockGuard;
 use crate::copy;
@@ -22,7 +23,8 @@ use crate::sync::atomic::Ordering::{Acquire, Release, SeqCst};
 pub enum ReplicaState {
     /// No majority of the servers has accepted the memory yet.
     Unknown,
-    /// All blocks vote: no memory was lost since their first vote. Blocks without replicas are always complete.
+    /// All blocks vote: no memory was lost since their first vote. Blocks without replicas are
+    /// always complete.
     Complete,
     /// Only rebuilt blocks vote, because the earlier memory was lost.
     Rebuilding,
@@ -46,7 +48,8 @@ impl Segment {
         self.header().n.load(Acquire)
     }
 
-    /// Sets the number of servers. Programs whose mcomp.cfg has a higher number do not use the segment.
+    /// Sets the number of servers. Programs whose mcomp.cfg has a higher number do not use the
+    /// segment.
     pub fn set_servers(&self, n: u32) {
         self.header().n.store(n, Release);
     }
@@ -98,7 +101,10 @@ impl Segment {
 
     /// Marks a block as missing: it does not vote until it is rebuilt.
     pub fn mark_missing(&self, block: u64) {
-        self.map.entry(block).flags.fetch_and(!FLAG_REBUILT, Release);
+        self.map
+            .entry(block)
+            .flags
+            .fetch_and(!FLAG_REBUILT, Release);
     }
 
     /// Promised and accepted ballot of a block.
@@ -115,21 +121,34 @@ impl Segment {
     }
 
     /// Copies the contents of a block to `page`, and its register to `register`.
-    pub fn register(&self, block: u64, page: &mut [u8; BLOCK_BYTES], register: &mut [u8; REGISTER_BYTES]) {
+    pub fn register(
+        &self,
+        block: u64,
+        page: &mut [u8; BLOCK_BYTES],
+        register: &mut [u8; REGISTER_BYTES],
+    ) {
         let guard = self.lock_block(block);
-        // SAFETY: the block and its register are mapped and have these sizes. No thread changes them while the block is
-        // locked.
+        // SAFETY: the block and its register are mapped and have these sizes. No thread changes
+        // them while the block is locked.
         unsafe {
             copy::from_shared(self.map.block(block), page.as_mut_ptr(), BLOCK_BYTES);
-            copy::from_shared(self.map.register(block), register.as_mut_ptr(), REGISTER_BYTES);
+            copy::from_shared(
+                self.map.register(block),
+                register.as_mut_ptr(),
+                REGISTER_BYTES,
+            );
         }
         self.put_ballots(block, register, &guard);
     }
 
     /// The eight bytes at `at` of a block's register, read without a lock. `at` is a multiple of 8.
     pub fn register_word(&self, block: u64, at: usize) -> u64 {
-        assert!(at.is_multiple_of(8) && at < REGISTER_BYTES, "byte {at} of a register");
-        // SAFETY: the register is mapped and aligned to eight bytes, and contains this word by the assertion.
+        assert!(
+            at.is_multiple_of(8) && at < REGISTER_BYTES,
+            "byte {at} of a register"
+        );
+        // SAFETY: the register is mapped and aligned to eight bytes, and contains this word by the
+        // assertion.
         unsafe { copy::word_at(self.map.register(block), at) }.load(Acquire)
     }
 
@@ -137,20 +156,43 @@ impl Segment {
     pub fn register_alone(&self, block: u64, register: &mut [u8; REGISTER_BYTES]) {
         let guard = self.lock_block(block);
         // SAFETY: as in `register`.
-        unsafe { copy::from_shared(self.map.register(block), register.as_mut_ptr(), REGISTER_BYTES) };
+        unsafe {
+            copy::from_shared(
+                self.map.register(block),
+                register.as_mut_ptr(),
+                REGISTER_BYTES,
+            )
+        };
         self.put_ballots(block, register, &guard);
     }
 
-    /// Puts the ballots, which are in the block table, into a copy of the register. The block is still locked.
-    fn put_ballots(&self, block: u64, register: &mut [u8; REGISTER_BYTES], _guard: &BlockGuard<'_>) {
+    /// Puts the ballots, which are in the block table, into a copy of the register. The block is
+    /// still locked.
+    fn put_ballots(
+        &self,
+        block: u64,
+        register: &mut [u8; REGISTER_BYTES],
+        _guard: &BlockGuard<'_>,
+    ) {
         let (promised, accepted) = self.ballots(block);
         register[..8].copy_from_slice(&promised.to_le_bytes());
         register[8..16].copy_from_slice(&accepted.to_le_bytes());
     }
 
-    /// Replaces the contents and the register of a block. The register begins with the promised and the accepted ballot.
-    pub fn set_register(&self, block: u64, page: &[u8; BLOCK_BYTES], register: &[u8; REGISTER_BYTES]) {
-        let part = BlockSpan { block, within: 0, len_bytes: BLOCK_BYTES, skip_bytes: 0 };
+    /// Replaces the contents and the register of a block. The register begins with the promised and
+    /// the accepted ballot.
+    pub fn set_register(
+        &self,
+        block: u64,
+        page: &[u8; BLOCK_BYTES],
+        register: &[u8; REGISTER_BYTES],
+    ) {
+        let part = BlockSpan {
+            block,
+            within: 0,
+            len_bytes: BLOCK_BYTES,
+            skip_bytes: 0,
+        };
         let slot = RedoSlot::lock(&self.map);
         slot.record_block(&part, page, register);
         let guard = self.lock_block(block);
@@ -158,16 +200,20 @@ impl Segment {
             store(&self.map, block, register);
             let (from, to) = (page.as_ptr(), self.map.block(block));
             // SAFETY: the block is mapped and writable, and `page` has its size.
-            let done = mutant::pause_in_copy(BLOCK_BYTES, |half| unsafe { copy::to_shared(from, to, half) });
+            let done = mutant::pause_in_copy(BLOCK_BYTES, |half| unsafe {
+                copy::to_shared(from, to, half)
+            });
             // SAFETY: as above.
             unsafe { copy::to_shared(from.add(done), to.add(done), BLOCK_BYTES - done) };
         });
     }
 }
 
-/// Stores the register of a block, and its ballots in the block table. The `seq` of the block is odd.
+/// Stores the register of a block, and its ballots in the block table. The `seq` of the block is
+/// odd.
 pub(crate) fn store(map: &Map, block: u64, register: &[u8; REGISTER_BYTES]) {
-    let word = |at: usize| u64::from_le_bytes(register[at..at + 8].try_into().expect("eight bytes"));
+    let word =
+        |at: usize| u64::from_le_bytes(register[at..at + 8].try_into().expect("eight bytes"));
     let entry = map.entry(block);
     entry.promised.store(word(0), Release);
     entry.accepted.store(word(8), Release);

@@ -1,7 +1,8 @@
 //! A segment that this process serves: its identity, its counters and its end.
 //!
-//! `open` creates or opens it, `block` has the operations, `cut` the cuts. Any number of threads may use a `Segment` at once.
-//! Dropping it closes the file and keeps all data, as a kill would: the next server opens the same memory.
+//! `open` creates or opens it, `block` has the operations, `cut` the cuts. Any number of threads
+//! may use a `Segment` at once. Dropping it closes the file and keeps all data, as a kill would:
+//! the next server opens the same memory.
 
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
@@ -50,7 +51,8 @@ pub enum Opened {
         clean: bool,
         /// Blocks whose unfinished write was repeated.
         repaired: u64,
-        /// Blocks that have become torn, because their redo slot has no record of the unfinished write.
+        /// Blocks that have become torn, because their redo slot has no record of the unfinished
+        /// write.
         torn: u64,
     },
 }
@@ -90,12 +92,14 @@ impl Segment {
         Span::new(offset, len_bytes, self.k_bytes())
     }
 
-    /// The checked word of 8 bytes at `offset`, or `None` if it is unaligned or not inside the segment.
+    /// The checked word of 8 bytes at `offset`, or `None` if it is unaligned or not inside the
+    /// segment.
     pub fn word8(&self, offset: u64) -> Option<Word8> {
         Word8::new(offset, self.k_bytes())
     }
 
-    /// The checked word of 16 bytes at `offset`, or `None` if it is unaligned or not inside the segment.
+    /// The checked word of 16 bytes at `offset`, or `None` if it is unaligned or not inside the
+    /// segment.
     pub fn word16(&self, offset: u64) -> Option<Word16> {
         Word16::new(offset, self.k_bytes())
     }
@@ -106,9 +110,11 @@ impl Segment {
         self.map.regions().k_bytes
     }
 
-    /// The data as words, in the plain shared mapping of this process. Only for benchmarks: accesses bypass locks and cuts.
+    /// The data as words, in the plain shared mapping of this process. Only for benchmarks:
+    /// accesses bypass locks and cuts.
     pub fn raw_words(&self) -> &[AtomicU64] {
-        // SAFETY: the data begins at a page, and is mapped while `self` is borrowed. Atomics allow racing accesses.
+        // SAFETY: the data begins at a page, and is mapped while `self` is borrowed. Atomics allow
+        // racing accesses.
         unsafe { std::slice::from_raw_parts(self.map.block(0).cast(), self.k_bytes() as usize / 8) }
     }
 
@@ -157,7 +163,8 @@ impl Segment {
         self.repaired
     }
 
-    /// Bytes in blocks that have ever been written. It reads the whole block table, about a millisecond for each GiB.
+    /// Bytes in blocks that have ever been written. It reads the whole block table, about a
+    /// millisecond for each GiB.
     pub fn bytes_used(&self) -> u64 {
         self.map.bytes_used()
     }
@@ -167,19 +174,21 @@ impl Segment {
         self.map.entry(block).seq.load(Relaxed).div_ceil(2)
     }
 
-    /// Memory for the header, the block table, redo slots, registers and progress records, in bytes.
+    /// Memory for the header, the block table, redo slots, registers and progress records, in
+    /// bytes.
     pub fn table_bytes(&self) -> u64 {
         self.map.regions().shadow_offset - self.k_bytes()
     }
 
-    /// Marks the segment as cleanly closed. No operation may follow. The data stay for the next server.
+    /// Marks the segment as cleanly closed. No operation may follow. The data stay for the next
+    /// server.
     pub fn mark_clean(&self) {
         self.header().pid.store(0, Relaxed);
         self.header().state.store(SegmentState::CLEAN, Release);
     }
 
-    /// Deletes the segment. Processes that still map it see the state retired, and the memory is freed when the last of them
-    /// has unmapped it.
+    /// Deletes the segment. Processes that still map it see the state retired, and the memory is
+    /// freed when the last of them has unmapped it.
     pub fn retire_and_unlink(self) -> Result<(), ShmError> {
         self.retire();
         self.file.unlink()
@@ -193,6 +202,8 @@ impl Segment {
 
 /// The sixteen bytes of two header words.
 pub(crate) fn words_to_bytes(words: &[AtomicU64; 2]) -> [u8; 16] {
-    let [low, high] = words.each_ref().map(|word| word.load(Relaxed).to_le_bytes());
+    let [low, high] = words
+        .each_ref()
+        .map(|word| word.load(Relaxed).to_le_bytes());
     std::array::from_fn(|i| if i < 8 { low[i] } else { high[i - 8] })
 }

@@ -1,7 +1,7 @@
 //! Zero-copy sends: the kernel copies bytes from the mapping straight into a socket.
 //!
-//! Writers may change the blocks meanwhile. So the sender checks each block afterwards, and returns the changed parts. The
-//! caller sends these again from a copy.
+//! Writers may change the blocks meanwhile. So the sender checks each block afterwards, and returns
+//! the changed parts. The caller sends these again from a copy.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -15,8 +15,9 @@ use crate::sync::atomic::Ordering::{Acquire, Relaxed};
 use crate::sync::atomic::fence;
 
 impl Segment {
-    /// Sends `head` and then the span over a blocking socket. Returns the parts of the span, each in one block, that changed
-    /// meanwhile or are torn. Every other block's part was sent as it was at one instant.
+    /// Sends `head` and then the span over a blocking socket. Returns the parts of the span, each
+    /// in one block, that changed meanwhile or are torn. Every other block's part was sent as it
+    /// was at one instant.
     ///
     /// # Errors
     /// Those of `sendmsg(2)`. An unknown number of bytes was sent then.
@@ -33,10 +34,16 @@ impl Segment {
         fence(Acquire);
         let is_valid = |(part, before): &(BlockSpan, _)| {
             let is_torn = self.map.entry(part.block).flags.load(Acquire) & FLAG_TORN != 0;
-            (before % 2 == 0 && seq(*part) == *before && !is_torn) || self.mutant == Mutant::Uncorrected
+            (before % 2 == 0 && seq(*part) == *before && !is_torn)
+                || self.mutant == Mutant::Uncorrected
         };
-        let changed = span.block_spans().zip(before).filter(|sent| !is_valid(sent));
-        Ok(changed.map(|(part, _)| span.part(part.skip_bytes, part.len_bytes)).collect())
+        let changed = span
+            .block_spans()
+            .zip(before)
+            .filter(|sent| !is_valid(sent));
+        Ok(changed
+            .map(|(part, _)| span.part(part.skip_bytes, part.len_bytes))
+            .collect())
     }
 
     fn send_all(&self, span: Span, mut head: &[u8], socket: BorrowedFd<'_>) -> io::Result<()> {
@@ -50,16 +57,25 @@ impl Segment {
                 false => self.map.block(block).wrapping_add(within),
             };
             let mut parts = [
-                libc::iovec { iov_base: head.as_ptr().cast_mut().cast(), iov_len: head.len() },
-                libc::iovec { iov_base: bytes.cast(), iov_len: left.len_bytes() },
+                libc::iovec {
+                    iov_base: head.as_ptr().cast_mut().cast(),
+                    iov_len: head.len(),
+                },
+                libc::iovec {
+                    iov_base: bytes.cast(),
+                    iov_len: left.len_bytes(),
+                },
             ];
             // SAFETY: it is a plain C structure of integers and pointers, which may be zero.
             let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
             message.msg_iov = parts.as_mut_ptr();
             message.msg_iovlen = parts.len();
-            // SAFETY: the kernel reads both parts and writes neither. `head` is borrowed. The other part is inside the data
-            // by the span's invariant, and mapped while `self` exists. No Rust reference covers it.
-            let sent = unsafe { libc::sendmsg(socket.as_raw_fd(), &raw const message, libc::MSG_NOSIGNAL) };
+            // SAFETY: the kernel reads both parts and writes neither. `head` is borrowed. The other
+            // part is inside the data by the span's invariant, and mapped while `self` exists. No
+            // Rust reference covers it.
+            let sent = unsafe {
+                libc::sendmsg(socket.as_raw_fd(), &raw const message, libc::MSG_NOSIGNAL)
+            };
             let Ok(sent) = usize::try_from(sent) else {
                 match io::Error::last_os_error() {
                     error if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -89,9 +105,12 @@ mod tests {
         let scratch = Scratch::new();
         let segment = scratch.segment(300);
         let bytes: Vec<u8> = (0..300 * 4096u32).map(|at| (at / 5) as u8).collect();
-        segment.write(segment.span(0, bytes.len() as u64).unwrap(), &bytes).unwrap();
+        segment
+            .write(segment.span(0, bytes.len() as u64).unwrap(), &bytes)
+            .unwrap();
         let (near, mut far) = UnixStream::pair().unwrap();
-        far.set_read_timeout(Some(std::time::Duration::from_secs(30))).unwrap();
+        far.set_read_timeout(Some(std::time::Duration::from_secs(30)))
+            .unwrap();
         for (offset, len) in [(0, bytes.len()), (5, 1_000_000), (4095, 2), (77, 0)] {
             let span = segment.span(offset as u64, len as u64).unwrap();
             let received = std::thread::scope(|scope| {
@@ -100,14 +119,21 @@ mod tests {
                     far.read_exact(&mut received).unwrap();
                     received
                 });
-                assert!(segment.send(span, b"head", near.as_fd()).unwrap().is_empty());
+                assert!(
+                    segment
+                        .send(span, b"head", near.as_fd())
+                        .unwrap()
+                        .is_empty()
+                );
                 receiving.join().unwrap()
             });
             assert!(received[..4] == *b"head" && received[4..] == bytes[offset..offset + len]);
         }
         drop(far);
         assert!(
-            segment.send(segment.span(0, 9).unwrap(), b"", near.as_fd()).is_err(),
+            segment
+                .send(segment.span(0, 9).unwrap(), b"", near.as_fd())
+                .is_err(),
             "the receiver has closed the socket"
         );
     }
@@ -122,17 +148,26 @@ mod tests {
             let (near, mut far) = UnixStream::pair().unwrap();
             let segment = &segment;
             scope.spawn(move || {
-                // The first byte has arrived: the sender has read `seq` of all blocks, and waits for the full socket.
+                // The first byte has arrived: the sender has read `seq` of all blocks, and waits
+                // for the full socket.
                 let mut received = vec![0; span.len_bytes()];
                 far.read_exact(&mut received[..1]).unwrap();
                 for offset in [100, 3 * 4096, 1022 * 4096 + 7] {
-                    segment.write(segment.span(offset, 1).unwrap(), b"x").unwrap();
+                    segment
+                        .write(segment.span(offset, 1).unwrap(), b"x")
+                        .unwrap();
                 }
                 far.read_exact(&mut received[1..]).unwrap();
             });
             segment.send(span, b"", near.as_fd()).unwrap()
         });
-        let changed: Vec<_> = changed.iter().map(|part| (part.offset(), part.len_bytes())).collect();
-        assert_eq!(changed, [(100, 3996), (3 * 4096, 4096), (1022 * 4096, 4096)]);
+        let changed: Vec<_> = changed
+            .iter()
+            .map(|part| (part.offset(), part.len_bytes()))
+            .collect();
+        assert_eq!(
+            changed,
+            [(100, 3996), (3 * 4096, 4096), (1022 * 4096, 4096)]
+        );
     }
 }

@@ -1,21 +1,25 @@
-//! Redo slots: records of writes in progress, from which the next server repeats a write that a crash cut off.
+//! Redo slots: records of writes in progress, from which the next server repeats a write that a
+//! crash cut off.
 //!
-//! A writer puts the new bytes and their place into its slot. Only then does it make the `seq` of the block odd, and name
-//! the slot in the block's entry. If the server is killed during the copy, recovery finds the odd block, makes the change
-//! again from the slot, and makes `seq` even. Recovery may be cut off and repeated as well, because `seq` changes last.
+//! A writer puts the new bytes and their place into its slot. Only then does it make the `seq` of
+//! the block odd, and name the slot in the block's entry. If the server is killed during the copy,
+//! recovery finds the odd block, makes the change again from the slot, and makes `seq` even.
+//! Recovery may be cut off and repeated as well, because `seq` changes last.
 //!
-//! - **Old records.** Recovery ignores a block with an even `seq`. Its writer has finished, and other writers may have
-//!   changed the block since.
-//! - **Complete records.** A killed thread has executed its instructions up to some point and none after it. So only the
-//!   order of the instructions matters, as for a signal handler, and compiler fences keep it. A record changes only after
-//!   the block that it was used for before is even, and a block becomes odd only after its record is complete.
-//! - **Lock order.** A thread locks one slot, before the semaphore of any block. It unlocks the slot when the last block of
-//!   its write, or of several writes, is even.
+//! - **Old records.** Recovery ignores a block with an even `seq`. Its writer has finished, and
+//!   other writers may have changed the block since.
+//! - **Complete records.** A killed thread has executed its instructions up to some point and none
+//!   after it. So only the order of the instructions matters, as for a signal handler, and compiler
+//!   fences keep it. A record changes only after the block that it was used for before is even, and
+//!   a block becomes odd only after its record is complete.
+//! - **Lock order.** A thread locks one slot, before the semaphore of any block. It unlocks the
+//!   slot when the last block of its write, or of several writes, is even.
 
 use crate::copy;
 use crate::export;
 use crate::layout::{
-    BLOCK_BYTES, FLAG_LOST, FLAG_TORN, REGISTER_BYTES, SLOT_BYTES_OF_PAGE, SLOT_FILL, SLOT_PROGRESS, SLOT_REGISTER,
+    BLOCK_BYTES, FLAG_LOST, FLAG_TORN, REGISTER_BYTES, SLOT_BYTES_OF_PAGE, SLOT_FILL,
+    SLOT_PROGRESS, SLOT_REGISTER,
 };
 use crate::map::Map;
 use crate::mutant::{self, Mutant};
@@ -34,11 +38,16 @@ pub(crate) struct RedoSlot<'a> {
 }
 
 impl<'a> RedoSlot<'a> {
-    /// Locks the slot of the calling thread. Threads share a slot only if there are more threads than slots.
+    /// Locks the slot of the calling thread. Threads share a slot only if there are more threads
+    /// than slots.
     #[inline]
     pub(crate) fn lock(map: &'a Map) -> RedoSlot<'a> {
         let index = thread_number() % map.regions().slot_count;
-        RedoSlot { map, index, _guard: semaphore::lock(&map.slot(index).sem) }
+        RedoSlot {
+            map,
+            index,
+            _guard: semaphore::lock(&map.slot(index).sem),
+        }
     }
 
     /// Value of a block's `writer` word while this slot is used for it.
@@ -47,8 +56,9 @@ impl<'a> RedoSlot<'a> {
         self.index + 1
     }
 
-    /// Address of the bytes of `part` in the slot's page. They have the same position as in their block, because some
-    /// processors copy slowly between addresses that differ by a few bytes modulo a page.
+    /// Address of the bytes of `part` in the slot's page. They have the same position as in their
+    /// block, because some processors copy slowly between addresses that differ by a few bytes
+    /// modulo a page.
     #[inline]
     pub(crate) fn page_at(&self, part: &BlockSpan) -> *mut u8 {
         // The page changes only after the block that it was used for before is even.
@@ -65,9 +75,16 @@ impl<'a> RedoSlot<'a> {
         self.record_placed(part);
     }
 
-    /// Records that `part` will contain `bytes`, and that the progress record with this number will contain `word`.
+    /// Records that `part` will contain `bytes`, and that the progress record with this number will
+    /// contain `word`.
     #[inline]
-    pub(crate) fn record_with_progress(&self, part: &BlockSpan, bytes: &[u8], number: u32, word: u64) {
+    pub(crate) fn record_with_progress(
+        &self,
+        part: &BlockSpan,
+        bytes: &[u8],
+        number: u32,
+        word: u64,
+    ) {
         self.place(part, bytes);
         let record = self.map.slot(self.index);
         record.progress_record.store(number, Relaxed);
@@ -78,8 +95,8 @@ impl<'a> RedoSlot<'a> {
     #[inline]
     fn place(&self, part: &BlockSpan, bytes: &[u8]) {
         assert_eq!(part.len_bytes, bytes.len(), "bytes of a part");
-        // SAFETY: the page has room for the part at this address. While the slot is locked, no other thread uses the page;
-        // the next server reads it only after this process has ended.
+        // SAFETY: the page has room for the part at this address. While the slot is locked, no
+        // other thread uses the page; the next server reads it only after this process has ended.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), self.page_at(part), bytes.len()) };
     }
 
@@ -96,17 +113,28 @@ impl<'a> RedoSlot<'a> {
     }
 
     /// Records the contents and the register of a replicated block.
-    pub(crate) fn record_block(&self, part: &BlockSpan, page: &[u8; BLOCK_BYTES], register: &[u8; REGISTER_BYTES]) {
+    pub(crate) fn record_block(
+        &self,
+        part: &BlockSpan,
+        page: &[u8; BLOCK_BYTES],
+        register: &[u8; REGISTER_BYTES],
+    ) {
         // SAFETY: as in `record`; both are one page long.
         unsafe { std::ptr::copy_nonoverlapping(page.as_ptr(), self.page_at(part), BLOCK_BYTES) };
         self.record_placed_block(part, register);
     }
 
-    /// Records a replicated block whose contents are at [`RedoSlot::page_at`] already, and its register.
+    /// Records a replicated block whose contents are at [`RedoSlot::page_at`] already, and its
+    /// register.
     pub(crate) fn record_placed_block(&self, part: &BlockSpan, register: &[u8; REGISTER_BYTES]) {
-        // SAFETY: the slot has `REGISTER_BYTES` beside its page, and no other thread uses them while the slot is locked.
+        // SAFETY: the slot has `REGISTER_BYTES` beside its page, and no other thread uses them
+        // while the slot is locked.
         unsafe {
-            std::ptr::copy_nonoverlapping(register.as_ptr(), self.map.slot_register(self.index), REGISTER_BYTES);
+            std::ptr::copy_nonoverlapping(
+                register.as_ptr(),
+                self.map.slot_register(self.index),
+                REGISTER_BYTES,
+            );
         }
         self.describe(part, SLOT_REGISTER, 0);
     }
@@ -138,8 +166,8 @@ pub(crate) enum RedoOutcome {
     Torn,
 }
 
-/// Repeats the write that a crash cut off, if there was one, as a change of `epoch`. No server thread may run; processes
-/// that map the segment read-only may.
+/// Repeats the write that a crash cut off, if there was one, as a change of `epoch`. No server
+/// thread may run; processes that map the segment read-only may.
 pub(crate) fn redo(map: &Map, block: u64, epoch: u64) -> RedoOutcome {
     let entry = map.entry(block);
     let seq = entry.seq.load(Relaxed);
@@ -167,7 +195,8 @@ pub(crate) fn redo(map: &Map, block: u64, epoch: u64) -> RedoOutcome {
     outcome
 }
 
-/// Repeats the writes of all slots, also those of even blocks: a known mistake, see [`Mutant::RedoEven`].
+/// Repeats the writes of all slots, also those of even blocks: a known mistake, see
+/// [`Mutant::RedoEven`].
 pub(crate) fn redo_all(map: &Map) {
     (0..map.regions().slot_count)
         .filter_map(|slot| CheckedRecord::in_slot(map, slot))
@@ -207,34 +236,53 @@ impl CheckedRecord {
         if block >= map.regions().blocks() || !fits {
             return None;
         }
-        let from = match (record.kind.load(Relaxed), u8::try_from(record.byte.load(Relaxed))) {
-            (SLOT_BYTES_OF_PAGE, _) => RedoSource::Page { slot },
-            (SLOT_PROGRESS, _) => {
-                let number = record.progress_record.load(Relaxed);
-                let word = record.progress_word.load(Relaxed);
-                (number < map.regions().progress_count).then_some(RedoSource::PageWithProgress {
-                    slot,
-                    number,
-                    word,
-                })?
-            }
-            (SLOT_FILL, Ok(byte)) => RedoSource::Byte(byte),
-            (SLOT_REGISTER, _) if map.regions().has_registers() && len_bytes == BLOCK_BYTES => {
-                RedoSource::Register { slot }
-            }
-            _ => return None,
-        };
-        Some(CheckedRecord { part: BlockSpan { block, within, len_bytes, skip_bytes: 0 }, from })
+        let from =
+            match (
+                record.kind.load(Relaxed),
+                u8::try_from(record.byte.load(Relaxed)),
+            ) {
+                (SLOT_BYTES_OF_PAGE, _) => RedoSource::Page { slot },
+                (SLOT_PROGRESS, _) => {
+                    let number = record.progress_record.load(Relaxed);
+                    let word = record.progress_word.load(Relaxed);
+                    (number < map.regions().progress_count)
+                        .then_some(RedoSource::PageWithProgress { slot, number, word })?
+                }
+                (SLOT_FILL, Ok(byte)) => RedoSource::Byte(byte),
+                (SLOT_REGISTER, _) if map.regions().has_registers() && len_bytes == BLOCK_BYTES => {
+                    RedoSource::Register { slot }
+                }
+                _ => return None,
+            };
+        Some(CheckedRecord {
+            part: BlockSpan {
+                block,
+                within,
+                len_bytes,
+                skip_bytes: 0,
+            },
+            from,
+        })
     }
 
     fn apply(&self, map: &Map) {
-        let BlockSpan { block, within, len_bytes, .. } = self.part;
+        let BlockSpan {
+            block,
+            within,
+            len_bytes,
+            ..
+        } = self.part;
         let mut page = [0; BLOCK_BYTES];
         let bytes = &mut page[..len_bytes];
         match self.from {
-            // SAFETY: `in_slot` has checked that the part lies inside a page, and the slot's page is one.
+            // SAFETY: `in_slot` has checked that the part lies inside a page, and the slot's page
+            // is one.
             RedoSource::Page { slot } | RedoSource::PageWithProgress { slot, .. } => unsafe {
-                copy::from_shared(map.slot_page(slot).add(within), bytes.as_mut_ptr(), len_bytes);
+                copy::from_shared(
+                    map.slot_page(slot).add(within),
+                    bytes.as_mut_ptr(),
+                    len_bytes,
+                );
             },
             RedoSource::Byte(byte) => bytes.fill(byte),
             RedoSource::Register { slot } => {
@@ -242,12 +290,17 @@ impl CheckedRecord {
                 // SAFETY: the slot's page and register have these sizes.
                 unsafe {
                     copy::from_shared(map.slot_page(slot), bytes.as_mut_ptr(), BLOCK_BYTES);
-                    copy::from_shared(map.slot_register(slot), register.as_mut_ptr(), REGISTER_BYTES);
+                    copy::from_shared(
+                        map.slot_register(slot),
+                        register.as_mut_ptr(),
+                        REGISTER_BYTES,
+                    );
                 }
                 register::store(map, block, &register);
             }
         }
-        // SAFETY: the part lies inside its block, which is mapped and writable; `bytes` has its length.
+        // SAFETY: the part lies inside its block, which is mapped and writable; `bytes` has its
+        // length.
         unsafe { copy::to_shared(bytes.as_ptr(), map.block(block).add(within), len_bytes) };
         if let RedoSource::PageWithProgress { number, word, .. } = self.from
             && mutant::active() != Mutant::NoProgress

@@ -1,8 +1,8 @@
 //! Checked addresses: a span of bytes, and aligned words.
 //!
-//! An offset or a length from outside may be wrong. Only the constructors of [`crate::Segment`] and [`crate::SegmentReader`]
-//! turn them into one of these types, which prove that the range is inside the segment. Operations still assert that the
-//! range belongs to a segment of their size.
+//! An offset or a length from outside may be wrong. Only the constructors of [`crate::Segment`] and
+//! [`crate::SegmentReader`] turn them into one of these types, which prove that the range is inside
+//! the segment. Operations still assert that the range belongs to a segment of their size.
 
 use crate::layout::BLOCK_BYTES;
 
@@ -46,17 +46,27 @@ impl Span {
     /// The parts of the span, one for each block, in ascending order.
     #[inline]
     pub(crate) fn block_spans(self) -> BlockSpans {
-        BlockSpans { offset: self.offset, done_bytes: 0, left_bytes: self.len_bytes }
+        BlockSpans {
+            offset: self.offset,
+            done_bytes: 0,
+            left_bytes: self.len_bytes,
+        }
     }
 
-    /// The `len_bytes` that follow the first `skip_bytes` of the span. Panics if they are not inside.
+    /// The `len_bytes` that follow the first `skip_bytes` of the span. Panics if they are not
+    /// inside.
     pub(crate) fn part(self, skip_bytes: usize, len_bytes: usize) -> Span {
         assert!(
-            skip_bytes.checked_add(len_bytes).is_some_and(|end| end <= self.len_bytes),
+            skip_bytes
+                .checked_add(len_bytes)
+                .is_some_and(|end| end <= self.len_bytes),
             "part {skip_bytes}+{len_bytes} of a span of {} bytes",
             self.len_bytes
         );
-        Span { offset: self.offset + skip_bytes as u64, len_bytes }
+        Span {
+            offset: self.offset + skip_bytes as u64,
+            len_bytes,
+        }
     }
 }
 
@@ -98,7 +108,12 @@ impl Iterator for BlockSpans {
         let block_bytes = BLOCK_BYTES as u64;
         let within = (self.offset % block_bytes) as usize;
         let len_bytes = self.left_bytes.min(BLOCK_BYTES - within);
-        let part = BlockSpan { block: self.offset / block_bytes, within, len_bytes, skip_bytes: self.done_bytes };
+        let part = BlockSpan {
+            block: self.offset / block_bytes,
+            within,
+            len_bytes,
+            skip_bytes: self.done_bytes,
+        };
         self.offset += len_bytes as u64;
         self.done_bytes += len_bytes;
         self.left_bytes -= len_bytes;
@@ -118,7 +133,12 @@ impl DoubleEndedIterator for BlockSpans {
         let len_bytes = (end - start) as usize;
         self.left_bytes -= len_bytes;
         let within = (start % block_bytes) as usize;
-        Some(BlockSpan { block, within, len_bytes, skip_bytes: self.done_bytes + self.left_bytes })
+        Some(BlockSpan {
+            block,
+            within,
+            len_bytes,
+            skip_bytes: self.done_bytes + self.left_bytes,
+        })
     }
 }
 

@@ -1,8 +1,9 @@
 //! Atomics, the futex and thread ids, as the protocol of blocks and cuts uses them.
 //!
-//! The files of the protocol (`accumulate`, `block`, `change`, `client_read`, `cut`, `cut_read`, `gate`, `recovery`,
-//! `semaphore`, `slot`) use the machine only through this module. `tests/schedules` compiles these files a second time, with
-//! a model of the machine in place of this module.
+//! The files of the protocol (`accumulate`, `block`, `change`, `client_read`, `cut`, `cut_read`,
+//! `gate`, `recovery`, `semaphore`, `slot`) use the machine only through this module.
+//! `tests/schedules` compiles these files a second time, with a model of the machine in place of
+//! this module.
 
 pub(crate) use std::hint::spin_loop;
 pub(crate) use std::sync::atomic;
@@ -13,7 +14,8 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed, Ordering::SeqCs
 
 use rustix::thread::futex::{self, Flags};
 
-/// Tries of a reader without a lock. A running writer causes far fewer; a suspended one was measured to cause 450,000.
+/// Tries of a reader without a lock. A running writer causes far fewer; a suspended one was
+/// measured to cause 450,000.
 pub(crate) const READ_TRIES: u32 = 300;
 
 /// Tries of a reader of a cut that only spin. Later tries yield the core first.
@@ -37,7 +39,8 @@ pub(crate) fn futex_wake_one(word: &AtomicU32) {
     let _ = futex::wake(word, Flags::empty(), 1);
 }
 
-/// Sleeps while `word` is `seen`. Every change must be followed by [`wake_all`], and must differ in the low half.
+/// Sleeps while `word` is `seen`. Every change must be followed by [`wake_all`], and must differ in
+/// the low half.
 #[cold]
 pub(crate) fn wait_while(word: &AtomicU64, seen: u64) {
     while word.load(SeqCst) == seen {
@@ -52,17 +55,25 @@ pub(crate) fn wake_all(word: &AtomicU64) {
 
 /// The futex of a word.
 fn low_half(word: &AtomicU64) -> &AtomicU32 {
-    // SAFETY: the low half of a little-endian word has the same address, and is aligned. Only the kernel reads it.
+    // SAFETY: the low half of a little-endian word has the same address, and is aligned. Only the
+    // kernel reads it.
     unsafe { AtomicU32::from_ptr(word.as_ptr().cast()) }
 }
 
-/// Kernel id of the calling thread. It is cached, because the system call costs more than a semaphore.
+/// Kernel id of the calling thread. It is cached, because the system call costs more than a
+/// semaphore.
 #[inline]
 pub(crate) fn thread_id() -> u32 {
     thread_local!(static ID: Cell<u32> = const { Cell::new(0) });
     ID.with(|id| {
         if id.get() == 0 {
-            id.set(rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs() & THREAD_ID);
+            id.set(
+                rustix::thread::gettid()
+                    .as_raw_nonzero()
+                    .get()
+                    .unsigned_abs()
+                    & THREAD_ID,
+            );
         }
         id.get()
     })

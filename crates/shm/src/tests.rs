@@ -1,7 +1,7 @@
 //! Tests of whole segments.
 //!
-//! Each test has its own cluster, named after the process and a counter, so that any number of test runs can run in parallel. A
-//! guard removes the segments, also after a panic.
+//! Each test has its own cluster, named after the process and a counter, so that any number of test
+//! runs can run in parallel. A guard removes the segments, also after a panic.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
@@ -28,15 +28,25 @@ impl Scratch {
     pub(crate) fn new() -> Scratch {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Relaxed);
-        Scratch { cluster: format!("test-{}-{number}", std::process::id()) }
+        Scratch {
+            cluster: format!("test-{}-{number}", std::process::id()),
+        }
     }
 
     fn spec(&self, blocks: u64) -> SegmentSpec {
-        SegmentSpec { cluster: self.cluster.clone(), id: 0, n: 1, k_bytes: blocks * 4096, registers: false }
+        SegmentSpec {
+            cluster: self.cluster.clone(),
+            id: 0,
+            n: 1,
+            k_bytes: blocks * 4096,
+            registers: false,
+        }
     }
 
     pub(crate) fn segment(&self, blocks: u64) -> Segment {
-        Segment::open(&self.spec(blocks)).expect("a scratch segment").0
+        Segment::open(&self.spec(blocks))
+            .expect("a scratch segment")
+            .0
     }
 
     fn reopen(&self, blocks: u64) -> (Segment, Opened) {

@@ -1,8 +1,9 @@
 //! Written blocks: those whose bytes a program may miss if the segment is dropped.
 //!
-//! A free leaves the bytes of an allocation in place, and gives its blocks the flag *freed*. The next change of a block clears
-//! the flag (`change`), and so does a pager's right to store (`holders`). So the flag tells the remains of an allocation from
-//! bytes that were written by plain addresses. A missing flag only makes a block count as written.
+//! A free leaves the bytes of an allocation in place, and gives its blocks the flag *freed*. The
+//! next change of a block clears the flag (`change`), and so does a pager's right to store
+//! (`holders`). So the flag tells the remains of an allocation from bytes that were written by
+//! plain addresses. A missing flag only makes a block count as written.
 //!
 //! The flag *allocated* lets a server find the frees that it has not seen one by one.
 
@@ -39,9 +40,15 @@ impl Segment {
             BlockUse::Allocated => FLAG_ALLOCATED,
             BlockUse::Freed => FLAG_FREED,
         };
-        let changed = |flags: u32| Some(flags & !(FLAG_ALLOCATED | FLAG_FREED) | flag).filter(|new| *new != flags);
+        let changed = |flags: u32| {
+            Some(flags & !(FLAG_ALLOCATED | FLAG_FREED) | flag).filter(|new| *new != flags)
+        };
         // An error means that the block has this flag already.
-        let _ = self.map.entry(block).flags.fetch_update(Relaxed, Relaxed, changed);
+        let _ = self
+            .map
+            .entry(block)
+            .flags
+            .fetch_update(Relaxed, Relaxed, changed);
     }
 
     /// Whether a block may have other bytes than zeros and those of a freed allocation.
@@ -54,7 +61,9 @@ impl Segment {
         if entry.change_epoch.load(Relaxed) == 0 {
             return false;
         }
-        let span = self.span(block * BLOCK_BYTES as u64, BLOCK_BYTES as u64).expect("a block of the segment");
+        let span = self
+            .span(block * BLOCK_BYTES as u64, BLOCK_BYTES as u64)
+            .expect("a block of the segment");
         !matches!(self.compare(span, &[0; BLOCK_BYTES]), Ok(None))
     }
 }

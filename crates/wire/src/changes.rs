@@ -1,6 +1,8 @@
-//! Changes of the servers that are in progress, as `mcomp health`, the page and the metrics show them.
+//! Changes of the servers that are in progress, as `mcomp health`, the page and the metrics show
+//! them.
 //!
-//! The list of servers names each change. Its progress is in the status of the server that does the work.
+//! The list of servers names each change. Its progress is in the status of the server that does the
+//! work.
 
 use std::fmt;
 
@@ -43,7 +45,12 @@ pub enum ChangeKind {
 
 impl ChangeKind {
     /// All kinds.
-    pub const ALL: [ChangeKind; 4] = [ChangeKind::Move, ChangeKind::Add, ChangeKind::Remove, ChangeKind::Leave];
+    pub const ALL: [ChangeKind; 4] = [
+        ChangeKind::Move,
+        ChangeKind::Add,
+        ChangeKind::Remove,
+        ChangeKind::Leave,
+    ];
 
     /// The word in JSON and in metrics.
     pub fn word(self) -> &'static str {
@@ -57,52 +64,98 @@ impl ChangeKind {
 }
 
 impl MemberChange {
-    /// All changes in `list`, for blocks with so many `replicas`. `statuses` are those of any servers. Without the right one,
-    /// a change shows less progress than it has.
-    pub fn all(list: &MembersReport, replicas: u32, statuses: &[&ServerStatus]) -> Vec<MemberChange> {
-        let moving = list.moving.iter().map(|moving| MemberChange::of_move(moving, statuses));
+    /// All changes in `list`, for blocks with so many `replicas`. `statuses` are those of any
+    /// servers. Without the right one, a change shows less progress than it has.
+    pub fn all(
+        list: &MembersReport,
+        replicas: u32,
+        statuses: &[&ServerStatus],
+    ) -> Vec<MemberChange> {
+        let moving = list
+            .moving
+            .iter()
+            .map(|moving| MemberChange::of_move(moving, statuses));
         let leaving = list.leaving.iter().map(|(server, record)| {
-            MemberChange::new(ChangeKind::Leave, *server, record, "waiting until all servers have stored the voters")
+            MemberChange::new(
+                ChangeKind::Leave,
+                *server,
+                record,
+                "waiting until all servers have stored the voters",
+            )
         });
-        let resizing = MemberChange::of_removal(list).or_else(|| MemberChange::of_addition(list, replicas, statuses));
+        let resizing = MemberChange::of_removal(list)
+            .or_else(|| MemberChange::of_addition(list, replicas, statuses));
         moving.chain(resizing).chain(leaving).collect()
     }
 
     fn of_removal(list: &MembersReport) -> Option<MemberChange> {
         let check = list.open_removal()?;
         let record = list.servers.get(check.server as usize)?;
-        let change = MemberChange::new(ChangeKind::Remove, check.server, record, "looking for written blocks");
+        let change = MemberChange::new(
+            ChangeKind::Remove,
+            check.server,
+            record,
+            "looking for written blocks",
+        );
         let majority = check.replicas as usize / 2 + 1;
-        Some(MemberChange { percent: (100 * check.unwritten_on.len() / majority).min(100) as u8, ..change })
+        Some(MemberChange {
+            percent: (100 * check.unwritten_on.len() / majority).min(100) as u8,
+            ..change
+        })
     }
 
     fn of_move(moving: &ServerMove, statuses: &[&ServerStatus]) -> MemberChange {
-        let with_state = |state: &str| MemberChange::new(ChangeKind::Move, moving.server, &moving.target, state);
+        let with_state =
+            |state: &str| MemberChange::new(ChangeKind::Move, moving.server, &moving.target, state);
         let mut reports = statuses.iter().filter_map(|status| status.moving.as_ref());
         match reports.find(|progress| progress.attempt == moving.attempt) {
             None => with_state(WAITS_FOR_TARGET),
-            Some(progress) => {
-                MemberChange { percent: (100.0 * progress.fraction()) as u8, ..with_state(&state_of_copy(progress)) }
-            }
+            Some(progress) => MemberChange {
+                percent: (100.0 * progress.fraction()) as u8,
+                ..with_state(&state_of_copy(progress))
+            },
         }
     }
 
-    fn of_addition(list: &MembersReport, replicas: u32, statuses: &[&ServerStatus]) -> Option<MemberChange> {
+    fn of_addition(
+        list: &MembersReport,
+        replicas: u32,
+        statuses: &[&ServerStatus],
+    ) -> Option<MemberChange> {
         let receiver = ReplicaPlacement::new(list.shape, replicas)?.receiver()?;
         let server = list.shape.n;
         let step = list.shape.step;
         let steps = replicas - 1;
-        let status = statuses.iter().find(|status| status.id == receiver && status.cluster_size == list.shape);
-        let received = status.and_then(|status| ServerStatus::rebuilt_percent(&status.state)).unwrap_or(0).min(100);
+        let status = statuses
+            .iter()
+            .find(|status| status.id == receiver && status.cluster_size == list.shape);
+        let received = status
+            .and_then(|status| ServerStatus::rebuilt_percent(&status.state))
+            .unwrap_or(0)
+            .min(100);
         let percent = (100 * u64::from(step - 1) + received) / u64::from(steps);
 
         let state = format!("server {receiver} receives copies in step {step} of {steps}");
-        let change = MemberChange::new(ChangeKind::Add, server, list.servers.get(server as usize)?, &state);
-        Some(MemberChange { percent: percent as u8, ..change })
+        let change = MemberChange::new(
+            ChangeKind::Add,
+            server,
+            list.servers.get(server as usize)?,
+            &state,
+        );
+        Some(MemberChange {
+            percent: percent as u8,
+            ..change
+        })
     }
 
     fn new(kind: ChangeKind, server: u32, record: &ServerRecord, state: &str) -> MemberChange {
-        MemberChange { kind, server, address: record.location.address.clone(), percent: 0, state: state.to_owned() }
+        MemberChange {
+            kind,
+            server,
+            address: record.location.address.clone(),
+            percent: 0,
+            state: state.to_owned(),
+        }
     }
 }
 
@@ -114,17 +167,39 @@ fn state_of_copy(progress: &MoveProgress) -> String {
         MovePhase::Copying => "copying",
         MovePhase::Closed | MovePhase::Done => "closed until the log decides",
     };
-    if progress.blocker.is_empty() { phase.to_owned() } else { format!("{phase}; {}", progress.blocker) }
+    if progress.blocker.is_empty() {
+        phase.to_owned()
+    } else {
+        format!("{phase}; {}", progress.blocker)
+    }
 }
 
 impl fmt::Display for MemberChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let MemberChange { kind, server, address, percent, state } = self;
+        let MemberChange {
+            kind,
+            server,
+            address,
+            percent,
+            state,
+        } = self;
         match kind {
-            ChangeKind::Move => write!(f, "server {server} is moving to {address}: {percent}%, {state}"),
-            ChangeKind::Add => write!(f, "server {server} is being added at {address}: {percent}%, {state}"),
-            ChangeKind::Remove => write!(f, "server {server} at {address} is being removed: {percent}%, {state}"),
-            ChangeKind::Leave => write!(f, "the former process of server {server} at {address} is leaving: {state}"),
+            ChangeKind::Move => write!(
+                f,
+                "server {server} is moving to {address}: {percent}%, {state}"
+            ),
+            ChangeKind::Add => write!(
+                f,
+                "server {server} is being added at {address}: {percent}%, {state}"
+            ),
+            ChangeKind::Remove => write!(
+                f,
+                "server {server} at {address} is being removed: {percent}%, {state}"
+            ),
+            ChangeKind::Leave => write!(
+                f,
+                "the former process of server {server} at {address} is leaving: {state}"
+            ),
         }
     }
 }
@@ -136,48 +211,107 @@ mod tests {
     use crate::members::{RemovalCheck, ServerLocation};
 
     fn record(address: &str) -> ServerRecord {
-        ServerRecord { location: ServerLocation::at(address), ..ServerRecord::default() }
+        ServerRecord {
+            location: ServerLocation::at(address),
+            ..ServerRecord::default()
+        }
     }
 
     fn lines(list: &MembersReport, replicas: u32, statuses: &[&ServerStatus]) -> Vec<String> {
-        MemberChange::all(list, replicas, statuses).iter().map(ToString::to_string).collect()
+        MemberChange::all(list, replicas, statuses)
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
     fn only_the_present_attempt_of_a_move_counts() {
-        let moving = Some(ServerMove { server: 1, attempt: 7, target: record("new:1") });
-        let list = MembersReport { moving, ..MembersReport::default() };
+        let moving = Some(ServerMove {
+            server: 1,
+            attempt: 7,
+            target: record("new:1"),
+        });
+        let list = MembersReport {
+            moving,
+            ..MembersReport::default()
+        };
         let status = |attempt| {
             let phase = MovePhase::Copying;
             let blocker = "process 5 maps it".to_owned();
-            let progress =
-                MoveProgress { attempt, phase, copied_bytes: 1, total_bytes: 4, blocker, ..Default::default() };
-            ServerStatus { moving: Some(progress), ..ServerStatus::default() }
+            let progress = MoveProgress {
+                attempt,
+                phase,
+                copied_bytes: 1,
+                total_bytes: 4,
+                blocker,
+                ..Default::default()
+            };
+            ServerStatus {
+                moving: Some(progress),
+                ..ServerStatus::default()
+            }
         };
-        assert_eq!(lines(&list, 1, &[&status(6)]), ["server 1 is moving to new:1: 0%, waiting for the new process"]);
-        assert_eq!(lines(&list, 1, &[&status(7)]), ["server 1 is moving to new:1: 25%, copying; process 5 maps it"]);
+        assert_eq!(
+            lines(&list, 1, &[&status(6)]),
+            ["server 1 is moving to new:1: 0%, waiting for the new process"]
+        );
+        assert_eq!(
+            lines(&list, 1, &[&status(7)]),
+            ["server 1 is moving to new:1: 25%, copying; process 5 maps it"]
+        );
     }
 
     #[test]
     fn a_removal_is_shown_until_its_check_ends() {
         let list = |written| MembersReport {
             servers: vec![record("h:1"); 4],
-            removal: Some(RemovalCheck { server: 3, replicas: 3, epoch: 5, unwritten_on: vec![0], written }),
+            removal: Some(RemovalCheck {
+                server: 3,
+                replicas: 3,
+                epoch: 5,
+                unwritten_on: vec![0],
+                written,
+            }),
             ..MembersReport::default()
         };
-        assert_eq!(lines(&list(None), 3, &[]), ["server 3 at h:1 is being removed: 50%, looking for written blocks"]);
+        assert_eq!(
+            lines(&list(None), 3, &[]),
+            ["server 3 at h:1 is being removed: 50%, looking for written blocks"]
+        );
         assert_eq!(lines(&list(Some(0)), 3, &[]), [""; 0]);
     }
 
     #[test]
     fn each_step_of_an_addition_has_the_same_share() {
         let shape = ClusterSize { n: 3, step: 2 };
-        let list = MembersReport { shape, servers: vec![record("h:1"); 4], ..MembersReport::default() };
-        let receiver = ServerStatus { state: ServerStatus::rebuilding(50), cluster_size: shape, ..Default::default() };
-        let line =
-            |percent| format!("server 3 is being added at h:1: {percent}%, server 0 receives copies in step 2 of 2");
+        let list = MembersReport {
+            shape,
+            servers: vec![record("h:1"); 4],
+            ..MembersReport::default()
+        };
+        let receiver = ServerStatus {
+            state: ServerStatus::rebuilding(50),
+            cluster_size: shape,
+            ..Default::default()
+        };
+        let line = |percent| {
+            format!(
+                "server 3 is being added at h:1: {percent}%, server 0 receives copies in step 2 \
+                 of 2"
+            )
+        };
         assert_eq!(lines(&list, 3, &[]), [line(50)]);
         assert_eq!(lines(&list, 3, &[&receiver]), [line(75)]);
-        assert_eq!(lines(&MembersReport { shape: shape.next(3), ..list }, 3, &[&receiver]), [""; 0]);
+        assert_eq!(
+            lines(
+                &MembersReport {
+                    shape: shape.next(3),
+                    ..list
+                },
+                3,
+                &[&receiver]
+            ),
+            [""; 0]
+        );
     }
 }

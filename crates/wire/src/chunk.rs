@@ -1,4 +1,5 @@
-//! Chunk of a snapshot, sent by a snapshot process to the master. The master writes its bytes to the file unchanged.
+//! Chunk of a snapshot, sent by a snapshot process to the master. The master writes its bytes to
+//! the file unchanged.
 
 use crate::{Malformed, limits};
 
@@ -33,13 +34,20 @@ impl<'a> Chunk<'a> {
 
     /// Decodes the body of a frame.
     pub fn parse(body: &'a [u8]) -> Result<Chunk<'a>, Malformed> {
-        let (head, stored) = body.split_first_chunk::<HEAD_LEN>().ok_or(Malformed::Short)?;
+        let (head, stored) = body
+            .split_first_chunk::<HEAD_LEN>()
+            .ok_or(Malformed::Short)?;
         if head[17..] != [0; 7] {
             return Err(Malformed::Reserved);
         }
-        let longest = stored.len().max(u32::from_le_bytes([head[8], head[9], head[10], head[11]]) as usize);
+        let longest = stored
+            .len()
+            .max(u32::from_le_bytes([head[8], head[9], head[10], head[11]]) as usize);
         if longest > limits::MAX_PAYLOAD {
-            return Err(Malformed::TooLarge { length: longest as u64, max: limits::MAX_PAYLOAD as u64 });
+            return Err(Malformed::TooLarge {
+                length: longest as u64,
+                max: limits::MAX_PAYLOAD as u64,
+            });
         }
         Ok(Chunk {
             addr: u64::from_le_bytes(head[..8].try_into().expect("eight bytes")),
@@ -57,11 +65,23 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let chunk = Chunk { addr: 0x1000, length: 4096, crc: 7, codec: 1, stored: b"z" };
+        let chunk = Chunk {
+            addr: 0x1000,
+            length: 4096,
+            crc: 7,
+            codec: 1,
+            stored: b"z",
+        };
         let mut body = chunk.emit_head().to_vec();
         body.extend_from_slice(chunk.stored);
         let mut expected = [0; 25];
-        (expected[1], expected[9], expected[12], expected[16], expected[24]) = (0x10, 0x10, 7, 1, b'z');
+        (
+            expected[1],
+            expected[9],
+            expected[12],
+            expected[16],
+            expected[24],
+        ) = (0x10, 0x10, 7, 1, b'z');
         assert_eq!(body, expected);
         assert_eq!(Chunk::parse(&body), Ok(chunk));
         assert_eq!(Chunk::parse(&body[..23]), Err(Malformed::Short));

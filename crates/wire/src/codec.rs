@@ -9,7 +9,8 @@ use crate::Malformed;
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     // Most messages are shorter. A buffer that grows from 0 would be allocated five times.
     let room = Vec::with_capacity(128);
-    postcard::to_extend(message, room).expect("control messages hold nothing that postcard cannot encode")
+    postcard::to_extend(message, room)
+        .expect("control messages hold nothing that postcard cannot encode")
 }
 
 /// Decodes a control body. Trailing bytes are an error.

@@ -25,18 +25,21 @@ pub mod features {
     pub const STAGING: u32 = 1 << 2;
     /// `Welcome` names the cluster.
     pub const CLUSTER_ID: u32 = 1 << 3;
-    /// Frames after the handshake have no MAC. Only over a Unix socket whose users are at the beginning of the nonce.
+    /// Frames after the handshake have no MAC. Only over a Unix socket whose users are at the
+    /// beginning of the nonce.
     pub const NO_MAC: u32 = 1 << 4;
-    /// The session has a progress record, so an ACCUMULATE can be repeated after a restart of the server.
+    /// The session has a progress record, so an ACCUMULATE can be repeated after a restart of the
+    /// server.
     pub const PROGRESS: u32 = 1 << 5;
-    /// Only in the first [`Hello`](super::Hello) of a session: the server makes its progress record. A later record would
-    /// hide the parts that were finished before.
+    /// Only in the first [`Hello`](super::Hello) of a session: the server makes its progress
+    /// record. A later record would hide the parts that were finished before.
     pub const NEW_PROGRESS: u32 = 1 << 6;
-    /// The sender knows only the address, and gets an [`Introduction`](super::Introduction). The server ignores the id in the
-    /// HELLO. After an empty name it also ignores the name, k and the replicas.
+    /// The sender knows only the address, and gets an [`Introduction`](super::Introduction). The
+    /// server ignores the id in the HELLO. After an empty name it also ignores the name, k and the
+    /// replicas.
     pub const SEED: u32 = 1 << 7;
-    /// Only in [`Hello`](super::Hello): position of the number of replicas in the sender's mcomp.cfg, in three bits. Zero if
-    /// the sender does not tell.
+    /// Only in [`Hello`](super::Hello): position of the number of replicas in the sender's
+    /// mcomp.cfg, in three bits. Zero if the sender does not tell.
     pub const REPLICAS_SHIFT: u32 = 8;
 
     /// Number of replicas in the features of a [`Hello`](super::Hello), if the sender tells.
@@ -58,8 +61,8 @@ pub struct Hello {
     pub k: u64,
     /// Number of servers that the client knows, or 0. Only requests for the whole memory check it.
     pub n: u32,
-    /// Id of the client across connections. Together with the request id it identifies an operation. Nil if the client
-    /// never repeats requests.
+    /// Id of the client across connections. Together with the request id it identifies an
+    /// operation. Nil if the client never repeats requests.
     pub session: Uuid,
     /// Requested [`features`].
     pub features: u32,
@@ -114,10 +117,11 @@ pub struct Welcome {
     pub server: u32,
     /// Size of a block in bytes.
     pub block_size: u32,
-    /// Restore epoch that data requests must carry; 0 if a replica with new memory does not know it yet.
+    /// Restore epoch that data requests must carry; 0 if a replica with new memory does not know it
+    /// yet.
     pub restore_epoch: u64,
-    /// Incarnation: it grows with each start of the server. If it has changed, the outcome of unanswered requests is
-    /// unknown.
+    /// Incarnation: it grows with each start of the server. If it has changed, the outcome of
+    /// unanswered requests is unknown.
     pub incarnation: u64,
     /// Id of the segment. Another id means other memory.
     pub segment: Uuid,
@@ -125,21 +129,24 @@ pub struct Welcome {
     pub features: u32,
     /// Whether the server still has the stored replies of the session.
     pub resumed: bool,
-    /// With [`features::CLUSTER_ID`], 12 bytes: [`Welcome::cluster_id`], and [`Welcome::address_checksum`]. With
-    /// [`features::SEED`], an [`Introduction`] follows.
+    /// With [`features::CLUSTER_ID`], 12 bytes: [`Welcome::cluster_id`], and
+    /// [`Welcome::address_checksum`]. With [`features::SEED`], an [`Introduction`] follows.
     pub cluster: Vec<u8>,
 }
 
 impl Welcome {
-    /// Id of the cluster: that of its metadata log. `None` if the server does not name it, or if the cluster has
-    /// no metadata yet.
+    /// Id of the cluster: that of its metadata log. `None` if the server does not name it, or if
+    /// the cluster has no metadata yet.
     pub fn cluster_id(&self) -> Option<u64> {
         Some(u64::from_le_bytes(*self.cluster.first_chunk()?)).filter(|id| *id != 0)
     }
 
-    /// The [`address_checksum`](crate::members::address_checksum) of the server's list, if it tells.
+    /// The [`address_checksum`](crate::members::address_checksum) of the server's list, if it
+    /// tells.
     pub fn address_checksum(&self) -> Option<u32> {
-        Some(u32::from_le_bytes(*self.cluster.get(size_of::<u64>()..)?.first_chunk()?))
+        Some(u32::from_le_bytes(
+            *self.cluster.get(size_of::<u64>()..)?.first_chunk()?,
+        ))
     }
 
     /// The reply to [`features::SEED`].
@@ -161,7 +168,8 @@ pub struct Introduction {
     pub address: String,
 }
 
-/// Number of random low bits in the id of a cluster. The others are the time of its first start, in milliseconds since 1970.
+/// Number of random low bits in the id of a cluster. The others are the time of its first start, in
+/// milliseconds since 1970.
 pub const CLUSTER_ID_RANDOM_BITS: u32 = 22;
 
 /// Status of a server.
@@ -197,9 +205,11 @@ pub struct ServerStatus {
     pub pagers: Vec<PagerReport>,
     /// The way in which it was started.
     pub launch: Launch,
-    /// Size of the cluster by which it places blocks. When the metadata has a later one, the server restarts.
+    /// Size of the cluster by which it places blocks. When the metadata has a later one, the server
+    /// restarts.
     pub cluster_size: ClusterSize,
-    /// The move of its memory, while this process is its source or target, and afterwards at the target.
+    /// The move of its memory, while this process is its source or target, and afterwards at the
+    /// target.
     pub moving: Option<MoveProgress>,
     /// Cluster versions that it can run.
     pub versions: VersionRange,
@@ -221,7 +231,9 @@ pub struct Launch {
 impl Launch {
     /// The program that supervises the server. A server does not know of `mcomp up`.
     pub fn supervision(&self) -> Supervision {
-        self.unit.clone().map_or(Supervision::None, Supervision::Systemd)
+        self.unit
+            .clone()
+            .map_or(Supervision::None, Supervision::Systemd)
     }
 }
 
@@ -238,7 +250,12 @@ impl ServerStatus {
 
     /// The share in a state of [`ServerStatus::rebuilding`]. Other states have none.
     pub fn rebuilt_percent(state: &str) -> Option<u64> {
-        state.strip_prefix(ServerStatus::REBUILDING)?.strip_suffix('%')?.trim_start().parse().ok()
+        state
+            .strip_prefix(ServerStatus::REBUILDING)?
+            .strip_suffix('%')?
+            .trim_start()
+            .parse()
+            .ok()
     }
 
     /// First word of a state of [`ServerStatus::rebuilding`].
@@ -272,7 +289,8 @@ pub struct Counters {
     pub snapshot: SnapshotCounters,
     /// Half-written blocks that the start of the server has repaired.
     pub repaired_blocks: u64,
-    /// Torn and lost blocks, without those of expired pagers. They cannot be read until they are written completely.
+    /// Torn and lost blocks, without those of expired pagers. They cannot be read until they are
+    /// written completely.
     pub torn_blocks: u64,
 }
 
@@ -309,7 +327,8 @@ impl GetActivity {
     pub const MAX_SLICES: u32 = 2048;
 }
 
-/// Reply to [`GetActivity`]. Its counts only have a meaning as the difference between two replies of one incarnation.
+/// Reply to [`GetActivity`]. Its counts only have a meaning as the difference between two replies
+/// of one incarnation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activity {
     /// The status, with 0 in `bytes_used`, because that takes a pass over all blocks.
@@ -318,7 +337,8 @@ pub struct Activity {
     pub is_leader: bool,
     /// Index of the last entry that was applied to the metadata.
     pub applied: u64,
-    /// Data requests by duration: element i counts those of at most 2^i µs that no earlier element counts.
+    /// Data requests by duration: element i counts those of at most 2^i µs that no earlier element
+    /// counts.
     pub durations: Vec<u64>,
     /// Changes of blocks in each slice, by the home server of the replica. The counts wrap around.
     pub changes: BTreeMap<u32, Vec<u32>>,
@@ -353,8 +373,8 @@ pub struct CutSwitch {
     pub epoch: u64,
 }
 
-/// CUT_SYNC, for replicated memory, after all servers have switched: updates the blocks of these home servers from a
-/// majority of their replicas. The snapshot process then copies them here.
+/// CUT_SYNC, for replicated memory, after all servers have switched: updates the blocks of these
+/// home servers from a majority of their replicas. The snapshot process then copies them here.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutSync {
     /// Id of the cut.
@@ -472,7 +492,8 @@ pub struct SnapshotCreated {
     pub allocations: Option<u64>,
     /// Number of allocations that are missing, because they changed during the cut.
     pub missing_count: u64,
-    /// Names of the first missing allocations, at most 64. An address stands for an allocation without a name.
+    /// Names of the first missing allocations, at most 64. An address stands for an allocation
+    /// without a name.
     pub missing: Vec<String>,
     /// Number of blocks that were torn or lost at the cut.
     pub poisoned_blocks: u64,
@@ -495,7 +516,8 @@ pub struct SnapshotCollect {
     pub home: u32,
 }
 
-/// Blocks that were torn or lost at the cut, in a frame before the last one of the reply to [`SnapshotCollect`].
+/// Blocks that were torn or lost at the cut, in a frame before the last one of the reply to
+/// [`SnapshotCollect`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotPoison {
     /// Addresses of runs of whole blocks.
@@ -532,9 +554,11 @@ pub struct SnapshotterStatus {
     pub rejected: BTreeMap<String, u64>,
     /// Number of poisoned blocks in the newest snapshot.
     pub poisoned_blocks: u64,
-    /// Age of the newest complete snapshot in its folder, in milliseconds. `None` without one, or if its date is in the future.
+    /// Age of the newest complete snapshot in its folder, in milliseconds. `None` without one, or
+    /// if its date is in the future.
     pub age_ms: Option<u64>,
-    /// Time whose writes may be in no snapshot of its folder, in milliseconds. It is at most the age of the cluster.
+    /// Time whose writes may be in no snapshot of its folder, in milliseconds. It is at most the
+    /// age of the cluster.
     pub unsaved_ms: u64,
     /// Whether that time is too long for its schedule.
     pub is_overdue: bool,
@@ -542,7 +566,8 @@ pub struct SnapshotterStatus {
     pub backup: Option<BackupStatus>,
     /// State of the automatic restore.
     pub recovery: RecoveryStatus,
-    /// Error of a snapshot file in its folder or in the backup that cannot be read; empty if there is none.
+    /// Error of a snapshot file in its folder or in the backup that cannot be read; empty if there
+    /// is none.
     pub unreadable: String,
 }
 
@@ -566,7 +591,8 @@ pub struct RestoreBlocker {
     pub is_waiting: bool,
 }
 
-/// SNAPSHOT_READ: reads bytes of a file. The reply has the size of the file in 8 bytes, and then the bytes that exist.
+/// SNAPSHOT_READ: reads bytes of a file. The reply has the size of the file in 8 bytes, and then
+/// the bytes that exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRead {
     /// Name of the file in the folder of the process.
@@ -584,11 +610,13 @@ pub struct BackupStatus {
     pub verified_us: Option<i64>,
     /// Number of snapshots without a verified copy.
     pub missing: u64,
-    /// Reason why copies are missing, or the backup cannot be used. Empty while the first attempts are in progress.
+    /// Reason why copies are missing, or the backup cannot be used. Empty while the first attempts
+    /// are in progress.
     pub error: String,
 }
 
-/// WAIT: the server replies with the value of a word, a u64, when the word meets a condition or the time is over.
+/// WAIT: the server replies with the value of a word, a u64, when the word meets a condition or the
+/// time is over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wait {
     /// Address of the word, a multiple of 8.
@@ -622,7 +650,8 @@ impl Until {
     }
 }
 
-/// NOTIFY: the connections that wait for a word read it again. The reply tells whether there were any.
+/// NOTIFY: the connections that wait for a word read it again. The reply tells whether there were
+/// any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notify {
     /// Address of the word.
@@ -653,7 +682,8 @@ pub struct ListedSnapshot {
 pub struct AwaitApplied {
     /// Index of the entry, from a [`crate::meta::CommandReply`].
     pub index: u64,
-    /// The home server of the memory, if it does not reply. This server applies the entry to its replicas in its place.
+    /// The home server of the memory, if it does not reply. This server applies the entry to its
+    /// replicas in its place.
     pub home: Option<u32>,
 }
 
@@ -702,7 +732,13 @@ mod tests {
         let restore = Uuid::from_u128(0x0102);
         let id = [16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2];
         assert_eq!(encode(&RestoreBegin { restore }), id);
-        assert_eq!(encode(&RestoreEnd { restore, restore_epoch: 300 }), [&id[..], &[0xac, 2]].concat());
+        assert_eq!(
+            encode(&RestoreEnd {
+                restore,
+                restore_epoch: 300
+            }),
+            [&id[..], &[0xac, 2]].concat()
+        );
         assert_eq!(encode(&RestoreAbort { restore }), id);
         assert_eq!(decode::<RestoreAbort>(&id), Ok(RestoreAbort { restore }));
         let kinds = [Kind::RestoreBegin, Kind::RestoreEnd, Kind::RestoreAbort];

@@ -1,7 +1,7 @@
 //! Corrections: the last part of the reply to a large read.
 //!
-//! The kernel sends such a read straight from the segment, so bytes may change while they are sent. The last part then
-//! has the blocks that have changed, each as it was at one instant.
+//! The kernel sends such a read straight from the segment, so bytes may change while they are sent.
+//! The last part then has the blocks that have changed, each as it was at one instant.
 
 use crate::Malformed;
 
@@ -13,8 +13,8 @@ pub const CORRECTION_HEAD_LEN: usize = 8;
 pub struct Corrections<'a>(&'a [u8]);
 
 impl<'a> Corrections<'a> {
-    /// Appends the header of a correction. The caller appends its `len` bytes. `offset` counts from the first byte of
-    /// the read.
+    /// Appends the header of a correction. The caller appends its `len` bytes. `offset` counts from
+    /// the first byte of the read.
     pub fn emit_head(offset: u32, len: u32, out: &mut Vec<u8>) {
         out.extend_from_slice(&offset.to_le_bytes());
         out.extend_from_slice(&len.to_le_bytes());
@@ -27,7 +27,10 @@ impl<'a> Corrections<'a> {
         while !rest.is_empty() {
             let (offset, bytes, next) = split(rest).ok_or(Malformed::Short)?;
             if bytes.is_empty() || offset < end || offset + bytes.len() > len {
-                return Err(Malformed::TooLarge { length: (offset + bytes.len()) as u64, max: len as u64 });
+                return Err(Malformed::TooLarge {
+                    length: (offset + bytes.len()) as u64,
+                    max: len as u64,
+                });
             }
             rest = next;
             end = offset + bytes.len();
@@ -48,8 +51,9 @@ impl<'a> Corrections<'a> {
 /// Splits a body into the offset and the bytes of the first correction, and the rest.
 fn split(body: &[u8]) -> Option<(usize, &[u8], &[u8])> {
     let (head, rest) = body.split_first_chunk::<CORRECTION_HEAD_LEN>()?;
-    let [offset, len] =
-        [0, 4].map(|at| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]) as usize);
+    let [offset, len] = [0, 4].map(|at| {
+        u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]) as usize
+    });
     let (bytes, next) = rest.split_at_checked(len)?;
     Some((offset, bytes, next))
 }
@@ -80,12 +84,27 @@ mod tests {
 
     #[test]
     fn invalid_corrections_are_rejected() {
-        for wrong in [&[(7, &b"HI"[..])][..], &[(2, b"C"), (1, b"B")], &[(1, b"BC"), (2, b"C")], &[(1, b"")]] {
-            assert!(matches!(Corrections::parse(&body(wrong), 8), Err(Malformed::TooLarge { .. })), "{wrong:?}");
+        for wrong in [
+            &[(7, &b"HI"[..])][..],
+            &[(2, b"C"), (1, b"B")],
+            &[(1, b"BC"), (2, b"C")],
+            &[(1, b"")],
+        ] {
+            assert!(
+                matches!(
+                    Corrections::parse(&body(wrong), 8),
+                    Err(Malformed::TooLarge { .. })
+                ),
+                "{wrong:?}"
+            );
         }
         let whole = body(&[(1, b"BC")]);
         for len in 1..whole.len() {
-            assert_eq!(Corrections::parse(&whole[..len], 8), Err(Malformed::Short), "{len}");
+            assert_eq!(
+                Corrections::parse(&whole[..len], 8),
+                Err(Malformed::Short),
+                "{len}"
+            );
         }
         let endless = [u32::MAX.to_le_bytes(), u32::MAX.to_le_bytes()].concat();
         assert_eq!(Corrections::parse(&endless, 8), Err(Malformed::Short));

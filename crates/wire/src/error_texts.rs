@@ -1,7 +1,8 @@
 //! Sentences of rejections that the receiving program reads as well.
 //!
-//! The body of a rejection is a sentence for the user, and programs decide by the status. For the rejections here, the
-//! status is not precise enough. So each sentence is written and read in this file only.
+//! The body of a rejection is a sentence for the user, and programs decide by the status. For the
+//! rejections here, the status is not precise enough. So each sentence is written and read in this
+//! file only.
 
 use std::fmt::{self, Display};
 use std::str::FromStr;
@@ -9,12 +10,14 @@ use std::str::FromStr;
 /// Sentence of DENIED for a HELLO without a nonce, from a process that has a secret.
 pub const SECRET_REQUIRED: &str = "this server requires authentication: set security.secret_file";
 
-/// Whether `message` is [`SECRET_REQUIRED`] or its beginning. The sender cuts it to the bytes that it has received.
+/// Whether `message` is [`SECRET_REQUIRED`] or its beginning. The sender cuts it to the bytes that
+/// it has received.
 pub fn is_secret_required(message: &str) -> bool {
     SECRET_REQUIRED.starts_with(message)
 }
 
-/// Sentence of WRONG_CLUSTER: the difference between a HELLO and the mcomp.cfg of the process that rejects it.
+/// Sentence of WRONG_CLUSTER: the difference between a HELLO and the mcomp.cfg of the process that
+/// rejects it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mismatch {
     /// Name of the cluster, at a server.
@@ -57,11 +60,13 @@ const CLUSTER: &str = "the cluster's name is \"{}\" here and \"{}\" in the mcomp
 const SERVER: &str = "the server's id is {} here and {} in the mcomp.cfg of the client";
 const REPLICAS: &str = "the number of replicas is {} here and {} in the mcomp.cfg of the client";
 const SIZE: &str = "each server has {} bytes here and {} bytes in the mcomp.cfg of the client";
-const SNAPSHOTTER: &str = "this is snapshot process {} of cluster \"{}\" with {} bytes on each server, but the client \
-    expects snapshot process {} of cluster \"{}\" with {} bytes on each server: use the same mcomp.cfg on both sides";
+const SNAPSHOTTER: &str = "this is snapshot process {} of cluster \"{}\" with {} bytes on each \
+                           server, but the client expects snapshot process {} of cluster \"{}\" \
+                           with {} bytes on each server: use the same mcomp.cfg on both sides";
 
 impl Mismatch {
-    /// Reads the sentence, which may be a part of a longer `text`. Special characters in names stay escaped.
+    /// Reads the sentence, which may be a part of a longer `text`. Special characters in names stay
+    /// escaped.
     pub fn find(text: &str) -> Option<Mismatch> {
         if let Some([process, client]) = scan(CLUSTER, text) {
             return Some(Mismatch::Cluster(parse(process, client)?));
@@ -86,15 +91,29 @@ impl Mismatch {
 
 impl Display for Mismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The client chooses its name freely, and control characters could change the user's terminal.
+        // The client chooses its name freely, and control characters could change the user's
+        // terminal.
         match self {
-            Mismatch::Cluster(name) => fill(f, CLUSTER, &[&name.process, &name.client.escape_debug()]),
+            Mismatch::Cluster(name) => {
+                fill(f, CLUSTER, &[&name.process, &name.client.escape_debug()])
+            }
             Mismatch::Server(id) => fill(f, SERVER, &[&id.process, &id.client]),
             Mismatch::Replicas(count) => fill(f, REPLICAS, &[&count.process, &count.client]),
             Mismatch::Size(k) => fill(f, SIZE, &[&k.process, &k.client]),
             Mismatch::Snapshotter { id, cluster, k } => {
                 let name = cluster.client.escape_debug();
-                fill(f, SNAPSHOTTER, &[&id.process, &cluster.process, &k.process, &id.client, &name, &k.client])
+                fill(
+                    f,
+                    SNAPSHOTTER,
+                    &[
+                        &id.process,
+                        &cluster.process,
+                        &k.process,
+                        &id.client,
+                        &name,
+                        &k.client,
+                    ],
+                )
             }
         }
     }
@@ -121,7 +140,10 @@ fn scan<'t, const N: usize>(template: &str, text: &'t str) -> Option<[&'t str; N
 }
 
 fn parse<T: FromStr>(process: &str, client: &str) -> Option<Sides<T>> {
-    Some(Sides { process: process.parse().ok()?, client: client.parse().ok()? })
+    Some(Sides {
+        process: process.parse().ok()?,
+        client: client.parse().ok()?,
+    })
 }
 
 #[cfg(test)]
@@ -140,9 +162,16 @@ mod tests {
             Mismatch::Server(sides(1, 0)),
             Mismatch::Replicas(sides(3, 1)),
             Mismatch::Size(sides(4096, 8192)),
-            Mismatch::Snapshotter { id: sides(0, 1), cluster: names(), k: sides(4096, 8192) },
+            Mismatch::Snapshotter {
+                id: sides(0, 1),
+                cluster: names(),
+                k: sides(4096, 8192),
+            },
         ] {
-            assert_eq!(Mismatch::find(&format!("server 0 refused: {mismatch}; see above")), Some(mismatch));
+            assert_eq!(
+                Mismatch::find(&format!("server 0 refused: {mismatch}; see above")),
+                Some(mismatch)
+            );
         }
         assert_eq!(Mismatch::find("it belongs to another cluster"), None);
     }

@@ -1,7 +1,8 @@
 //! Header of a frame.
 //!
-//! [`Header::parse`] checks the magic number, the version, the checksum, the flags and the maximum length. It accepts
-//! unknown kinds, so that their sender gets an error message and the connection continues.
+//! [`Header::parse`] checks the magic number, the version, the checksum, the flags and the maximum
+//! length. It accepts unknown kinds, so that their sender gets an error message and the connection
+//! continues.
 
 use zerocopy::byteorder::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -25,13 +26,16 @@ pub mod flags {
     pub const CHECKSUM: u16 = 1 << 1;
     /// Another frame of the same reply follows.
     pub const MORE: u16 = 1 << 2;
-    /// A MAC follows the body. The handshake decides whether frames have one, and `length` does not include it.
+    /// A MAC follows the body. The handshake decides whether frames have one, and `length` does not
+    /// include it.
     pub const MAC: u16 = 1 << 3;
     /// A fencing token precedes the body of the data request. `length` includes it.
     pub const FENCED: u16 = 1 << 4;
-    /// A retry id precedes the body of the data request, after the fencing token and the generation. `length` includes it.
+    /// A retry id precedes the body of the data request, after the fencing token and the
+    /// generation. `length` includes it.
     pub const RETRY_ID: u16 = 1 << 5;
-    /// The generation of an allocation precedes the body of the data request, after the fencing token. `length` includes it.
+    /// The generation of an allocation precedes the body of the data request, after the fencing
+    /// token. `length` includes it.
     pub const OWNED: u16 = 1 << 6;
     /// A replica may have executed the data request before, under the same retry id.
     pub const REPEATED: u16 = 1 << 7;
@@ -66,7 +70,8 @@ pub struct Header {
     pub kind: u8,
     /// Bits of [`flags`].
     pub flags: u16,
-    /// Id of the request, which grows within a session. The reply has the same, and so has a repeated request.
+    /// Id of the request, which grows within a session. The reply has the same, and so has a
+    /// repeated request.
     pub request_id: u64,
     /// Restore epoch of the sender. A server rejects data requests of another epoch.
     pub restore_epoch: u64,
@@ -80,7 +85,8 @@ pub struct Header {
     pub body_crc: u32,
 }
 
-/// Reason why a frame is invalid. The start of the next frame is then unknown, so the connection is closed.
+/// Reason why a frame is invalid. The start of the next frame is then unknown, so the connection is
+/// closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
@@ -110,7 +116,9 @@ pub enum FrameError {
         max: usize,
     },
     /// The header belongs to a reply, or the agreed checksum is missing.
-    #[error("not a request: it has a status, a cut epoch or the flags of a reply, or no body checksum")]
+    #[error(
+        "not a request: it has a status, a cut epoch or the flags of a reply, or no body checksum"
+    )]
     NotARequest,
     /// The MAC is wrong, missing or unexpected.
     #[error("the frame's seal {0}")]
@@ -133,7 +141,9 @@ impl FrameError {
             FrameError::TooLong { .. } => Status::TooLarge,
             FrameError::Mac(_) => Status::Denied,
             FrameError::HeaderChecksum { .. } | FrameError::BodyChecksum { .. } => Status::Checksum,
-            FrameError::Magic(_) | FrameError::Flags(_) | FrameError::NotARequest => Status::Malformed,
+            FrameError::Magic(_) | FrameError::Flags(_) | FrameError::NotARequest => {
+                Status::Malformed
+            }
         }
     }
 }
@@ -142,7 +152,8 @@ impl Header {
     /// Decodes and checks a header.
     #[inline]
     pub fn parse(bytes: &[u8; HEADER_LEN]) -> Result<Header, FrameError> {
-        let raw = RawHeader::ref_from_bytes(bytes).expect("Raw is unaligned and exactly HEADER_LEN long");
+        let raw =
+            RawHeader::ref_from_bytes(bytes).expect("Raw is unaligned and exactly HEADER_LEN long");
         if raw.magic != MAGIC {
             return Err(FrameError::Magic(raw.magic));
         }
@@ -197,7 +208,10 @@ impl Header {
     #[inline]
     pub fn check_length(&self, max: usize) -> Result<(), FrameError> {
         if self.length as usize > max {
-            return Err(FrameError::TooLong { length: self.length, max });
+            return Err(FrameError::TooLong {
+                length: self.length,
+                max,
+            });
         }
         Ok(())
     }
@@ -210,7 +224,10 @@ impl Header {
         }
         let found = body_checksum(body);
         if found != self.body_crc {
-            return Err(FrameError::BodyChecksum { found, expected: self.body_crc });
+            return Err(FrameError::BodyChecksum {
+                found,
+                expected: self.body_crc,
+            });
         }
         Ok(())
     }
@@ -218,7 +235,11 @@ impl Header {
     /// Sets the length of `body`, and its checksum if `checksum` is true.
     #[inline]
     pub fn for_body(mut self, body: &[u8], checksum: bool) -> Header {
-        debug_assert!(body.len() <= limits::MAX_BODY, "body of {} bytes", body.len());
+        debug_assert!(
+            body.len() <= limits::MAX_BODY,
+            "body of {} bytes",
+            body.len()
+        );
         self.length = body.len() as u32;
         if checksum {
             self.flags |= flags::CHECKSUM;
@@ -239,12 +260,19 @@ impl Header {
         self
     }
 
-    /// Rejects a header that is not one of a request. `checksum` tells whether bodies must have a checksum.
+    /// Rejects a header that is not one of a request. `checksum` tells whether bodies must have a
+    /// checksum.
     #[inline]
     pub fn check_request(&self, checksum: bool) -> Result<(), FrameError> {
-        let is_reply = self.flags & (flags::REPLY | flags::MORE) != 0 || self.status != 0 || self.cut_epoch != 0;
+        let is_reply = self.flags & (flags::REPLY | flags::MORE) != 0
+            || self.status != 0
+            || self.cut_epoch != 0;
         let lacks_checksum = checksum && self.flags & flags::CHECKSUM == 0;
-        if is_reply || lacks_checksum { Err(FrameError::NotARequest) } else { Ok(()) }
+        if is_reply || lacks_checksum {
+            Err(FrameError::NotARequest)
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether [`flags::MORE`] is set.
@@ -253,7 +281,8 @@ impl Header {
     }
 }
 
-/// CRC-32 of a few bytes. A new `Hasher` detects the features of the processor, which would take a third of the time.
+/// CRC-32 of a few bytes. A new `Hasher` detects the features of the processor, which would take a
+/// third of the time.
 fn checksum(bytes: &[u8]) -> u32 {
     // The child of a fork could wait for ever for the lock of a lazy static.
     thread_local!(static EMPTY: crc32fast::Hasher = crc32fast::Hasher::new());
@@ -272,7 +301,13 @@ impl std::fmt::Display for Header {
         write!(
             f,
             "kind={:#04x} flags={:#x} id={} epoch={} cut={} length={} status={}",
-            self.kind, self.flags, self.request_id, self.restore_epoch, self.cut_epoch, self.length, self.status
+            self.kind,
+            self.flags,
+            self.request_id,
+            self.restore_epoch,
+            self.cut_epoch,
+            self.length,
+            self.status
         )
     }
 }
@@ -298,7 +333,10 @@ mod tests {
     fn the_header_for_parts_is_that_for_the_whole() {
         for checksum in [false, true] {
             let whole = Header::default().for_body(b"abcdef", checksum);
-            assert_eq!(Header::default().for_parts(&[b"abc", b"", b"def"], checksum), whole);
+            assert_eq!(
+                Header::default().for_parts(&[b"abc", b"", b"def"], checksum),
+                whole
+            );
         }
     }
 
@@ -331,25 +369,56 @@ mod tests {
 
     #[test]
     fn a_long_body_is_rejected() {
-        let header = Header { length: limits::MAX_BODY as u32 + 1, ..sample() };
-        assert!(matches!(Header::parse(&header.emit()), Err(FrameError::TooLong { .. })));
+        let header = Header {
+            length: limits::MAX_BODY as u32 + 1,
+            ..sample()
+        };
+        assert!(matches!(
+            Header::parse(&header.emit()),
+            Err(FrameError::TooLong { .. })
+        ));
     }
 
     #[test]
     fn a_reply_is_not_a_request() {
-        let request = Header { cut_epoch: 0, ..sample() };
+        let request = Header {
+            cut_epoch: 0,
+            ..sample()
+        };
         assert_eq!(request.check_request(true), Ok(()));
-        let plain = Header { flags: 0, ..request };
-        assert_eq!((plain.check_request(false), plain.check_request(true)), (Ok(()), Err(FrameError::NotARequest)));
-        for header in [Header { flags: flags::REPLY, ..request }, Header { status: 1, ..request }, sample()] {
+        let plain = Header {
+            flags: 0,
+            ..request
+        };
+        assert_eq!(
+            (plain.check_request(false), plain.check_request(true)),
+            (Ok(()), Err(FrameError::NotARequest))
+        );
+        for header in [
+            Header {
+                flags: flags::REPLY,
+                ..request
+            },
+            Header {
+                status: 1,
+                ..request
+            },
+            sample(),
+        ] {
             assert_eq!(header.check_request(false), Err(FrameError::NotARequest));
         }
     }
 
     #[test]
     fn an_unknown_flag_is_rejected() {
-        let header = Header { flags: 1 << 9, ..sample() };
-        assert_eq!(Header::parse(&header.emit()), Err(FrameError::Flags(1 << 9)));
+        let header = Header {
+            flags: 1 << 9,
+            ..sample()
+        };
+        assert_eq!(
+            Header::parse(&header.emit()),
+            Err(FrameError::Flags(1 << 9))
+        );
     }
 
     #[test]
@@ -358,6 +427,9 @@ mod tests {
         assert_eq!(plain.check_body(b"abd"), Ok(()));
         let summed = Header::default().for_body(b"abc", true);
         assert_eq!(summed.check_body(b"abc"), Ok(()));
-        assert!(matches!(summed.check_body(b"abd"), Err(FrameError::BodyChecksum { .. })));
+        assert!(matches!(
+            summed.check_body(b"abd"),
+            Err(FrameError::BodyChecksum { .. })
+        ));
     }
 }

@@ -129,9 +129,11 @@ numbered! {
         SnapshotNames = 0x46 "snapshot_names",
         /// To a snapshot process: reads bytes of a snapshot file in its folder.
         SnapshotRead = 0x47 "snapshot_read",
-        /// Changes the metadata: a [`crate::meta::CommandRequest`]. The reply is a [`crate::meta::CommandReply`].
+        /// Changes the metadata: a [`crate::meta::CommandRequest`]. The reply is a
+        /// [`crate::meta::CommandReply`].
         Command = 0x50 "command",
-        /// Reads the metadata: a [`crate::meta::Query`]. The reply is a [`crate::meta::QueryResult`].
+        /// Reads the metadata: a [`crate::meta::Query`]. The reply is a
+        /// [`crate::meta::QueryResult`].
         Query = 0x51 "query",
         /// Waits until the server has applied a log entry to its memory.
         Await = 0x52 "await",
@@ -143,23 +145,28 @@ numbered! {
         Peer = 0x60 "peer",
         /// Between servers: messages about replicated blocks. Has no reply.
         Replicas = 0x61 "replicas",
-        /// From server to server, before the first message: which server has opened this connection.
+        /// From server to server, before the first message: which server has opened this
+        /// connection.
         Identify = 0x62 "identify",
         /// Asks the server at an address whether it has opened the connection with this token.
         ConfirmIdentity = 0x63 "confirm_identity",
         /// From the target of a move to its source: a [`crate::moves::CopyRequest`].
         MoveCopy = 0x68 "move_copy",
-        /// From a cluster's only server to the target of its move: the id of the cluster, and its list of servers.
+        /// From a cluster's only server to the target of its move: the id of the cluster, and its
+        /// list of servers.
         MoveInvite = 0x69 "move_invite",
         /// Makes the connection the link of a pager: a [`crate::mapping::Attach`].
         PagerAttach = 0x70 "pager_attach",
-        /// Messages of a pager. The reply confirms them, renews the lease, and has messages of the server.
+        /// Messages of a pager. The reply confirms them, renews the lease, and has messages of the
+        /// server.
         PagerExchange = 0x71 "pager_exchange",
-        /// Messages to a pager between two exchanges, without a request. The pager begins an exchange after it.
+        /// Messages to a pager between two exchanges, without a request. The pager begins an
+        /// exchange after it.
         PagerPush = 0x72 "pager_push",
         /// Returns a [`crate::mapping::MappingsReport`].
         Mappings = 0x73 "mappings",
-        /// Gives up the expired pagers with writable blocks, and serves the older bytes of these and of lost blocks.
+        /// Gives up the expired pagers with writable blocks, and serves the older bytes of these
+        /// and of lost blocks.
         AcceptLostBlocks = 0x74 "accept_lost_blocks",
         /// Returns whether a mapping with a tag may exist.
         IsMapped = 0x75 "is_mapped",
@@ -174,7 +181,8 @@ impl Kind {
 }
 
 numbered! {
-    /// Role of a client. With a secret, each role has its own key. Without one, the role is not verified.
+    /// Role of a client. With a secret, each role has its own key. Without one, the role is not
+    /// verified.
     Role {
         /// Program that uses the memory.
         Client = 1 "client",
@@ -186,7 +194,8 @@ numbered! {
 }
 
 numbered! {
-    /// Atomic operation on 8 bytes. Arithmetic wraps around; `min` and `max` compare unsigned numbers.
+    /// Atomic operation on 8 bytes. Arithmetic wraps around; `min` and `max` compare unsigned
+    /// numbers.
     AtomicOp {
         /// Sets `operand` if the value is `expected`.
         CompareExchange = 1 "cas",
@@ -208,7 +217,8 @@ numbered! {
 }
 
 numbered! {
-    /// Operation that combines an element of the memory with an operand. Integers wrap around, and NaN propagates.
+    /// Operation that combines an element of the memory with an operand. Integers wrap around, and
+    /// NaN propagates.
     AccumulateOp {
         /// Sum.
         Add = 1 "add",

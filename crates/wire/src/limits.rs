@@ -1,7 +1,7 @@
 //! Limits of the protocol.
 //!
-//! A server checks them before it allocates memory, loops or copies. A client splits its requests accordingly.
-//! `docs/protocol.md` lists them.
+//! A server checks them before it allocates memory, loops or copies. A client splits its requests
+//! accordingly. `docs/protocol.md` lists them.
 
 /// Size of a staging buffer in bytes. The longest write fits at any offset within a page.
 pub const STAGING_BYTES: usize = MAX_PAYLOAD + crate::BLOCK_SIZE as usize;
@@ -9,8 +9,8 @@ pub const STAGING_BYTES: usize = MAX_PAYLOAD + crate::BLOCK_SIZE as usize;
 /// Maximum payload of a data request or reply in bytes.
 pub const MAX_PAYLOAD: usize = 1 << 20;
 
-/// Maximum length of a range that a client reads from several replicas at once. It reads longer ranges through one of
-/// them.
+/// Maximum length of a range that a client reads from several replicas at once. It reads longer
+/// ranges through one of them.
 pub const MAX_REPLICA_READ: usize = 64 << 10;
 
 /// Maximum size of a body in addition to its payload: addresses, counts and item headers.
@@ -28,15 +28,15 @@ pub const MAX_CONTROL: usize = 64 << 10;
 /// Maximum number of ranges in a vectored request.
 pub const MAX_RANGES: usize = 4096;
 
-/// Maximum number of ranges in an ACCUMULATE. It exceeds [`MAX_RANGES`], because each such request costs a round trip.
-/// The whole body must still fit into [`MAX_BODY`].
+/// Maximum number of ranges in an ACCUMULATE. It exceeds [`MAX_RANGES`], because each such request
+/// costs a round trip. The whole body must still fit into [`MAX_BODY`].
 pub const MAX_ACCUMULATE_RANGES: usize = 16_384;
 
 /// Maximum number of items in a batch.
 pub const MAX_BATCH: usize = 4096;
 
-/// Maximum number of bytes that a fill, copy or checksum processes, and all those of a batch together. This bounds the
-/// time that a server needs for one frame.
+/// Maximum number of bytes that a fill, copy or checksum processes, and all those of a batch
+/// together. This bounds the time that a server needs for one frame.
 pub const MAX_SPAN: u64 = 64 << 20;
 
 /// Maximum size of all error messages in the reply to a batch. Further items have no message.
@@ -45,18 +45,19 @@ pub const MAX_BATCH_ERROR_TEXTS: usize = 32 << 10;
 /// Maximum length of an error message in bytes.
 pub const MAX_MESSAGE: usize = 512;
 
-/// Maximum number of modifying requests in flight on a connection. The server stores the replies of this many, so a
-/// repeated request gets its first reply.
+/// Maximum number of modifying requests in flight on a connection. The server stores the replies of
+/// this many, so a repeated request gets its first reply.
 pub const MAX_IN_FLIGHT: usize = 128;
 
 /// Maximum time of one WAIT in milliseconds. A waiting client reads its word at least this often.
 pub const MAX_SLEEP_MS: u64 = 1000;
 
-/// Maximum number of commands of a session that wait for locks and barriers. The results of as many are stored.
+/// Maximum number of commands of a session that wait for locks and barriers. The results of as many
+/// are stored.
 pub const MAX_WAITING: usize = 1024;
 
-/// Maximum size of the stored replies above 24 bytes of a session. The oldest ones are dropped first. A repeated
-/// request then gets `ResultLost`.
+/// Maximum size of the stored replies above 24 bytes of a session. The oldest ones are dropped
+/// first. A repeated request then gets `ResultLost`.
 pub const MAX_REMEMBERED_BYTES: usize = 64 << 10;
 
 /// Maximum length of a cluster name in bytes.
@@ -86,7 +87,9 @@ pub const MAX_LABEL_BYTES: usize = 8192;
 pub fn are_labels(labels: &[(String, String)]) -> bool {
     let length = |(key, value): &(String, String)| key.len() + value.len();
     labels.len() <= MAX_LABELS
-        && labels.iter().all(|label| !label.0.is_empty() && length(label) <= MAX_LABEL)
+        && labels
+            .iter()
+            .all(|label| !label.0.is_empty() && length(label) <= MAX_LABEL)
         && labels.iter().map(length).sum::<usize>() <= MAX_LABEL_BYTES
 }
 
@@ -117,8 +120,8 @@ pub const MAX_EXTENTS: usize = MAX_SERVERS as usize;
 /// Maximum number of locks, semaphores and barriers.
 pub const MAX_LOCKS: usize = 1 << 16;
 
-/// Maximum of [`Command::ReplaceAllocations`](crate::meta::Command)'s `above`. Replicated blocks store 48 bits of such
-/// numbers.
+/// Maximum of [`Command::ReplaceAllocations`](crate::meta::Command)'s `above`. Replicated blocks
+/// store 48 bits of such numbers.
 pub const MAX_SERIAL_GIVEN: u64 = 1 << 47;
 
 /// Maximum number of sessions that hold a semaphore, wait for a lock, or meet at a barrier.
@@ -156,8 +159,8 @@ pub fn cut_message(message: &str) -> &str {
     &message[..message.floor_char_boundary(MAX_MESSAGE)]
 }
 
-/// Returns the error message in the body of a reply, shortened to [`MAX_MESSAGE`]. Invalid and unsafe
-/// characters become U+FFFD, because programs print the errors of the library as they are.
+/// Returns the error message in the body of a reply, shortened to [`MAX_MESSAGE`]. Invalid and
+/// unsafe characters become U+FFFD, because programs print the errors of the library as they are.
 pub fn sentence(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(&body[..body.len().min(MAX_MESSAGE)]);
     text.replace(crate::printable::is_unsafe, "\u{fffd}")
@@ -165,6 +168,7 @@ pub fn sentence(body: &[u8]) -> String {
 
 const _: () = assert!(MAX_RANGES * 16 + 8 <= MAX_OVERHEAD);
 const _: () = assert!(MAX_BATCH * 32 <= MAX_OVERHEAD);
-// In the reply to a batch, the item headers of eight bytes do not count as payload; see `BatchItems::parse`.
+// In the reply to a batch, the item headers of eight bytes do not count as payload; see
+// `BatchItems::parse`.
 const _: () = assert!(MAX_BATCH * 8 + MAX_BATCH_ERROR_TEXTS + MAX_MESSAGE <= MAX_OVERHEAD);
 const _: () = assert!(MAX_BODY <= u32::MAX as usize);

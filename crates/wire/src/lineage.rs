@@ -1,7 +1,9 @@
-//! The history of a memory: the position of each snapshot in it, and the restores at which it has branched.
+//! The history of a memory: the position of each snapshot in it, and the restores at which it has
+//! branched.
 //!
-//! The metadata log survives a power failure, and each restore adds to it. So its index orders the snapshots of one
-//! cluster without a clock. Each restore begins a *timeline*, which continues from the restored snapshot:
+//! The metadata log survives a power failure, and each restore adds to it. So its index orders the
+//! snapshots of one cluster without a clock. Each restore begins a *timeline*, which continues from
+//! the restored snapshot:
 //!
 //! ```text
 //! timeline 0    A ── B ── C        B was restored, so C was passed over.
@@ -39,7 +41,8 @@ impl Position {
 
     /// Whether `other` is this cut, or an earlier one of its timeline.
     pub fn includes(&self, other: &Position) -> bool {
-        (self.cluster_id, self.timeline) == (other.cluster_id, other.timeline) && !other.is_after(self)
+        (self.cluster_id, self.timeline) == (other.cluster_id, other.timeline)
+            && !other.is_after(self)
     }
 }
 
@@ -68,7 +71,8 @@ pub struct SnapshotRecords {
     pub newest: Option<MadeSnapshot>,
     /// The present timeline.
     pub timeline: u64,
-    /// The snapshot that began this timeline, then the one that began the timeline of that snapshot, and so on.
+    /// The snapshot that began this timeline, then the one that began the timeline of that
+    /// snapshot, and so on.
     pub ancestors: Vec<Position>,
     /// The last restore, if it was an automatic one.
     pub rollback: Option<Rollback>,
@@ -112,11 +116,19 @@ impl SnapshotRecords {
     pub fn apply(&mut self, event: SnapshotEvent) {
         match event {
             SnapshotEvent::Made(made) => {
-                if self.newest.as_ref().is_none_or(|newest| made.position.is_after(&newest.position)) {
+                if self
+                    .newest
+                    .as_ref()
+                    .is_none_or(|newest| made.position.is_after(&newest.position))
+                {
                     self.newest = Some(made);
                 }
             }
-            SnapshotEvent::Restored { timeline, ancestors, rollback } => {
+            SnapshotEvent::Restored {
+                timeline,
+                ancestors,
+                rollback,
+            } => {
                 if timeline > self.timeline {
                     self.timeline = timeline;
                     self.ancestors = ancestors;
@@ -134,14 +146,29 @@ mod tests {
 
     #[test]
     fn late_events_are_ignored() {
-        let position = |log_index| Position { log_index, ..Position::default() };
-        let made = |index| SnapshotEvent::Made(MadeSnapshot { name: "a.mcs".into(), position: position(index) });
-        let restored =
-            |timeline| SnapshotEvent::Restored { timeline, ancestors: vec![position(timeline)], rollback: None };
+        let position = |log_index| Position {
+            log_index,
+            ..Position::default()
+        };
+        let made = |index| {
+            SnapshotEvent::Made(MadeSnapshot {
+                name: "a.mcs".into(),
+                position: position(index),
+            })
+        };
+        let restored = |timeline| SnapshotEvent::Restored {
+            timeline,
+            ancestors: vec![position(timeline)],
+            rollback: None,
+        };
         let mut records = SnapshotRecords::default();
-        [made(5), restored(7)].into_iter().for_each(|event| records.apply(event));
+        [made(5), restored(7)]
+            .into_iter()
+            .for_each(|event| records.apply(event));
         let before = records.clone();
-        [made(4), restored(6)].into_iter().for_each(|event| records.apply(event));
+        [made(4), restored(6)]
+            .into_iter()
+            .for_each(|event| records.apply(event));
         assert_eq!(records, before);
     }
 }

@@ -1,6 +1,8 @@
-//! Messages about mapped memory: between the pager of a machine and the home server of blocks, and reports for people.
+//! Messages about mapped memory: between the pager of a machine and the home server of blocks, and
+//! reports for people.
 //!
-//! Blocks and bytes are counted from the start of the server's memory. Crate `coherence` has the rules.
+//! Blocks and bytes are counted from the start of the server's memory. Crate `coherence` has the
+//! rules.
 
 use std::ops::Range;
 
@@ -27,11 +29,13 @@ pub enum Mode {
 pub enum UserfaultLevel {
     /// The memory can be used like any other.
     Full,
-    /// System calls such as `read(2)` fail with `EFAULT` if a page needs a fault: at its first access, and again after each
-    /// snapshot, write-back or recall. Loads and stores work. The remedy is `sudo setfacl -m u:$USER:rw /dev/userfaultfd`.
+    /// System calls such as `read(2)` fail with `EFAULT` if a page needs a fault: at its first
+    /// access, and again after each snapshot, write-back or recall. Loads and stores work. The
+    /// remedy is `sudo setfacl -m u:$USER:rw /dev/userfaultfd`.
     UserCode,
-    /// A plain shared mapping of the segment, because the system forbids userfaultfd(2). The server cannot stop its stores.
-    /// So snapshots and long requests are not exact in these blocks, and other machines cannot map them.
+    /// A plain shared mapping of the segment, because the system forbids userfaultfd(2). The server
+    /// cannot stop its stores. So snapshots and long requests are not exact in these blocks, and
+    /// other machines cannot map them.
     Plain,
 }
 
@@ -50,7 +54,9 @@ impl UserfaultLevel {
         match self {
             UserfaultLevel::Full => None,
             UserfaultLevel::UserCode => Some("system calls on mapped memory may fail with EFAULT"),
-            UserfaultLevel::Plain => Some("snapshots of mapped memory are not exact, and other machines cannot map it"),
+            UserfaultLevel::Plain => {
+                Some("snapshots of mapped memory are not exact, and other machines cannot map it")
+            }
         }
     }
 }
@@ -83,7 +89,8 @@ impl MappingSpec {
 /// A mapping as its program describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct MappingInfo {
-    /// Process id on the program's machine. If several programs of a pager have this claim, that of one of them.
+    /// Process id on the program's machine. If several programs of a pager have this claim, that of
+    /// one of them.
     pub pid: u32,
     /// Userfault level of access.
     pub userfault_level: UserfaultLevel,
@@ -212,42 +219,64 @@ pub trait Message: Serialize + DeserializeOwned {
 
 impl Transfer {
     fn carried_blocks(&self) -> u64 {
-        if self.has_bytes { self.blocks.end.saturating_sub(self.blocks.start) } else { 0 }
+        if self.has_bytes {
+            self.blocks.end.saturating_sub(self.blocks.start)
+        } else {
+            0
+        }
     }
 }
 
 impl Message for ToHome {
     fn carried_blocks(&self) -> u64 {
-        if let ToHome::Return(give) = self { give.carried_blocks() } else { 0 }
+        if let ToHome::Return(give) = self {
+            give.carried_blocks()
+        } else {
+            0
+        }
     }
 }
 
 impl Message for ToPager {
     fn carried_blocks(&self) -> u64 {
-        if let ToPager::Grant(grant) = self { grant.carried_blocks() } else { 0 }
+        if let ToPager::Grant(grant) = self {
+            grant.carried_blocks()
+        } else {
+            0
+        }
     }
 }
 
-/// Parses a body of PAGER_EXCHANGE or PAGER_PUSH: a list of messages, and then the contents of the blocks that they
-/// carry. Returns each message with its bytes.
+/// Parses a body of PAGER_EXCHANGE or PAGER_PUSH: a list of messages, and then the contents of the
+/// blocks that they carry. Returns each message with its bytes.
 pub fn parse<M: Message>(body: &[u8]) -> Result<Vec<(M, &[u8])>, Malformed> {
     let (count, _) = postcard::take_from_bytes::<usize>(body).map_err(|_| Malformed::Short)?;
     if count > limits::MAX_PAGER_MESSAGES {
-        return Err(Malformed::TooMany { count, max: limits::MAX_PAGER_MESSAGES });
+        return Err(Malformed::TooMany {
+            count,
+            max: limits::MAX_PAGER_MESSAGES,
+        });
     }
-    let (messages, mut rest) = postcard::take_from_bytes::<Vec<M>>(body).map_err(|_| Malformed::Short)?;
+    let (messages, mut rest) =
+        postcard::take_from_bytes::<Vec<M>>(body).map_err(|_| Malformed::Short)?;
     let with_bytes = messages.into_iter().map(|message| {
         let len = message.carried_blocks().saturating_mul(BLOCK_SIZE) as usize;
         Ok((message, rest.split_off(..len).ok_or(Malformed::Short)?))
     });
     let parsed = with_bytes.collect::<Result<_, Malformed>>()?;
-    if rest.is_empty() { Ok(parsed) } else { Err(Malformed::Trailing(rest.len())) }
+    if rest.is_empty() {
+        Ok(parsed)
+    } else {
+        Err(Malformed::Trailing(rest.len()))
+    }
 }
 
-/// Reply to MAPPINGS: the use of one server's memory through pointers. Addresses are those of the cluster.
+/// Reply to MAPPINGS: the use of one server's memory through pointers. Addresses are those of the
+/// cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MappingsReport {
-    /// The mappings; those with the most faults if there are more than [`limits::MAX_REPORTED_MAPPINGS`].
+    /// The mappings; those with the most faults if there are more than
+    /// [`limits::MAX_REPORTED_MAPPINGS`].
     pub mappings: Vec<MappingReport>,
     /// Blocks that moved between machines in the last seconds, the busiest first.
     pub busy_blocks: Vec<BusyBlock>,
@@ -309,27 +338,63 @@ mod tests {
 
     #[test]
     fn golden_map() {
-        let spec = MappingSpec { bytes: 3..4, fence: None, is_allocation: true, tag: 300 };
-        let map = ToHome::Map(7, MappingInfo { pid: 9, userfault_level: UserfaultLevel::Full, spec });
+        let spec = MappingSpec {
+            bytes: 3..4,
+            fence: None,
+            is_allocation: true,
+            tag: 300,
+        };
+        let map = ToHome::Map(
+            7,
+            MappingInfo {
+                pid: 9,
+                userfault_level: UserfaultLevel::Full,
+                spec,
+            },
+        );
         assert_eq!(encode(&map), [3, 7, 9, 0, 3, 4, 0, 1, 0xac, 2]);
     }
 
     #[test]
     fn a_grant_of_zeros_has_no_bytes() {
-        assert_eq!(parse(&[1, 6, 5, 9, 2]), Ok(vec![(ToPager::Zeros(5..9, Mode::Write), &[][..])]));
+        assert_eq!(
+            parse(&[1, 6, 5, 9, 2]),
+            Ok(vec![(ToPager::Zeros(5..9, Mode::Write), &[][..])])
+        );
     }
 
     #[test]
     fn a_body_has_exactly_the_bytes_of_its_messages() {
-        let give = |blocks| ToHome::Return(Transfer { blocks, mode: Mode::Read, has_bytes: true });
+        let give = |blocks| {
+            ToHome::Return(Transfer {
+                blocks,
+                mode: Mode::Read,
+                has_bytes: true,
+            })
+        };
         let mut body = encode(&vec![give(5..6), ToHome::RecallAck]);
         assert_eq!(body, [2, 1, 5, 6, 1, 1, 2]);
         assert_eq!(parse::<ToHome>(&body), Err(Malformed::Short));
         body.extend([7; 4096]);
-        assert_eq!(parse(&body), Ok(vec![(give(5..6), &[7; 4096][..]), (ToHome::RecallAck, &[][..])]));
+        assert_eq!(
+            parse(&body),
+            Ok(vec![
+                (give(5..6), &[7; 4096][..]),
+                (ToHome::RecallAck, &[][..])
+            ])
+        );
         body.push(0);
         assert_eq!(parse::<ToHome>(&body), Err(Malformed::Trailing(1)));
-        assert_eq!(parse::<ToHome>(&encode(&vec![give(0..u64::MAX)])), Err(Malformed::Short));
-        assert!(parse::<ToHome>(&encode(&vec![ToHome::RecallAck; limits::MAX_PAGER_MESSAGES + 1])).is_err());
+        assert_eq!(
+            parse::<ToHome>(&encode(&vec![give(0..u64::MAX)])),
+            Err(Malformed::Short)
+        );
+        assert!(
+            parse::<ToHome>(&encode(&vec![
+                ToHome::RecallAck;
+                limits::MAX_PAGER_MESSAGES + 1
+            ]))
+            .is_err()
+        );
     }
 }

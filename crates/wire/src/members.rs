@@ -1,7 +1,7 @@
 //! The record of each server, as the metadata log has it.
 //!
-//! mcomp.cfg founds a cluster. Afterwards these records say where its servers are, and any server replies with them
-//! ([`Query::LocalMembers`](crate::meta::Query::LocalMembers)).
+//! mcomp.cfg founds a cluster. Afterwards these records say where its servers are, and any server
+//! replies with them ([`Query::LocalMembers`](crate::meta::Query::LocalMembers)).
 
 use std::net::SocketAddr;
 
@@ -39,9 +39,20 @@ impl ServerLocation {
     /// A server without a snapshot process, in the zone that mcomp.cfg gives its host by default.
     pub fn at(address: &str) -> ServerLocation {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-        let is_loopback = address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
-        let zone = if is_loopback { "localhost" } else { host.trim_matches(['[', ']']) }.to_owned();
-        ServerLocation { address: address.to_owned(), snapshot_address: None, zone }
+        let is_loopback = address
+            .parse::<SocketAddr>()
+            .is_ok_and(|address| address.ip().is_loopback());
+        let zone = if is_loopback {
+            "localhost"
+        } else {
+            host.trim_matches(['[', ']'])
+        }
+        .to_owned();
+        ServerLocation {
+            address: address.to_owned(),
+            snapshot_address: None,
+            zone,
+        }
     }
 }
 
@@ -109,7 +120,8 @@ pub struct RemovedServer {
 /// Age of a list of servers. Later ones compare as greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ListPosition {
-    /// Number of the log: 1 for the first one, and higher after each `mcomp member recover`. 0 without a log.
+    /// Number of the log: 1 for the first one, and higher after each `mcomp member recover`. 0
+    /// without a log.
     pub log_number: u64,
     /// Index of the last entry that has changed the list.
     pub index: u64,

@@ -1,7 +1,7 @@
 //! Commands and queries about the metadata, and their results.
 //!
-//! They are encoded with postcard, in control bodies ([`crate::control::encode`]) and in the Raft log. Crate `meta`
-//! executes them. [`crate::limits`] has the maximum of each value.
+//! They are encoded with postcard, in control bodies ([`crate::control::encode`]) and in the Raft
+//! log. Crate `meta` executes them. [`crate::limits`] has the maximum of each value.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,54 +13,70 @@ use uuid::Uuid;
 
 use crate::lineage::{SnapshotEvent, SnapshotRecords};
 use crate::members::{
-    ListPosition, RemovalCheck, RemovedServer, ServerLocation, ServerMove, ServerRecord, MemberState, VersionRange,
-    address_checksum,
+    ListPosition, MemberState, RemovalCheck, RemovedServer, ServerLocation, ServerMove,
+    ServerRecord, VersionRange, address_checksum,
 };
 use crate::{BLOCK_SIZE, ClusterSize, Malformed, codec, limits};
 
 #[cfg(test)]
 mod golden;
 
-/// A command of a session. If a session repeats a number with the same nonce, it gets the stored reply.
+/// A command of a session. If a session repeats a number with the same nonce, it gets the stored
+/// reply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandRequest {
     /// The session; nil for [`Command::OpenSession`].
     pub session: Uuid,
-    /// Number of the command, counted by the session from 1. For [`Command::OpenSession`] any number. Commands that may
-    /// wait are counted separately, from [`FIRST_WAIT`] on.
+    /// Number of the command, counted by the session from 1. For [`Command::OpenSession`] any
+    /// number. Commands that may wait are counted separately, from [`FIRST_WAIT`] on.
     pub number: u64,
-    /// The client has the replies to all commands up to this number, so they need not be stored any longer.
+    /// The client has the replies to all commands up to this number, so they need not be stored any
+    /// longer.
     pub acked_up_to: u64,
     /// The command.
     pub command: Command,
-    /// Random bits that are new for each command, or 0. Two copies of a virtual machine have the same session and the
-    /// same numbers, and only this tells their commands apart.
+    /// Random bits that are new for each command, or 0. Two copies of a virtual machine have the
+    /// same session and the same numbers, and only this tells their commands apart.
     pub nonce: u64,
 }
 
 impl CommandRequest {
-    /// Decodes the body of a COMMAND. It may end before the nonce, or before the parts of a [`Command::Allocate`].
+    /// Decodes the body of a COMMAND. It may end before the nonce, or before the parts of a
+    /// [`Command::Allocate`].
     pub fn decode(body: &[u8]) -> Result<CommandRequest, Malformed> {
         let padded = |zeros: &[u8]| codec::decode::<CommandRequest>(&[body, zeros].concat()).ok();
-        let is_allocation =
-            |request: &CommandRequest| matches!(&request.command, Command::Allocate(spec) if spec.parts.is_empty());
+        let is_allocation = |request: &CommandRequest| matches!(&request.command, Command::Allocate(spec) if spec.parts.is_empty());
         let completed = || padded(&[0]).or_else(|| padded(&[0, 0]).filter(is_allocation));
         codec::decode(body).or_else(|error| completed().ok_or(error))
     }
 
     /// The request for a command that belongs to no session.
     pub fn without_session(command: Command) -> CommandRequest {
-        CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command, nonce: 0 }
+        CommandRequest {
+            session: Uuid::nil(),
+            number: 0,
+            acked_up_to: 0,
+            command,
+            nonce: 0,
+        }
     }
 
-    /// The request that closes the session of a process that has ended. It has the last number, which that process has not used.
+    /// The request that closes the session of a process that has ended. It has the last number,
+    /// which that process has not used.
     pub fn closing(session: Uuid) -> CommandRequest {
         let number = FIRST_WAIT - 1;
-        CommandRequest { session, number, acked_up_to: number - 1, command: Command::CloseSession, nonce: 0 }
+        CommandRequest {
+            session,
+            number,
+            acked_up_to: number - 1,
+            command: Command::CloseSession,
+            nonce: 0,
+        }
     }
 }
 
-/// First number of a command that may wait for other clients ([`Command::may_wait`]). `acked_up_to` does not cover these.
+/// First number of a command that may wait for other clients ([`Command::may_wait`]). `acked_up_to`
+/// does not cover these.
 pub const FIRST_WAIT: u64 = 1 << 63;
 
 /// A change of the metadata, and the content of a log entry.
@@ -75,7 +91,8 @@ pub enum Command {
     },
     /// Heartbeat of the session. With the number 0, its reply is not stored.
     KeepAlive,
-    /// Closes the session. Its allocations remain unless they are [`EPHEMERAL`]; its locks are released.
+    /// Closes the session. Its allocations remain unless they are [`EPHEMERAL`]; its locks are
+    /// released.
     CloseSession,
     /// Allocates memory.
     Allocate(AllocationSpec),
@@ -83,7 +100,8 @@ pub enum Command {
     Free {
         /// Its first address.
         addr: u64,
-        /// The generation of the allocation. A newer allocation at the same address is then left alone.
+        /// The generation of the allocation. A newer allocation at the same address is then left
+        /// alone.
         generation: Option<u64>,
     },
     /// Changes the size of an allocation without moving it.
@@ -92,16 +110,20 @@ pub enum Command {
         addr: u64,
         /// New size in bytes.
         size: u64,
-        /// The generation of the allocation. A newer allocation at the same address is then left alone.
+        /// The generation of the allocation. A newer allocation at the same address is then left
+        /// alone.
         generation: Option<u64>,
     },
-    /// Replaces an allocation by another one, which gets its name, lease, owner and labels. The old one is freed.
+    /// Replaces an allocation by another one, which gets its name, lease, owner and labels. The old
+    /// one is freed.
     Replace {
         /// First address of the old allocation.
         from: u64,
-        /// First address of the new allocation. It belongs to this session, and has no name and no lease.
+        /// First address of the new allocation. It belongs to this session, and has no name and no
+        /// lease.
         to: u64,
-        /// Generation of the new allocation. The old one has a lower generation, or it is another one than was copied.
+        /// Generation of the new allocation. The old one has a lower generation, or it is another
+        /// one than was copied.
         generation: u64,
     },
     /// Renews a lease for `lease_ms` from now.
@@ -136,7 +158,8 @@ pub enum Command {
     Unlock {
         /// Its name.
         name: String,
-        /// Number of the command that took it or waits. If that command arrives later, it has no effect.
+        /// Number of the command that took it or waits. If that command arrives later, it has no
+        /// effect.
         taken_by: u64,
     },
     /// Waits at a barrier for other commands.
@@ -150,27 +173,30 @@ pub enum Command {
     },
     /// Frees all orphans.
     FreeOrphans,
-    /// Part of the allocation table of a snapshot. Until the last part has arrived, no memory can be allocated. Then
-    /// the table replaces the present one, and all sessions, leases and locks end.
+    /// Part of the allocation table of a snapshot. Until the last part has arrived, no memory can
+    /// be allocated. Then the table replaces the present one, and all sessions, leases and locks
+    /// end.
     ReplaceAllocations {
         /// Number of the part. Part 0 begins a new table.
         part: u32,
         /// Whether this is the last part.
         last: bool,
-        /// In the last part: all further fencing tokens and generations are above this number, which is at most
-        /// [`limits::MAX_SERIAL_GIVEN`](crate::limits). The snapshot may come from a cluster whose log is lost, and no
-        /// token of that cluster may be given out again.
+        /// In the last part: all further fencing tokens and generations are above this number,
+        /// which is at most [`limits::MAX_SERIAL_GIVEN`](crate::limits). The snapshot may come from
+        /// a cluster whose log is lost, and no token of that cluster may be given out again.
         above: u64,
         /// Allocations of this part.
         allocations: Vec<Allocation>,
     },
-    /// A server joins the replicas with the given memory. Each server sends this for itself, without a session.
+    /// A server joins the replicas with the given memory. Each server sends this for itself,
+    /// without a session.
     Join {
         /// Its id.
         server: u32,
         /// Id of its segment. If the id has changed, the previous memory is lost.
         memory: Uuid,
-        /// Id of its metadata log. If that is the disk of a move's target, this command decides the move.
+        /// Id of its metadata log. If that is the disk of a move's target, this command decides the
+        /// move.
         disk: u64,
         /// Highest membership epoch in which this memory has replied.
         epoch: u64,
@@ -195,8 +221,8 @@ pub enum Command {
         /// Membership epoch in which all members had their memory.
         epoch: u64,
     },
-    /// A server has received all replicas that move to it while a server is added. Each server sends this for itself,
-    /// without a session.
+    /// A server has received all replicas that move to it while a server is added. Each server
+    /// sends this for itself, without a session.
     CopiesReceived {
         /// Its id.
         server: u32,
@@ -223,27 +249,31 @@ pub enum Command {
         /// Id of the session.
         session: Uuid,
     },
-    /// A server without replicas reports its memory. Only the server itself sends this, and it needs no session.
+    /// A server without replicas reports its memory. Only the server itself sends this, and it
+    /// needs no session.
     ReportMemory {
         /// Its id.
         server: u32,
         /// The id of its segment.
         memory: Uuid,
-        /// Whether this memory takes the place of lost memory: a restore has written it, or an operator accepts the
-        /// loss.
+        /// Whether this memory takes the place of lost memory: a restore has written it, or an
+        /// operator accepts the loss.
         replaces: bool,
     },
-    /// Gives names and labels to allocations without a name, to all at one instant or to none. They then belong to the
-    /// cluster and not to a session. So a program can write their contents first, and others never see a part of them.
+    /// Gives names and labels to allocations without a name, to all at one instant or to none. They
+    /// then belong to the cluster and not to a session. So a program can write their contents
+    /// first, and others never see a part of them.
     ///
-    /// The reply has only the first allocation, so its size does not depend on the length of the list.
+    /// The reply has only the first allocation, so its size does not depend on the length of the
+    /// list.
     Publish(Vec<Publication>),
-    /// Takes a reference to an allocation, because the program maps it. While it has references, it neither moves nor
-    /// shrinks, and its memory is not reused after a free.
+    /// Takes a reference to an allocation, because the program maps it. While it has references, it
+    /// neither moves nor shrinks, and its memory is not reused after a free.
     Retain {
         /// Its first address.
         addr: u64,
-        /// Its generation. The allocation may be freed already, as long as it has another reference.
+        /// Its generation. The allocation may be freed already, as long as it has another
+        /// reference.
         generation: u64,
         /// Bytes that it must have, because it may have shrunk since the client looked it up.
         size: u64,
@@ -253,10 +283,11 @@ pub enum Command {
         /// Number of the command that took it.
         taken_by: u64,
     },
-    /// Reports that a copy of the client uses this session too. The session then accepts no commands, and expires. This
-    /// command has no number.
+    /// Reports that a copy of the client uses this session too. The session then accepts no
+    /// commands, and expires. This command has no number.
     ReportCopy,
-    /// Gives another name to an allocation, and frees the one that had this name. Any session may do it.
+    /// Gives another name to an allocation, and frees the one that had this name. Any session may
+    /// do it.
     Rename {
         /// The present name.
         from: String,
@@ -268,15 +299,17 @@ pub enum Command {
         /// The name.
         name: String,
     },
-    /// Frees the allocations of this session that have a label, and neither a name nor a lease. So a client can clean up
-    /// without the reply to its [`Command::Allocate`] or [`Command::Publish`].
+    /// Frees the allocations of this session that have a label, and neither a name nor a lease. So
+    /// a client can clean up without the reply to its [`Command::Allocate`] or
+    /// [`Command::Publish`].
     Discard {
         /// Key and value of the label.
         label: (String, String),
     },
     /// Records a snapshot or a restore. The command needs no session.
     Record(SnapshotEvent),
-    /// A server corrects its own record. Only the server itself sends this, and it needs no session.
+    /// A server corrects its own record. Only the server itself sends this, and it needs no
+    /// session.
     Describe {
         /// Its id.
         server: u32,
@@ -287,7 +320,8 @@ pub enum Command {
         /// Cluster versions that it can run.
         versions: VersionRange,
     },
-    /// The leader has found another disk at the address of a record. Only the leader proposes this, without a session.
+    /// The leader has found another disk at the address of a record. Only the leader proposes this,
+    /// without a session.
     AdmitDisk {
         /// Id of the server.
         server: u32,
@@ -307,8 +341,8 @@ pub enum Command {
         /// Membership epoch in which all other servers had their memory.
         epoch: u64,
     },
-    /// A server has closed and searched its replica of the last server's memory. Each one sends this for itself, without a
-    /// session.
+    /// A server has closed and searched its replica of the last server's memory. Each one sends
+    /// this for itself, without a session.
     RemovalChecked {
         /// Its id.
         server: u32,
@@ -317,7 +351,8 @@ pub enum Command {
         /// Address of a written block, if there is one.
         written: Option<u64>,
     },
-    /// Decides an attempt to move a server, unless an earlier entry has. The command needs no session.
+    /// Decides an attempt to move a server, unless an earlier entry has. The command needs no
+    /// session.
     DecideMove {
         /// Id of the server.
         server: u32,
@@ -348,7 +383,8 @@ pub struct Publication {
     pub replaces: Replaces,
 }
 
-/// Allocation whose name a [`Command::Publish`] may take. That allocation is freed at the same instant.
+/// Allocation whose name a [`Command::Publish`] may take. That allocation is freed at the same
+/// instant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Replaces {
     /// The name must be free.
@@ -359,7 +395,8 @@ pub enum Replaces {
     Generation(u64),
 }
 
-/// Origin of a session, as the server knows it to which the client was connected. Sessions are shared out among origins.
+/// Origin of a session, as the server knows it to which the client was connected. Sessions are
+/// shared out among origins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SessionOrigin {
     /// Network address.
@@ -404,32 +441,39 @@ pub struct AllocationSpec {
     pub labels: Vec<(String, String)>,
     /// Servers that must not contain it, because they do not reply.
     pub avoid: Vec<u32>,
-    /// Home server and bytes of each part, in the order of the contents. The bytes add up to `size`.
+    /// Home server and bytes of each part, in the order of the contents. The bytes add up to
+    /// `size`.
     ///
-    /// Without parts, the allocation may be anywhere. One part makes an ordinary allocation on that server. Two to
-    /// [`limits::MAX_EXTENTS`] parts make a split one, with an [`Extent`] for each. Then each part except the last one
-    /// is a positive multiple of [`BLOCK_SIZE`]. `avoid` has no effect on parts.
+    /// Without parts, the allocation may be anywhere. One part makes an ordinary allocation on that
+    /// server. Two to [`limits::MAX_EXTENTS`] parts make a split one, with an [`Extent`] for each.
+    /// Then each part except the last one is a positive multiple of [`BLOCK_SIZE`]. `avoid` has no
+    /// effect on parts.
     pub parts: Vec<(u32, u64)>,
 }
 
-/// Key and value of the label of an ephemeral allocation, which is freed at the end of the session that owns it.
+/// Key and value of the label of an ephemeral allocation, which is freed at the end of the session
+/// that owns it.
 pub const EPHEMERAL: (&str, &str) = ("lifetime", "session");
 
 /// Whether the labels of an allocation contain [`EPHEMERAL`].
 pub fn is_ephemeral(labels: &[(String, String)]) -> bool {
-    labels.iter().any(|(key, value)| (key.as_str(), value.as_str()) == EPHEMERAL)
+    labels
+        .iter()
+        .any(|(key, value)| (key.as_str(), value.as_str()) == EPHEMERAL)
 }
 
 /// One allocation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allocation {
-    /// Its first address, which identifies it in commands. Only the first extent of a split allocation is there.
+    /// Its first address, which identifies it in commands. Only the first extent of a split
+    /// allocation is there.
     pub addr: u64,
     /// Requested size in bytes, of all extents together.
     pub size: u64,
     /// Reserved bytes, at least `size`.
     pub capacity: u64,
-    /// Number that no other allocation has ever had. It changes when the allocation moves or shrinks.
+    /// Number that no other allocation has ever had. It changes when the allocation moves or
+    /// shrinks.
     pub generation: u64,
     /// Its name, if any.
     pub name: Option<String>,
@@ -441,13 +485,15 @@ pub struct Allocation {
     pub labels: Vec<(String, String)>,
     /// Time of its creation, in milliseconds of the cluster's time.
     pub created_ms: u64,
-    /// Log entry that its servers must apply before the memory is used; 0 if they are known to have applied it.
+    /// Log entry that its servers must apply before the memory is used; 0 if they are known to have
+    /// applied it.
     pub ready_at: u64,
     /// The memory of a split allocation, in the order of its contents. Empty for all others.
     pub extents: Vec<Extent>,
 }
 
-/// Contiguous part of a split allocation. It reserves whole blocks, and only the last extent may leave bytes of them unused.
+/// Contiguous part of a split allocation. It reserves whole blocks, and only the last extent may
+/// leave bytes of them unused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     /// Its first address, a multiple of [`BLOCK_SIZE`].
@@ -459,13 +505,18 @@ pub struct Extent {
 impl Extent {
     /// Reserved bytes.
     pub fn capacity(self) -> u64 {
-        self.size.checked_next_multiple_of(BLOCK_SIZE).unwrap_or(u64::MAX)
+        self.size
+            .checked_next_multiple_of(BLOCK_SIZE)
+            .unwrap_or(u64::MAX)
     }
 }
 
-/// Whether `extents` are valid for an allocation with this address, size and capacity. Overlaps are not checked.
+/// Whether `extents` are valid for an allocation with this address, size and capacity. Overlaps are
+/// not checked.
 pub fn are_extents(extents: &[Extent], addr: u64, size: u64, capacity: u64) -> bool {
-    let Some((last, others)) = extents.split_last() else { return true };
+    let Some((last, others)) = extents.split_last() else {
+        return true;
+    };
     let is_placed = |extent: &Extent| {
         extent.size > 0
             && extent.addr.is_multiple_of(BLOCK_SIZE)
@@ -475,30 +526,46 @@ pub fn are_extents(extents: &[Extent], addr: u64, size: u64, capacity: u64) -> b
     (2..=limits::MAX_EXTENTS).contains(&extents.len())
         && extents[0].addr == addr
         && extents.iter().all(is_placed)
-        && others.iter().all(|extent| extent.size.is_multiple_of(BLOCK_SIZE))
+        && others
+            .iter()
+            .all(|extent| extent.size.is_multiple_of(BLOCK_SIZE))
         && before_last + u128::from(last.size) == u128::from(size)
         && before_last + u128::from(last.capacity()) == u128::from(capacity)
 }
 
-/// Address and length of each range that an allocation with this address, capacity and `extents` reserves.
-pub fn reserved_ranges(addr: u64, capacity: u64, extents: &[Extent]) -> impl Iterator<Item = (u64, u64)> + Clone {
+/// Address and length of each range that an allocation with this address, capacity and `extents`
+/// reserves.
+pub fn reserved_ranges(
+    addr: u64,
+    capacity: u64,
+    extents: &[Extent],
+) -> impl Iterator<Item = (u64, u64)> + Clone {
     let whole = extents.is_empty().then_some((addr, capacity));
-    whole.into_iter().chain(extents.iter().map(|extent| (extent.addr, extent.capacity())))
+    whole.into_iter().chain(
+        extents
+            .iter()
+            .map(|extent| (extent.addr, extent.capacity())),
+    )
 }
 
 impl Allocation {
-    /// Whether it consists of extents. Then the bytes after its first extent are not at `addr` plus their offset.
+    /// Whether it consists of extents. Then the bytes after its first extent are not at `addr` plus
+    /// their offset.
     pub fn is_split(&self) -> bool {
         !self.extents.is_empty()
     }
 
-    /// Address and size of each contiguous part, in the order of the contents. The sizes add up to `size`.
+    /// Address and size of each contiguous part, in the order of the contents. The sizes add up to
+    /// `size`.
     pub fn ranges(&self) -> impl Iterator<Item = (u64, u64)> + Clone {
         let whole = self.extents.is_empty().then_some((self.addr, self.size));
-        whole.into_iter().chain(self.extents.iter().map(|extent| (extent.addr, extent.size)))
+        whole
+            .into_iter()
+            .chain(self.extents.iter().map(|extent| (extent.addr, extent.size)))
     }
 
-    /// Like [`Allocation::ranges`], with the unused bytes at the end. The lengths add up to `capacity`.
+    /// Like [`Allocation::ranges`], with the unused bytes at the end. The lengths add up to
+    /// `capacity`.
     pub fn reserved_ranges(&self) -> impl Iterator<Item = (u64, u64)> + Clone {
         reserved_ranges(self.addr, self.capacity, &self.extents)
     }
@@ -506,16 +573,19 @@ impl Allocation {
     /// Home servers of its memory in ascending order, in a cluster with `k` bytes on each.
     pub fn servers(&self, k: u64) -> Vec<u32> {
         // The first of the servers that cannot exist stands for all of them.
-        let possible = |servers: RangeInclusive<u32>| servers.take(limits::MAX_SERVERS as usize + 1);
-        let of_ranges = self.reserved_ranges().map(|(addr, len)| servers_of(addr, len, k));
+        let possible =
+            |servers: RangeInclusive<u32>| servers.take(limits::MAX_SERVERS as usize + 1);
+        let of_ranges = self
+            .reserved_ranges()
+            .map(|(addr, len)| servers_of(addr, len, k));
         let mut servers: Vec<u32> = of_ranges.flat_map(possible).collect();
         servers.sort_unstable();
         servers.dedup();
         servers
     }
 
-    /// Returns the owner after a restore, which ends all sessions and leases. Orphans, and leased and ephemeral
-    /// allocations, become orphans. All others remain.
+    /// Returns the owner after a restore, which ends all sessions and leases. Orphans, and leased
+    /// and ephemeral allocations, become orphans. All others remain.
     pub fn owner_after_restore(&self) -> Owner {
         match self.owner {
             Owner::Session(_) if is_ephemeral(&self.labels) => Owner::Orphaned,
@@ -564,8 +634,8 @@ pub struct CommandReply {
     pub index: u64,
     /// The result.
     pub result: CommandResult,
-    /// Servers with memory of allocations that the command has ended, unless they are known to have applied it. Until
-    /// then, they accept requests for these allocations.
+    /// Servers with memory of allocations that the command has ended, unless they are known to have
+    /// applied it. Until then, they accept requests for these allocations.
     pub ended_on: Vec<u32>,
 }
 
@@ -737,7 +807,8 @@ pub struct AllocationChange {
     pub index: u64,
     /// First address of the allocation.
     pub addr: u64,
-    /// The allocation before the entry, if there was one. A leased one appears as an orphan without a lease.
+    /// The allocation before the entry, if there was one. A leased one appears as an orphan without
+    /// a lease.
     pub before: Option<Allocation>,
 }
 
@@ -786,11 +857,13 @@ pub struct MembersReport {
     pub position: ListPosition,
     /// The active cluster version.
     pub version: u16,
-    /// Record of each server by id, also of one that is being added or removed. Empty if the sender has no log.
+    /// Record of each server by id, also of one that is being added or removed. Empty if the sender
+    /// has no log.
     pub servers: Vec<ServerRecord>,
     /// The move in progress.
     pub moving: Option<ServerMove>,
-    /// Processes of moved and removed servers that are still members of Raft, each with its server id.
+    /// Processes of moved and removed servers that are still members of Raft, each with its server
+    /// id.
     pub leaving: Vec<(u32, ServerRecord)>,
     /// The check of a removal that is in progress, or of the last one if it was rejected.
     pub removal: Option<RemovalCheck>,
@@ -804,31 +877,50 @@ impl MembersReport {
     /// Returns the [`address_checksum`] of this list.
     pub fn address_checksum(&self) -> u32 {
         let in_space = self.servers.iter().take(self.shape.n as usize);
-        address_checksum(&in_space.map(|record| record.location.address.clone()).collect::<Vec<_>>())
+        address_checksum(
+            &in_space
+                .map(|record| record.location.address.clone())
+                .collect::<Vec<_>>(),
+        )
     }
 
-    /// All records, each with its server id: the servers, the target of a move, and the processes that leave.
+    /// All records, each with its server id: the servers, the target of a move, and the processes
+    /// that leave.
     pub fn processes(&self) -> impl Iterator<Item = (u32, MemberState, &ServerRecord)> {
-        let present = (0..).zip(&self.servers).map(|(server, record)| (server, MemberState::Present, record));
-        let target = self.moving.iter().map(|moving| (moving.server, MemberState::Target, &moving.target));
-        let leaving = self.leaving.iter().map(|(server, record)| (*server, MemberState::Leaving, record));
+        let present = (0..)
+            .zip(&self.servers)
+            .map(|(server, record)| (server, MemberState::Present, record));
+        let target = self
+            .moving
+            .iter()
+            .map(|moving| (moving.server, MemberState::Target, &moving.target));
+        let leaving = self
+            .leaving
+            .iter()
+            .map(|(server, record)| (*server, MemberState::Leaving, record));
         present.chain(target).chain(leaving)
     }
 
     /// The record of the process with this disk.
     pub fn process(&self, server: u32, disk: u64) -> Option<(MemberState, &ServerRecord)> {
-        let found = self.processes().find(|(id, _, record)| *id == server && record.disk == Some(disk));
+        let found = self
+            .processes()
+            .find(|(id, _, record)| *id == server && record.disk == Some(disk));
         found.map(|(_, member_state, record)| (member_state, record))
     }
 
     /// The check of a removal that is in progress.
     pub fn open_removal(&self) -> Option<&RemovalCheck> {
-        self.removal.as_ref().filter(|check| check.written.is_none())
+        self.removal
+            .as_ref()
+            .filter(|check| check.written.is_none())
     }
 
     /// Whether a removed server had this disk, or this memory.
     pub fn has_removed(&self, disk: u64, memory: Uuid) -> bool {
-        self.removed.iter().any(|removed| removed.disk == Some(disk) || removed.memory == Some(memory))
+        self.removed
+            .iter()
+            .any(|removed| removed.disk == Some(disk) || removed.memory == Some(memory))
     }
 
     /// The present address of a server.
@@ -838,7 +930,10 @@ impl MembersReport {
 
     /// The address to which a server is being moved.
     pub fn target_address(&self, server: u32) -> Option<&str> {
-        let moving = self.moving.as_ref().filter(|moving| moving.server == server)?;
+        let moving = self
+            .moving
+            .as_ref()
+            .filter(|moving| moving.server == server)?;
         Some(&moving.target.location.address)
     }
 }
@@ -894,22 +989,24 @@ pub struct ConsensusReport {
     pub applied: u64,
     /// The cluster's time as of the last command, in milliseconds.
     pub now_ms: u64,
-    /// The servers that vote, in order. A server appears twice while both processes of its move vote.
+    /// The servers that vote, in order. A server appears twice while both processes of its move
+    /// vote.
     pub voters: Vec<u32>,
     /// The servers that receive the log without a vote, in order.
     pub learners: Vec<u32>,
-    /// Whether every server has stored a complete set of voters without a lost or leaving disk. A minority of the voters may
-    /// then lose their disks. False on a server without a leader.
+    /// Whether every server has stored a complete set of voters without a lost or leaving disk. A
+    /// minority of the voters may then lose their disks. False on a server without a leader.
     pub is_ready: bool,
 }
 
-/// Fencing token of a request. It precedes the body of a request with the flag [`crate::flags::FENCED`].
+/// Fencing token of a request. It precedes the body of a request with the flag
+/// [`crate::flags::FENCED`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Fence {
     /// Id of a lease, or [`lock_id`] of a lock.
     pub id: Uuid,
-    /// Number of the token. Numbers grow across all leases and locks, so a server knows whether it has applied the
-    /// token.
+    /// Number of the token. Numbers grow across all leases and locks, so a server knows whether it
+    /// has applied the token.
     pub number: u64,
 }
 
@@ -929,12 +1026,18 @@ impl Fence {
     pub fn parse(body: &[u8]) -> Result<(Fence, &[u8]), Malformed> {
         let (id, rest) = body.split_first_chunk::<16>().ok_or(Malformed::Short)?;
         let (number, rest) = rest.split_first_chunk::<8>().ok_or(Malformed::Short)?;
-        Ok((Fence { id: Uuid::from_bytes(*id), number: u64::from_le_bytes(*number) }, rest))
+        Ok((
+            Fence {
+                id: Uuid::from_bytes(*id),
+                number: u64::from_le_bytes(*number),
+            },
+            rest,
+        ))
     }
 }
 
-/// Part of a message of one server to another about the metadata. The parts of a message follow each other on one
-/// connection.
+/// Part of a message of one server to another about the metadata. The parts of a message follow
+/// each other on one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerFragment<'a> {
     /// Id of the sender.
@@ -965,27 +1068,33 @@ impl<'a> PeerFragment<'a> {
             1 => true,
             _ => return Err(Malformed::Reserved),
         };
-        Ok(PeerFragment { from: u32::from_le_bytes(*from), more, bytes })
+        Ok(PeerFragment {
+            from: u32::from_le_bytes(*from),
+            more,
+            bytes,
+        })
     }
 }
 
-/// Id of a lock in fencing tokens: FNV-1a of its name with 128 bits. Collisions do no harm, because the numbers of the
-/// tokens are unique.
+/// Id of a lock in fencing tokens: FNV-1a of its name with 128 bits. Collisions do no harm, because
+/// the numbers of the tokens are unique.
 pub fn lock_id(name: &str) -> Uuid {
     const BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
-    let hash = name.bytes().fold(BASIS, |hash, byte| (hash ^ u128::from(byte)).wrapping_mul(PRIME));
+    let hash = name.bytes().fold(BASIS, |hash, byte| {
+        (hash ^ u128::from(byte)).wrapping_mul(PRIME)
+    });
     Uuid::from_u128(hash)
 }
 
-/// Whether `name` is a valid name of an allocation, a lock or a barrier: 1 to [`limits::MAX_NAME`] bytes of UTF-8 without
-/// control characters.
+/// Whether `name` is a valid name of an allocation, a lock or a barrier: 1 to [`limits::MAX_NAME`]
+/// bytes of UTF-8 without control characters.
 pub fn is_name(name: &str) -> bool {
     (1..=limits::MAX_NAME).contains(&name.len()) && !name.chars().any(char::is_control)
 }
 
-/// Whether `name` is a name that needs no quotes on a command line: a letter or `_`, then letters, digits and `_ - . /`.
-/// So it does not look like an address.
+/// Whether `name` is a name that needs no quotes on a command line: a letter or `_`, then letters,
+/// digits and `_ - . /`. So it does not look like an address.
 pub fn is_plain_name(name: &str) -> bool {
     let begins = |b: u8| b.is_ascii_alphabetic() || b == b'_';
     let goes_on = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.' | b'/');
@@ -1000,19 +1109,41 @@ mod tests {
     fn only_the_nonce_and_the_parts_may_be_left_out() {
         let without = |command, count: usize| {
             let body = codec::encode(&CommandRequest::without_session(command));
-            CommandRequest::decode(&body[..body.len() - count]).ok().map(|request| request.command)
+            CommandRequest::decode(&body[..body.len() - count])
+                .ok()
+                .map(|request| request.command)
         };
-        let allocate = Command::Allocate(AllocationSpec { size: 1, ..AllocationSpec::default() });
-        let free = Command::Free { addr: 0, generation: None };
-        assert_eq!([0, 1, 2, 3].map(|count| without(allocate.clone(), count).is_some()), [true, true, true, false]);
-        assert_eq!([1, 2].map(|count| without(free.clone(), count)), [Some(free), None]);
+        let allocate = Command::Allocate(AllocationSpec {
+            size: 1,
+            ..AllocationSpec::default()
+        });
+        let free = Command::Free {
+            addr: 0,
+            generation: None,
+        };
+        assert_eq!(
+            [0, 1, 2, 3].map(|count| without(allocate.clone(), count).is_some()),
+            [true, true, true, false]
+        );
+        assert_eq!(
+            [1, 2].map(|count| without(free.clone(), count)),
+            [Some(free), None]
+        );
     }
 
     #[test]
     fn golden_fence() {
-        let fence = Fence { id: Uuid::from_u128(0x0102), number: 0x0304 };
+        let fence = Fence {
+            id: Uuid::from_u128(0x0102),
+            number: 0x0304,
+        };
         let mut bytes = fence.emit().to_vec();
-        assert_eq!(bytes, [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 4, 3, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(
+            bytes,
+            [
+                0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 4, 3, 0, 0, 0, 0, 0, 0
+            ]
+        );
         assert_eq!(Fence::parse(&bytes[..23]), Err(Malformed::Short));
         bytes.push(9);
         assert_eq!(Fence::parse(&bytes), Ok((fence, &[9][..])));
@@ -1020,7 +1151,11 @@ mod tests {
 
     #[test]
     fn golden_peer_part() {
-        let part = PeerFragment { from: 2, more: true, bytes: b"xy" };
+        let part = PeerFragment {
+            from: 2,
+            more: true,
+            bytes: b"xy",
+        };
         let mut bytes = Vec::new();
         part.emit(&mut bytes);
         assert_eq!(bytes, [2, 0, 0, 0, 1, 0, 0, 0, b'x', b'y']);

@@ -1,7 +1,8 @@
-//! Messages with which the target of a move copies the memory of a server without replicas, and the status of a move.
+//! Messages with which the target of a move copies the memory of a server without replicas, and the
+//! status of a move.
 //!
-//! The target sends [`CopyRequest`]s over one connection. The source scans its blocks in *passes*, and replies with those that
-//! have changed since it last sent them over this connection.
+//! The target sends [`CopyRequest`]s over one connection. The source scans its blocks in *passes*,
+//! and replies with those that have changed since it last sent them over this connection.
 
 use std::fmt;
 use std::ops::Range;
@@ -28,7 +29,8 @@ pub enum CopyRequest {
     Next,
     /// Closes the memory, and begins the last pass. The reply is empty.
     Close,
-    /// Ends the copy after the last pass. The reply has the inherited words of the segment, a list of `u64`.
+    /// Ends the copy after the last pass. The reply has the inherited words of the segment, a list
+    /// of `u64`.
     Finish,
 }
 
@@ -74,14 +76,22 @@ pub struct HeldRange {
 }
 
 impl CopyPart {
-    /// Parses the reply to [`CopyRequest::Next`], which must continue at `remaining.start`. Returns it with the bytes.
+    /// Parses the reply to [`CopyRequest::Next`], which must continue at `remaining.start`. Returns
+    /// it with the bytes.
     pub fn parse(body: &[u8], remaining: Range<u64>) -> Result<(CopyPart, &[u8]), Malformed> {
-        let (part, bytes) = postcard::take_from_bytes::<CopyPart>(body).map_err(|_| Malformed::Short)?;
+        let (part, bytes) =
+            postcard::take_from_bytes::<CopyPart>(body).map_err(|_| Malformed::Short)?;
         let count = part.blocks.len().max(part.held.len());
         if count > MAX_PART_BLOCKS {
-            return Err(Malformed::TooMany { count, max: MAX_PART_BLOCKS });
+            return Err(Malformed::TooMany {
+                count,
+                max: MAX_PART_BLOCKS,
+            });
         }
-        if part.scanned.start != remaining.start || !is_inside(&part.scanned, &remaining) || !part.is_valid() {
+        if part.scanned.start != remaining.start
+            || !is_inside(&part.scanned, &remaining)
+            || !part.is_valid()
+        {
             return Err(Malformed::Reserved);
         }
         let len = part.blocks.iter().filter(|block| block.has_bytes).count() * BLOCK_SIZE as usize;
@@ -97,9 +107,13 @@ impl CopyPart {
             let has_epoch = (1..=u64::MAX >> 1).contains(&block.change_epoch);
             self.scanned.contains(&block.block) && has_epoch && (block.is_torn || !block.is_lost)
         };
-        let is_run =
-            |run: &HeldRange| is_inside(&run.blocks, &self.scanned) && (!run.is_exclusive || run.pagers.is_power_of_two());
-        let are_runs_apart = self.held.is_sorted_by(|run, next| run.blocks.end <= next.blocks.start);
+        let is_run = |run: &HeldRange| {
+            is_inside(&run.blocks, &self.scanned)
+                && (!run.is_exclusive || run.pagers.is_power_of_two())
+        };
+        let are_runs_apart = self
+            .held
+            .is_sorted_by(|run, next| run.blocks.end <= next.blocks.start);
         self.blocks.iter().all(is_block) && self.held.iter().all(is_run) && are_runs_apart
     }
 }
@@ -121,9 +135,11 @@ pub struct MoveProgress {
     pub total_bytes: u64,
     /// Reason why the move does not continue; empty if there is none.
     pub blocker: String,
-    /// At the source: processes that map the memory in place, and so prevent its close. 0 stands for an unknown one.
+    /// At the source: processes that map the memory in place, and so prevent its close. 0 stands
+    /// for an unknown one.
     pub in_place: Vec<u32>,
-    /// At a target that has opened: the time for which neither process served the memory, in microseconds.
+    /// At a target that has opened: the time for which neither process served the memory, in
+    /// microseconds.
     pub pause_us: Option<u64>,
 }
 
@@ -178,9 +194,26 @@ mod tests {
     use crate::control::encode;
 
     fn a_part() -> CopyPart {
-        let block = CopiedBlock { block: 3, change_epoch: 300, is_torn: true, ..CopiedBlock::default() };
-        let block = CopiedBlock { is_freed: true, has_bytes: true, ..block };
-        CopyPart { scanned: 2..6, blocks: vec![block], held: vec![HeldRange { blocks: 4..6, pagers: 8, is_exclusive: true }] }
+        let block = CopiedBlock {
+            block: 3,
+            change_epoch: 300,
+            is_torn: true,
+            ..CopiedBlock::default()
+        };
+        let block = CopiedBlock {
+            is_freed: true,
+            has_bytes: true,
+            ..block
+        };
+        CopyPart {
+            scanned: 2..6,
+            blocks: vec![block],
+            held: vec![HeldRange {
+                blocks: 4..6,
+                pagers: 8,
+                is_exclusive: true,
+            }],
+        }
     }
 
     #[test]
@@ -190,7 +223,10 @@ mod tests {
         let body = [&head[..], &[7; 4096]].concat();
         assert_eq!(CopyPart::parse(&body, 2..6), Ok((a_part(), &[7; 4096][..])));
         assert_eq!(CopyPart::parse(&body[..100], 2..6), Err(Malformed::Short));
-        assert_eq!(CopyPart::parse(&[&body[..], &[0]].concat(), 2..6), Err(Malformed::Trailing(1)));
+        assert_eq!(
+            CopyPart::parse(&[&body[..], &[0]].concat(), 2..6),
+            Err(Malformed::Trailing(1))
+        );
     }
 
     #[test]
@@ -198,7 +234,12 @@ mod tests {
         let changes: [fn(&mut CopyPart); 9] = [
             |part| part.scanned.start = 3,
             |part| part.scanned.end = 7,
-            |part| *part = CopyPart { scanned: 2..2, ..CopyPart::default() },
+            |part| {
+                *part = CopyPart {
+                    scanned: 2..2,
+                    ..CopyPart::default()
+                }
+            },
             |part| part.blocks[0].block = 6,
             |part| part.blocks[0].change_epoch = 0,
             |part| (part.blocks[0].is_torn, part.blocks[0].is_lost) = (false, true),
@@ -210,7 +251,11 @@ mod tests {
             let mut part = a_part();
             change(&mut part);
             let body = [encode(&part), vec![0; 4096]].concat();
-            assert_eq!(CopyPart::parse(&body, 2..6), Err(Malformed::Reserved), "{part:?}");
+            assert_eq!(
+                CopyPart::parse(&body, 2..6),
+                Err(Malformed::Reserved),
+                "{part:?}"
+            );
         }
     }
 }

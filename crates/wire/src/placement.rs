@@ -1,16 +1,19 @@
 //! Placement of replicas on servers, also while a server is added.
 //!
-//! The replicas of a block are on its home server and on the servers after it in the ring of all servers. An added
-//! server takes its place at the end of the ring, so replicas beyond the end move by one server.
+//! The replicas of a block are on its home server and on the servers after it in the ring of all
+//! servers. An added server takes its place at the end of the ring, so replicas beyond the end move
+//! by one server.
 //!
-//! The move has several steps. In each step one server receives replicas, and at most one replica of a block moves. So
-//! no server needs memory for additional replicas. The last step adds the new server's part of the address space.
+//! The move has several steps. In each step one server receives replicas, and at most one replica
+//! of a block moves. So no server needs memory for additional replicas. The last step adds the new
+//! server's part of the address space.
 
 use serde::{Deserialize, Serialize};
 
 use crate::limits;
 
-/// Size of a cluster, also while a server is added. Sizes have no order in time, because servers are removed too.
+/// Size of a cluster, also while a server is added. Sizes have no order in time, because servers
+/// are removed too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClusterSize {
     /// Number of servers that form the address space.
@@ -33,15 +36,22 @@ impl ClusterSize {
     /// Size after the next step of an addition.
     pub fn next(self, replicas: u32) -> ClusterSize {
         match self.step + 1 < replicas {
-            true => ClusterSize { step: self.step + 1, ..self },
-            false => ClusterSize { n: self.n + 1, step: 0 },
+            true => ClusterSize {
+                step: self.step + 1,
+                ..self
+            },
+            false => ClusterSize {
+                n: self.n + 1,
+                step: 0,
+            },
         }
     }
 }
 
 /// Placement of the replicas.
 ///
-/// Invariants: the size is valid; `replicas` is at least 1 and at most `shape.n`; `shape.step < replicas`.
+/// Invariants: the size is valid; `replicas` is at least 1 and at most `shape.n`;
+/// `shape.step < replicas`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaPlacement {
     shape: ClusterSize,
@@ -51,7 +61,8 @@ pub struct ReplicaPlacement {
 impl ReplicaPlacement {
     /// Returns `None` if there is no such placement.
     pub fn new(shape: ClusterSize, replicas: u32) -> Option<ReplicaPlacement> {
-        let is_sound = shape.is_sound() && replicas >= 1 && replicas <= shape.n && shape.step < replicas;
+        let is_sound =
+            shape.is_sound() && replicas >= 1 && replicas <= shape.n && shape.step < replicas;
         is_sound.then_some(ReplicaPlacement { shape, replicas })
     }
 
@@ -65,8 +76,8 @@ impl ReplicaPlacement {
         self.replicas
     }
 
-    /// Server with replica number `replica` of the blocks of `home`. `home` is below `n`, and `replica` below
-    /// `replicas`.
+    /// Server with replica number `replica` of the blocks of `home`. `home` is below `n`, and
+    /// `replica` below `replicas`.
     #[inline]
     pub fn server(self, home: u32, replica: u32) -> u32 {
         let ClusterSize { n, step } = self.shape;
@@ -89,13 +100,16 @@ impl ReplicaPlacement {
         (0..self.replicas).find(|replica| self.server(home, *replica) == server)
     }
 
-    /// Home server of the blocks of which `server` has replica number `replica`. There may be none while a server is
-    /// added.
+    /// Home server of the blocks of which `server` has replica number `replica`. There may be none
+    /// while a server is added.
     pub fn home(self, server: u32, replica: u32) -> Option<u32> {
         // Candidates for the ring with its present length, and with the next one.
         let behind = |ring: u32| (server + ring).checked_sub(replica).map(|home| home % ring);
         let homes = [behind(self.shape.n), behind(self.shape.servers())];
-        homes.into_iter().flatten().find(|home| *home < self.shape.n && self.server(*home, replica) == server)
+        homes
+            .into_iter()
+            .flatten()
+            .find(|home| *home < self.shape.n && self.server(*home, replica) == server)
     }
 
     /// The server that receives replicas in this step, if one is being added.
@@ -116,7 +130,8 @@ mod tests {
 
     fn placements() -> impl Iterator<Item = ReplicaPlacement> {
         [1, 3, 5].into_iter().flat_map(|replicas| {
-            let shapes = (replicas..12).flat_map(move |n| (0..replicas).map(move |step| ClusterSize { n, step }));
+            let shapes = (replicas..12)
+                .flat_map(move |n| (0..replicas).map(move |step| ClusterSize { n, step }));
             shapes.map(move |shape| ReplicaPlacement::new(shape, replicas).unwrap())
         })
     }
@@ -126,10 +141,20 @@ mod tests {
         for placement in placements() {
             let ClusterSize { n, .. } = placement.shape();
             for home in 0..n {
-                let servers: BTreeSet<u32> =
-                    (0..placement.replicas()).map(|replica| placement.server(home, replica)).collect();
-                assert_eq!(servers.len() as u32, placement.replicas(), "{placement:?} home {home}");
-                assert!(servers.iter().all(|server| *server < placement.shape().servers()), "{placement:?}");
+                let servers: BTreeSet<u32> = (0..placement.replicas())
+                    .map(|replica| placement.server(home, replica))
+                    .collect();
+                assert_eq!(
+                    servers.len() as u32,
+                    placement.replicas(),
+                    "{placement:?} home {home}"
+                );
+                assert!(
+                    servers
+                        .iter()
+                        .all(|server| *server < placement.shape().servers()),
+                    "{placement:?}"
+                );
                 assert_eq!(placement.server(home, 0), home, "a home keeps its own");
             }
         }
@@ -142,15 +167,29 @@ mod tests {
             for home in 0..placement.shape().n {
                 for replica in 0..placement.replicas() {
                     let server = placement.server(home, replica);
-                    assert_eq!(placement.replica_of(server, home), Some(replica), "{placement:?}");
-                    assert_eq!(placement.home(server, replica), Some(home), "{placement:?} {server} {replica}");
+                    assert_eq!(
+                        placement.replica_of(server, home),
+                        Some(replica),
+                        "{placement:?}"
+                    );
+                    assert_eq!(
+                        placement.home(server, replica),
+                        Some(home),
+                        "{placement:?} {server} {replica}"
+                    );
                 }
             }
             // Each used place leads back to its home server, so no place is used twice.
-            let places =
-                (0..servers).flat_map(|server| (0..placement.replicas()).map(move |replica| (server, replica)));
-            let used = places.filter(|(server, replica)| placement.home(*server, *replica).is_some()).count() as u32;
-            assert_eq!(used, placement.shape().n * placement.replicas(), "{placement:?}");
+            let places = (0..servers)
+                .flat_map(|server| (0..placement.replicas()).map(move |replica| (server, replica)));
+            let used = places
+                .filter(|(server, replica)| placement.home(*server, *replica).is_some())
+                .count() as u32;
+            assert_eq!(
+                used,
+                placement.shape().n * placement.replicas(),
+                "{placement:?}"
+            );
             assert_eq!(placement.replica_of(0, placement.shape().n), None);
         }
     }
@@ -159,8 +198,14 @@ mod tests {
     fn each_step_moves_one_replica_of_a_block() {
         for before in placements() {
             let after = match before.shape().step {
-                0 if before.replicas() > 1 => ClusterSize { step: 1, ..before.shape() },
-                0 => ClusterSize { n: before.shape().n + 1, step: 0 },
+                0 if before.replicas() > 1 => ClusterSize {
+                    step: 1,
+                    ..before.shape()
+                },
+                0 => ClusterSize {
+                    n: before.shape().n + 1,
+                    step: 0,
+                },
                 _ => before.shape().next(before.replicas()),
             };
             let after = ReplicaPlacement::new(after, before.replicas()).unwrap();
@@ -172,14 +217,22 @@ mod tests {
                 for replica in moved {
                     let to = after.server(home, replica);
                     assert_eq!(Some(to), after.receiver(), "{before:?} {after:?}");
-                    assert_eq!(before.home(to, replica), None, "the place that it goes to is free");
+                    assert_eq!(
+                        before.home(to, replica),
+                        None,
+                        "the place that it goes to is free"
+                    );
                 }
             }
             if after.receiver().is_none() {
                 // The replicas of the new part use free places.
                 for replica in 0..after.replicas() {
                     let server = after.server(before.shape().n, replica);
-                    assert_eq!(before.home(server, replica), None, "{before:?} {server} {replica}");
+                    assert_eq!(
+                        before.home(server, replica),
+                        None,
+                        "{before:?} {server} {replica}"
+                    );
                 }
             }
         }
@@ -196,15 +249,27 @@ mod tests {
         assert_eq!((shape, steps), (ClusterSize { n: 4, step: 0 }, 2));
         let placement = ReplicaPlacement::new(shape, 3).unwrap();
         for home in 0..4 {
-            assert_eq!([0, 1, 2].map(|replica| placement.server(home, replica)), [0, 1, 2].map(|r| (home + r) % 4));
+            assert_eq!(
+                [0, 1, 2].map(|replica| placement.server(home, replica)),
+                [0, 1, 2].map(|r| (home + r) % 4)
+            );
         }
     }
 
     #[test]
     fn invalid_placements_are_rejected() {
-        assert_eq!(ReplicaPlacement::new(ClusterSize { n: 2, step: 0 }, 3), None);
-        assert_eq!(ReplicaPlacement::new(ClusterSize { n: 3, step: 3 }, 3), None);
-        assert_eq!(ReplicaPlacement::new(ClusterSize { n: 1, step: 1 }, 1), None);
+        assert_eq!(
+            ReplicaPlacement::new(ClusterSize { n: 2, step: 0 }, 3),
+            None
+        );
+        assert_eq!(
+            ReplicaPlacement::new(ClusterSize { n: 3, step: 3 }, 3),
+            None
+        );
+        assert_eq!(
+            ReplicaPlacement::new(ClusterSize { n: 1, step: 1 }, 1),
+            None
+        );
         for (n, step) in [(u32::MAX, 1), (0, 0), (257, 0), (256, 1), (9, u32::MAX)] {
             assert_eq!(ReplicaPlacement::new(ClusterSize { n, step }, 5), None);
         }

@@ -20,11 +20,16 @@ pub struct Problem {
 impl Problem {
     /// A problem with the text of its remedy.
     pub fn new(kind: ProblemKind, text: impl Into<String>, remedy: Remedy) -> Problem {
-        Problem { kind, text: text.into(), remedy: remedy.to_string() }
+        Problem {
+            kind,
+            text: text.into(),
+            remedy: remedy.to_string(),
+        }
     }
 }
 
-/// Reason why a server with new memory rejects a request. Only the message is on the wire, so this type writes and reads it.
+/// Reason why a server with new memory rejects a request. Only the message is on the wire, so this
+/// type writes and reads it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewMemory {
     /// The server has not joined the replicas.
@@ -37,19 +42,23 @@ impl NewMemory {
     /// Message of the rejection.
     pub fn message(self) -> &'static str {
         match self {
-            NewMemory::NotJoined => "this server has not joined the replicas yet: its memory is new",
+            NewMemory::NotJoined => {
+                "this server has not joined the replicas yet: its memory is new"
+            }
             NewMemory::NotRebuilt => "this server cannot be rebuilt: its memory is new",
         }
     }
 
     /// The reason with this message, if there is one.
     pub fn parse(message: &str) -> Option<NewMemory> {
-        [NewMemory::NotJoined, NewMemory::NotRebuilt].into_iter().find(|reason| reason.message() == message)
+        [NewMemory::NotJoined, NewMemory::NotRebuilt]
+            .into_iter()
+            .find(|reason| reason.message() == message)
     }
 }
 
-/// Whether a server with these problems is ready: it and all others have their memory and metadata, so the next server may
-/// be stopped.
+/// Whether a server with these problems is ready: it and all others have their memory and metadata,
+/// so the next server may be stopped.
 pub fn is_ready(problems: &[Problem]) -> bool {
     !problems.iter().any(|problem| problem.kind.prevents_ready())
 }
@@ -92,11 +101,14 @@ pub enum ProblemKind {
     ExpiredPager,
     /// A live pager has kept a store for much longer than write-back should take.
     SlowWriteBack,
-    /// The server runs with other settings than those in its files, because it has rejected a reload.
+    /// The server runs with other settings than those in its files, because it has rejected a
+    /// reload.
     ReloadRejected,
-    /// The file of the segment was removed or replaced. A planned restart keeps the memory, and a kill loses it.
+    /// The file of the segment was removed or replaced. A planned restart keeps the memory, and a
+    /// kill loses it.
     SegmentUnlinked,
-    /// As [`ProblemKind::SegmentUnlinked`], but a planned restart could fail, or would end mappings.
+    /// As [`ProblemKind::SegmentUnlinked`], but a planned restart could fail, or would end
+    /// mappings.
     SegmentStranded,
     /// Allocations take most of the memory.
     NearlyFull,
@@ -159,7 +171,8 @@ impl ProblemKind {
         }
     }
 
-    /// Whether the server itself lacks memory or metadata. Then it does not count as a copy of its blocks.
+    /// Whether the server itself lacks memory or metadata. Then it does not count as a copy of its
+    /// blocks.
     pub fn is_own(self) -> bool {
         self <= ProblemKind::LogBehind
     }
@@ -183,6 +196,10 @@ mod tests {
     #[test]
     fn kinds_are_sorted_by_severity() {
         assert!(ProblemKind::ALL.is_sorted());
-        assert!(ProblemKind::ALL.iter().all(|kind| kind.prevents_ready() || !kind.is_own()));
+        assert!(
+            ProblemKind::ALL
+                .iter()
+                .all(|kind| kind.prevents_ready() || !kind.is_own())
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Messages of `mcomp member recover`, which begins a new metadata log from the best one that is left.
+//! Messages of `mcomp member recover`, which begins a new metadata log from the best one that is
+//! left.
 //!
 //! The command sends each [`RecoverStep`] in a RECOVER request, and the reply is a [`LogReport`].
 
@@ -14,16 +15,19 @@ use crate::meta::MembersReport;
 pub enum RecoverStep {
     /// Changes nothing.
     Look,
-    /// The server leaves its log for good, and takes a new disk id. It keeps the entries until it has stored the next log.
+    /// The server leaves its log for good, and takes a new disk id. It keeps the entries until it
+    /// has stored the next log.
     Leave {
         /// Number of the next log.
         log_number: u64,
         /// Whether the command has found no log. A server that has one by now rejects the step.
         is_empty: bool,
     },
-    /// The server with the best log founds the next one. These are the replies of all servers to [`RecoverStep::Leave`].
+    /// The server with the best log founds the next one. These are the replies of all servers to
+    /// [`RecoverStep::Leave`].
     Found(Vec<LogReport>),
-    /// The server takes the founder as its first seed, because its list may lack that process. This precedes `Found`.
+    /// The server takes the founder as its first seed, because its list may lack that process. This
+    /// precedes `Found`.
     Follow {
         /// Server id of the founder.
         server: u32,
@@ -41,7 +45,8 @@ pub struct LogReport {
     pub location: ServerLocation,
     /// Its disk id.
     pub disk: u64,
-    /// Its disk id before [`RecoverStep::Leave`]. The process itself reports `disk` here, and the command keeps the first value.
+    /// Its disk id before [`RecoverStep::Leave`]. The process itself reports `disk` here, and the
+    /// command keeps the first value.
     pub former_disk: u64,
     /// Whether it knows a leader.
     pub has_leader: bool,
@@ -49,7 +54,8 @@ pub struct LogReport {
     pub end: LogEnd,
     /// The latest term that it has seen.
     pub term: u64,
-    /// Lowest number of a log that it would follow. It waits for a recovery while this is above that of `end`.
+    /// Lowest number of a log that it would follow. It waits for a recovery while this is above
+    /// that of `end`.
     pub min_log_number: u64,
     /// Cluster versions that it can run.
     pub versions: Option<VersionRange>,
@@ -107,37 +113,56 @@ pub enum Contents {
 
 /// The segment that has followed the last change of the cluster's size.
 pub fn newest_memory(reports: &[LogReport]) -> Option<MemoryReport> {
-    reports.iter().map(|report| report.memory).max_by_key(|memory| (memory.layout(), memory.applied, memory.size.n))
+    reports
+        .iter()
+        .map(|report| report.memory)
+        .max_by_key(|memory| (memory.layout(), memory.applied, memory.size.n))
 }
 
 /// The process that is `server`. Several ones may have its id, and `list` may lack its last move.
 ///
 /// 1. A process with the newest memory, unless `list` knows of newer memory.
-/// 2. The process at the recorded address, or else with the recorded disk, unless its memory has moved away since.
+/// 2. The process at the recorded address, or else with the recorded disk, unless its memory has
+///    moved away since.
 /// 3. Without a record: the closed source of a move, or else a process without memory.
-pub fn process_of<'a>(server: u32, list: &MembersReport, reports: &'a [LogReport]) -> Option<&'a LogReport> {
+pub fn process_of<'a>(
+    server: u32,
+    list: &MembersReport,
+    reports: &'a [LogReport],
+) -> Option<&'a LogReport> {
     let processes = || reports.iter().filter(|report| report.server == server);
     let record = list.servers.get(server as usize);
     let is_recorded = |report: &LogReport| list.address(server) == Some(&report.location.address);
     let known_switch = record.map_or(0, |record| record.switched);
     let age_of_memory = |LogReport { memory, .. }: &LogReport| {
         let is_seen = |contents| processes().any(|one| one.memory.contents == contents);
-        let has_won =
-            |attempt| is_seen(Contents::Gone(attempt)) || attempt == known_switch && !is_seen(Contents::Open(attempt));
+        let has_won = |attempt| {
+            is_seen(Contents::Gone(attempt))
+                || attempt == known_switch && !is_seen(Contents::Open(attempt))
+        };
         let attempt = match memory.contents {
-            Contents::Open(attempt) if attempt >= known_switch || memory.removals.is_some() => attempt,
+            Contents::Open(attempt) if attempt >= known_switch || memory.removals.is_some() => {
+                attempt
+            }
             Contents::Copy(attempt) if attempt >= known_switch && has_won(attempt) => attempt,
             _ => return None,
         };
-        let is_other_replica = list.members.get(&server).is_some_and(|member| member.memory != memory.id);
-        let is_stale = is_other_replica && memory.membership_epoch <= list.epoch || list.has_removed(0, memory.id);
+        let is_other_replica = list
+            .members
+            .get(&server)
+            .is_some_and(|member| member.memory != memory.id);
+        let is_stale = is_other_replica && memory.membership_epoch <= list.epoch
+            || list.has_removed(0, memory.id);
         (!is_stale).then_some((attempt, memory.membership_epoch))
     };
-    let is_closed = |report: &&LogReport| record.is_none() && matches!(report.memory.contents, Contents::Closed(_));
-    let is_new = |report: &&LogReport| record.is_none() && report.memory.contents == Contents::Empty;
-    let has_left =
-        |report: &LogReport| matches!(report.memory.contents, Contents::Gone(attempt) if attempt > known_switch);
-    let has_disk = |report: &LogReport| record.is_some_and(|record| record.disk == Some(report.former_disk));
+    let is_closed = |report: &&LogReport| {
+        record.is_none() && matches!(report.memory.contents, Contents::Closed(_))
+    };
+    let is_new =
+        |report: &&LogReport| record.is_none() && report.memory.contents == Contents::Empty;
+    let has_left = |report: &LogReport| matches!(report.memory.contents, Contents::Gone(attempt) if attempt > known_switch);
+    let has_disk =
+        |report: &LogReport| record.is_some_and(|record| record.disk == Some(report.former_disk));
     let with_memory = processes().filter(|report| age_of_memory(report).is_some());
     with_memory
         .max_by_key(|report| (age_of_memory(report), is_recorded(report)))
@@ -150,10 +175,12 @@ pub fn process_of<'a>(server: u32, list: &MembersReport, reports: &'a [LogReport
 impl MemoryReport {
     /// With replicas: the removals and the size. Later layouts compare as greater.
     fn layout(&self) -> Option<(u16, u32, u32)> {
-        self.removals.map(|removals| (removals, self.size.n, self.size.step))
+        self.removals
+            .map(|removals| (removals, self.size.n, self.size.step))
     }
 
-    /// Whether it has followed a change of the size that `list` lacks. `index` is the last entry of the log of `list`.
+    /// Whether it has followed a change of the size that `list` lacks. `index` is the last entry of
+    /// the log of `list`.
     pub fn has_later_size(&self, list: &MembersReport, index: u64) -> bool {
         match self.layout() {
             _ if list.servers.is_empty() => true,
@@ -175,13 +202,31 @@ mod tests {
             switched,
             ..ServerRecord::default()
         });
-        let list = MembersReport { servers: record.into_iter().collect(), ..MembersReport::default() };
-        let report = |(address, contents): (&str, Option<Contents>)| {
-            let end = LogEnd { index: 9, ..LogEnd::default() };
-            let memory = MemoryReport { contents: contents?, ..MemoryReport::default() };
-            Some(LogReport { location: ServerLocation::at(address), end, memory, ..LogReport::default() })
+        let list = MembersReport {
+            servers: record.into_iter().collect(),
+            ..MembersReport::default()
         };
-        let reports: Vec<LogReport> = ["a:1", "b:1"].into_iter().zip(contents).filter_map(report).collect();
+        let report = |(address, contents): (&str, Option<Contents>)| {
+            let end = LogEnd {
+                index: 9,
+                ..LogEnd::default()
+            };
+            let memory = MemoryReport {
+                contents: contents?,
+                ..MemoryReport::default()
+            };
+            Some(LogReport {
+                location: ServerLocation::at(address),
+                end,
+                memory,
+                ..LogReport::default()
+            })
+        };
+        let reports: Vec<LogReport> = ["a:1", "b:1"]
+            .into_iter()
+            .zip(contents)
+            .filter_map(report)
+            .collect();
         process_of(0, &list, &reports).map(|report| report.location.address.clone())
     }
 
@@ -190,21 +235,46 @@ mod tests {
         use Contents::{Closed, Copy, Gone, Open};
         for record in [Some(("a:1", 0)), None] {
             let chosen = |source, target| chosen(record, [Some(source), Some(target)]).unwrap();
-            assert_eq!([chosen(Gone(7), Open(7)), chosen(Closed(7), Open(7)), chosen(Gone(7), Copy(7))], ["b:1"; 3]);
-            assert_eq!([chosen(Open(7), Copy(7)), chosen(Closed(7), Copy(7))], ["a:1"; 2]);
+            assert_eq!(
+                [
+                    chosen(Gone(7), Open(7)),
+                    chosen(Closed(7), Open(7)),
+                    chosen(Gone(7), Copy(7))
+                ],
+                ["b:1"; 3]
+            );
+            assert_eq!(
+                [chosen(Open(7), Copy(7)), chosen(Closed(7), Copy(7))],
+                ["a:1"; 2]
+            );
         }
     }
 
     #[test]
     fn a_cancelled_move_outweighs_a_switch_that_was_never_committed() {
-        assert_eq!(chosen(Some(("b:1", 7)), [Contents::Open(7), Contents::Copy(7)].map(Some)).unwrap(), "a:1");
+        assert_eq!(
+            chosen(
+                Some(("b:1", 7)),
+                [Contents::Open(7), Contents::Copy(7)].map(Some)
+            )
+            .unwrap(),
+            "a:1"
+        );
     }
 
     #[test]
     fn a_former_process_does_not_reply_for_its_server() {
-        for former in [Contents::Empty, Contents::Open(0), Contents::Closed(7), Contents::Gone(7)] {
+        for former in [
+            Contents::Empty,
+            Contents::Open(0),
+            Contents::Closed(7),
+            Contents::Gone(7),
+        ] {
             assert_eq!(chosen(Some(("b:1", 7)), [Some(former), None]), None);
-            assert_eq!(chosen(Some(("b:1", 7)), [Some(former), Some(Contents::Empty)]).unwrap(), "b:1");
+            assert_eq!(
+                chosen(Some(("b:1", 7)), [Some(former), Some(Contents::Empty)]).unwrap(),
+                "b:1"
+            );
         }
     }
 }

@@ -1,9 +1,11 @@
 //! The remedies of all problems: the next step of an operator, as data.
 //!
 //! Promises
-//! - Each command stands in backquotes and has no placeholder. The program that prints a remedy adds the flags and the `sudo`
-//!   of its installation (`mcomp_monitor::Installation`). `tests/e2e/remedies.rs` executes all commands.
-//! - A command that discards data appears only if data are known to be lost, and the text says what it discards.
+//! - Each command stands in backquotes and has no placeholder. The program that prints a remedy
+//!   adds the flags and the `sudo` of its installation (`mcomp_monitor::Installation`).
+//!   `tests/e2e/remedies.rs` executes all commands.
+//! - A command that discards data appears only if data are known to be lost, and the text says what
+//!   it discards.
 
 use std::fmt;
 
@@ -14,7 +16,8 @@ pub enum Remedy {
     Plain(&'static str),
     /// Starts a process that does not run.
     Start(ClusterProcess, Supervision),
-    /// Starts a process on a machine that runs no process of the cluster, and has no supervisor for it.
+    /// Starts a process on a machine that runs no process of the cluster, and has no supervisor for
+    /// it.
     StartOneOrAll(ClusterProcess),
     /// Continues a process that a signal has stopped.
     Continue(ClusterProcess, Supervision, u32),
@@ -32,7 +35,8 @@ pub enum Remedy {
     RestoreOrAcceptLoss(u32),
     /// Replaces memory that has lost most of its replicas.
     Restore,
-    /// Ends the wait of an automatic restore for a place that may have newer snapshots. The text is the better step.
+    /// Ends the wait of an automatic restore for a place that may have newer snapshots. The text is
+    /// the better step.
     SkipUnavailable(&'static str),
     /// Restores the memory of an earlier cluster with this name.
     RestorePredecessor,
@@ -118,7 +122,9 @@ impl Supervision {
         match self {
             Supervision::None => format!("kill -CONT {pid}"),
             Supervision::Up => format!("mcomp thaw {}", process.arguments()),
-            Supervision::Systemd(unit) => format!("systemctl kill --signal CONT {}", shell_word(unit)),
+            Supervision::Systemd(unit) => {
+                format!("systemctl kill --signal CONT {}", shell_word(unit))
+            }
         }
     }
 
@@ -132,27 +138,53 @@ impl Supervision {
 
 impl fmt::Display for Remedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const RESTORE: &str = "run `mcomp restore latest`, which takes all servers back to the newest snapshot";
+        const RESTORE: &str =
+            "run `mcomp restore latest`, which takes all servers back to the newest snapshot";
         match self {
             Remedy::Plain(text) => f.write_str(text),
-            Remedy::Start(process, by) => write!(f, "start it with `{}`", by.start_command(*process)),
+            Remedy::Start(process, by) => {
+                write!(f, "start it with `{}`", by.start_command(*process))
+            }
             Remedy::StartOneOrAll(process) => {
-                write!(f, "{}, or all processes with `mcomp up`", Remedy::Start(*process, Supervision::None))
+                write!(
+                    f,
+                    "{}, or all processes with `mcomp up`",
+                    Remedy::Start(*process, Supervision::None)
+                )
             }
             Remedy::Continue(process, by, pid) => {
-                write!(f, "a signal has stopped process {pid}: continue it with `{}`", by.continue_command(*process, *pid))
+                write!(
+                    f,
+                    "a signal has stopped process {pid}: continue it with `{}`",
+                    by.continue_command(*process, *pid)
+                )
             }
             Remedy::NameSegment(by, pid) => {
-                write!(f, "run `{}` on its machine, which keeps the memory; do not kill it", by.reload_command(*pid))
+                write!(
+                    f,
+                    "run `{}` on its machine, which keeps the memory; do not kill it",
+                    by.reload_command(*pid)
+                )
             }
             Remedy::RenewCertificate(by, pid) => {
-                write!(f, "install a new one of the same authority, and run `{}` on its machine", by.reload_command(*pid))
+                write!(
+                    f,
+                    "install a new one of the same authority, and run `{}` on its machine",
+                    by.reload_command(*pid)
+                )
             }
-            Remedy::Doctor => f.write_str("check its machine and the network, and run `mcomp doctor` there"),
-            Remedy::CheckCredentials => f.write_str("it may be healthy: check the credentials here with `mcomp doctor`"),
+            Remedy::Doctor => {
+                f.write_str("check its machine and the network, and run `mcomp doctor` there")
+            }
+            Remedy::CheckCredentials => {
+                f.write_str("it may be healthy: check the credentials here with `mcomp doctor`")
+            }
             Remedy::Health => f.write_str("wait, or run `mcomp health` for the reason"),
             Remedy::RestoreOrAcceptLoss(id) => {
-                write!(f, "{RESTORE}; or accept the empty memory with `mcomp member accept-loss {id}`")
+                write!(
+                    f,
+                    "{RESTORE}; or accept the empty memory with `mcomp member accept-loss {id}`"
+                )
             }
             Remedy::Restore => write!(f, "start all servers, and {RESTORE}"),
             Remedy::SkipUnavailable(first) => write!(
@@ -160,31 +192,45 @@ impl fmt::Display for Remedy {
                 "{first}, or restore without the snapshots that are missing, which may be newer: \
                  `mcomp restore latest --skip-unavailable`"
             ),
-            Remedy::RestorePredecessor => f.write_str("run `mcomp restore latest` to restore the memory of that cluster"),
+            Remedy::RestorePredecessor => {
+                f.write_str("run `mcomp restore latest` to restore the memory of that cluster")
+            }
             Remedy::RepeatRestore => write!(f, "repeat that restore, or {RESTORE}"),
             Remedy::RecoverMetadata => f.write_str(
-                "put the files of metadata.dir back; or run `mcomp member recover`, which continues with the best log that \
-                 is left, and gives up the entries that no server has",
+                "put the files of metadata.dir back; or run `mcomp member recover`, which \
+                 continues with the best log that is left, and gives up the entries that no \
+                 server has",
             ),
             Remedy::AcceptLostBlocks => f.write_str(
-                "write each of them as a whole; `mcomp map accept-loss` accepts the older bytes of lost ones",
+                "write each of them as a whole; `mcomp map accept-loss` accepts the older bytes \
+                 of lost ones",
             ),
             Remedy::ExpelPagers => f.write_str(
-                "wait for that machine, or run `mcomp map accept-loss`, which gives up the last stores of all silent \
-                 pagers, and ends their programs",
+                "wait for that machine, or run `mcomp map accept-loss`, which gives up the last \
+                 stores of all silent pagers, and ends their programs",
             ),
-            Remedy::ListMappings => f.write_str("continue or end the programs: `mcomp map ls` lists them"),
-            Remedy::CreateSnapshot => f.write_str("run `mcomp snapshot create`, and see the log of the snapshot master"),
+            Remedy::ListMappings => {
+                f.write_str("continue or end the programs: `mcomp map ls` lists them")
+            }
+            Remedy::CreateSnapshot => {
+                f.write_str("run `mcomp snapshot create`, and see the log of the snapshot master")
+            }
             Remedy::ReplacePoisonedSnapshot => f.write_str(
-                "run `mcomp snapshot create` when all blocks can be read; `mcomp snapshot ls` shows older ones without marks",
+                "run `mcomp snapshot create` when all blocks can be read; `mcomp snapshot ls` \
+                 shows older ones without marks",
             ),
             Remedy::AwaitCopies => f.write_str(
-                "wait, because the snapshot process repeats its copies; on its machine, `mcomp doctor` tries the backup",
+                "wait, because the snapshot process repeats its copies; on its machine, `mcomp \
+                 doctor` tries the backup",
             ),
             Remedy::FreeMemory => f.write_str(
-                "free allocations, or add a server: `mcomp ls` lists them, and `mcomp gc --dry-run` those without an owner",
+                "free allocations, or add a server: `mcomp ls` lists them, and `mcomp gc \
+                 --dry-run` those without an owner",
             ),
-            Remedy::SpreadZones(remedy) => write!(f, "{remedy}; `mcomp member --help` shows how servers are moved and added"),
+            Remedy::SpreadZones(remedy) => write!(
+                f,
+                "{remedy}; `mcomp member --help` shows how servers are moved and added"
+            ),
         }
     }
 }

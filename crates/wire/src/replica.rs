@@ -54,7 +54,17 @@ impl Envelope {
         let epoch = rest.u64()?;
         let restore_epoch = rest.u64()?;
         let cut_epoch = rest.u64()?;
-        Ok((Envelope { from, epoch, restore_epoch, cut_epoch, is_held, reads_yours }, BlockMessages(rest)))
+        Ok((
+            Envelope {
+                from,
+                epoch,
+                restore_epoch,
+                cut_epoch,
+                is_held,
+                reads_yours,
+            },
+            BlockMessages(rest),
+        ))
     }
 }
 
@@ -78,10 +88,12 @@ pub enum ReplicaMessage<'a> {
     Prepare(u64),
     /// Paxos accept with this ballot.
     Accept(u64, BlockValue<'a>),
-    /// Like [`ReplicaMessage::Accept`], but the reply may wait for further ones, because a majority was asked already.
+    /// Like [`ReplicaMessage::Accept`], but the reply may wait for further ones, because a majority
+    /// was asked already.
     AcceptLazy(u64, BlockValue<'a>),
-    /// Like [`ReplicaMessage::Accept`], for a receiver that can read the sender's segment: it takes the value from
-    /// there. The message has the step, because the segment may have a later value by then.
+    /// Like [`ReplicaMessage::Accept`], for a receiver that can read the sender's segment: it takes
+    /// the value from there. The message has the step, because the segment may have a later value
+    /// by then.
     AcceptFromSegment(u64, BlockStep<'a>),
     /// Like [`ReplicaMessage::AcceptFromSegment`], with a reply that may wait.
     AcceptFromSegmentLazy(u64, BlockStep<'a>),
@@ -131,7 +143,8 @@ impl ReplicaMessage<'_> {
         }
     }
 
-    /// Whether the message may change the replica that receives it. During a cut, such messages are deferred.
+    /// Whether the message may change the replica that receives it. During a cut, such messages are
+    /// deferred.
     pub fn changes_replica(&self) -> bool {
         matches!(
             self,
@@ -162,7 +175,8 @@ pub struct BlockValue<'a> {
     pub fences: [BlockFence; MAX_FENCES],
     /// Ballot of the value from which this one was made; 0 for none.
     pub parent: u64,
-    /// Parts of the block that have got a new owner since the value of `parent`: a bit for each 64 bytes.
+    /// Parts of the block that have got a new owner since the value of `parent`: a bit for each 64
+    /// bytes.
     pub expired_parts: u64,
     /// Number of results that the value of `parent` does not have. They are the last ones.
     pub added: u8,
@@ -177,7 +191,8 @@ pub struct BlockValue<'a> {
 pub struct BlockStep<'a> {
     /// Ballot of the value from which this one was made; 0 for none.
     pub parent: u64,
-    /// Parts of the block that have got a new owner since the value of `parent`: a bit for each 64 bytes.
+    /// Parts of the block that have got a new owner since the value of `parent`: a bit for each 64
+    /// bytes.
     pub expired_parts: u64,
     /// Highest number of an executed operation that is not in `results`.
     pub floor: u64,
@@ -230,7 +245,13 @@ impl OpResult {
     /// Encodes the value.
     pub fn emit(&self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
-        bytes[..RetryId::LEN].copy_from_slice(&RetryId { session: self.session, number: self.number }.emit());
+        bytes[..RetryId::LEN].copy_from_slice(
+            &RetryId {
+                session: self.session,
+                number: self.number,
+            }
+            .emit(),
+        );
         bytes[16..32].copy_from_slice(&self.previous.to_le_bytes());
         bytes[32] = u8::from(self.applied) | u8::from(self.is_fenced) << 1;
         bytes
@@ -239,7 +260,8 @@ impl OpResult {
     /// Decodes a result.
     #[inline]
     pub fn parse(bytes: &[u8; Self::LEN]) -> OpResult {
-        let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+        let word =
+            |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
         let previous = u128::from_le_bytes(bytes[16..32].try_into().expect("sixteen bytes"));
         OpResult {
             session: word(0),
@@ -276,7 +298,9 @@ impl BlockMessage<'_> {
 
     /// Length in bytes.
     pub fn size(&self) -> usize {
-        let value_len = |value: &BlockValue<'_>| 9 * 8 + value.results.len() + value.page.map_or(0, |page| page.len());
+        let value_len = |value: &BlockValue<'_>| {
+            9 * 8 + value.results.len() + value.page.map_or(0, |page| page.len())
+        };
         Self::MIN
             + match &self.word {
                 ReplicaMessage::GetBallot
@@ -290,9 +314,8 @@ impl BlockMessage<'_> {
                 ReplicaMessage::Accept(_, value)
                 | ReplicaMessage::AcceptLazy(_, value)
                 | ReplicaMessage::Promise(_, value) => 8 + value_len(value),
-                ReplicaMessage::AcceptFromSegment(_, step) | ReplicaMessage::AcceptFromSegmentLazy(_, step) => {
-                    4 * 8 + step.results.len()
-                }
+                ReplicaMessage::AcceptFromSegment(_, step)
+                | ReplicaMessage::AcceptFromSegmentLazy(_, step) => 4 * 8 + step.results.len(),
                 ReplicaMessage::State(_, _, value) => 16 + value_len(value),
                 ReplicaMessage::GetShortcut(..) => 3 * 8,
                 ReplicaMessage::Shortcut(_, _, shortcut) => 5 * 8 + shortcut.results.len(),
@@ -305,47 +328,77 @@ impl BlockMessage<'_> {
         out.extend_from_slice(page.map_or(&[], |page| page));
     }
 
-    /// Appends the encoded message without the contents of the block, which are its end, and returns these.
+    /// Appends the encoded message without the contents of the block, which are its end, and
+    /// returns these.
     pub fn emit_head(&self, out: &mut Vec<u8>) -> Option<&[u8; BLOCK_LEN]> {
         let (code, numbers, value): (u8, &[u64], Option<&BlockValue<'_>>) = match &self.word {
             ReplicaMessage::GetBallot => (GET_BALLOT, &[], None),
             ReplicaMessage::Prepare(ballot) => (PREPARE, &[*ballot], None),
             ReplicaMessage::Accept(ballot, value) => (ACCEPT, &[*ballot], Some(value)),
             ReplicaMessage::AcceptLazy(ballot, value) => (ACCEPT_LAZY, &[*ballot], Some(value)),
-            ReplicaMessage::AcceptFromSegment(ballot, step) => {
-                (ACCEPT_FROM_SEGMENT, &[*ballot, step.parent, step.expired_parts, step.floor], None)
-            }
-            ReplicaMessage::AcceptFromSegmentLazy(ballot, step) => {
-                (ACCEPT_FROM_SEGMENT_LAZY, &[*ballot, step.parent, step.expired_parts, step.floor], None)
-            }
+            ReplicaMessage::AcceptFromSegment(ballot, step) => (
+                ACCEPT_FROM_SEGMENT,
+                &[*ballot, step.parent, step.expired_parts, step.floor],
+                None,
+            ),
+            ReplicaMessage::AcceptFromSegmentLazy(ballot, step) => (
+                ACCEPT_FROM_SEGMENT_LAZY,
+                &[*ballot, step.parent, step.expired_parts, step.floor],
+                None,
+            ),
             ReplicaMessage::GetState => (GET_STATE, &[], None),
             ReplicaMessage::Ballot(ballot) => (BALLOT, &[*ballot], None),
             ReplicaMessage::Promise(ballot, value) => (PROMISE, &[*ballot], Some(value)),
             ReplicaMessage::Accepted => (ACCEPTED, &[], None),
-            ReplicaMessage::State(promised, accepted, value) => (STATE, &[*promised, *accepted], Some(value)),
+            ReplicaMessage::State(promised, accepted, value) => {
+                (STATE, &[*promised, *accepted], Some(value))
+            }
             ReplicaMessage::Nack(ballot) => (NACK, &[*ballot], None),
             ReplicaMessage::GetDigest => (GET_DIGEST, &[], None),
             ReplicaMessage::DigestValue(digest) => (DIGEST_VALUE, &[*digest], None),
-            ReplicaMessage::GetShortcut(ballot, id) => (GET_SHORTCUT, &[*ballot, id.session, id.number], None),
-            ReplicaMessage::Shortcut(ballot, id, shortcut) => {
-                (SHORTCUT, &[*ballot, id.session, id.number, shortcut.parent, shortcut.expired_parts], None)
+            ReplicaMessage::GetShortcut(ballot, id) => {
+                (GET_SHORTCUT, &[*ballot, id.session, id.number], None)
             }
+            ReplicaMessage::Shortcut(ballot, id, shortcut) => (
+                SHORTCUT,
+                &[
+                    *ballot,
+                    id.session,
+                    id.number,
+                    shortcut.parent,
+                    shortcut.expired_parts,
+                ],
+                None,
+            ),
         };
         let results = match &self.word {
-            ReplicaMessage::AcceptFromSegment(_, step) | ReplicaMessage::AcceptFromSegmentLazy(_, step) => step.results,
+            ReplicaMessage::AcceptFromSegment(_, step)
+            | ReplicaMessage::AcceptFromSegmentLazy(_, step) => step.results,
             ReplicaMessage::Shortcut(_, _, shortcut) => shortcut.results,
             _ => value.map_or(&[][..], |value| value.results),
         };
         let count = (results.len() / OpResult::LEN) as u8;
-        let (has_page, added) = value.map_or((false, 0), |value| (value.page.is_some(), value.added));
+        let (has_page, added) =
+            value.map_or((false, 0), |value| (value.page.is_some(), value.added));
         let was_allocated = value.is_some_and(|value| value.was_allocated);
         let mut head = BlockMessageHead::default();
         head.put(self.block);
         head.put(self.attempt);
-        head.put(u64::from_le_bytes([code, count, has_page.into(), added, was_allocated.into(), 0, 0, 0]));
+        head.put(u64::from_le_bytes([
+            code,
+            count,
+            has_page.into(),
+            added,
+            was_allocated.into(),
+            0,
+            0,
+            0,
+        ]));
         numbers.iter().for_each(|number| head.put(*number));
         if let Some(value) = value {
-            [value.clock, value.expired_up_to, value.generation].into_iter().for_each(|number| head.put(number));
+            [value.clock, value.expired_up_to, value.generation]
+                .into_iter()
+                .for_each(|number| head.put(number));
             for BlockFence { id, number } in value.fences {
                 head.put(id);
                 head.put(number);
@@ -411,30 +464,49 @@ impl<'a> BodyReader<'a> {
     }
 
     fn u64(&mut self) -> Result<u64, Malformed> {
-        Ok(u64::from_le_bytes(self.take(8)?.try_into().expect("eight bytes")))
+        Ok(u64::from_le_bytes(
+            self.take(8)?.try_into().expect("eight bytes"),
+        ))
     }
 
-    /// Reads a ballot. Ballots above 2^63 are rejected, because no ballot could follow the highest one.
+    /// Reads a ballot. Ballots above 2^63 are rejected, because no ballot could follow the highest
+    /// one.
     fn ballot(&mut self) -> Result<u64, Malformed> {
         let ballot = self.u64()?;
-        if ballot >> 63 == 0 { Ok(ballot) } else { Err(Malformed::Reserved) }
+        if ballot >> 63 == 0 {
+            Ok(ballot)
+        } else {
+            Err(Malformed::Reserved)
+        }
     }
 
     fn step(&mut self, results: usize) -> Result<BlockStep<'a>, Malformed> {
         let parent = self.ballot()?;
         let expired_parts = self.u64()?;
         let floor = self.u64()?;
-        Ok(BlockStep { parent, expired_parts, floor, results: self.take(results * OpResult::LEN)? })
+        Ok(BlockStep {
+            parent,
+            expired_parts,
+            floor,
+            results: self.take(results * OpResult::LEN)?,
+        })
     }
 
     fn retry_id(&mut self) -> Result<RetryId, Malformed> {
-        Ok(RetryId { session: self.u64()?, number: self.u64()? })
+        Ok(RetryId {
+            session: self.u64()?,
+            number: self.u64()?,
+        })
     }
 
     fn shortcut(&mut self, results: usize) -> Result<BlockShortcut<'a>, Malformed> {
         let parent = self.ballot()?;
         let expired_parts = self.u64()?;
-        Ok(BlockShortcut { parent, expired_parts, results: self.take(results * OpResult::LEN)? })
+        Ok(BlockShortcut {
+            parent,
+            expired_parts,
+            results: self.take(results * OpResult::LEN)?,
+        })
     }
 
     fn item(&mut self) -> Result<BlockMessage<'a>, Malformed> {
@@ -446,13 +518,26 @@ impl<'a> BodyReader<'a> {
         let has_page = head[2];
         let added = head[3];
         let has_value = matches!(code, ACCEPT | ACCEPT_LAZY | PROMISE | STATE);
-        let has_results = has_value || matches!(code, ACCEPT_FROM_SEGMENT | ACCEPT_FROM_SEGMENT_LAZY | SHORTCUT);
-        let is_unexpected = !has_results && results > 0 || !has_value && (has_page > 0 || added > 0 || head[4] > 0);
-        if head[5..] != [0; 3] || head[4] > 1 || has_page > 1 || usize::from(added) > results || is_unexpected {
+        let has_results = has_value
+            || matches!(
+                code,
+                ACCEPT_FROM_SEGMENT | ACCEPT_FROM_SEGMENT_LAZY | SHORTCUT
+            );
+        let is_unexpected =
+            !has_results && results > 0 || !has_value && (has_page > 0 || added > 0 || head[4] > 0);
+        if head[5..] != [0; 3]
+            || head[4] > 1
+            || has_page > 1
+            || usize::from(added) > results
+            || is_unexpected
+        {
             return Err(Malformed::Reserved);
         }
         if results > MAX_RESULTS {
-            return Err(Malformed::TooMany { count: results, max: MAX_RESULTS });
+            return Err(Malformed::TooMany {
+                count: results,
+                max: MAX_RESULTS,
+            });
         }
         let value = |fields: &mut BodyReader<'a>| -> Result<BlockValue<'a>, Malformed> {
             let clock = fields.u64()?;
@@ -460,7 +545,10 @@ impl<'a> BodyReader<'a> {
             let generation = fields.u64()?;
             let mut fences = [BlockFence::default(); MAX_FENCES];
             for fence in &mut fences {
-                *fence = BlockFence { id: fields.u64()?, number: fields.u64()? };
+                *fence = BlockFence {
+                    id: fields.u64()?,
+                    number: fields.u64()?,
+                };
             }
             let parent = fields.ballot()?;
             let expired_parts = fields.u64()?;
@@ -488,8 +576,12 @@ impl<'a> BodyReader<'a> {
             PREPARE => ReplicaMessage::Prepare(self.ballot()?),
             ACCEPT => ReplicaMessage::Accept(self.ballot()?, value(self)?),
             ACCEPT_LAZY => ReplicaMessage::AcceptLazy(self.ballot()?, value(self)?),
-            ACCEPT_FROM_SEGMENT => ReplicaMessage::AcceptFromSegment(self.ballot()?, self.step(results)?),
-            ACCEPT_FROM_SEGMENT_LAZY => ReplicaMessage::AcceptFromSegmentLazy(self.ballot()?, self.step(results)?),
+            ACCEPT_FROM_SEGMENT => {
+                ReplicaMessage::AcceptFromSegment(self.ballot()?, self.step(results)?)
+            }
+            ACCEPT_FROM_SEGMENT_LAZY => {
+                ReplicaMessage::AcceptFromSegmentLazy(self.ballot()?, self.step(results)?)
+            }
             GET_STATE => ReplicaMessage::GetState,
             BALLOT => ReplicaMessage::Ballot(self.ballot()?),
             PROMISE => ReplicaMessage::Promise(self.ballot()?, value(self)?),
@@ -499,10 +591,16 @@ impl<'a> BodyReader<'a> {
             GET_DIGEST => ReplicaMessage::GetDigest,
             DIGEST_VALUE => ReplicaMessage::DigestValue(self.u64()?),
             GET_SHORTCUT => ReplicaMessage::GetShortcut(self.ballot()?, self.retry_id()?),
-            SHORTCUT => ReplicaMessage::Shortcut(self.ballot()?, self.retry_id()?, self.shortcut(results)?),
+            SHORTCUT => {
+                ReplicaMessage::Shortcut(self.ballot()?, self.retry_id()?, self.shortcut(results)?)
+            }
             _ => return Err(Malformed::Kind(code)),
         };
-        Ok(BlockMessage { block, attempt, word })
+        Ok(BlockMessage {
+            block,
+            attempt,
+            word,
+        })
     }
 }
 
@@ -510,8 +608,8 @@ fn put(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(&number.to_le_bytes());
 }
 
-/// Identifies an operation on replicated blocks, whichever server receives it. It precedes the body of a request with
-/// the flag [`crate::flags::RETRY_ID`].
+/// Identifies an operation on replicated blocks, whichever server receives it. It precedes the body
+/// of a request with the flag [`crate::flags::RETRY_ID`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RetryId {
     /// Random id of the client.
@@ -569,16 +667,43 @@ mod tests {
             results: &[],
             page: None,
         };
-        let id = RetryId { session: 1, number: 2 };
+        let id = RetryId {
+            session: 1,
+            number: 2,
+        };
         vec![
             ReplicaMessage::GetShortcut(9, id),
-            ReplicaMessage::Shortcut(9, id, BlockShortcut { parent: 6, expired_parts: 8, results }),
+            ReplicaMessage::Shortcut(
+                9,
+                id,
+                BlockShortcut {
+                    parent: 6,
+                    expired_parts: 8,
+                    results,
+                },
+            ),
             ReplicaMessage::GetBallot,
             ReplicaMessage::Prepare(9),
             ReplicaMessage::Accept(9, value),
             ReplicaMessage::AcceptLazy(9, value),
-            ReplicaMessage::AcceptFromSegment(9, BlockStep { parent: 6, expired_parts: 8, floor: 3, results }),
-            ReplicaMessage::AcceptFromSegmentLazy(9, BlockStep { parent: 0, expired_parts: 0, floor: 0, results: &[] }),
+            ReplicaMessage::AcceptFromSegment(
+                9,
+                BlockStep {
+                    parent: 6,
+                    expired_parts: 8,
+                    floor: 3,
+                    results,
+                },
+            ),
+            ReplicaMessage::AcceptFromSegmentLazy(
+                9,
+                BlockStep {
+                    parent: 0,
+                    expired_parts: 0,
+                    floor: 0,
+                    results: &[],
+                },
+            ),
             ReplicaMessage::GetState,
             ReplicaMessage::Ballot(8),
             ReplicaMessage::Promise(8, empty),
@@ -593,27 +718,84 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let mut body = Vec::new();
-        Envelope { from: 2, epoch: 3, restore_epoch: 4, cut_epoch: 5, is_held: true, reads_yours: true }
-            .emit(&mut body);
-        BlockMessage { block: 6, attempt: 7, word: ReplicaMessage::Prepare(0x0809) }.emit(&mut body);
+        Envelope {
+            from: 2,
+            epoch: 3,
+            restore_epoch: 4,
+            cut_epoch: 5,
+            is_held: true,
+            reads_yours: true,
+        }
+        .emit(&mut body);
+        BlockMessage {
+            block: 6,
+            attempt: 7,
+            word: ReplicaMessage::Prepare(0x0809),
+        }
+        .emit(&mut body);
         let word = |number: u64| number.to_le_bytes();
-        let expected =
-            [word(2 | 3 << 32), word(3), word(4), word(5), word(6), word(7), word(PREPARE.into()), word(0x0809)]
-                .concat();
+        let expected = [
+            word(2 | 3 << 32),
+            word(3),
+            word(4),
+            word(5),
+            word(6),
+            word(7),
+            word(PREPARE.into()),
+            word(0x0809),
+        ]
+        .concat();
         assert_eq!(body, expected);
-        let value = OpResult { session: 1, number: 2, previous: 3, applied: true, is_fenced: false };
+        let value = OpResult {
+            session: 1,
+            number: 2,
+            previous: 3,
+            applied: true,
+            is_fenced: false,
+        };
         let expected = [&word(1)[..], &word(2), &3_u128.to_le_bytes(), &[1]].concat();
-        assert_eq!((value.emit().to_vec(), OpResult::parse(&value.emit())), (expected, value));
-        assert_eq!(RetryId { session: 1, number: 2 }.emit().to_vec(), [word(1), word(2)].concat());
+        assert_eq!(
+            (value.emit().to_vec(), OpResult::parse(&value.emit())),
+            (expected, value)
+        );
+        assert_eq!(
+            RetryId {
+                session: 1,
+                number: 2
+            }
+            .emit()
+            .to_vec(),
+            [word(1), word(2)].concat()
+        );
     }
 
     #[test]
     fn messages_round_trip() {
-        let value = OpResult { session: 1, number: 2, previous: 3, applied: true, is_fenced: false }.emit();
-        let envelope =
-            Envelope { from: 2, epoch: 3, restore_epoch: 4, cut_epoch: 5, is_held: false, reads_yours: true };
-        let sent: Vec<BlockMessage<'_>> =
-            words(&value).into_iter().zip(10..).map(|(word, block)| BlockMessage { block, attempt: 1, word }).collect();
+        let value = OpResult {
+            session: 1,
+            number: 2,
+            previous: 3,
+            applied: true,
+            is_fenced: false,
+        }
+        .emit();
+        let envelope = Envelope {
+            from: 2,
+            epoch: 3,
+            restore_epoch: 4,
+            cut_epoch: 5,
+            is_held: false,
+            reads_yours: true,
+        };
+        let sent: Vec<BlockMessage<'_>> = words(&value)
+            .into_iter()
+            .zip(10..)
+            .map(|(word, block)| BlockMessage {
+                block,
+                attempt: 1,
+                word,
+            })
+            .collect();
         let mut body = Vec::new();
         envelope.emit(&mut body);
         for item in &sent {
@@ -622,10 +804,16 @@ mod tests {
             assert!(body.len() - at == item.size() && item.size() <= BlockMessage::MAX);
         }
         let (received, items) = Envelope::parse(&body).unwrap();
-        assert_eq!((received, items.collect::<Result<Vec<_>, _>>().unwrap()), (envelope, sent));
+        assert_eq!(
+            (received, items.collect::<Result<Vec<_>, _>>().unwrap()),
+            (envelope, sent)
+        );
         // The damaged last message is missing, and all others are complete.
-        let whole: Vec<BlockMessage<'_>> =
-            Envelope::parse(&body[..body.len() - 1]).unwrap().1.filter_map(Result::ok).collect();
+        let whole: Vec<BlockMessage<'_>> = Envelope::parse(&body[..body.len() - 1])
+            .unwrap()
+            .1
+            .filter_map(Result::ok)
+            .collect();
         assert_eq!(whole.len(), 15);
     }
 
@@ -638,7 +826,13 @@ mod tests {
             Envelope::parse(&body).unwrap().1.next().unwrap().map(drop)
         };
         assert_eq!(item(ACCEPT, 12, 1), Ok(()));
-        assert_eq!(item(ACCEPT, 13, 1), Err(Malformed::TooMany { count: 13, max: MAX_RESULTS }));
+        assert_eq!(
+            item(ACCEPT, 13, 1),
+            Err(Malformed::TooMany {
+                count: 13,
+                max: MAX_RESULTS
+            })
+        );
         assert_eq!(item(PREPARE, 1, 0), Err(Malformed::Reserved));
         assert_eq!(item(ACCEPT, 0, 2), Err(Malformed::Reserved));
         assert_eq!(item(17, 0, 0), Err(Malformed::Kind(17)));

@@ -1,6 +1,7 @@
 //! Data requests and their replies.
 //!
-//! [`Request::parse`] checks the form and the limits. Each server checks whether the addresses are in its memory.
+//! [`Request::parse`] checks the form and the limits. Each server checks whether the addresses are
+//! in its memory.
 
 mod access;
 mod accumulation;
@@ -13,8 +14,8 @@ use crate::{AccumulateOp, AtomicOp, BLOCK_SIZE, ElementType, Kind, limits};
 pub use access::{Access, AccessRanges};
 pub use accumulation::Accumulation;
 pub use batch::{
-    BatchItem, BatchItems, ITEM_HEADER, emit_item, emit_item_generation, emit_reply_item, emit_write_head,
-    set_batch_stops,
+    BatchItem, BatchItems, ITEM_HEADER, emit_item, emit_item_generation, emit_reply_item,
+    emit_write_head, set_batch_stops,
 };
 pub use generation::Generation;
 pub use ranges::Ranges;
@@ -104,10 +105,12 @@ pub enum Request<'a> {
         to: u64,
         /// Length in bytes, at most [`limits::MAX_SPAN`].
         len: u64,
-        /// Generation of the source, if it is checked. That of the frame belongs to the target. Not allowed in a batch.
+        /// Generation of the source, if it is checked. That of the frame belongs to the target. Not
+        /// allowed in a batch.
         source: Option<Generation>,
     },
-    /// Compares the memory at `addr` with `data`. The reply is a u64: the index of the first difference, or `u64::MAX`.
+    /// Compares the memory at `addr` with `data`. The reply is a u64: the index of the first
+    /// difference, or `u64::MAX`.
     Compare {
         /// First address.
         addr: u64,
@@ -145,8 +148,8 @@ pub enum Request<'a> {
     ReadV(Ranges<'a>),
     /// Writes several ranges, with their bytes in sequence. The reply is empty.
     WriteV(Ranges<'a>, &'a [u8]),
-    /// Combines the elements of several ranges with operands, which follow in sequence. The reply is empty. Not allowed in a
-    /// batch.
+    /// Combines the elements of several ranges with operands, which follow in sequence. The reply
+    /// is empty. Not allowed in a batch.
     Accumulate(Accumulation, Ranges<'a>, &'a [u8]),
     /// Executes several requests. The reply has their replies.
     Batch(BatchItems<'a>),
@@ -159,8 +162,8 @@ pub enum Request<'a> {
         /// Whether to return the bytes in addition to the ballots.
         bytes: bool,
     },
-    /// Writes bytes of the connection's staging buffer at `addr`. The client must not change them before the reply,
-    /// which is empty.
+    /// Writes bytes of the connection's staging buffer at `addr`. The client must not change them
+    /// before the reply, which is empty.
     WriteStaged {
         /// First address.
         addr: u64,
@@ -217,19 +220,42 @@ impl<'a> Request<'a> {
     fn parse_any(kind: u8, body: &'a [u8]) -> Result<Request<'a>, Malformed> {
         let mut fields = FieldReader(body);
         let request = match Kind::from_wire(kind) {
-            Some(Kind::Read) => Request::Read { addr: fields.u64()?, len: fields.length(limits::MAX_PAYLOAD as u64)? },
-            Some(Kind::Write) => Request::Write { addr: fields.u64()?, data: fields.payload()? },
-            Some(Kind::Fill) => {
-                Request::Fill { addr: fields.u64()?, len: fields.length(limits::MAX_SPAN)?, byte: fields.padded_u8()? }
-            }
+            Some(Kind::Read) => Request::Read {
+                addr: fields.u64()?,
+                len: fields.length(limits::MAX_PAYLOAD as u64)?,
+            },
+            Some(Kind::Write) => Request::Write {
+                addr: fields.u64()?,
+                data: fields.payload()?,
+            },
+            Some(Kind::Fill) => Request::Fill {
+                addr: fields.u64()?,
+                len: fields.length(limits::MAX_SPAN)?,
+                byte: fields.padded_u8()?,
+            },
             Some(Kind::Copy) => {
                 let (from, to, len) = fields.copied_ranges()?;
-                Request::Copy { from, to, len, source: None }
+                Request::Copy {
+                    from,
+                    to,
+                    len,
+                    source: None,
+                }
             }
-            Some(Kind::Compare) => Request::Compare { addr: fields.u64()?, data: fields.payload()? },
-            Some(Kind::Checksum) => Request::Checksum { addr: fields.u64()?, len: fields.length(limits::MAX_SPAN)? },
+            Some(Kind::Compare) => Request::Compare {
+                addr: fields.u64()?,
+                data: fields.payload()?,
+            },
+            Some(Kind::Checksum) => Request::Checksum {
+                addr: fields.u64()?,
+                len: fields.length(limits::MAX_SPAN)?,
+            },
             Some(Kind::Atomic) => fields.atomic()?,
-            Some(Kind::Cas16) => Request::Cas16 { addr: fields.u64()?, expected: fields.u128()?, new: fields.u128()? },
+            Some(Kind::Cas16) => Request::Cas16 {
+                addr: fields.u64()?,
+                expected: fields.u128()?,
+                new: fields.u128()?,
+            },
             Some(Kind::ReadV) => Request::ReadV(fields.ranges(limits::MAX_RANGES)?),
             Some(Kind::WriteV) => {
                 let ranges = fields.ranges(limits::MAX_RANGES)?;
@@ -241,8 +267,8 @@ impl<'a> Request<'a> {
         Ok(request)
     }
 
-    /// Appends the body in the form that [`Request::parse`] reads. The items of a batch are built with
-    /// [`crate::emit_item`], and copied here.
+    /// Appends the body in the form that [`Request::parse`] reads. The items of a batch are built
+    /// with [`crate::emit_item`], and copied here.
     pub fn emit(&self, out: &mut Vec<u8>) {
         let mut put = |number: u64| out.extend_from_slice(&number.to_le_bytes());
         match *self {
@@ -259,19 +285,33 @@ impl<'a> Request<'a> {
                 put(len);
                 put(u64::from(byte));
             }
-            Request::Copy { from, to, len, source } => {
+            Request::Copy {
+                from,
+                to,
+                len,
+                source,
+            } => {
                 put(from);
                 put(to);
                 put(len);
                 source.into_iter().for_each(|source| put(source.get()));
             }
-            Request::Atomic { addr, op, operand, expected } => {
+            Request::Atomic {
+                addr,
+                op,
+                operand,
+                expected,
+            } => {
                 put(addr);
                 put(op as u64);
                 put(operand);
                 put(expected);
             }
-            Request::Cas16 { addr, expected, new } => {
+            Request::Cas16 {
+                addr,
+                expected,
+                new,
+            } => {
                 put(addr);
                 out.extend_from_slice(&expected.to_le_bytes());
                 out.extend_from_slice(&new.to_le_bytes());
@@ -341,7 +381,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Number of bytes that the request processes and that are neither in its body nor in its reply.
+    /// Number of bytes that the request processes and that are neither in its body nor in its
+    /// reply.
     #[inline]
     pub fn touched_len(&self) -> u64 {
         match self {
@@ -360,10 +401,13 @@ impl<'a> Request<'a> {
         match self {
             Request::Read { .. } | Request::Checksum { .. } => 16,
             Request::Write { data, .. } | Request::Compare { data, .. } => 8 + data.len(),
-            Request::Copy { source: Some(_), .. } => 24 + Generation::LEN,
-            Request::Fill { .. } | Request::Copy { .. } | Request::ReadReplica { .. } | Request::WriteStaged { .. } => {
-                24
-            }
+            Request::Copy {
+                source: Some(_), ..
+            } => 24 + Generation::LEN,
+            Request::Fill { .. }
+            | Request::Copy { .. }
+            | Request::ReadReplica { .. }
+            | Request::WriteStaged { .. } => 24,
             Request::Atomic { .. } => 32,
             Request::Cas16 { .. } => 40,
             Request::ReadV(ranges) => ranges.body_len(),
@@ -373,8 +417,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Length of the reply's body after success: at most [`limits::MAX_PAYLOAD`], and for a batch also the item
-    /// headers.
+    /// Length of the reply's body after success: at most [`limits::MAX_PAYLOAD`], and for a batch
+    /// also the item headers.
     #[inline]
     pub fn reply_len(&self) -> u64 {
         match self {
@@ -417,7 +461,10 @@ impl AtomicReply {
     /// Decodes a reply.
     pub fn parse(body: &[u8]) -> Result<AtomicReply, Malformed> {
         let mut fields = FieldReader(body);
-        let reply = AtomicReply { previous: fields.u64()?, applied: fields.padded_bool()? };
+        let reply = AtomicReply {
+            previous: fields.u64()?,
+            applied: fields.padded_bool()?,
+        };
         fields.end()?;
         Ok(reply)
     }
@@ -447,7 +494,10 @@ impl Cas16Reply {
     /// Decodes a reply.
     pub fn parse(body: &[u8]) -> Result<Cas16Reply, Malformed> {
         let mut fields = FieldReader(body);
-        let reply = Cas16Reply { previous: fields.u128()?, applied: fields.padded_bool()? };
+        let reply = Cas16Reply {
+            previous: fields.u128()?,
+            applied: fields.padded_bool()?,
+        };
         fields.end()?;
         Ok(reply)
     }
@@ -455,7 +505,11 @@ impl Cas16Reply {
 
 /// Number of blocks that a range of a request touches.
 fn blocks_of(addr: u64, len: u64) -> usize {
-    if len == 0 { 0 } else { (addr % BLOCK_SIZE + len).div_ceil(BLOCK_SIZE) as usize }
+    if len == 0 {
+        0
+    } else {
+        (addr % BLOCK_SIZE + len).div_ceil(BLOCK_SIZE) as usize
+    }
 }
 
 /// Reply to [`Request::ReadReplica`].
@@ -479,11 +533,18 @@ impl<'a> ReadReplicaReply<'a> {
     pub fn parse(body: &'a [u8], addr: u64, len: u64) -> Result<ReadReplicaReply<'a>, Malformed> {
         let mut fields = FieldReader(body);
         let epoch = fields.u64()?;
-        let (ballots, bytes) = fields.0.split_at_checked(8 * blocks_of(addr, len)).ok_or(Malformed::Short)?;
+        let (ballots, bytes) = fields
+            .0
+            .split_at_checked(8 * blocks_of(addr, len))
+            .ok_or(Malformed::Short)?;
         if !bytes.is_empty() && bytes.len() as u64 != len {
             return Err(Malformed::Trailing(bytes.len()));
         }
-        Ok(ReadReplicaReply { epoch, ballots: ballots.as_chunks().0, bytes })
+        Ok(ReadReplicaReply {
+            epoch,
+            ballots: ballots.as_chunks().0,
+            bytes,
+        })
     }
 
     /// Number of blocks that the range touches.
@@ -531,21 +592,32 @@ impl<'a> FieldReader<'a> {
 
     fn length(&mut self, max: u64) -> Result<u64, Malformed> {
         let length = self.u64()?;
-        if length > max { Err(Malformed::TooLarge { length, max }) } else { Ok(length) }
+        if length > max {
+            Err(Malformed::TooLarge { length, max })
+        } else {
+            Ok(length)
+        }
     }
 
     fn payload(&mut self) -> Result<&'a [u8], Malformed> {
         let max = limits::MAX_PAYLOAD as u64;
         let payload = std::mem::take(&mut self.0);
         let length = payload.len() as u64;
-        if length > max { Err(Malformed::TooLarge { length, max }) } else { Ok(payload) }
+        if length > max {
+            Err(Malformed::TooLarge { length, max })
+        } else {
+            Ok(payload)
+        }
     }
 
     /// Reads the bytes of all `ranges`.
     fn payload_of(&mut self, ranges: Ranges<'_>) -> Result<&'a [u8], Malformed> {
         let data = self.payload()?;
         if data.len() != ranges.total() {
-            return Err(Malformed::LengthMismatch { ranges: ranges.total(), data: data.len() });
+            return Err(Malformed::LengthMismatch {
+                ranges: ranges.total(),
+                data: data.len(),
+            });
         }
         Ok(data)
     }
@@ -557,11 +629,17 @@ impl<'a> FieldReader<'a> {
     }
 
     fn accumulate(mut self) -> Result<Request<'a>, Malformed> {
-        let [op, element, 0, 0, 0, 0, 0, 0] = self.bytes()? else { return Err(Malformed::Reserved) };
+        let [op, element, 0, 0, 0, 0, 0, 0] = self.bytes()? else {
+            return Err(Malformed::Reserved);
+        };
         let known = AccumulateOp::from_wire(op).zip(ElementType::from_wire(element));
         let (op, element) = known.ok_or(Malformed::Accumulation(op, element))?;
         let ranges = self.ranges(limits::MAX_ACCUMULATE_RANGES)?;
-        Ok(Request::Accumulate(Accumulation { op, element }, ranges, self.payload_of(ranges)?))
+        Ok(Request::Accumulate(
+            Accumulation { op, element },
+            ranges,
+            self.payload_of(ranges)?,
+        ))
     }
 
     fn atomic(&mut self) -> Result<Request<'a>, Malformed> {
@@ -573,7 +651,12 @@ impl<'a> FieldReader<'a> {
         if expected != 0 && op != AtomicOp::CompareExchange {
             return Err(Malformed::Reserved);
         }
-        Ok(Request::Atomic { addr, op, operand, expected })
+        Ok(Request::Atomic {
+            addr,
+            op,
+            operand,
+            expected,
+        })
     }
 
     /// Reads the source, the target and the length of a copy.
@@ -584,10 +667,20 @@ impl<'a> FieldReader<'a> {
     fn copy(mut self) -> Result<Request<'a>, Malformed> {
         let (from, to, len) = self.copied_ranges()?;
         if self.0.len() < Generation::LEN {
-            return self.end().map(|()| Request::Copy { from, to, len, source: None });
+            return self.end().map(|()| Request::Copy {
+                from,
+                to,
+                len,
+                source: None,
+            });
         }
         let (source, rest) = Generation::parse(self.0)?;
-        FieldReader(rest).end().map(|()| Request::Copy { from, to, len, source: Some(source) })
+        FieldReader(rest).end().map(|()| Request::Copy {
+            from,
+            to,
+            len,
+            source: Some(source),
+        })
     }
 
     fn read_replica(mut self) -> Result<Request<'a>, Malformed> {
@@ -607,7 +700,11 @@ impl<'a> FieldReader<'a> {
     }
 
     fn end(self) -> Result<(), Malformed> {
-        if self.0.is_empty() { Ok(()) } else { Err(Malformed::Trailing(self.0.len())) }
+        if self.0.is_empty() {
+            Ok(())
+        } else {
+            Err(Malformed::Trailing(self.0.len()))
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The address space, and how a range is split by server.
 //!
-//! [`Space::check`] and [`AddressRange::part`] are the only ways to make an [`AddressRange`] from an address and a length.
+//! [`Space::check`] and [`AddressRange::part`] are the only ways to make an [`AddressRange`] from
+//! an address and a length.
 
 /// Address space of `n` servers with `k` bytes each.
 ///
@@ -65,15 +66,27 @@ impl Space {
 
     /// All addresses.
     pub fn whole(self) -> AddressRange {
-        AddressRange { space: self, addr: 0, len: self.size() }
+        AddressRange {
+            space: self,
+            addr: 0,
+            len: self.size(),
+        }
     }
 
     /// Checks a range. An empty range is valid at any address up to `size`.
     #[inline]
     pub fn check(self, addr: u64, len: u64) -> Result<AddressRange, OutOfRange> {
         match addr.checked_add(len) {
-            Some(end) if end <= self.size() => Ok(AddressRange { space: self, addr, len }),
-            _ => Err(OutOfRange { addr, len, size: self.size() }),
+            Some(end) if end <= self.size() => Ok(AddressRange {
+                space: self,
+                addr,
+                len,
+            }),
+            _ => Err(OutOfRange {
+                addr,
+                len,
+                size: self.size(),
+            }),
         }
     }
 }
@@ -99,17 +112,27 @@ impl AddressRange {
         self.addr + self.len
     }
 
-    /// Checks a range whose address is counted from the start of this one. The error has these offsets too.
+    /// Checks a range whose address is counted from the start of this one. The error has these
+    /// offsets too.
     #[inline]
     pub fn part(self, offset: u64, len: u64) -> Result<AddressRange, OutOfRange> {
         match offset.checked_add(len) {
-            Some(end) if end <= self.len => Ok(AddressRange { addr: self.addr + offset, len, ..self }),
-            _ => Err(OutOfRange { addr: offset, len, size: self.len }),
+            Some(end) if end <= self.len => Ok(AddressRange {
+                addr: self.addr + offset,
+                len,
+                ..self
+            }),
+            _ => Err(OutOfRange {
+                addr: offset,
+                len,
+                size: self.len,
+            }),
         }
     }
 
-    /// Splits the range by server, into parts of at most `max` bytes in the order of addresses. If `max` is a power of
-    /// two, the parts begin at multiples of it, so they consist of whole blocks.
+    /// Splits the range by server, into parts of at most `max` bytes in the order of addresses. If
+    /// `max` is a power of two, the parts begin at multiples of it, so they consist of whole
+    /// blocks.
     #[inline]
     pub fn pieces(self, max: u64) -> ServerRanges {
         assert!(max > 0, "a piece holds at least one byte");
@@ -136,7 +159,11 @@ impl Iterator for ServerRanges {
         let offset = addr % space.k;
         let to_server_end = space.k - offset;
         let to_cut = self.max - offset % self.max;
-        let piece = ServerRange { server: (addr / space.k) as u32, addr, len: len.min(to_server_end).min(to_cut) };
+        let piece = ServerRange {
+            server: (addr / space.k) as u32,
+            addr,
+            len: len.min(to_server_end).min(to_cut),
+        };
         self.range.addr += piece.len;
         self.range.len -= piece.len;
         Some(piece)
@@ -152,7 +179,14 @@ mod tests {
     fn an_empty_range_may_begin_at_the_end() {
         let space = Space::new(16, 3).unwrap();
         assert!(space.check(48, 0).is_ok());
-        assert_eq!(space.check(48, 1), Err(OutOfRange { addr: 48, len: 1, size: 48 }));
+        assert_eq!(
+            space.check(48, 1),
+            Err(OutOfRange {
+                addr: 48,
+                len: 1,
+                size: 48
+            })
+        );
         assert!(space.check(49, 0).is_err());
         assert!(space.check(u64::MAX, 2).is_err());
         assert!(Space::new(u64::MAX, 2).is_none());

@@ -2,8 +2,9 @@
 
 macro_rules! statuses {
     ($($(#[$meta:meta])* $variant:ident = $number:literal $text:literal,)*) => {
-        /// Status of a reply. After any other status than `Ok`, the body is an error message, and the request had no
-        /// effect. [`Status::ResultLost`], [`Status::Unknown`] and [`Status::RetryExpired`] are exceptions.
+        /// Status of a reply. After any other status than `Ok`, the body is an error message, and
+        /// the request had no effect. [`Status::ResultLost`], [`Status::Unknown`] and
+        /// [`Status::RetryExpired`] are exceptions.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
         #[repr(u16)]
         #[non_exhaustive]
@@ -13,7 +14,8 @@ macro_rules! statuses {
             /// All statuses in the order of their numbers.
             pub const ALL: &'static [Status] = &[$(Status::$variant,)*];
 
-            /// Returns the status with this number. An unknown number comes from a newer server and becomes `Internal`.
+            /// Returns the status with this number. An unknown number comes from a newer server and
+            /// becomes `Internal`.
             pub fn from_wire(number: u16) -> Status {
                 match number { $($number => Status::$variant,)* _ => Status::Internal }
             }
@@ -45,7 +47,8 @@ statuses! {
     StaleEpoch = 7 "stale_epoch",
     /// A restore is running or was interrupted. The memory is closed until a restore is complete.
     Restoring = 8 "restoring",
-    /// A block was half written when its server was killed. Write it completely, or restore a snapshot.
+    /// A block was half written when its server was killed. Write it completely, or restore a
+    /// snapshot.
     Torn = 9 "torn",
     /// The server belongs to another cluster, or has another mcomp.cfg.
     WrongCluster = 10 "wrong_cluster",
@@ -85,15 +88,18 @@ statuses! {
     Invalid = 27 "usage",
     /// The memory is leased and the fencing token is missing, or the token is stale.
     Fenced = 28 "fenced",
-    /// Replicated memory: the request may have been executed, or may still be. Repeat it with the same retry id to find
-    /// out.
+    /// Replicated memory: the request may have been executed, or may still be. Repeat it with the
+    /// same retry id to find out.
     Unknown = 29 "unknown",
-    /// Replicated memory: the request was not executed now. It may have been executed before. The clock of the block
-    /// precedes the error message. A client that has sent the request only once can repeat it with a higher number.
+    /// Replicated memory: the request was not executed now. It may have been executed before. The
+    /// clock of the block precedes the error message. A client that has sent the request only once
+    /// can repeat it with a higher number.
     RetryExpired = 30 "retry_expired",
-    /// The memory of this server was lost, and nothing has replaced it: restore a snapshot, or accept the loss.
+    /// The memory of this server was lost, and nothing has replaced it: restore a snapshot, or
+    /// accept the loss.
     MemoryLost = 31 "memory_lost",
-    /// The server runs at another address now, or was removed. Ask for the list of servers, and send the request there.
+    /// The server runs at another address now, or was removed. Ask for the list of servers, and
+    /// send the request there.
     Moved = 32 "moved",
 }
 

@@ -1,15 +1,23 @@
 //! Cluster versions, and the formats that belong to each.
 //!
-//! The log has the *active* version ([`MembersReport::version`](crate::meta::MembersReport::version)). Messages, files and the
-//! decisions of the state machine follow it. A build runs its own version and the one before, so an operator can return to the
-//! previous release until `mcomp member upgrade`. docs/internals/adding.md says how to change a format.
+//! The log has the *active* version
+//! ([`MembersReport::version`](crate::meta::MembersReport::version)). Messages, files and the
+//! decisions of the state machine follow it. A build runs its own version and the one before, so an
+//! operator can return to the previous release until `mcomp member upgrade`.
+//! docs/internals/adding.md says how to change a format.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 /// The formats of all cluster versions, the oldest first. A released row never changes.
-pub const FORMATS: &[Formats] = &[Formats { version: 1, protocol: 1, log: 11, segment: 4, snapshot: 4 }];
+pub const FORMATS: &[Formats] = &[Formats {
+    version: 1,
+    protocol: 1,
+    log: 11,
+    segment: 4,
+    snapshot: 4,
+}];
 
 /// The formats of one cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +50,10 @@ pub struct VersionRange {
 
 impl VersionRange {
     /// The versions of this build: its own, and the one before.
-    pub const OWN: VersionRange =
-        VersionRange { min: FORMATS[FORMATS.len().saturating_sub(2)].version, max: Formats::NEWEST.version };
+    pub const OWN: VersionRange = VersionRange {
+        min: FORMATS[FORMATS.len().saturating_sub(2)].version,
+        max: Formats::NEWEST.version,
+    };
 
     /// Whether the program can run this version.
     pub fn contains(self, version: u16) -> bool {
@@ -61,6 +71,10 @@ impl Default for VersionRange {
 impl fmt::Display for VersionRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let VersionRange { min, max } = self;
-        if min == max { write!(f, "cluster version {min}") } else { write!(f, "cluster versions {min} to {max}") }
+        if min == max {
+            write!(f, "cluster version {min}")
+        } else {
+            write!(f, "cluster versions {min} to {max}")
+        }
     }
 }

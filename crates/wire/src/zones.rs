@@ -1,8 +1,8 @@
 //! Zones: groups of servers that may fail together, such as those of one machine or rack.
 //!
-//! The replicas of a block are on consecutive servers. So six servers in the zones a, a, b, b, c, c have two of three replicas
-//! in one zone, and the order a, b, c, a, b, c survives the loss of any zone. [`ZoneWarning::find`] is the only rule for that,
-//! and [`spread`] gives the order.
+//! The replicas of a block are on consecutive servers. So six servers in the zones a, a, b, b, c, c
+//! have two of three replicas in one zone, and the order a, b, c, a, b, c survives the loss of any
+//! zone. [`ZoneWarning::find`] is the only rule for that, and [`spread`] gives the order.
 //!
 //! Leaves out the choice of voters, which the leader makes.
 
@@ -10,9 +10,10 @@ use std::cmp::Reverse;
 use std::fmt;
 
 use crate::members::voters_for;
-use crate::{ClusterSize, Remedy, Problem, ProblemKind, ReplicaPlacement};
+use crate::{ClusterSize, Problem, ProblemKind, Remedy, ReplicaPlacement};
 
-/// Number of zones from which a cluster can survive the loss of any one. Of two zones, one has half of the copies or more.
+/// Number of zones from which a cluster can survive the loss of any one. Of two zones, one has half
+/// of the copies or more.
 const MIN_ZONES: usize = 3;
 /// Maximum number of zones and ids in a list of a message.
 const MAX_LISTED: usize = 24;
@@ -53,8 +54,9 @@ pub enum ZoneRemedy {
 }
 
 impl ZoneWarning {
-    /// The warning for servers in these `zones`, by id, if a zone has a majority. A single zone gets none, and neither does
-    /// memory without replicas. `voters` has ids of servers; `None` stands for the best choice.
+    /// The warning for servers in these `zones`, by id, if a zone has a majority. A single zone
+    /// gets none, and neither does memory without replicas. `voters` has ids of servers; `None`
+    /// stands for the best choice.
     pub fn find(zones: &[&str], replicas: u32, voters: Option<&[u32]>) -> Option<ZoneWarning> {
         let groups = groups(zones);
         if groups.len() < 2 {
@@ -65,35 +67,43 @@ impl ZoneWarning {
             return None;
         }
         let is_apart = |zones: &[&str]| self::majorities(zones, replicas, None).is_empty();
-        let order: Vec<&str> = spread(zones).into_iter().map(|server| zones[server]).collect();
+        let order: Vec<&str> = spread(zones)
+            .into_iter()
+            .map(|server| zones[server])
+            .collect();
         let remedy = match () {
             () if groups.len() < MIN_ZONES => ZoneRemedy::ThirdZone,
             () if is_apart(zones) => ZoneRemedy::OtherVoters,
-            () if is_apart(&order) => ZoneRemedy::Order(order.into_iter().map(str::to_owned).collect()),
+            () if is_apart(&order) => {
+                ZoneRemedy::Order(order.into_iter().map(str::to_owned).collect())
+            }
             () => ZoneRemedy::EqualZones,
         };
         Some(ZoneWarning { majorities, remedy })
     }
 
-    /// The problem for the health of the cluster. There is none if only another zone would help, because two machines are a
-    /// valid cluster.
+    /// The problem for the health of the cluster. There is none if only another zone would help,
+    /// because two machines are a valid cluster.
     pub fn problem(&self) -> Option<Problem> {
         let remedy = Remedy::SpreadZones(self.remedy.to_string());
-        (self.remedy != ZoneRemedy::ThirdZone).then(|| Problem::new(ProblemKind::Zones, self.to_string(), remedy))
+        (self.remedy != ZoneRemedy::ThirdZone)
+            .then(|| Problem::new(ProblemKind::Zones, self.to_string(), remedy))
     }
 }
 
 /// The order of servers that keeps their zones apart, as indices of `zones`.
 ///
-/// Any R consecutive servers of the ring are then in different zones, if no zone has more than n / R servers. No other
-/// placement allows larger zones. The servers are written down the columns of a table, the largest zone first, and read row by
-/// row. The largest zone fills one column.
+/// Any R consecutive servers of the ring are then in different zones, if no zone has more than n /
+/// R servers. No other placement allows larger zones. The servers are written down the columns of a
+/// table, the largest zone first, and read row by row. The largest zone fills one column.
 pub fn spread(zones: &[&str]) -> Vec<usize> {
     let mut groups = groups(zones);
     groups.sort_by_key(|group| Reverse(group.len()));
     let rows = groups.first().map_or(0, Vec::len);
     let columns = groups.concat();
-    (0..rows).flat_map(|row| columns.iter().skip(row).step_by(rows).copied()).collect()
+    (0..rows)
+        .flat_map(|row| columns.iter().skip(row).step_by(rows).copied())
+        .collect()
 }
 
 /// Indices of the servers of each zone, in the order of the first ones.
@@ -112,11 +122,14 @@ fn majorities(zones: &[&str], replicas: u32, voters: Option<&[u32]>) -> Vec<Zone
     let n = zones.len() as u32;
     let groups = groups(zones);
     let voters = voters.map_or_else(|| best_voters(&groups, n), <[u32]>::to_vec);
-    let placement = ReplicaPlacement::new(ClusterSize { n, step: 0 }, replicas).filter(|_| replicas > 1);
+    let placement =
+        ReplicaPlacement::new(ClusterSize { n, step: 0 }, replicas).filter(|_| replicas > 1);
     let of_group = |group: &Vec<usize>| {
         let is_inside = |server: &u32| group.contains(&(*server as usize));
         let has_replicas = |home: &u32| {
-            let Some(placement) = placement else { return false };
+            let Some(placement) = placement else {
+                return false;
+            };
             let servers = (0..replicas).map(|replica| placement.server(*home, replica));
             servers.filter(is_inside).count() > replicas as usize / 2
         };
@@ -127,35 +140,62 @@ fn majorities(zones: &[&str], replicas: u32, voters: Option<&[u32]>) -> Vec<Zone
             has_voters: voters.iter().copied().filter(is_inside).count() > voters.len() / 2,
         }
     };
-    groups.iter().map(of_group).filter(|zone| zone.has_voters || !zone.homes.is_empty()).collect()
+    groups
+        .iter()
+        .map(of_group)
+        .filter(|zone| zone.has_voters || !zone.homes.is_empty())
+        .collect()
 }
 
 /// Voters that are taken from the zones in turn.
 fn best_voters(groups: &[Vec<usize>], n: u32) -> Vec<u32> {
-    let in_turn = (0..n as usize).flat_map(|round| groups.iter().filter_map(move |group| group.get(round)));
-    in_turn.take(voters_for(n)).map(|server| *server as u32).collect()
+    let in_turn =
+        (0..n as usize).flat_map(|round| groups.iter().filter_map(move |group| group.get(round)));
+    in_turn
+        .take(voters_for(n))
+        .map(|server| *server as u32)
+        .collect()
 }
 
 impl fmt::Display for ZoneWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some((first, others)) = self.majorities.split_first() else { return Ok(()) };
-        let servers = if first.homes.len() == 1 { "server" } else { "servers" };
-        let copies = format!("the copies of the memory of {servers} {}", list(&first.homes));
+        let Some((first, others)) = self.majorities.split_first() else {
+            return Ok(());
+        };
+        let servers = if first.homes.len() == 1 {
+            "server"
+        } else {
+            "servers"
+        };
+        let copies = format!(
+            "the copies of the memory of {servers} {}",
+            list(&first.homes)
+        );
         let held = match (first.homes.is_empty(), first.has_voters) {
             (true, _) => "the voters".to_owned(),
             (false, false) => copies,
             (false, true) => format!("the voters, and of {copies}"),
         };
-        write!(f, "the cluster does not survive the loss of zone {}, which has a majority of {held}", first.zone)?;
+        write!(
+            f,
+            "the cluster does not survive the loss of zone {}, which has a majority of {held}",
+            first.zone
+        )?;
         let others: Vec<&str> = others.iter().map(|other| other.zone.as_str()).collect();
-        if others.is_empty() { Ok(()) } else { write!(f, "; other zones with a majority are {}", list(&others)) }
+        if others.is_empty() {
+            Ok(())
+        } else {
+            write!(f, "; other zones with a majority are {}", list(&others))
+        }
     }
 }
 
 impl fmt::Display for ZoneRemedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ZoneRemedy::Order(zones) => write!(f, "give the servers the order of zones {}", list(zones)),
+            ZoneRemedy::Order(zones) => {
+                write!(f, "give the servers the order of zones {}", list(zones))
+            }
             ZoneRemedy::OtherVoters => {
                 f.write_str("start all servers, and wait until the leader has chosen other voters")
             }
@@ -168,8 +208,16 @@ impl fmt::Display for ZoneRemedy {
 }
 
 fn list(items: &[impl ToString]) -> String {
-    let listed: Vec<String> = items.iter().take(MAX_LISTED).map(ToString::to_string).collect();
-    let rest = if items.len() > MAX_LISTED { ", and so on" } else { "" };
+    let listed: Vec<String> = items
+        .iter()
+        .take(MAX_LISTED)
+        .map(ToString::to_string)
+        .collect();
+    let rest = if items.len() > MAX_LISTED {
+        ", and so on"
+    } else {
+        ""
+    };
     listed.join(", ") + rest
 }
 
@@ -191,21 +239,37 @@ mod tests {
         if n == 0 {
             return vec![Vec::new()];
         }
-        let ending_with = |size| partitions(n - size, size).into_iter().map(move |rest| [rest, vec![size]].concat());
+        let ending_with = |size| {
+            partitions(n - size, size)
+                .into_iter()
+                .map(move |rest| [rest, vec![size]].concat())
+        };
         (1..=n.min(max)).flat_map(ending_with).collect()
     }
 
     #[test]
     fn the_order_keeps_zones_apart_whenever_a_table_could() {
-        for (replicas, n) in [3, 5].into_iter().flat_map(|replicas| (replicas..=20).map(move |n| (replicas, n))) {
+        for (replicas, n) in [3, 5]
+            .into_iter()
+            .flat_map(|replicas| (replicas..=20).map(move |n| (replicas, n)))
+        {
             for sizes in partitions(n, n / replicas) {
-                let letters: String = ('a'..).zip(&sizes).map(|(zone, size)| zone.to_string().repeat(*size)).collect();
+                let letters: String = ('a'..)
+                    .zip(&sizes)
+                    .map(|(zone, size)| zone.to_string().repeat(*size))
+                    .collect();
                 let zones = zones(&letters);
                 let mut order = spread(&zones);
                 let ring: Vec<&str> = order.iter().map(|server| zones[*server]).collect();
-                let is_apart = |home: usize| (1..replicas).all(|replica| ring[home] != ring[(home + replica) % n]);
+                let is_apart = |home: usize| {
+                    (1..replicas).all(|replica| ring[home] != ring[(home + replica) % n])
+                };
                 assert!((0..n).all(is_apart), "{ring:?} with {replicas} replicas");
-                assert_eq!(ZoneWarning::find(&ring, replicas as u32, None), None, "{ring:?}");
+                assert_eq!(
+                    ZoneWarning::find(&ring, replicas as u32, None),
+                    None,
+                    "{ring:?}"
+                );
                 order.sort_unstable();
                 assert!(order.into_iter().eq(0..n), "{letters}");
             }
@@ -215,7 +279,10 @@ mod tests {
     #[test]
     fn a_good_order_stays() {
         for letters in ["abcabc", "cba", "aaa", "abcdef"] {
-            assert!(spread(&zones(letters)).into_iter().eq(0..letters.len()), "{letters}");
+            assert!(
+                spread(&zones(letters)).into_iter().eq(0..letters.len()),
+                "{letters}"
+            );
         }
     }
 
@@ -223,10 +290,28 @@ mod tests {
     fn each_warning_has_its_remedy() {
         let order = zones("abcabc").into_iter().map(str::to_owned).collect();
         assert_eq!(remedy("aabbcc", 3), Some(ZoneRemedy::Order(order)));
-        assert_eq!(remedy("abca", 3), Some(ZoneRemedy::EqualZones), "the ring closes");
-        assert_eq!(remedy("aaabc", 1), Some(ZoneRemedy::EqualZones), "three of five voters");
-        assert_eq!([remedy("aba", 1), remedy("abab", 3)], [const { Some(ZoneRemedy::ThirdZone) }; 2]);
-        for (letters, replicas) in [("aaa", 3), ("a", 1), ("ab", 1), ("aabbcc", 1), ("aabbc", 5), ("", 1)] {
+        assert_eq!(
+            remedy("abca", 3),
+            Some(ZoneRemedy::EqualZones),
+            "the ring closes"
+        );
+        assert_eq!(
+            remedy("aaabc", 1),
+            Some(ZoneRemedy::EqualZones),
+            "three of five voters"
+        );
+        assert_eq!(
+            [remedy("aba", 1), remedy("abab", 3)],
+            [const { Some(ZoneRemedy::ThirdZone) }; 2]
+        );
+        for (letters, replicas) in [
+            ("aaa", 3),
+            ("a", 1),
+            ("ab", 1),
+            ("aabbcc", 1),
+            ("aabbc", 5),
+            ("", 1),
+        ] {
             assert_eq!(remedy(letters, replicas), None, "{letters}");
         }
     }
@@ -235,18 +320,27 @@ mod tests {
     fn the_real_voters_count() {
         let find = |voters: &[u32]| ZoneWarning::find(&zones("abca"), 1, Some(voters));
         assert_eq!(find(&[0, 1, 2]), None);
-        assert_eq!(find(&[0, 1, 3]).map(|warning| warning.remedy), Some(ZoneRemedy::OtherVoters));
-        assert_eq!(find(&[0, 900, u32::MAX]), None, "ids from a peer may be wrong");
+        assert_eq!(
+            find(&[0, 1, 3]).map(|warning| warning.remedy),
+            Some(ZoneRemedy::OtherVoters)
+        );
+        assert_eq!(
+            find(&[0, 900, u32::MAX]),
+            None,
+            "ids from a peer may be wrong"
+        );
     }
 
     #[test]
     fn two_zones_are_no_problem_of_health() {
-        let problem = |letters| ZoneWarning::find(&zones(letters), 3, None).and_then(|warning| warning.problem());
+        let problem = |letters| {
+            ZoneWarning::find(&zones(letters), 3, None).and_then(|warning| warning.problem())
+        };
         assert_eq!(problem("aab"), None);
         assert_eq!(
             problem("aabbcc").unwrap().text,
-            "the cluster does not survive the loss of zone a, which has a majority of the copies of the memory of servers 0, \
-             5; other zones with a majority are b, c"
+            "the cluster does not survive the loss of zone a, which has a majority of the copies \
+             of the memory of servers 0, 5; other zones with a majority are b, c"
         );
     }
 }

@@ -17,22 +17,31 @@ pub(crate) struct Lock {
 
 impl Lock {
     pub(crate) fn new(lock: mcomp_client::Lock, cluster: Py<Cluster>) -> Lock {
-        Lock { lock: Mutex::new(Some(lock)), cluster }
+        Lock {
+            lock: Mutex::new(Some(lock)),
+            cluster,
+        }
     }
 }
 
 #[pymethods]
 impl Lock {
-    /// The cluster with the fencing token of the lock. The servers reject its writes after the lock was lost.
+    /// The cluster with the fencing token of the lock. The servers reject its writes after the lock
+    /// was lost.
     #[getter]
     fn cluster(&self) -> Option<Cluster> {
         let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
-        lock.as_ref().map(|lock| self.cluster.get().fenced(lock.fence()))
+        lock.as_ref()
+            .map(|lock| self.cluster.get().fenced(lock.fence()))
     }
 
     /// Releases the lock. Later calls have no effect.
     fn release(&self, py: Python<'_>) -> PyResult<()> {
-        let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let lock = self
+            .lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
         lock.map_or(Ok(()), |lock| call(py, || lock.unlock()))
     }
 }

@@ -29,22 +29,36 @@ impl Blocker {
     pub fn of(path: &CStr) -> Option<Blocker> {
         let found = |kind, remedy| Some(Blocker { kind, remedy });
         let mode = Mode::from_raw_mode(mode_of_file(path)?);
-        if mode.intersects(Mode::SUID | Mode::SGID) || getxattr(path, c"security.capability", &mut [0; 64]).is_ok() {
-            return found("setuid, setgid or has capabilities", "run a plain copy of it");
+        if mode.intersects(Mode::SUID | Mode::SGID)
+            || getxattr(path, c"security.capability", &mut [0; 64]).is_ok()
+        {
+            return found(
+                "setuid, setgid or has capabilities",
+                "run a plain copy of it",
+            );
         }
         let elf = Elf::open(path)?;
         if !elf.is_native() {
-            return found("made for another processor than mcomp", "use a build for this one");
+            return found(
+                "made for another processor than mcomp",
+                "use a build for this one",
+            );
         }
-        let has_section = |name| elf.section_names().is_some_and(|names| elf.contains(names, name));
+        let has_section = |name| {
+            elf.section_names()
+                .is_some_and(|names| elf.contains(names, name))
+        };
         if has_section(b".go.buildinfo") {
             return found("a Go program", "use the C interface of mcomp in it");
         }
         match elf.loader() {
-            // The dynamic linker of glibc defines versions of symbols, and ldd(1) runs it as a program.
+            // The dynamic linker of glibc defines versions of symbols, and ldd(1) runs it as a
+            // program.
             None if has_section(b".gnu.version_d") => None,
             None => found("a static program", "use a dynamic build of it"),
-            Some(loader) if elf.contains(loader, b"ld-musl") => found("linked to musl", "use a build for glibc"),
+            Some(loader) if elf.contains(loader, b"ld-musl") => {
+                found("linked to musl", "use a build for glibc")
+            }
             Some(_) => None,
         }
     }
@@ -57,14 +71,25 @@ pub fn is_native(path: &CStr) -> bool {
 
 /// `None` for anything but a regular file, because the opening of a device has effects.
 fn mode_of_file(path: &CStr) -> Option<u32> {
-    stat(path).ok().map(|status| status.st_mode).filter(|mode| FileType::from_raw_mode(*mode).is_file())
+    stat(path)
+        .ok()
+        .map(|status| status.st_mode)
+        .filter(|mode| FileType::from_raw_mode(*mode).is_file())
 }
 
 impl Elf {
     fn open(path: &CStr) -> Option<Elf> {
         mode_of_file(path)?;
-        let elf = Elf(open(path, OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty()).ok()?);
-        elf.number(0, 4)?.to_le_bytes().starts_with(b"\x7fELF").then_some(elf)
+        let elf = Elf(open(
+            path,
+            OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK,
+            Mode::empty(),
+        )
+        .ok()?);
+        elf.number(0, 4)?
+            .to_le_bytes()
+            .starts_with(b"\x7fELF")
+            .then_some(elf)
     }
 
     /// Compares the class, the byte order and the machine with those of this process.
@@ -77,18 +102,23 @@ impl Elf {
     fn loader(&self) -> Option<(u64, u64)> {
         let mut segments = (0..self.number(56, 2)?).map_while(|index| self.entry(32, 54, index));
         let segment = segments.find(|segment| self.number(*segment, 4) == Some(PT_INTERP))?;
-        self.number(segment + 8, 8).zip(self.number(segment + 32, 8))
+        self.number(segment + 8, 8)
+            .zip(self.number(segment + 32, 8))
     }
 
     /// Offset and length of the names of the sections.
     fn section_names(&self) -> Option<(u64, u64)> {
         let section = self.entry(40, 58, self.number(62, 2)?)?;
-        self.number(section + 24, 8).zip(self.number(section + 32, 8))
+        self.number(section + 24, 8)
+            .zip(self.number(section + 32, 8))
     }
 
-    /// Offset of an entry. The header has the offset of its table at `table_at`, and its size at `size_at`.
+    /// Offset of an entry. The header has the offset of its table at `table_at`, and its size at
+    /// `size_at`.
     fn entry(&self, table_at: u64, size_at: u64, index: u64) -> Option<u64> {
-        let table = self.number(table_at, 8).filter(|table| i64::try_from(*table).is_ok())?;
+        let table = self
+            .number(table_at, 8)
+            .filter(|table| i64::try_from(*table).is_ok())?;
         Some(table + index * self.number(size_at, 2)?)
     }
 
@@ -100,7 +130,14 @@ impl Elf {
 
     fn contains(&self, (offset, len): (u64, u64), part: &[u8]) -> bool {
         let mut bytes = [0; TEXT_BYTES];
-        let len = pread(&self.0, &mut bytes[..len.min(TEXT_BYTES as u64) as usize], offset).unwrap_or(0);
-        bytes[..len].windows(part.len()).any(|window| window == part)
+        let len = pread(
+            &self.0,
+            &mut bytes[..len.min(TEXT_BYTES as u64) as usize],
+            offset,
+        )
+        .unwrap_or(0);
+        bytes[..len]
+            .windows(part.len())
+            .any(|window| window == part)
     }
 }

@@ -10,8 +10,8 @@ use mcomp_net::{own_user, socket_name};
 use mcomp_wire::control;
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-    recvmsg, sendmsg,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -20,7 +20,8 @@ use crate::message::{KeeperError, Request};
 
 /// Limit for a message. The longest one is a report.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// Time for which a connection waits for a place in the keeper's queue, and the delay between its attempts.
+/// Time for which a connection waits for a place in the keeper's queue, and the delay between its
+/// attempts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(2);
 
@@ -38,8 +39,12 @@ impl Channel {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         loop {
             match socket_name::try_connect(keeper, |found| found == user) {
-                Ok(socket) => return Ok(socket.set_nonblocking(false).map(|()| Channel(socket))?),
-                Err(error) if error.kind() == ErrorKind::WouldBlock && Instant::now() < deadline => {
+                Ok(socket) => {
+                    return Ok(socket.set_nonblocking(false).map(|()| Channel(socket))?);
+                }
+                Err(error)
+                    if error.kind() == ErrorKind::WouldBlock && Instant::now() < deadline =>
+                {
                     std::thread::sleep(RETRY_DELAY);
                 }
                 Err(error) => return Err(unreachable_keeper(error)),
@@ -65,13 +70,22 @@ impl Channel {
     ///
     /// # Errors
     /// As for [`Channel::call`].
-    pub fn call_with_file<T: DeserializeOwned>(&self, request: &Request) -> Result<(T, Option<OwnedFd>), KeeperError> {
+    pub fn call_with_file<T: DeserializeOwned>(
+        &self,
+        request: &Request,
+    ) -> Result<(T, Option<OwnedFd>), KeeperError> {
         self.send(request, None).map_err(unreachable_keeper)?;
-        let (reply, file) = self.receive::<Result<T, KeeperError>>().map_err(unreachable_keeper)?;
+        let (reply, file) = self
+            .receive::<Result<T, KeeperError>>()
+            .map_err(unreachable_keeper)?;
         Ok((reply?, file))
     }
 
-    pub(crate) fn send(&self, message: &impl Serialize, mut file: Option<BorrowedFd<'_>>) -> io::Result<()> {
+    pub(crate) fn send(
+        &self,
+        message: &impl Serialize,
+        mut file: Option<BorrowedFd<'_>>,
+    ) -> io::Result<()> {
         let body = control::encode(message);
         let bytes = [&(body.len() as u32).to_le_bytes(), &body[..]].concat();
         let mut rest = &bytes[..];
@@ -80,7 +94,14 @@ impl Channel {
             let mut with = SendAncillaryBuffer::new(&mut space);
             let files = file.take();
             with.push(SendAncillaryMessage::ScmRights(files.as_slice()));
-            rest = &rest[retry_on_intr(|| sendmsg(&self.0, &[IoSlice::new(rest)], &mut with, SendFlags::NOSIGNAL))?..];
+            rest = &rest[retry_on_intr(|| {
+                sendmsg(
+                    &self.0,
+                    &[IoSlice::new(rest)],
+                    &mut with,
+                    SendFlags::NOSIGNAL,
+                )
+            })?..];
         }
         Ok(())
     }
@@ -89,8 +110,14 @@ impl Channel {
         let mut len = [0; 4];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut with = RecvAncillaryBuffer::new(&mut space);
-        let head =
-            retry_on_intr(|| recvmsg(&self.0, &mut [IoSliceMut::new(&mut len)], &mut with, RecvFlags::CMSG_CLOEXEC))?;
+        let head = retry_on_intr(|| {
+            recvmsg(
+                &self.0,
+                &mut [IoSliceMut::new(&mut len)],
+                &mut with,
+                RecvFlags::CMSG_CLOEXEC,
+            )
+        })?;
         let file = with.drain().find_map(|message| match message {
             RecvAncillaryMessage::ScmRights(mut files) => files.next(),
             _ => None,
@@ -109,8 +136,8 @@ fn unreachable_keeper(error: io::Error) -> KeeperError {
         _ => KeeperError::new(
             Errno::IO,
             format!(
-                "the keeper of this run does not reply ({error}): it was killed, or this process has changed its user or its \
-                 network namespace"
+                "the keeper of this run does not reply ({error}): it was killed, or this process \
+                 has changed its user or its network namespace"
             ),
         ),
     }

@@ -1,8 +1,9 @@
 //! The descriptors that shm_open(3) returns.
 //!
-//! Each is an `O_PATH` descriptor of an empty, sealed memfd. So a call that the preloaded library does not replace fails with
-//! `EBADF`, and never works on a local copy. The name of the memfd has the id of the object. So the descriptor needs no table in
-//! the program, and survives dup(2) and execve(2). The kernel deletes the memfd with its last descriptor, and inotify(7) reports that.
+//! Each is an `O_PATH` descriptor of an empty, sealed memfd. So a call that the preloaded library
+//! does not replace fails with `EBADF`, and never works on a local copy. The name of the memfd has
+//! the id of the object. So the descriptor needs no table in the program, and survives dup(2) and
+//! execve(2). The kernel deletes the memfd with its last descriptor, and inotify(7) reports that.
 
 use std::collections::HashMap;
 use std::ffi::CStr;
@@ -15,7 +16,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::fs::{
-    CWD, MemfdFlags, Mode, OFlags, SealFlags, fchmod, fcntl_add_seals, memfd_create, open, readlinkat_raw,
+    CWD, MemfdFlags, Mode, OFlags, SealFlags, fchmod, fcntl_add_seals, memfd_create, open,
+    readlinkat_raw,
 };
 use rustix::io::Errno;
 
@@ -37,15 +39,22 @@ pub struct ObjectDescriptor {
 }
 
 impl ObjectDescriptor {
-    /// `None` if the calling thread has another file with this number, or none. A signal handler may call this.
+    /// `None` if the calling thread has another file with this number, or none. A signal handler
+    /// may call this.
     pub fn of(number: RawFd) -> Option<ObjectDescriptor> {
         let mut path = [0; PATH_BYTES];
         let mut link = [0; PATH_BYTES];
         write!(&mut path[..], "{FOLDER}/{number}").ok()?;
         let len = readlinkat_raw(CWD, CStr::from_bytes_until_nul(&path).ok()?, &mut link).ok()?;
-        let mut words =
-            str::from_utf8(&link[..len]).ok()?.strip_prefix("/memfd:")?.strip_prefix(PREFIX)?.split_whitespace();
-        Some(ObjectDescriptor { object: words.next()?.parse().ok()?, is_writable: words.next()?.parse().ok()? })
+        let mut words = str::from_utf8(&link[..len])
+            .ok()?
+            .strip_prefix("/memfd:")?
+            .strip_prefix(PREFIX)?
+            .split_whitespace();
+        Some(ObjectDescriptor {
+            object: words.next()?.parse().ok()?,
+            is_writable: words.next()?.parse().ok()?,
+        })
     }
 
     /// The path that leads to the file of a descriptor.
@@ -64,12 +73,20 @@ pub(crate) struct Descriptors {
 
 impl Descriptors {
     pub(crate) fn new() -> Result<Descriptors, KeeperError> {
-        let inotify = inotify::init(CreateFlags::CLOEXEC).map_err(lacks("fs.inotify.max_user_instances"))?;
-        Ok(Descriptors { inotify, objects: Mutex::default() })
+        let inotify =
+            inotify::init(CreateFlags::CLOEXEC).map_err(lacks("fs.inotify.max_user_instances"))?;
+        Ok(Descriptors {
+            inotify,
+            objects: Mutex::default(),
+        })
     }
 
     /// A new descriptor, which holds the object.
-    pub(crate) fn open(&self, object: Arc<Object>, is_writable: bool) -> Result<OwnedFd, KeeperError> {
+    pub(crate) fn open(
+        &self,
+        object: Arc<Object>,
+        is_writable: bool,
+    ) -> Result<OwnedFd, KeeperError> {
         let name = format!("{PREFIX} {} {is_writable}", object.id);
         let file = memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
         fcntl_add_seals(&file, SealFlags::GROW)?;
@@ -105,5 +122,10 @@ impl Descriptors {
 }
 
 fn lacks(setting: &str) -> impl Fn(Errno) -> KeeperError {
-    move |errno| KeeperError::new(Errno::NFILE, format!("cannot watch a descriptor ({errno}): raise the sysctl {setting}"))
+    move |errno| {
+        KeeperError::new(
+            Errno::NFILE,
+            format!("cannot watch a descriptor ({errno}): raise the sysctl {setting}"),
+        )
+    }
 }

@@ -1,7 +1,8 @@
 //! The heap: one allocation, whose pages the keeper hands out to the processes of the run.
 //!
-//! Each process maps all of it, and divides its own pages further. Returned pages leave the cache without a write-back. They are
-//! zeroed at the server when they are taken again. So no page crosses the network before a program has stored to it.
+//! Each process maps all of it, and divides its own pages further. Returned pages leave the cache
+//! without a write-back. They are zeroed at the server when they are taken again. So no page
+//! crosses the network before a program has stored to it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(crate) struct HeapPlan {
     pub(crate) memories: Arc<Memories>,
-    /// A client whose requests wait for a stopped server. A fill that was given up could still be executed, over later stores.
+    /// A client whose requests wait for a stopped server. A fill that was given up could still be
+    /// executed, over later stores.
     pub(crate) patient: Cluster,
     pub(crate) size: u64,
     /// Time after which the servers free the heap of a silent keeper.
@@ -62,7 +64,14 @@ impl Heap {
         let memories = Arc::clone(&plan.memories);
         let pages = Mutex::default();
         let returned = Condvar::new();
-        Ok(Heap { _session: session, memory, memories, patient, pages, returned })
+        Ok(Heap {
+            _session: session,
+            memory,
+            memories,
+            patient,
+            pages,
+            returned,
+        })
     }
 
     /// A new heap in which `child` has a copy of each page of `parent`.
@@ -71,31 +80,49 @@ impl Heap {
         let deadline = Instant::now() + 2 * RETURN_TIME;
         let copy = loop {
             match Heap::new(plan) {
-                Err(Error::Metadata { status: Status::Full, .. }) if Instant::now() < deadline => {
-                    std::thread::sleep(RETRY_DELAY)
-                }
+                Err(Error::Metadata {
+                    status: Status::Full,
+                    ..
+                }) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
                 copy => break copy?,
             }
         };
         for bytes in self.pages_of(parent) {
-            self.memory.handle.copy_into(bytes.start, &copy.memory.handle, bytes.start, bytes.end - bytes.start)?;
+            self.memory.handle.copy_into(
+                bytes.start,
+                &copy.memory.handle,
+                bytes.start,
+                bytes.end - bytes.start,
+            )?;
             copy.pages.lock().take(bytes, child);
         }
         Ok(copy)
     }
 
-    /// Gives zeroed pages to a user, and returns their offset. See [`Request::Take`](crate::Request::Take).
-    pub(crate) fn take(&self, user: u64, len: u64, at: Option<u64>, may_wait: bool) -> Result<Option<u64>, KeeperError> {
+    /// Gives zeroed pages to a user, and returns their offset. See
+    /// [`Request::Take`](crate::Request::Take).
+    pub(crate) fn take(
+        &self,
+        user: u64,
+        len: u64,
+        at: Option<u64>,
+        may_wait: bool,
+    ) -> Result<Option<u64>, KeeperError> {
         let size = self.memory.mapping.len() as u64;
         let deadline = Instant::now() + RETURN_TIME;
         let mut pages = self.pages.lock();
         let start = loop {
-            let fits = |gap: &Range<u64>| gap.end - gap.start >= len && at.is_none_or(|at| at == gap.start);
+            let fits = |gap: &Range<u64>| {
+                gap.end - gap.start >= len && at.is_none_or(|at| at == gap.start)
+            };
             if let Some(gap) = pages.users.gaps(&(0..size)).find(fits).filter(|_| len > 0) {
                 break gap.start;
             }
             let has_others = len <= size && pages.users.iter().any(|(_, other)| *other != user);
-            if !may_wait || !has_others || self.returned.wait_until(&mut pages, deadline).timed_out() {
+            if !may_wait
+                || !has_others
+                || self.returned.wait_until(&mut pages, deadline).timed_out()
+            {
                 return Ok(None);
             }
         };
@@ -103,7 +130,9 @@ impl Heap {
         let mut report = self.memories.report.lock();
         report.heap_peak_bytes = report.heap_peak_bytes.max(pages.taken_bytes);
         drop((report, pages));
-        stale.into_iter().try_for_each(|bytes| self.zero(user, bytes))?;
+        stale
+            .into_iter()
+            .try_for_each(|bytes| self.zero(user, bytes))?;
         Ok(Some(start))
     }
 
@@ -114,7 +143,9 @@ impl Heap {
     /// Frees all pages of a user that has ended.
     pub(crate) fn give_back_all(&self, user: u64) {
         // It fails only for a heap that has ended.
-        self.pages_of(user).into_iter().for_each(|bytes| _ = self.give_back(user, bytes));
+        self.pages_of(user)
+            .into_iter()
+            .for_each(|bytes| _ = self.give_back(user, bytes));
     }
 
     /// Replaces pages of a user by zeros. It waits through an outage.
@@ -122,7 +153,9 @@ impl Heap {
         self.discard(user, &bytes)?;
         loop {
             match self.patient.fill(bytes.start, bytes.end - bytes.start, 0) {
-                Err(Error::Unavailable(_) | Error::Unknown(_) | Error::Busy(_)) => self.memory.mapping.check()?,
+                Err(Error::Unavailable(_) | Error::Unknown(_) | Error::Busy(_)) => {
+                    self.memory.mapping.check()?
+                }
                 filled => return Ok(filled?),
             }
             std::thread::sleep(RETRY_DELAY);
@@ -130,11 +163,22 @@ impl Heap {
     }
 
     fn discard(&self, user: u64, bytes: &Range<u64>) -> Result<(), KeeperError> {
-        let is_own = |(own, found): (&Range<u64>, &u64)| *found == user && !bytes.is_empty() && bytes.end <= own.end;
-        if !self.pages.lock().users.get_key_value(&bytes.start).is_some_and(is_own) {
+        let is_own = |(own, found): (&Range<u64>, &u64)| {
+            *found == user && !bytes.is_empty() && bytes.end <= own.end
+        };
+        if !self
+            .pages
+            .lock()
+            .users
+            .get_key_value(&bytes.start)
+            .is_some_and(is_own)
+        {
             return Err(Errno::INVAL.into());
         }
-        Ok(self.memory.mapping.discard(bytes.start as usize..bytes.end as usize)?)
+        Ok(self
+            .memory
+            .mapping
+            .discard(bytes.start as usize..bytes.end as usize)?)
     }
 
     fn free(&self, bytes: Range<u64>) {
@@ -146,7 +190,13 @@ impl Heap {
     }
 
     fn pages_of(&self, user: u64) -> Vec<Range<u64>> {
-        self.pages.lock().users.iter().filter(|(_, found)| **found == user).map(|(bytes, _)| bytes.clone()).collect()
+        self.pages
+            .lock()
+            .users
+            .iter()
+            .filter(|(_, found)| **found == user)
+            .map(|(bytes, _)| bytes.clone())
+            .collect()
     }
 }
 

@@ -1,7 +1,7 @@
 //! The connections of the keeper, each with a thread.
 //!
-//! The keeper ends a second after the last process of its run. A process that has begun with posix_spawn(3) needs that time for
-//! its `Hello`, if its parent ends at once.
+//! The keeper ends a second after the last process of its run. A process that has begun with
+//! posix_spawn(3) needs that time for its `Hello`, if its parent ends at once.
 
 use std::collections::HashMap;
 use std::io;
@@ -25,15 +25,17 @@ use crate::channel::Channel;
 use crate::descriptors::Descriptors;
 use crate::heap::{Heap, HeapPlan};
 use crate::memory::{Memories, Memory};
-use crate::message::{MemoryId, Opening, KeeperError, Request};
+use crate::message::{KeeperError, MemoryId, Opening, Request};
 use crate::objects::{Object, Objects};
 use crate::report::Report;
 
 /// Time without a process after which the keeper ends.
 const IDLE_TIME: Duration = Duration::from_secs(1);
-/// Time for which the end of a run waits for further processes, such as the resource tracker of Python.
+/// Time for which the end of a run waits for further processes, such as the resource tracker of
+/// Python.
 const STRAGGLER_TIME: Duration = Duration::from_millis(300);
-/// Time in which all threads of a process end after the first one. After execve(2), the process itself continues.
+/// Time in which all threads of a process end after the first one. After execve(2), the process
+/// itself continues.
 const EXIT_TIME: Duration = Duration::from_millis(100);
 /// See [`HeapPlan::patient`].
 const PATIENCE: Duration = Duration::from_secs(86_400);
@@ -47,7 +49,8 @@ pub struct KeeperOptions {
     pub client: Options,
     /// Bytes of the heap, a multiple of 4096.
     pub heap_bytes: Option<u64>,
-    /// Time after which the servers free the heap of a keeper that was killed or cut off. At most an hour is used.
+    /// Time after which the servers free the heap of a keeper that was killed or cut off. At most
+    /// an hour is used.
     pub give_up: Duration,
     /// Whether the report counts the moved bytes.
     pub is_verbose: bool,
@@ -88,7 +91,9 @@ struct User {
 
 impl Drop for User {
     fn drop(&mut self) {
-        self.heap.get().inspect(|heap| heap.give_back_all(self.number));
+        self.heap
+            .get()
+            .inspect(|heap| heap.give_back_all(self.number));
     }
 }
 
@@ -98,11 +103,25 @@ impl Keeper {
     /// # Errors
     /// Those of the cluster.
     pub fn new(options: KeeperOptions) -> Result<Arc<Keeper>, Error> {
-        let memories = Memories::new(Cluster::with_options(options.client.clone())?, options.is_verbose);
-        let patient = Cluster::with_options(Options { timeout: PATIENCE, ..options.client })?;
-        let ttl = options.give_up.clamp(IDLE_TIME, Duration::from_millis(*SESSION_TTL_MS.end()));
-        let heap_plan = options.heap_bytes.map(|size| HeapPlan { memories: Arc::clone(&memories), patient, size, ttl });
-        // The first large block allocates the heap, because zeroing it takes time. Without room, the attempt has the reason.
+        let memories = Memories::new(
+            Cluster::with_options(options.client.clone())?,
+            options.is_verbose,
+        );
+        let patient = Cluster::with_options(Options {
+            timeout: PATIENCE,
+            ..options.client
+        })?;
+        let ttl = options
+            .give_up
+            .clamp(IDLE_TIME, Duration::from_millis(*SESSION_TTL_MS.end()));
+        let heap_plan = options.heap_bytes.map(|size| HeapPlan {
+            memories: Arc::clone(&memories),
+            patient,
+            size,
+            ttl,
+        });
+        // The first large block allocates the heap, because zeroing it takes time. Without room,
+        // the attempt has the reason.
         let largest_free = memories.cluster.space_report()?.largest_free;
         let too_large = heap_plan.as_ref().filter(|plan| plan.size > largest_free);
         let heap = too_large.map(Heap::new).transpose()?.map(Arc::new);
@@ -111,7 +130,15 @@ impl Keeper {
         let users = Mutex::default();
         let descriptors = OnceLock::new();
         let changed = Condvar::new();
-        Ok(Arc::new(Keeper { memories, objects, descriptors, heap_plan, heap, users, changed }))
+        Ok(Arc::new(Keeper {
+            memories,
+            objects,
+            descriptors,
+            heap_plan,
+            heap,
+            users,
+            changed,
+        }))
     }
 
     /// Serves the socket with this name in the background.
@@ -128,7 +155,8 @@ impl Keeper {
     pub fn wait_for_end(&self) {
         let mut users = self.users.lock();
         while users.connections > 0 || !self.changed.wait_for(&mut users, IDLE_TIME).timed_out() {
-            self.changed.wait_while(&mut users, |users| users.connections > 0);
+            self.changed
+                .wait_while(&mut users, |users| users.connections > 0);
         }
         drop(users);
         self.let_go();
@@ -142,7 +170,12 @@ impl Keeper {
                 std::thread::sleep(RETRY_DELAY);
                 continue;
             };
-            let Some(peer) = PeerProcess::of_socket(&socket).ok().filter(PeerProcess::is_own_user) else { continue };
+            let Some(peer) = PeerProcess::of_socket(&socket)
+                .ok()
+                .filter(PeerProcess::is_own_user)
+            else {
+                continue;
+            };
             // A process that has ended has no descriptor.
             let pid = Pid::from_raw(peer.pid.cast_signed());
             let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
@@ -153,7 +186,13 @@ impl Keeper {
     }
 
     fn user(&self, number: u64) -> Result<Arc<User>, KeeperError> {
-        Ok(self.users.lock().by_number.get(&number).and_then(Weak::upgrade).ok_or(Errno::SRCH)?)
+        Ok(self
+            .users
+            .lock()
+            .by_number
+            .get(&number)
+            .and_then(Weak::upgrade)
+            .ok_or(Errno::SRCH)?)
     }
 
     fn heap_plan(&self) -> Result<&HeapPlan, KeeperError> {
@@ -164,7 +203,9 @@ impl Keeper {
     fn heap(&self) -> Result<Arc<Heap>, KeeperError> {
         match &mut *self.heap.lock() {
             Some(heap) => Ok(Arc::clone(heap)),
-            none => Ok(Arc::clone(none.insert(Arc::new(Heap::new(self.heap_plan()?)?)))),
+            none => Ok(Arc::clone(
+                none.insert(Arc::new(Heap::new(self.heap_plan()?)?)),
+            )),
         }
     }
 
@@ -172,16 +213,22 @@ impl Keeper {
         if self.descriptors.get().is_none() && self.descriptors.set(Descriptors::new()?).is_ok() {
             let keeper = Arc::clone(self);
             // After an error, closed objects stay until the end of the run.
-            spawn("descriptors", move || drop(keeper.descriptors.wait().follow()))?;
+            spawn("descriptors", move || {
+                drop(keeper.descriptors.wait().follow())
+            })?;
         }
         let object = self.objects.open(opening)?;
-        Ok((object.id, self.descriptors.wait().open(object, opening.is_writable)?))
+        Ok((
+            object.id,
+            self.descriptors.wait().open(object, opening.is_writable)?,
+        ))
     }
 
     fn finish(&self) -> Result<Report, KeeperError> {
         // `mcomp run` itself has one connection.
         let mut users = self.users.lock();
-        self.changed.wait_while_for(&mut users, |users| users.connections > 1, STRAGGLER_TIME);
+        self.changed
+            .wait_while_for(&mut users, |users| users.connections > 1, STRAGGLER_TIME);
         let is_alone = users.connections == 1;
         drop(users);
         if is_alone {
@@ -192,7 +239,9 @@ impl Keeper {
 
     /// Drops all that is held for the run as a whole.
     fn let_go(&self) {
-        self.descriptors.get().inspect(|descriptors| descriptors.clear());
+        self.descriptors
+            .get()
+            .inspect(|descriptors| descriptors.clear());
         let heap = self.heap.lock().take();
         drop(heap);
         self.objects.close();
@@ -212,9 +261,18 @@ impl Connection {
         let mut users = keeper.users.lock();
         users.connections = users.connections + 1;
         users.last_number = users.last_number + 1;
-        let user = Arc::new(User { number: users.last_number, objects: Mutex::default(), heap: OnceLock::new() });
+        let user = Arc::new(User {
+            number: users.last_number,
+            objects: Mutex::default(),
+            heap: OnceLock::new(),
+        });
         keeper.changed.notify_all();
-        Connection { channel, process, user, keeper: Arc::clone(keeper) }
+        Connection {
+            channel,
+            process,
+            user,
+            keeper: Arc::clone(keeper),
+        }
     }
 
     fn serve(mut self) {
@@ -226,7 +284,8 @@ impl Connection {
         if outlasts_process {
             self.wait_for_process(None);
         }
-        // Another process gets the pages of the heap next, so no thread of this one may store to them any more.
+        // Another process gets the pages of the heap next, so no thread of this one may store to
+        // them any more.
         if self.user.heap.get().is_some() && Arc::strong_count(&self.user) == 1 {
             self.wait_for_process(Some(EXIT_TIME));
         }
@@ -236,12 +295,16 @@ impl Connection {
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
         if let Some(process) = &self.process {
             // It fails only without memory.
-            let _ = retry_on_intr(|| poll(&mut [PollFd::new(process, PollFlags::IN)], timeout.as_ref()));
+            let _ = retry_on_intr(|| {
+                poll(&mut [PollFd::new(process, PollFlags::IN)], timeout.as_ref())
+            });
         }
     }
 
     fn obey(&mut self, request: Request) {
-        let Keeper { objects, memories, .. } = &*self.keeper;
+        let Keeper {
+            objects, memories, ..
+        } = &*self.keeper;
         let user = self.user.number;
         match request {
             Request::Hello => {}
@@ -253,7 +316,11 @@ impl Connection {
             Request::InheritObjects(parent) => self.reply(self.inherit_objects(parent)),
             Request::InheritHeap(parent) => self.reply(self.inherit_heap(parent)),
             Request::Open(opening) => match self.keeper.open(&opening) {
-                Ok((id, file)) => _ = self.channel.send(&Ok::<_, KeeperError>(id), Some(file.as_fd())),
+                Ok((id, file)) => {
+                    _ = self
+                        .channel
+                        .send(&Ok::<_, KeeperError>(id), Some(file.as_fd()))
+                }
                 Err(refusal) => self.reply::<u64>(Err(refusal)),
             },
             Request::Unlink(name) => self.reply(objects.unlink(&name)),
@@ -261,21 +328,44 @@ impl Connection {
                 let contents = objects.get(id).and_then(|object| objects.contents(&object));
                 self.reply(contents.map(|contents| contents.map_or(0, |(size, _)| size)));
             }
-            Request::Resize { object, size, is_minimum } => {
-                self.reply(objects.get(object).and_then(|object| objects.resize(&object, size, is_minimum)));
+            Request::Resize {
+                object,
+                size,
+                is_minimum,
+            } => {
+                self.reply(
+                    objects
+                        .get(object)
+                        .and_then(|object| objects.resize(&object, size, is_minimum)),
+                );
             }
             Request::Map(id, bytes) => self.reply(self.map(id, bytes)),
-            Request::Confirm(id) => self.reply(self.memory(id).and_then(|memory| Ok(memory.confirm()?))),
+            Request::Confirm(id) => {
+                self.reply(self.memory(id).and_then(|memory| Ok(memory.confirm()?)))
+            }
             Request::Release(id) => {
                 let object = self.user.objects.lock().remove(&id);
                 drop(object);
                 self.reply(Ok(()));
             }
-            Request::IsMapped { object, offset, tag } => self.reply(self.is_mapped(object, offset, tag)),
-            Request::Take { len, at, is_last_attempt } => {
-                self.reply(self.heap().and_then(|heap| heap.take(user, len, at, is_last_attempt)));
+            Request::IsMapped {
+                object,
+                offset,
+                tag,
+            } => self.reply(self.is_mapped(object, offset, tag)),
+            Request::Take {
+                len,
+                at,
+                is_last_attempt,
+            } => {
+                self.reply(
+                    self.heap()
+                        .and_then(|heap| heap.take(user, len, at, is_last_attempt)),
+                );
             }
-            Request::Return(bytes) => self.reply(self.heap().and_then(|heap| heap.give_back(user, bytes))),
+            Request::Return(bytes) => {
+                self.reply(self.heap().and_then(|heap| heap.give_back(user, bytes)))
+            }
             Request::Zero(bytes) => self.reply(self.heap().and_then(|heap| heap.zero(user, bytes))),
             Request::Finish => self.reply(self.keeper.finish()),
         }
@@ -305,8 +395,17 @@ impl Connection {
     fn inherit_heap(&self, parent: u64) -> Result<(), KeeperError> {
         let parent = self.keeper.user(parent)?;
         let plan = self.keeper.heap_plan()?;
-        let copy = parent.heap.get().ok_or(Errno::INVAL)?.copy(plan, parent.number, self.user.number)?;
-        Ok(self.user.heap.set(Arc::new(copy)).map_err(|_| Errno::INVAL)?)
+        let copy =
+            parent
+                .heap
+                .get()
+                .ok_or(Errno::INVAL)?
+                .copy(plan, parent.number, self.user.number)?;
+        Ok(self
+            .user
+            .heap
+            .set(Arc::new(copy))
+            .map_err(|_| Errno::INVAL)?)
     }
 
     fn heap(&self) -> Result<&Heap, KeeperError> {
@@ -318,10 +417,18 @@ impl Connection {
 
     /// Memory that the user holds from now on.
     fn memory(&self, id: MemoryId) -> Result<Arc<Memory>, KeeperError> {
-        let MemoryId::Object(id) = id else { return Ok(Arc::clone(&self.heap()?.memory)) };
+        let MemoryId::Object(id) = id else {
+            return Ok(Arc::clone(&self.heap()?.memory));
+        };
         let object = self.keeper.objects.get(id)?;
         let empty = || {
-            KeeperError::new(Errno::NXIO, format!("{} has the size 0: give it its size before it is mapped", object.name))
+            KeeperError::new(
+                Errno::NXIO,
+                format!(
+                    "{} has the size 0: give it its size before it is mapped",
+                    object.name
+                ),
+            )
         };
         let (_, memory) = self.keeper.objects.contents(&object)?.ok_or_else(empty)?;
         self.user.objects.lock().insert(id, object);
@@ -335,8 +442,10 @@ impl Connection {
         match bytes.unwrap_or(0..size) {
             bytes if bytes.end <= size => Ok(mapping.sources(bytes)),
             Range { end, .. } => {
-                let message =
-                    format!("the mapping would end at byte {end}, and the size of its object allows {size}: map less");
+                let message = format!(
+                    "the mapping would end at byte {end}, and the size of its object allows \
+                     {size}: map less"
+                );
                 Err(KeeperError::new(Errno::NXIO, message))
             }
         }
@@ -348,7 +457,11 @@ impl Connection {
             return Err(Errno::INVAL.into());
         }
         // The handle would be rejected after the name was removed.
-        Ok(self.keeper.memories.cluster.is_mapped(memory.handle.address_of(offset), tag)?)
+        Ok(self
+            .keeper
+            .memories
+            .cluster
+            .is_mapped(memory.handle.address_of(offset), tag)?)
     }
 }
 
@@ -362,5 +475,8 @@ impl Drop for Connection {
 }
 
 fn spawn(name: &str, main: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    std::thread::Builder::new().name(name.to_owned()).spawn(main).map(drop)
+    std::thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(main)
+        .map(drop)
 }

@@ -1,8 +1,9 @@
 //! The *keeper*: the process that holds the cluster memory of one `mcomp run`.
 //!
-//! The programs of a run know nothing of mcomp. They fork, close descriptors, and are stopped or killed at any time. So the
-//! library that `mcomp run` preloads has no session and no key, and asks the keeper for everything. The keeper has a session of
-//! the terminal for itself, so neither Ctrl-Z nor a signal to the process group reaches it.
+//! The programs of a run know nothing of mcomp. They fork, close descriptors, and are stopped or
+//! killed at any time. So the library that `mcomp run` preloads has no session and no key, and asks
+//! the keeper for everything. The keeper has a session of the terminal for itself, so neither
+//! Ctrl-Z nor a signal to the process group reaches it.
 //!
 //! # Example
 //!
@@ -17,7 +18,8 @@
 //! | `close(fd)` | nothing | learns of it from inotify(7) |
 //! | `_exit` | nothing | sees the connection end, and drops its mapping; the memory is free then |
 //!
-//! The keeper never touches the pages of its mappings. They hold the references to the allocations, and keep the pager running.
+//! The keeper never touches the pages of its mappings. They hold the references to the allocations,
+//! and keep the pager running.
 //!
 //! # Modules
 //!
@@ -31,6 +33,7 @@
 //!
 //! `docs/run.md` describes what programs can rely on.
 
+mod blocker;
 mod channel;
 mod descriptors;
 mod heap;
@@ -38,14 +41,13 @@ mod keeper;
 mod memory;
 mod message;
 mod objects;
-mod blocker;
 mod report;
 mod settings;
 
+pub use blocker::{Blocker, is_native};
 pub use channel::Channel;
 pub use descriptors::ObjectDescriptor;
 pub use keeper::{Keeper, KeeperOptions};
-pub use message::{Creation, MemoryId, Opening, KeeperError, Request};
-pub use blocker::{Blocker, is_native};
+pub use message::{Creation, KeeperError, MemoryId, Opening, Request};
 pub use report::Report;
 pub use settings::Settings;

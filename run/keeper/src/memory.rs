@@ -43,8 +43,13 @@ struct Entry {
 
 /// An allocation that ends with its session, unless it is published.
 pub(crate) fn ephemeral(size: u64, purpose: &str) -> AllocationSpec {
-    let labels = [EPHEMERAL, ("mcomp-run", purpose)].map(|(key, value)| (key.to_owned(), value.to_owned()));
-    AllocationSpec { size, labels: labels.into(), ..AllocationSpec::default() }
+    let labels =
+        [EPHEMERAL, ("mcomp-run", purpose)].map(|(key, value)| (key.to_owned(), value.to_owned()));
+    AllocationSpec {
+        size,
+        labels: labels.into(),
+        ..AllocationSpec::default()
+    }
 }
 
 impl Memories {
@@ -61,17 +66,27 @@ impl Memories {
     pub(crate) fn map(self: &Arc<Self>, allocation: &Allocation) -> Result<Arc<Memory>, Error> {
         let handle = self.cluster.open_allocation(allocation)?;
         let mapping = handle.map_range_read_only(0, allocation.size)?;
-        let entry = |memory: &Weak<Memory>| Entry { memories: Arc::clone(self), memory: memory.clone() };
-        let memory = Arc::new_cyclic(|memory| Memory { handle, mapping, entry: entry(memory) });
+        let entry = |memory: &Weak<Memory>| Entry {
+            memories: Arc::clone(self),
+            memory: memory.clone(),
+        };
+        let memory = Arc::new_cyclic(|memory| Memory {
+            handle,
+            mapping,
+            entry: entry(memory),
+        });
         self.all.lock().push(Arc::downgrade(&memory));
         Ok(memory)
     }
 
-    /// Waits until the servers have all earlier stores of the programs, and returns the report of that time.
+    /// Waits until the servers have all earlier stores of the programs, and returns the report of
+    /// that time.
     pub(crate) fn sync(&self) -> Result<Report, KeeperError> {
-        let is_dropping = |all: &mut Vec<Weak<Memory>>| all.iter().any(|memory| memory.strong_count() == 0);
+        let is_dropping =
+            |all: &mut Vec<Weak<Memory>>| all.iter().any(|memory| memory.strong_count() == 0);
         let mut all = self.all.lock();
-        self.dropped.wait_while_for(&mut all, is_dropping, DROP_TIMEOUT);
+        self.dropped
+            .wait_while_for(&mut all, is_dropping, DROP_TIMEOUT);
         let mut report = self.report.lock().clone();
         let living: Vec<_> = all.iter().filter_map(Weak::upgrade).collect();
         drop(all);
@@ -96,7 +111,11 @@ impl Memory {
 
     /// Nothing is counted without `-v`, and after the mapping has ended.
     fn traffic(&self) -> Traffic {
-        let counted = self.entry.memories.is_verbose.then(|| self.mapping.traffic().ok());
+        let counted = self
+            .entry
+            .memories
+            .is_verbose
+            .then(|| self.mapping.traffic().ok());
         counted.flatten().unwrap_or_default()
     }
 }
@@ -114,7 +133,10 @@ impl Drop for Memory {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.memories.all.lock().retain(|memory| !memory.ptr_eq(&self.memory));
+        self.memories
+            .all
+            .lock()
+            .retain(|memory| !memory.ptr_eq(&self.memory));
         self.memories.dropped.notify_all();
     }
 }

@@ -1,7 +1,8 @@
 //! Requests to the keeper.
 //!
-//! The reply to a request is a `Result` with a [`KeeperError`] as its error. Each request names the type of its value, unless that is
-//! `()`. Objects and pages belong to a *user*, which exists while a connection has it. Each connection begins with a new one.
+//! The reply to a request is a `Result` with a [`KeeperError`] as its error. Each request names the
+//! type of its value, unless that is `()`. Objects and pages belong to a *user*, which exists while
+//! a connection has it. Each connection begins with a new one.
 
 use std::fmt::{self, Display};
 use std::io;
@@ -18,11 +19,13 @@ pub enum Request {
     Hello,
     /// Notes an object that no pattern matches. It has no reply.
     NoteLocal(String),
-    /// Asks for the number of this connection's user, a `u64`. With a number, the connection first takes that user.
+    /// Asks for the number of this connection's user, a `u64`. With a number, the connection first
+    /// takes that user.
     User(Option<u64>),
     /// Gives this connection's user the objects of the user with this number.
     InheritObjects(u64),
-    /// Gives this connection's user a heap of its own, with a copy of the pages of the user with this number.
+    /// Gives this connection's user a heap of its own, with a copy of the pages of the user with
+    /// this number.
     InheritHeap(u64),
     /// Opens an object. The reply is its id, a `u64`, and carries a descriptor.
     Open(Opening),
@@ -39,9 +42,11 @@ pub enum Request {
         /// Whether a larger size is no error.
         is_minimum: bool,
     },
-    /// Asks for the sources of some bytes, a `Vec<Source>`, and holds the memory for the user. `None` means all bytes.
+    /// Asks for the sources of some bytes, a `Vec<Source>`, and holds the memory for the user.
+    /// `None` means all bytes.
     Map(MemoryId, Option<Range<u64>>),
-    /// Checks that the memory has had no other owner. From the start of a mapping on, its server checks that.
+    /// Checks that the memory has had no other owner. From the start of a mapping on, its server
+    /// checks that.
     Confirm(MemoryId),
     /// Says that the user has no mapping of the object with this id.
     Release(u64),
@@ -67,7 +72,8 @@ pub enum Request {
     Return(Range<u64>),
     /// Replaces pages of the heap by zeros.
     Zero(Range<u64>),
-    /// Says that the first program has ended. The reply is a [`Report`](crate::Report), when the servers have its stores.
+    /// Says that the first program has ended. The reply is a [`Report`](crate::Report), when the
+    /// servers have its stores.
     Finish,
 }
 
@@ -114,13 +120,21 @@ pub struct KeeperError {
 impl KeeperError {
     /// A failure with a sentence.
     pub fn new(errno: Errno, message: impl Display) -> KeeperError {
-        KeeperError { errno: errno.raw_os_error(), message: Some(message.to_string()) }
+        KeeperError {
+            errno: errno.raw_os_error(),
+            message: Some(message.to_string()),
+        }
     }
 
     /// Puts the failed action before the sentence.
     #[must_use]
     pub fn during(self, action: impl Display) -> KeeperError {
-        KeeperError { message: self.message.map(|message| format!("cannot {action}: {message}")), ..self }
+        KeeperError {
+            message: self
+                .message
+                .map(|message| format!("cannot {action}: {message}")),
+            ..self
+        }
     }
 }
 
@@ -135,7 +149,10 @@ impl Display for KeeperError {
 
 impl From<Errno> for KeeperError {
     fn from(errno: Errno) -> KeeperError {
-        KeeperError { errno: errno.raw_os_error(), message: None }
+        KeeperError {
+            errno: errno.raw_os_error(),
+            message: None,
+        }
     }
 }
 
@@ -153,7 +170,13 @@ impl From<MapError> for KeeperError {
 
 impl From<Error> for KeeperError {
     fn from(error: Error) -> KeeperError {
-        let is_full = matches!(error, Error::Metadata { status: Status::Full, .. });
+        let is_full = matches!(
+            error,
+            Error::Metadata {
+                status: Status::Full,
+                ..
+            }
+        );
         KeeperError::new(if is_full { Errno::NOSPC } else { Errno::IO }, error)
     }
 }

@@ -1,7 +1,8 @@
 //! Objects of shm_open(3) and sem_open(3) as allocations.
 //!
-//! An object begins with size 0, and an allocation cannot. So a *placeholder* of one byte has the name at first. ftruncate(2)
-//! allocates the pages, and one command publishes them in place of that placeholder. So only one size can win.
+//! An object begins with size 0, and an allocation cannot. So a *placeholder* of one byte has the
+//! name at first. ftruncate(2) allocates the pages, and one command publishes them in place of that
+//! placeholder. So only one size can win.
 //!
 //! | allocation | label `size` | id of the object |
 //! |---|---|---|
@@ -9,8 +10,9 @@
 //! | pages | the size in bytes | label `id`: the generation of the placeholder |
 //! | made by `mcomp alloc` | none | its generation |
 //!
-//! An empty object whose name is gone has nothing in the cluster. Only the keeper that has freed its placeholder knows that the
-//! object has no pages elsewhere. So only that keeper may give it a size.
+//! An empty object whose name is gone has nothing in the cluster. Only the keeper that has freed
+//! its placeholder knows that the object has no pages elsewhere. So only that keeper may give it a
+//! size.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -22,7 +24,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use crate::memory::{Memories, Memory, ephemeral};
-use crate::message::{Creation, Opening, KeeperError};
+use crate::message::{Creation, KeeperError, Opening};
 
 const SIZE_LABEL: &str = "size";
 const ID_LABEL: &str = "id";
@@ -56,13 +58,25 @@ enum ObjectState {
 impl Objects {
     pub(crate) fn new(memories: &Arc<Memories>) -> Objects {
         let session = RenewedSession::new(memories.cluster.clone());
-        Objects { memories: Arc::clone(memories), session, by_id: Mutex::default() }
+        Objects {
+            memories: Arc::clone(memories),
+            session,
+            by_id: Mutex::default(),
+        }
     }
 
     pub(crate) fn get(&self, id: u64) -> Result<Arc<Object>, KeeperError> {
-        let unknown =
-            || KeeperError::new(Errno::BADF, "the descriptor is from another `mcomp run`: open the object by its name");
-        self.by_id.lock().get(&id).and_then(Weak::upgrade).ok_or_else(unknown)
+        let unknown = || {
+            KeeperError::new(
+                Errno::BADF,
+                "the descriptor is from another `mcomp run`: open the object by its name",
+            )
+        };
+        self.by_id
+            .lock()
+            .get(&id)
+            .and_then(Weak::upgrade)
+            .ok_or_else(unknown)
     }
 
     pub(crate) fn open(&self, opening: &Opening) -> Result<Arc<Object>, KeeperError> {
@@ -76,19 +90,33 @@ impl Objects {
             }
             let size = size_of(&allocation);
             self.memories.report.lock().note_shared(&object.name, size);
-            return if opening.truncates && size > 0 { Err(fixed_size(&object, size, 0)) } else { Ok(object) };
+            return if opening.truncates && size > 0 {
+                Err(fixed_size(&object, size, 0))
+            } else {
+                Ok(object)
+            };
         }
     }
 
     pub(crate) fn unlink(&self, name: &str) -> Result<(), KeeperError> {
         loop {
-            let allocation = self.memories.cluster.allocation_named(name)?.ok_or(Errno::NOENT)?;
+            let allocation = self
+                .memories
+                .cluster
+                .allocation_named(name)?
+                .ok_or(Errno::NOENT)?;
             let object = self.get(id_of(&allocation)).ok();
             let mut state = object.as_ref().map(|object| object.state.lock());
             // Descriptors of this run must keep the pages, also if another run has made them.
-            let adopted =
-                object.iter().zip(&mut state).try_for_each(|(object, state)| self.adopt(object, state, &allocation));
-            match adopted.and_then(|()| self.session.current()?.free(allocation.addr, Some(allocation.generation))) {
+            let adopted = object
+                .iter()
+                .zip(&mut state)
+                .try_for_each(|(object, state)| self.adopt(object, state, &allocation));
+            match adopted.and_then(|()| {
+                self.session
+                    .current()?
+                    .free(allocation.addr, Some(allocation.generation))
+            }) {
                 Err(error) if has_ended(&error) => continue,
                 freed => freed?,
             };
@@ -100,18 +128,32 @@ impl Objects {
     }
 
     /// The size of an object with its memory, unless it is empty.
-    pub(crate) fn contents(&self, object: &Object) -> Result<Option<(u64, Arc<Memory>)>, KeeperError> {
+    pub(crate) fn contents(
+        &self,
+        object: &Object,
+    ) -> Result<Option<(u64, Arc<Memory>)>, KeeperError> {
         let mut state = object.state.lock();
         self.refresh(object, &mut state)?;
-        Ok(if let ObjectState::Sized(size, memory) = state.clone() { Some((size, memory)) } else { None })
+        Ok(if let ObjectState::Sized(size, memory) = state.clone() {
+            Some((size, memory))
+        } else {
+            None
+        })
     }
 
-    pub(crate) fn resize(&self, object: &Object, wanted: u64, is_minimum: bool) -> Result<(), KeeperError> {
+    pub(crate) fn resize(
+        &self,
+        object: &Object,
+        wanted: u64,
+        is_minimum: bool,
+    ) -> Result<(), KeeperError> {
         let mut state = object.state.lock();
         loop {
             let placeholder = self.refresh(object, &mut state)?;
             match *state {
-                ObjectState::Sized(size, _) if size == wanted || is_minimum && size > wanted => return Ok(()),
+                ObjectState::Sized(size, _) if size == wanted || is_minimum && size > wanted => {
+                    return Ok(());
+                }
                 ObjectState::Sized(size, _) => return Err(fixed_size(object, size, wanted)),
                 _ if wanted == 0 => return Ok(()),
                 _ => {}
@@ -119,9 +161,16 @@ impl Objects {
             match self.make_pages(object, placeholder, wanted) {
                 Ok(memory) => *state = ObjectState::Sized(wanted, memory),
                 Err(error) if has_ended(&error) || is_taken(&error) => {}
-                Err(error) => return Err(KeeperError::from(error).during(format!("give {} its size", object.name))),
+                Err(error) => {
+                    return Err(
+                        KeeperError::from(error).during(format!("give {} its size", object.name))
+                    );
+                }
             }
-            self.memories.report.lock().note_shared(&object.name, wanted);
+            self.memories
+                .report
+                .lock()
+                .note_shared(&object.name, wanted);
         }
     }
 
@@ -131,14 +180,28 @@ impl Objects {
         let _ = self.session.close();
     }
 
-    fn find_or_create(&self, Opening { name, creation, .. }: &Opening) -> Result<Allocation, KeeperError> {
+    fn find_or_create(
+        &self,
+        Opening { name, creation, .. }: &Opening,
+    ) -> Result<Allocation, KeeperError> {
         loop {
             let created = match (self.memories.cluster.allocation_named(name)?, creation) {
-                (Some(_), Some(Creation { is_exclusive: true, .. })) => return Err(Errno::EXIST.into()),
-                (Some(found), _) if size_of(&found) == 0 || found.size.is_multiple_of(BLOCK_SIZE) => return Ok(found),
+                (
+                    Some(_),
+                    Some(Creation {
+                        is_exclusive: true, ..
+                    }),
+                ) => return Err(Errno::EXIST.into()),
+                (Some(found), _)
+                    if size_of(&found) == 0 || found.size.is_multiple_of(BLOCK_SIZE) =>
+                {
+                    return Ok(found);
+                }
                 (Some(_), _) => {
-                    let message =
-                        format!("the allocation {name} ends inside a page: give it a multiple of {BLOCK_SIZE} bytes");
+                    let message = format!(
+                        "the allocation {name} ends inside a page: give it a multiple of \
+                         {BLOCK_SIZE} bytes"
+                    );
                     return Err(KeeperError::new(Errno::INVAL, message));
                 }
                 (None, None) => return Err(Errno::NOENT.into()),
@@ -146,7 +209,11 @@ impl Objects {
             };
             match created {
                 Err(error) if is_taken(&error) => {}
-                created => return created.map_err(|error| KeeperError::from(error).during(format!("create {name}"))),
+                created => {
+                    return created.map_err(|error| {
+                        KeeperError::from(error).during(format!("create {name}"))
+                    });
+                }
             }
         }
     }
@@ -156,24 +223,41 @@ impl Objects {
         let labels = vec![label(SIZE_LABEL, contents.len() as u64)];
         if contents.is_empty() {
             let name = Some(name.to_owned());
-            return session.allocate(AllocationSpec { size: 1, name, labels, ..AllocationSpec::default() });
+            return session.allocate(AllocationSpec {
+                size: 1,
+                name,
+                labels,
+                ..AllocationSpec::default()
+            });
         }
         self.with_draft(contents.len() as u64, |draft| {
-            self.memories.cluster.open_allocation(draft)?.write_at(0, contents)?;
+            self.memories
+                .cluster
+                .open_allocation(draft)?
+                .write_at(0, contents)?;
             session.publish(draft, name, labels, Replaces::Nothing)
         })
     }
 
-    /// Allocates and maps the pages of an object. They take the place of the placeholder with this generation.
-    fn make_pages(&self, object: &Object, placeholder: Option<u64>, size: u64) -> Result<Arc<Memory>, Error> {
+    /// Allocates and maps the pages of an object. They take the place of the placeholder with this
+    /// generation.
+    fn make_pages(
+        &self,
+        object: &Object,
+        placeholder: Option<u64>,
+        size: u64,
+    ) -> Result<Arc<Memory>, Error> {
         self.with_draft(size, |draft| {
             let memory = self.memories.map(draft)?;
             let session = self.session.current()?;
             let labels = vec![label(SIZE_LABEL, size), label(ID_LABEL, object.id)];
             match placeholder {
-                Some(generation) => {
-                    drop(session.publish(draft, &object.name, labels, Replaces::Generation(generation))?)
-                }
+                Some(generation) => drop(session.publish(
+                    draft,
+                    &object.name,
+                    labels,
+                    Replaces::Generation(generation),
+                )?),
                 None => drop(session.free(draft.addr, Some(draft.generation))?),
             }
             Ok(memory)
@@ -181,31 +265,51 @@ impl Objects {
     }
 
     /// Allocates pages for `finish`, which gives them a name or frees them.
-    fn with_draft<T>(&self, size: u64, finish: impl FnOnce(&Allocation) -> Result<T, Error>) -> Result<T, Error> {
+    fn with_draft<T>(
+        &self,
+        size: u64,
+        finish: impl FnOnce(&Allocation) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         let pages = size.checked_next_multiple_of(BLOCK_SIZE).unwrap_or(size);
-        let spec = ephemeral(pages, &format!("draft of {:?}", std::thread::current().id()));
+        let spec = ephemeral(
+            pages,
+            &format!("draft of {:?}", std::thread::current().id()),
+        );
         let purpose = spec.labels[1].clone();
         let draft = self.session.current()?.allocate(spec);
-        draft.and_then(|draft| finish(&draft)).inspect_err(|_| self.session.discard(purpose))
+        draft
+            .and_then(|draft| finish(&draft))
+            .inspect_err(|_| self.session.discard(purpose))
     }
 
     fn object_of(&self, allocation: &Allocation, name: &str) -> Arc<Object> {
         let (id, mut by_id) = (id_of(allocation), self.by_id.lock());
         by_id.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let object = Arc::new(Object { id, name: name.to_owned(), state: Mutex::new(ObjectState::Named) });
+            let object = Arc::new(Object {
+                id,
+                name: name.to_owned(),
+                state: Mutex::new(ObjectState::Named),
+            });
             by_id.retain(|_, object| object.strong_count() > 0);
             by_id.insert(id, Arc::downgrade(&object));
             object
         })
     }
 
-    /// Looks whether another run has given the object its size. Returns the generation of the placeholder if that is still there.
-    fn refresh(&self, object: &Object, state: &mut ObjectState) -> Result<Option<u64>, KeeperError> {
+    /// Looks whether another run has given the object its size. Returns the generation of the
+    /// placeholder if that is still there.
+    fn refresh(
+        &self,
+        object: &Object,
+        state: &mut ObjectState,
+    ) -> Result<Option<u64>, KeeperError> {
         while let ObjectState::Named = state {
             let found = self.memories.cluster.allocation_named(&object.name)?;
             let Some(allocation) = found.filter(|found| id_of(found) == object.id) else {
-                let message =
-                    format!("{} was removed before this run has seen its size: remove it later", object.name);
+                let message = format!(
+                    "{} was removed before this run has seen its size: remove it later",
+                    object.name
+                );
                 return Err(KeeperError::new(Errno::STALE, message));
             };
             if size_of(&allocation) == 0 {
@@ -220,7 +324,12 @@ impl Objects {
     }
 
     /// Maps the allocation of an object, if it has the pages and this keeper does not.
-    fn adopt(&self, object: &Object, state: &mut ObjectState, allocation: &Allocation) -> Result<(), Error> {
+    fn adopt(
+        &self,
+        object: &Object,
+        state: &mut ObjectState,
+        allocation: &Allocation,
+    ) -> Result<(), Error> {
         let size = size_of(allocation);
         if size > 0 && matches!(state, ObjectState::Named) {
             *state = ObjectState::Sized(size, self.memories.map(allocation)?);
@@ -235,7 +344,13 @@ fn label(key: &str, number: u64) -> (String, String) {
 }
 
 fn number_in(allocation: &Allocation, key: &str) -> Option<u64> {
-    allocation.labels.iter().find(|label| label.0 == key)?.1.parse().ok()
+    allocation
+        .labels
+        .iter()
+        .find(|label| label.0 == key)?
+        .1
+        .parse()
+        .ok()
 }
 
 fn size_of(allocation: &Allocation) -> u64 {
@@ -248,16 +363,29 @@ fn id_of(allocation: &Allocation) -> u64 {
 
 fn fixed_size(Object { name, .. }: &Object, size: u64, wanted: u64) -> KeeperError {
     let message = format!(
-        "{name} cannot change its size from {size} to {wanted} bytes: if it is from an earlier run, remove it with `mcomp free {name}`"
+        "{name} cannot change its size from {size} to {wanted} bytes: if it is from an earlier \
+         run, remove it with `mcomp free {name}`"
     );
     KeeperError::new(Errno::INVAL, message)
 }
 
 /// Whether a call has failed because its allocation was freed or replaced since the lookup.
 fn has_ended(error: &Error) -> bool {
-    matches!(error, Error::Metadata { status: Status::NotFound | Status::Fenced, .. })
+    matches!(
+        error,
+        Error::Metadata {
+            status: Status::NotFound | Status::Fenced,
+            ..
+        }
+    )
 }
 
 fn is_taken(error: &Error) -> bool {
-    matches!(error, Error::Metadata { status: Status::Exists, .. })
+    matches!(
+        error,
+        Error::Metadata {
+            status: Status::Exists,
+            ..
+        }
+    )
 }

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// Settings of a run. Their text is `KEEPER/FLAGS/PATTERN/PATTERN…`, because no name of an object contains a slash.
+/// Settings of a run. Their text is `KEEPER/FLAGS/PATTERN/PATTERN…`, because no name of an object
+/// contains a slash.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// Name of the keeper's socket.
@@ -27,16 +28,31 @@ impl Settings {
         let keeper = fields.next()?.to_owned();
         let flags = fields.next()?;
         let [has_heap, copies_heap, is_verbose] = ['h', 'c', 'v'].map(|flag| flags.contains(flag));
-        Some(Settings { keeper, has_heap, copies_heap, is_verbose, patterns: fields.map(str::to_owned).collect() })
+        Some(Settings {
+            keeper,
+            has_heap,
+            copies_heap,
+            is_verbose,
+            patterns: fields.map(str::to_owned).collect(),
+        })
     }
 }
 
 impl fmt::Display for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let flags = [(self.has_heap, 'h'), (self.copies_heap, 'c'), (self.is_verbose, 'v')];
-        let flags: String = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
+        let flags = [
+            (self.has_heap, 'h'),
+            (self.copies_heap, 'c'),
+            (self.is_verbose, 'v'),
+        ];
+        let flags: String = flags
+            .into_iter()
+            .filter_map(|(is_set, flag)| is_set.then_some(flag))
+            .collect();
         write!(f, "{}/{flags}", self.keeper)?;
-        self.patterns.iter().try_for_each(|pattern| write!(f, "/{pattern}"))
+        self.patterns
+            .iter()
+            .try_for_each(|pattern| write!(f, "/{pattern}"))
     }
 }
 
@@ -47,9 +63,15 @@ mod tests {
     #[test]
     fn settings_survive_their_text() {
         let patterns = vec!["sim*".to_owned(), "@(a|h c)".to_owned()];
-        for settings in
-            [Settings::default(), Settings { keeper: "k".into(), has_heap: true, patterns, ..Settings::default() }]
-        {
+        for settings in [
+            Settings::default(),
+            Settings {
+                keeper: "k".into(),
+                has_heap: true,
+                patterns,
+                ..Settings::default()
+            },
+        ] {
             assert_eq!(Settings::parse(&settings.to_string()), Some(settings));
         }
         assert_eq!(Settings::parse("1"), None);

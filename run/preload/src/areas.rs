@@ -6,7 +6,7 @@ use std::ffi::{c_int, c_void};
 use std::ops::Range;
 
 use libc::{MAP_ANONYMOUS, MAP_FAILED, MAP_FIXED, MAP_PRIVATE};
-use mcomp_keeper::{ObjectDescriptor, KeeperError};
+use mcomp_keeper::{KeeperError, ObjectDescriptor};
 use rustix::io::Errno;
 use rustix::mm::MapFlags;
 
@@ -18,7 +18,8 @@ use crate::{state, views};
 
 /// Flags of a mapping that the heap can have.
 const HEAP_FLAGS: c_int = MAP_PRIVATE | MAP_ANONYMOUS | libc::MAP_NORESERVE | libc::MAP_POPULATE;
-/// Advice that changes no byte, and that the heap ignores. With `MADV_DOFORK`, a child could store without a fault.
+/// Advice that changes no byte, and that the heap ignores. With `MADV_DOFORK`, a child could store
+/// without a fault.
 const IGNORED_ADVICE: [c_int; 6] = [
     libc::MADV_DOFORK,
     libc::MADV_HUGEPAGE,
@@ -59,7 +60,14 @@ pub(crate) struct MapCall {
 /// # Safety
 /// That of mmap(2).
 pub(crate) unsafe fn map(call: &MapCall, real: impl FnOnce() -> *mut c_void) -> *mut c_void {
-    let MapCall { start, len, protection, flags, file, .. } = *call;
+    let MapCall {
+        start,
+        len,
+        protection,
+        flags,
+        file,
+        ..
+    } = *call;
     let pages = &covering(start, len);
     let is_private_memory = flags & libc::MAP_TYPE == MAP_PRIVATE && flags & MAP_ANONYMOUS != 0;
     if flags & MAP_FIXED != 0 && is_valid(pages) {
@@ -70,16 +78,24 @@ pub(crate) unsafe fn map(call: &MapCall, real: impl FnOnce() -> *mut c_void) -> 
             return MAP_FAILED;
         }
     }
-    // A program that gives an address has a reason, and one that asks for other rights reserves more than it uses.
-    let is_plain = is_private_memory && flags & !HEAP_FLAGS == 0 && pages.start == 0 && protection == READ_WRITE;
+    // A program that gives an address has a reason, and one that asks for other rights reserves
+    // more than it uses.
+    let is_plain = is_private_memory
+        && flags & !HEAP_FLAGS == 0
+        && pages.start == 0
+        && protection == READ_WRITE;
     if is_plain && pages.len() >= BLOCK_BYTES_MIN && state::uses_heap() {
         let own_call = OwnCall::begin();
-        let start = state::take_from_heap(pages.len(), |heap, link| heap.map_area(link, pages.len()));
+        let start =
+            state::take_from_heap(pages.len(), |heap, link| heap.map_area(link, pages.len()));
         drop(own_call);
         return start.map_or_else(real, |start| or_failed(|| start));
     }
     let mapped = real();
-    match (mapped == MAP_FAILED && errno() == libc::EBADF).then(|| ObjectDescriptor::of(file)).flatten() {
+    match (mapped == MAP_FAILED && errno() == libc::EBADF)
+        .then(|| ObjectDescriptor::of(file))
+        .flatten()
+    {
         // SAFETY: the caller's promise.
         Some(descriptor) => or_failed(|| unsafe { map_object(call, descriptor) }),
         None => mapped,
@@ -106,19 +122,24 @@ pub(crate) unsafe fn remap(
     flags: c_int,
     target: *mut c_void,
 ) -> Option<*mut c_void> {
-    let is_in_cluster = |pages: &Range<usize>| heap::overlaps(pages) || views::overlapping(pages).is_some();
+    let is_in_cluster =
+        |pages: &Range<usize>| heap::overlaps(pages) || views::overlapping(pages).is_some();
     // With the length 0, the kernel would duplicate a shared mapping.
     let pages = covering(start, len.max(1));
-    let is_fixed_in_cluster = flags & libc::MREMAP_FIXED != 0 && is_in_cluster(&covering(target, new_len));
+    let is_fixed_in_cluster =
+        flags & libc::MREMAP_FIXED != 0 && is_in_cluster(&covering(target, new_len));
     if !is_in_cluster(&pages) && !is_fixed_in_cluster {
         return None;
     }
-    Some(or_failed(|| match heap::overlaps(&pages) && flags & !libc::MREMAP_MAYMOVE == 0 {
-        true if len == 0 || new_len == 0 || !is_valid(&pages) => Err(Errno::INVAL.into()),
-        // SAFETY: the caller's promise.
-        true => unsafe { remap_in_heap(&pages, covering(start, new_len).len(), flags != 0) },
-        false => {
-            Err(KeeperError::new(Errno::INVAL, "mremap cannot do that with cluster memory: make a new mapping instead"))
+    Some(or_failed(|| {
+        match heap::overlaps(&pages) && flags & !libc::MREMAP_MAYMOVE == 0 {
+            true if len == 0 || new_len == 0 || !is_valid(&pages) => Err(Errno::INVAL.into()),
+            // SAFETY: the caller's promise.
+            true => unsafe { remap_in_heap(&pages, covering(start, new_len).len(), flags != 0) },
+            false => Err(KeeperError::new(
+                Errno::INVAL,
+                "mremap cannot do that with cluster memory: make a new mapping instead",
+            )),
         }
     }))
 }
@@ -133,9 +154,10 @@ pub(crate) fn advise(pages: &Range<usize>, advice: c_int) -> Option<c_int> {
         libc::MADV_DONTNEED | libc::MADV_DONTNEED_LOCKED | libc::MADV_FREE if is_heap => {
             Some(answer(|| zero(pages).map(|()| 0)))
         }
-        libc::MADV_REMOVE => {
-            Some(refuse(Errno::INVAL, "MADV_REMOVE does not work on cluster memory: store zeros instead"))
-        }
+        libc::MADV_REMOVE => Some(refuse(
+            Errno::INVAL,
+            "MADV_REMOVE does not work on cluster memory: store zeros instead",
+        )),
         _ => None,
     }
 }
@@ -153,22 +175,53 @@ fn or_failed(work: impl FnOnce() -> Result<usize, KeeperError>) -> *mut c_void {
 /// That of mmap(2).
 unsafe fn map_object(
     call: &MapCall,
-    ObjectDescriptor { object, is_writable }: ObjectDescriptor,
+    ObjectDescriptor {
+        object,
+        is_writable,
+    }: ObjectDescriptor,
 ) -> Result<usize, KeeperError> {
-    let MapCall { start, len, protection, flags, offset, .. } = *call;
+    let MapCall {
+        start,
+        len,
+        protection,
+        flags,
+        offset,
+        ..
+    } = *call;
     if flags & libc::MAP_TYPE == MAP_PRIVATE {
-        return Err(KeeperError::new(Errno::NODEV, "a shared object cannot be mapped with MAP_PRIVATE: use MAP_SHARED"));
+        return Err(KeeperError::new(
+            Errno::NODEV,
+            "a shared object cannot be mapped with MAP_PRIVATE: use MAP_SHARED",
+        ));
     }
     if protection & libc::PROT_WRITE != 0 && !is_writable {
         return Err(Errno::ACCESS.into());
     }
-    let offset = u64::try_from(offset).ok().filter(|_| len > 0).ok_or(Errno::INVAL)?;
-    let end = len.checked_next_multiple_of(PAGE).and_then(|len| start.addr().checked_add(len)).ok_or(Errno::NOMEM)?;
-    let flags = MapFlags::from_bits_retain(flags.cast_unsigned()) & (MapFlags::FIXED | MapFlags::FIXED_NOREPLACE);
+    let offset = u64::try_from(offset)
+        .ok()
+        .filter(|_| len > 0)
+        .ok_or(Errno::INVAL)?;
+    let end = len
+        .checked_next_multiple_of(PAGE)
+        .and_then(|len| start.addr().checked_add(len))
+        .ok_or(Errno::NOMEM)?;
+    let flags = MapFlags::from_bits_retain(flags.cast_unsigned())
+        & (MapFlags::FIXED | MapFlags::FIXED_NOREPLACE);
     let mut state = state::lock()?;
     let (shared, link) = state.shared()?;
     // SAFETY: the caller's promise.
-    unsafe { shared.map(link, &Placement { object, offset, pages: start.addr()..end, protection, flags }) }
+    unsafe {
+        shared.map(
+            link,
+            &Placement {
+                object,
+                offset,
+                pages: start.addr()..end,
+                protection,
+                flags,
+            },
+        )
+    }
 }
 
 fn remove_views(pages: &Range<usize>) -> Result<(), KeeperError> {
@@ -177,7 +230,11 @@ fn remove_views(pages: &Range<usize>) -> Result<(), KeeperError> {
     shared.remove(link, pages)
 }
 
-fn replace_in_heap(pages: &Range<usize>, protection: c_int, is_private_memory: bool) -> Result<usize, KeeperError> {
+fn replace_in_heap(
+    pages: &Range<usize>,
+    protection: c_int,
+    is_private_memory: bool,
+) -> Result<usize, KeeperError> {
     let mut state = state::lock()?;
     match state.mapped_heap() {
         Some((heap, link)) if is_private_memory && heap.is_taken(pages) => {
@@ -192,7 +249,8 @@ fn replace_in_heap(pages: &Range<usize>, protection: c_int, is_private_memory: b
 
 fn unmap_in_heap(pages: &Range<usize>) -> Result<(), KeeperError> {
     let state::State { heap, link, .. } = &mut *state::lock()?;
-    heap.iter_mut().for_each(|heap| heap.unmap_areas(link.as_ref(), pages));
+    heap.iter_mut()
+        .for_each(|heap| heap.unmap_areas(link.as_ref(), pages));
     Ok(())
 }
 
@@ -207,10 +265,21 @@ fn zero(pages: &Range<usize>) -> Result<(), KeeperError> {
 
 /// # Safety
 /// That of mremap(2).
-unsafe fn remap_in_heap(pages: &Range<usize>, len: usize, may_move: bool) -> Result<usize, KeeperError> {
-    let end = pages.start.checked_add(len).filter(|end| end.is_multiple_of(PAGE)).ok_or(Errno::NOMEM)?;
+unsafe fn remap_in_heap(
+    pages: &Range<usize>,
+    len: usize,
+    may_move: bool,
+) -> Result<usize, KeeperError> {
+    let end = pages
+        .start
+        .checked_add(len)
+        .filter(|end| end.is_multiple_of(PAGE))
+        .ok_or(Errno::NOMEM)?;
     let mut state = state::lock()?;
-    let (heap, link) = state.mapped_heap().filter(|(heap, _)| heap.is_area(pages)).ok_or(Errno::FAULT)?;
+    let (heap, link) = state
+        .mapped_heap()
+        .filter(|(heap, _)| heap.is_area(pages))
+        .ok_or(Errno::FAULT)?;
     if end <= pages.end {
         heap.unmap_areas(Some(link), &(end..pages.end));
         return Ok(pages.start);

@@ -1,7 +1,9 @@
 //! The start of another program by a process of the run.
 //!
-//! - An environment of the caller's own would drop this library. So the child gets both variables back.
-//! - A child that the library cannot reach gets a sentence. It still starts, because most children use no shared memory.
+//! - An environment of the caller's own would drop this library. So the child gets both variables
+//!   back.
+//! - A child that the library cannot reach gets a sentence. It still starts, because most children
+//!   use no shared memory.
 //!
 //! The child of vfork(2) runs this code, so it does not allocate.
 
@@ -81,11 +83,12 @@ replace! {
     fn [popen](command: Text, mode: Text) -> *mut c_void = |real| refuse_shell().unwrap_or_else(real);
 }
 
-/// Defines execl(3) and its relatives. Rust has no variadic functions, so each one stores the arguments in registers below
-/// those on the stack. They are a list then.
+/// Defines execl(3) and its relatives. Rust has no variadic functions, so each one stores the
+/// arguments in registers below those on the stack. They are a list then.
 macro_rules! with_list {
     ($($name:ident => $target:path),+) => {$(
-        // SAFETY: the function has the name and the contract of the one that it hides. It restores the stack.
+        // SAFETY: the function has the name and the contract of the one that it hides. It restores
+        // the stack.
         #[unsafe(no_mangle)]
         #[unsafe(naked)]
         unsafe extern "C" fn $name(path: *const c_char, first_word: *const c_char) -> c_int {
@@ -122,11 +125,21 @@ unsafe extern "C" fn run_file(file: Text, words: List) -> c_int {
 
 unsafe extern "C" fn run_with_variables(path: Text, words: List) -> c_int {
     // SAFETY: as above. The environment follows the null pointer of the words.
-    unsafe { libc::execve(path.0, words.0, words.0.add(words.entries().count() + 1).read().cast()) }
+    unsafe {
+        libc::execve(
+            path.0,
+            words.0,
+            words.0.add(words.entries().count() + 1).read().cast(),
+        )
+    }
 }
 
 fn run(program: Text, check: fn(&CStr), real: impl FnOnce() -> c_int) -> c_int {
-    program.get().into_iter().filter(|_| settings::shares()).for_each(check);
+    program
+        .get()
+        .into_iter()
+        .filter(|_| settings::shares())
+        .for_each(check);
     real()
 }
 
@@ -147,9 +160,16 @@ fn search(file: &CStr) {
     if file.to_bytes().contains(&b'/') {
         return check(file);
     }
-    for folder in List::of_process().value(b"PATH=").unwrap_or(b"/bin:/usr/bin").split(|byte| *byte == b':') {
+    for folder in List::of_process()
+        .value(b"PATH=")
+        .unwrap_or(b"/bin:/usr/bin")
+        .split(|byte| *byte == b':')
+    {
         let mut bytes = [0; PATH_BYTES_MAX];
-        bytes.iter_mut().zip(folder.iter().chain(b"/").chain(file.to_bytes())).for_each(|(place, byte)| *place = *byte);
+        bytes
+            .iter_mut()
+            .zip(folder.iter().chain(b"/").chain(file.to_bytes()))
+            .for_each(|(place, byte)| *place = *byte);
         let path = CStr::from_bytes_until_nul(&bytes).ok();
         if let Some(path) = path.filter(|path| access(*path, Access::EXEC_OK).is_ok()) {
             return check(path);
@@ -162,9 +182,11 @@ fn code_of_spawn(result: c_int) -> c_int {
 }
 
 fn refuse_shell<T: Failure>() -> Option<T> {
-    let message =
-        "the environment lacks the variables of this run, so a shell would leave it: keep LD_PRELOAD and MCOMP_RUN_1";
-    List::of_process().complete(|_| 0).map(|_| refuse(Errno::NOTSUP, message))
+    let message = "the environment lacks the variables of this run, so a shell would leave it: \
+                   keep LD_PRELOAD and MCOMP_RUN_1";
+    List::of_process()
+        .complete(|_| 0)
+        .map(|_| refuse(Errno::NOTSUP, message))
 }
 
 type Actions = *const libc::posix_spawn_file_actions_t;
@@ -185,22 +207,30 @@ impl List {
     fn entries<'a>(self) -> impl Iterator<Item = &'a CStr> {
         // SAFETY: see the type. The callers keep no entry beyond the call of the program.
         let entry = move |at| unsafe {
-            self.0.as_ref().and_then(|_| (*self.0.add(at)).as_ref()).map(|text| CStr::from_ptr(text))
+            self.0
+                .as_ref()
+                .and_then(|_| (*self.0.add(at)).as_ref())
+                .map(|text| CStr::from_ptr(text))
         };
         (0..).map_while(entry)
     }
 
     /// The text after `prefix` in the last entry that begins with it.
     fn value<'a>(self, prefix: &[u8]) -> Option<&'a [u8]> {
-        self.entries().filter_map(|entry| entry.to_bytes().strip_prefix(prefix)).last()
+        self.entries()
+            .filter_map(|entry| entry.to_bytes().strip_prefix(prefix))
+            .last()
     }
 
-    /// Calls `start` with a complete copy, unless this environment is complete. Empty settings take a child out of the run.
+    /// Calls `start` with a complete copy, unless this environment is complete. Empty settings take
+    /// a child out of the run.
     fn complete(self, start: impl FnOnce(List) -> c_int) -> Option<c_int> {
         let (settings, library) = OWN.get()?;
         let found = self.value(&settings.to_bytes()[..=Settings::VARIABLE.len()]);
         let others = self.value(PRELOAD).unwrap_or_default();
-        let has_library = others.split(|byte| b": ".contains(byte)).any(|path| path == library);
+        let has_library = others
+            .split(|byte| b": ".contains(byte))
+            .any(|path| path == library);
         if found.is_some_and(|settings| settings.is_empty() || has_library) {
             return None;
         }
@@ -214,17 +244,31 @@ impl List {
 
     /// The large arrays are in a frame of their own, because some threads have small stacks.
     #[inline(never)]
-    fn start_with(self, parts: [&[u8]; 4], settings: Option<&CStr>, start: impl FnOnce(List) -> c_int) -> c_int {
+    fn start_with(
+        self,
+        parts: [&[u8]; 4],
+        settings: Option<&CStr>,
+        start: impl FnOnce(List) -> c_int,
+    ) -> c_int {
         let mut all = [ptr::null(); VARIABLES_MAX];
         let mut preload = [0; PRELOAD_BYTES_MAX];
         if self.entries().count() + 2 >= all.len()
             || parts.iter().map(|part| part.len()).sum::<usize>() >= preload.len()
         {
-            say_parts(["the environment of a child is too large for the variables of this run: pass them on"]);
+            say_parts([
+                "the environment of a child is too large for the variables of this run: pass them \
+                 on",
+            ]);
             return fail(Errno::TOOBIG);
         }
-        preload.iter_mut().zip(parts.into_iter().flatten()).for_each(|(place, byte)| *place = *byte);
-        let kept = self.entries().filter(|entry| !entry.to_bytes().starts_with(PRELOAD)).chain(settings);
+        preload
+            .iter_mut()
+            .zip(parts.into_iter().flatten())
+            .for_each(|(place, byte)| *place = *byte);
+        let kept = self
+            .entries()
+            .filter(|entry| !entry.to_bytes().starts_with(PRELOAD))
+            .chain(settings);
         all.iter_mut()
             .zip(kept.map(CStr::as_ptr).chain([preload.as_ptr().cast()]))
             .for_each(|(place, entry)| *place = entry);

@@ -1,13 +1,14 @@
 //! Calls that take the descriptor of an object, and reads into cluster memory.
 //!
-//! The kernel rejects most calls for such a descriptor with `EBADF`, and reports an empty file in fstat(2). So each replacement
-//! makes the real call first, and looks at the descriptor only after such a result.
+//! The kernel rejects most calls for such a descriptor with `EBADF`, and reports an empty file in
+//! fstat(2). So each replacement makes the real call first, and looks at the descriptor only after
+//! such a result.
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
 use std::os::fd::BorrowedFd;
 
 use libc::{gid_t, iovec, stat, statx, uid_t};
-use mcomp_keeper::{ObjectDescriptor, KeeperError, Request};
+use mcomp_keeper::{KeeperError, ObjectDescriptor, Request};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -27,7 +28,8 @@ replace! {
         }
         code => code,
     };
-    // The cluster has no owners and no modes. So these change only what fstat reports for this descriptor.
+    // The cluster has no owners and no modes. So these change only what fstat reports for this
+    // descriptor.
     fn [fchmod](file: c_int, mode: c_uint) -> c_int =
         |real| if_object(file, real(), |_| change_mode(file, mode));
     fn [fchown](file: c_int, user: uid_t, group: gid_t) -> c_int =
@@ -103,11 +105,15 @@ impl<T: Fields> Status<T> {
     /// Adds the size of an object to the `result` of the real call.
     fn complete(self, file: c_int, result: c_int) -> c_int {
         // SAFETY: the kernel has just filled the status.
-        let status = (result == 0).then(|| unsafe { &mut *self.0 }).filter(|status| status.is_empty_and_deleted());
+        let status = (result == 0)
+            .then(|| unsafe { &mut *self.0 })
+            .filter(|status| status.is_empty_and_deleted());
         match status.and_then(|status| Some((status, ObjectDescriptor::of(file)?.object))) {
-            Some((status, object)) => {
-                answer(|| link::call(&Request::Size(object)).map(|size| status.set(object, size)).map(|()| 0))
-            }
+            Some((status, object)) => answer(|| {
+                link::call(&Request::Size(object))
+                    .map(|size| status.set(object, size))
+                    .map(|()| 0)
+            }),
             None => result,
         }
     }
@@ -120,7 +126,10 @@ fn if_object<T: Failure + PartialEq>(
     result: T,
     work: impl FnOnce(ObjectDescriptor) -> Result<T, KeeperError>,
 ) -> T {
-    match (result == T::FAILED && errno() == libc::EBADF).then(|| ObjectDescriptor::of(file)).flatten() {
+    match (result == T::FAILED && errno() == libc::EBADF)
+        .then(|| ObjectDescriptor::of(file))
+        .flatten()
+    {
         Some(descriptor) => answer(|| work(descriptor)),
         None => result,
     }
@@ -137,12 +146,22 @@ fn explain<T: Failure + PartialEq>(file: c_int, result: T, call: &str) -> T {
 }
 
 fn resize(
-    ObjectDescriptor { object, is_writable }: ObjectDescriptor,
+    ObjectDescriptor {
+        object,
+        is_writable,
+    }: ObjectDescriptor,
     size: i64,
     is_minimum: bool,
 ) -> Result<(), KeeperError> {
-    let size = u64::try_from(size).ok().filter(|_| is_writable).ok_or(Errno::INVAL)?;
-    link::call(&Request::Resize { object, size, is_minimum })
+    let size = u64::try_from(size)
+        .ok()
+        .filter(|_| is_writable)
+        .ok_or(Errno::INVAL)?;
+    link::call(&Request::Resize {
+        object,
+        size,
+        is_minimum,
+    })
 }
 
 fn change_mode(file: c_int, mode: c_uint) -> Result<c_int, KeeperError> {
@@ -166,14 +185,17 @@ fn is_in_cluster(buffer: *mut c_void, len: usize) -> bool {
 /// # Safety
 /// There are `count` buffers.
 unsafe fn is_any_in_cluster(buffers: *const iovec, count: c_int) -> bool {
-    let count = usize::try_from(count).ok().filter(|count| !buffers.is_null() && *count <= libc::UIO_MAXIOV as usize);
+    let count = usize::try_from(count)
+        .ok()
+        .filter(|count| !buffers.is_null() && *count <= libc::UIO_MAXIOV as usize);
     // SAFETY: the caller's promise.
     (0..count.unwrap_or(0))
         .map(|at| unsafe { buffers.add(at).read() })
         .any(|one| is_in_cluster(one.iov_base, one.iov_len))
 }
 
-/// With `O_DIRECT`, a device stores to the pages without a fault. The pager may have taken them by then.
+/// With `O_DIRECT`, a device stores to the pages without a fault. The pager may have taken them by
+/// then.
 #[inline]
 fn read_into(file: c_int, is_in_cluster: bool, real: impl FnOnce() -> isize) -> isize {
     // SAFETY: the number is not -1, and a closed one only gives an error.
@@ -181,10 +203,15 @@ fn read_into(file: c_int, is_in_cluster: bool, real: impl FnOnce() -> isize) -> 
     // For a pipe, the flag means something else.
     // SAFETY: as above.
     let is_pipe = || rustix::fs::tell(unsafe { BorrowedFd::borrow_raw(file) }) == Err(Errno::SPIPE);
-    if is_in_cluster && file >= 0 && flags().is_ok_and(|flags| flags.contains(OFlags::DIRECT)) && !is_pipe() {
+    if is_in_cluster
+        && file >= 0
+        && flags().is_ok_and(|flags| flags.contains(OFlags::DIRECT))
+        && !is_pipe()
+    {
         return refuse(
             Errno::INVAL,
-            "a read with O_DIRECT into cluster memory could be lost: open the file without O_DIRECT",
+            "a read with O_DIRECT into cluster memory could be lost: open the file without \
+             O_DIRECT",
         );
     }
     explain(file, real(), "read")

@@ -1,8 +1,9 @@
 //! The refusal of io_uring(7) and of io_setup(2).
 //!
-//! Both let the kernel store to pages without a fault, and at any later time. The pager may have taken the pages by then, so the
-//! bytes would be lost in silence. Their libraries bypass the C library, so a filter of seccomp(2) makes the calls fail with
-//! `ENOSYS`. Most programs continue as on an older kernel. All descendants inherit the filter.
+//! Both let the kernel store to pages without a fault, and at any later time. The pager may have
+//! taken the pages by then, so the bytes would be lost in silence. Their libraries bypass the C
+//! library, so a filter of seccomp(2) makes the calls fail with `ENOSYS`. Most programs continue as
+//! on an older kernel. All descendants inherit the filter.
 
 use std::ffi::{c_int, c_long, c_uint, c_void};
 use std::sync::atomic::AtomicBool;
@@ -14,8 +15,12 @@ use rustix::io::Errno;
 use crate::refusal::{Failure, errno, refuse, say};
 
 /// The calls that fail. Without the first two, a program gets no ring of its own.
-const REFUSED: [c_long; 4] =
-    [libc::SYS_io_uring_setup, libc::SYS_io_setup, libc::SYS_io_uring_enter, libc::SYS_io_uring_register];
+const REFUSED: [c_long; 4] = [
+    libc::SYS_io_uring_setup,
+    libc::SYS_io_setup,
+    libc::SYS_io_uring_enter,
+    libc::SYS_io_uring_register,
+];
 /// `AUDIT_ARCH_*` of linux/audit.h.
 #[cfg(target_arch = "x86_64")]
 const ARCHITECTURE: u32 = 0xc000_003e;
@@ -34,14 +39,18 @@ replace! {
 
 /// Fails as the filter would, and says why.
 pub(crate) fn explain<T: Failure>() -> Option<T> {
-    let message = "io_uring and io_setup could lose bytes of cluster memory, so they fail here: use read and write";
-    IS_INSTALLED.load(Relaxed).then(|| refuse(Errno::NOSYS, message))
+    let message = "io_uring and io_setup could lose bytes of cluster memory, so they fail here: \
+                   use read and write";
+    IS_INSTALLED
+        .load(Relaxed)
+        .then(|| refuse(Errno::NOSYS, message))
 }
 
 /// Installs the filter, unless an ancestor has. Ends the program if that fails.
 pub(crate) fn refuse_pinning_calls() {
     // SAFETY: the arguments are invalid, so the calls have no effect.
-    let is_refused = |call: &c_long| unsafe { libc::syscall(*call, 0, 0) } == -1 && errno() == libc::ENOSYS;
+    let is_refused =
+        |call: &c_long| unsafe { libc::syscall(*call, 0, 0) } == -1 && errno() == libc::ENOSYS;
     // Only an administrator may install a filter and keep the effect of setuid bits.
     if !(REFUSED[..2].iter().all(is_refused)
         || install()
@@ -58,25 +67,51 @@ pub(crate) fn refuse_pinning_calls() {
 }
 
 fn install() -> bool {
-    let step =
-        |code: u32, k: u32, jt: usize, jf: usize| sock_filter { code: code as u16, jt: jt as u8, jf: jf as u8, k };
+    let step = |code: u32, k: u32, jt: usize, jf: usize| sock_filter {
+        code: code as u16,
+        jt: jt as u8,
+        jf: jf as u8,
+        k,
+    };
     let load = |offset: usize| step(BPF_LD | BPF_W | BPF_ABS, offset as u32, 0, 0);
     let mut steps = vec![
         load(std::mem::offset_of!(libc::seccomp_data, arch)),
-        step(BPF_JMP | BPF_JEQ | BPF_K, ARCHITECTURE, 0, REFUSED.len() + 1),
+        step(
+            BPF_JMP | BPF_JEQ | BPF_K,
+            ARCHITECTURE,
+            0,
+            REFUSED.len() + 1,
+        ),
         load(std::mem::offset_of!(libc::seccomp_data, nr)),
     ];
-    steps.extend(
-        REFUSED
-            .iter()
-            .enumerate()
-            .map(|(at, call)| step(BPF_JMP | BPF_JEQ | BPF_K, *call as u32, REFUSED.len() - at, 0)),
-    );
+    steps.extend(REFUSED.iter().enumerate().map(|(at, call)| {
+        step(
+            BPF_JMP | BPF_JEQ | BPF_K,
+            *call as u32,
+            REFUSED.len() - at,
+            0,
+        )
+    }));
     steps.push(step(BPF_RET | BPF_K, libc::SECCOMP_RET_ALLOW, 0, 0));
-    steps.push(step(BPF_RET | BPF_K, libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32, 0, 0));
-    let program = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
+    steps.push(step(
+        BPF_RET | BPF_K,
+        libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32,
+        0,
+        0,
+    ));
+    let program = libc::sock_fprog {
+        len: steps.len() as u16,
+        filter: steps.as_mut_ptr(),
+    };
     // Without the second flag, older kernels slow the program down against Spectre.
     let flags = libc::SECCOMP_FILTER_FLAG_TSYNC | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
     // SAFETY: the kernel copies the program.
-    unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) == 0 }
+    unsafe {
+        libc::syscall(
+            libc::SYS_seccomp,
+            libc::SECCOMP_SET_MODE_FILTER,
+            flags,
+            &raw const program,
+        ) == 0
+    }
 }

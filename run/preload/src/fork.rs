@@ -1,13 +1,17 @@
-//! fork(2). The kernel gives the child no cluster memory, because it would not report the child's faults.
+//! fork(2). The kernel gives the child no cluster memory, because it would not report the child's
+//! faults.
 //!
-//! 1. Before the fork, the parent opens a connection to the keeper. Its user gets the objects of the parent. With
-//!    `--heap-fork copy`, it also gets a copy of the heap, unless another thread could store meanwhile.
-//! 2. Both processes have that connection. So the parent may end at once, and the child still finds the objects.
-//! 3. The child reserves the addresses, takes over the user, and maps everything again. If it has no copy of the heap, its first
-//!    access ends it with a sentence.
+//! 1. Before the fork, the parent opens a connection to the keeper. Its user gets the objects of
+//!    the parent. With `--heap-fork copy`, it also gets a copy of the heap, unless another thread
+//!    could store meanwhile.
+//! 2. Both processes have that connection. So the parent may end at once, and the child still finds
+//!    the objects.
+//! 3. The child reserves the addresses, takes over the user, and maps everything again. If it has
+//!    no copy of the heap, its first access ends it with a sentence.
 //!
-//! The handlers are the first ones of the process. So they run last before the fork, and first after it. But the child starts
-//! threads, which needs the allocator. If the program has one of its own, step 3 ends in a second handler, after that of the allocator.
+//! The handlers are the first ones of the process. So they run last before the fork, and first
+//! after it. But the child starts threads, which needs the allocator. If the program has one of its
+//! own, step 3 ends in a second handler, after that of the allocator.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -28,11 +32,12 @@ use crate::state::{self, State};
 use crate::sync::wait;
 use crate::{heap, malloc, settings, threads, views};
 
-const NO_HEAP: &str =
-    "the child of a fork has no heap: use --heap-fork copy, which needs a parent with one thread, or spawn the child";
-const NO_MEMORY: &str = "the child of clone or _Fork has no cluster memory: use fork, or exec first";
-const NO_STACK: &str =
-    "the child of this fork may crash, because a stack lies in the heap: map stacks with MAP_STACK, or spawn the child";
+const NO_HEAP: &str = "the child of a fork has no heap: use --heap-fork copy, which needs a \
+                       parent with one thread, or spawn the child";
+const NO_MEMORY: &str =
+    "the child of clone or _Fork has no cluster memory: use fork, or exec first";
+const NO_STACK: &str = "the child of this fork may crash, because a stack lies in the heap: map \
+                        stacks with MAP_STACK, or spawn the child";
 
 // The lock for the list of all streams.
 unsafe extern "C" {
@@ -45,11 +50,13 @@ type Handler = Option<unsafe extern "C" fn()>;
 
 /// Relaxed: only the first thread of the process sets it.
 static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
-/// The action for SIGSEGV before the child lost the heap. A signal handler reads it, so it is only tried.
+/// The action for SIGSEGV before the child lost the heap. A signal handler reads it, so it is only
+/// tried.
 static EARLIER_ACTION: Mutex<Option<libc::sigaction>> = Mutex::new(None);
 
 thread_local! {
-    /// A thread-local value with a destructor could call the allocator of the program, whose locks are held.
+    /// A thread-local value with a destructor could call the allocator of the program, whose locks
+    /// are held.
     static FORK: Cell<Option<ManuallyDrop<Fork>>> = const { Cell::new(None) };
 }
 
@@ -80,7 +87,8 @@ replace! {
         }
         real()
     };
-    // Its child may call only functions that are safe in a signal handler. So it gets no cluster memory.
+    // Its child may call only functions that are safe in a signal handler. So it gets no cluster
+    // memory.
     fn [_Fork]() -> c_int = |real| {
         let pid = real();
         (pid == 0).then(begin_without_handlers);
@@ -98,7 +106,8 @@ replace! {
         if heap::contains(stack.wrapping_byte_sub(1)) || heap::contains(&raw const work) {
             say_parts([NO_STACK]);
         }
-        // SAFETY: the function has this type, and gets the arguments of the caller. The child has a copy of `work`.
+        // SAFETY: the function has this type, and gets the arguments of the caller. The child has a
+        // copy of `work`.
         unsafe {
             let hidden = std::mem::transmute::<*mut c_void, Function>(HIDDEN.get());
             hidden(Some(begin_clone), stack, flags, (&raw mut work).cast(), a, b, c)
@@ -127,7 +136,8 @@ pub(crate) fn begin_without_handlers() {
 
 pub(crate) fn register() {
     register_first();
-    // SAFETY: the calls have no preconditions. An allocator registers its handlers at its first use.
+    // SAFETY: the calls have no preconditions. An allocator registers its handlers at its first
+    // use.
     unsafe {
         libc::free(std::hint::black_box(libc::malloc(1)));
         libc::pthread_atfork(None, None, Some(end_in_child));
@@ -142,30 +152,61 @@ fn register_first() {
 }
 
 extern "C" fn prepare() {
-    let (Some(settings), true) = (settings::get(), state::is_own()) else { return };
+    let (Some(settings), true) = (settings::get(), state::is_own()) else {
+        return;
+    };
     let call = OwnCall::begin();
-    // The C library takes this lock next. Its holder may wait for a stream whose thread allocates a large block.
+    // The C library takes this lock next. Its holder may wait for a stream whose thread allocates a
+    // large block.
     // SAFETY: it is recursive, and both later handlers release it.
     unsafe { _IO_list_lock() };
     let mut state = state::lock().expect("the state is that of this process");
     // The C library visits the stacks of all threads in the child, before any handler.
-    let loses_stack = heap::contains(&raw const call) || state.heap.as_ref().is_some_and(heap::Heap::has_stack);
+    let loses_stack =
+        heap::contains(&raw const call) || state.heap.as_ref().is_some_and(heap::Heap::has_stack);
     if loses_stack {
         say_parts([NO_STACK]);
     }
-    let copies = settings.copies_heap && state.mapped_heap().is_some() && !loses_stack && threads::count() == Some(1);
-    // A handler would store between the copy and the fork, or use the memory of the child too early.
+    let copies = settings.copies_heap
+        && state.mapped_heap().is_some()
+        && !loses_stack
+        && threads::count() == Some(1);
+    // A handler would store between the copy and the fork, or use the memory of the child too
+    // early.
     let signals = (copies || !state.shared.is_empty()).then(BlockedSignals::new);
     let mut has_copy = false;
-    let parent = state.link.as_ref().map(|link| link.user).filter(|_| signals.is_some());
+    let parent = state
+        .link
+        .as_ref()
+        .map(|link| link.user)
+        .filter(|_| signals.is_some());
     let child_connection = link::connect().and_then(|channel| {
-        let Some(parent) = parent else { return Ok((channel, None)) };
+        let Some(parent) = parent else {
+            return Ok((channel, None));
+        };
         channel.call::<()>(&Request::InheritObjects(parent))?;
-        has_copy = copies && channel.call::<()>(&Request::InheritHeap(parent)).map_err(explain_copy).is_ok();
-        channel.call(&Request::User(None)).map(|user| (channel, Some(user)))
+        has_copy = copies
+            && channel
+                .call::<()>(&Request::InheritHeap(parent))
+                .map_err(explain_copy)
+                .is_ok();
+        channel
+            .call(&Request::User(None))
+            .map(|user| (channel, Some(user)))
     });
-    let protections = if parent.is_some() { protections(&state) } else { Vec::new() };
-    FORK.set(Some(ManuallyDrop::new(Fork { state, child_connection, has_copy, protections, _signals: signals, _call: call })));
+    let protections = if parent.is_some() {
+        protections(&state)
+    } else {
+        Vec::new()
+    };
+    FORK.set(Some(ManuallyDrop::new(Fork {
+        state,
+        child_connection,
+        has_copy,
+        protections,
+        _signals: signals,
+        _call: call,
+    })));
 }
 
 extern "C" fn end_in_parent() {
@@ -194,7 +235,8 @@ extern "C" fn begin_in_child() {
     }
 }
 
-/// Keeps other memory away from the addresses at which the parent has cluster memory. It takes no lock.
+/// Keeps other memory away from the addresses at which the parent has cluster memory. It takes no
+/// lock.
 fn fill_holes() {
     let views = std::iter::successors(views::overlapping(&(0..usize::MAX)), |view| {
         views::overlapping(&(view.pages.end..usize::MAX))
@@ -207,13 +249,21 @@ fn fill_holes() {
 }
 
 extern "C" fn end_in_child() {
-    let Some(mut fork) = FORK.take().map(ManuallyDrop::into_inner) else { return };
+    let Some(mut fork) = FORK.take().map(ManuallyDrop::into_inner) else {
+        return;
+    };
     link::tell(&Request::Hello);
-    let State { link, shared, heap, .. } = &mut *fork.state;
+    let State {
+        link, shared, heap, ..
+    } = &mut *fork.state;
     if shared.is_empty() && !fork.has_copy {
         return;
     }
-    let opened = fork.child_connection.as_ref().map_err(KeeperError::clone).and_then(|(_, user)| Link::open(*user));
+    let opened = fork
+        .child_connection
+        .as_ref()
+        .map_err(KeeperError::clone)
+        .and_then(|(_, user)| Link::open(*user));
     // SAFETY: the first handler has reserved the pages.
     unsafe { shared.renew(opened.as_ref()) };
     if let (Some(heap), Ok(link), true) = (heap.as_mut(), &opened, fork.has_copy) {
@@ -221,9 +271,18 @@ extern "C" fn end_in_child() {
         unsafe { heap.renew(link) }.map_or_else(explain_copy, |()| stop_explaining_faults());
     }
     let has_heap = heap.as_ref().is_some_and(heap::Heap::is_mapped);
-    let is_mapped =
-        |pages: &Range<usize>| if heap::overlaps(pages) { has_heap } else { views::overlapping(pages).is_some() };
-    for (pages, protection) in fork.protections.iter().filter(|(pages, _)| is_mapped(pages)) {
+    let is_mapped = |pages: &Range<usize>| {
+        if heap::overlaps(pages) {
+            has_heap
+        } else {
+            views::overlapping(pages).is_some()
+        }
+    };
+    for (pages, protection) in fork
+        .protections
+        .iter()
+        .filter(|(pages, _)| is_mapped(pages))
+    {
         // The parent had the same areas, so the kernel has room for them.
         let _ = pages::protect(pages, *protection);
     }
@@ -231,19 +290,35 @@ extern "C" fn end_in_child() {
 }
 
 fn explain_copy(refusal: KeeperError) {
-    say(format_args!("cannot copy the heap for the child of a fork: {refusal}"));
+    say(format_args!(
+        "cannot copy the heap for the child of a fork: {refusal}"
+    ));
 }
 
 /// Reads the effects of mprotect(2) from proc_pid_maps(5).
 fn protections(state: &State) -> Vec<(Range<usize>, c_int)> {
     let parse = |line: &str| {
-        let ((start, end), rights) =
-            line.split_once(' ').and_then(|(pages, rest)| Some((pages.split_once('-')?, rest.get(..4)?)))?;
+        let ((start, end), rights) = line
+            .split_once(' ')
+            .and_then(|(pages, rest)| Some((pages.split_once('-')?, rest.get(..4)?)))?;
         let pages = usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?;
-        let bits = [('r', libc::PROT_READ), ('w', libc::PROT_WRITE), ('x', libc::PROT_EXEC)];
-        let protection = bits.into_iter().filter(|(letter, _)| rights.contains(*letter)).map(|(_, bit)| bit).sum();
-        let is_ours = heap::overlaps(&pages) || state.shared.pages().any(|shared| shared.contains(&pages.start));
-        (rights.ends_with('s') && protection != READ_WRITE && is_ours).then_some((pages, protection))
+        let bits = [
+            ('r', libc::PROT_READ),
+            ('w', libc::PROT_WRITE),
+            ('x', libc::PROT_EXEC),
+        ];
+        let protection = bits
+            .into_iter()
+            .filter(|(letter, _)| rights.contains(*letter))
+            .map(|(_, bit)| bit)
+            .sum();
+        let is_ours = heap::overlaps(&pages)
+            || state
+                .shared
+                .pages()
+                .any(|shared| shared.contains(&pages.start));
+        (rights.ends_with('s') && protection != READ_WRITE && is_ours)
+            .then_some((pages, protection))
     };
     String::from_utf8_lossy(&std::fs::read("/proc/thread-self/maps").unwrap_or_default())
         .lines()
@@ -254,11 +329,14 @@ fn protections(state: &State) -> Vec<(Range<usize>, c_int)> {
 /// Makes the first access to lost memory print a sentence.
 fn explain_faults() {
     extern "C" fn on_fault(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
-        // SAFETY: the kernel has passed the information. The access is repeated after the return, with the new action.
+        // SAFETY: the kernel has passed the information. The access is repeated after the return,
+        // with the new action.
         unsafe {
             let address = (*info).si_addr();
             let is_raw = !state::is_own();
-            if (*info).si_code > 0 && (heap::contains(address) || is_raw && views::at(address).is_some()) {
+            if (*info).si_code > 0
+                && (heap::contains(address) || is_raw && views::at(address).is_some())
+            {
                 say_parts([if is_raw { NO_MEMORY } else { NO_HEAP }]);
                 libc::signal(signal, libc::SIG_DFL);
                 return;
@@ -275,7 +353,10 @@ fn explain_faults() {
         action.sa_sigaction = (on_fault as *const ()).addr();
         action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
         libc::sigaction(libc::SIGSEGV, &raw const action, &raw mut earlier);
-        if let (true, Ok(mut kept)) = (earlier.sa_sigaction != action.sa_sigaction, EARLIER_ACTION.try_lock()) {
+        if let (true, Ok(mut kept)) = (
+            earlier.sa_sigaction != action.sa_sigaction,
+            EARLIER_ACTION.try_lock(),
+        ) {
             *kept = Some(earlier);
         }
     }

@@ -1,7 +1,8 @@
 //! The pages that this process has in the heap.
 //!
-//! The process maps the whole heap, and takes pages of it from the keeper. It keeps some free ones, so most calls need no message.
-//! All bookkeeping is in local memory. So a call never waits for a page of the heap.
+//! The process maps the whole heap, and takes pages of it from the keeper. It keeps some free ones,
+//! so most calls need no message. All bookkeeping is in local memory. So a call never waits for a
+//! page of the heap.
 
 use std::collections::BTreeMap;
 use std::ffi::c_int;
@@ -9,7 +10,7 @@ use std::ops::Range;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
-use mcomp_keeper::{MemoryId, KeeperError, Request};
+use mcomp_keeper::{KeeperError, MemoryId, Request};
 use mcomp_pager::MappedMemory;
 use rangemap::RangeSet;
 use rustix::io::Errno;
@@ -25,14 +26,20 @@ const BATCH_BYTES: usize = 4 << 20;
 /// A process keeps at most this many free bytes, and at most this part of the heap.
 const KEPT_BYTES_MAX: usize = 64 << 20;
 const KEPT_DIVISOR: usize = 64;
-const TARGET: Target = Target { id: MemoryId::Heap, bytes: None, tag: 0 };
+const TARGET: Target = Target {
+    id: MemoryId::Heap,
+    bytes: None,
+    tag: 0,
+};
 
 /// Addresses of the heap. They are set once, the end last.
 static START: AtomicUsize = AtomicUsize::new(0);
 static END: AtomicUsize = AtomicUsize::new(0);
 
 pub(crate) fn addresses() -> Option<Range<usize>> {
-    Some(END.load(Acquire)).filter(|end| *end != 0).map(|end| START.load(Relaxed)..end)
+    Some(END.load(Acquire))
+        .filter(|end| *end != 0)
+        .map(|end| START.load(Relaxed)..end)
 }
 
 /// Whether one of these addresses belongs to the heap.
@@ -66,15 +73,30 @@ impl Heap {
     pub(crate) fn map(link: &Link) -> Result<Heap, KeeperError> {
         // An allocator joins areas that touch. So a page on each side keeps local ones away.
         // SAFETY: there is no `MAP_FIXED`.
-        let guarded = unsafe { pages::reserve(0, TARGET.measure(link)? + 2 * PAGE, MapFlags::empty()) };
-        let guarded = guarded.map_err(|errno| KeeperError::new(errno, "there are too few addresses: see `ulimit -v`"))?;
+        let guarded =
+            unsafe { pages::reserve(0, TARGET.measure(link)? + 2 * PAGE, MapFlags::empty()) };
+        let guarded = guarded.map_err(|errno| {
+            KeeperError::new(errno, "there are too few addresses: see `ulimit -v`")
+        })?;
         let pages = guarded.start + PAGE..guarded.end - PAGE;
         // SAFETY: the pages were just reserved for it, and the program has not got them.
-        let memory = unsafe { TARGET.map(link, &pages).inspect_err(|_| pages::release(&guarded)) }?;
+        let memory = unsafe {
+            TARGET
+                .map(link, &pages)
+                .inspect_err(|_| pages::release(&guarded))
+        }?;
         START.store(pages.start, Relaxed);
         END.store(pages.end, Release);
         let (free, clean, areas, stacks) = Default::default();
-        Ok(Heap { pages, memory: Some(memory), free, clean, blocks: BTreeMap::new(), areas, stacks })
+        Ok(Heap {
+            pages,
+            memory: Some(memory),
+            free,
+            clean,
+            blocks: BTreeMap::new(),
+            areas,
+            stacks,
+        })
     }
 
     pub(crate) fn is_mapped(&self) -> bool {
@@ -115,7 +137,9 @@ impl Heap {
         zeroes: bool,
     ) -> Result<Option<usize>, KeeperError> {
         let block = self.take(link, len, align.max(PAGE), zeroes)?;
-        Ok(block.inspect(|block| _ = self.blocks.insert(block.start, block.len())).map(|block| block.start))
+        Ok(block
+            .inspect(|block| _ = self.blocks.insert(block.start, block.len()))
+            .map(|block| block.start))
     }
 
     pub(crate) fn block_len(&self, start: usize) -> Option<usize> {
@@ -124,13 +148,23 @@ impl Heap {
 
     /// Returns whether there was such a block.
     pub(crate) fn free_block(&mut self, link: Option<&Link>, start: usize) -> bool {
-        self.blocks.remove(&start).map(|len| self.give(link, start..start + len)).is_some()
+        self.blocks
+            .remove(&start)
+            .map(|len| self.give(link, start..start + len))
+            .is_some()
     }
 
     /// Changes the length of a block without a move, and returns whether that was possible.
-    pub(crate) fn resize_block(&mut self, link: &Link, start: usize, len: usize) -> Result<bool, KeeperError> {
-        let (old_end, end) =
-            (start + self.block_len(start).ok_or(Errno::INVAL)?, pages::covering(pages::pointer(start), len).end);
+    pub(crate) fn resize_block(
+        &mut self,
+        link: &Link,
+        start: usize,
+        len: usize,
+    ) -> Result<bool, KeeperError> {
+        let (old_end, end) = (
+            start + self.block_len(start).ok_or(Errno::INVAL)?,
+            pages::covering(pages::pointer(start), len).end,
+        );
         if end > old_end && !self.take_exactly(link, old_end..end, false)? {
             return Ok(false);
         }
@@ -140,13 +174,23 @@ impl Heap {
     }
 
     /// An area of mmap(2). `None` if the heap is full.
-    pub(crate) fn map_area(&mut self, link: &Link, len: usize) -> Result<Option<usize>, KeeperError> {
+    pub(crate) fn map_area(
+        &mut self,
+        link: &Link,
+        len: usize,
+    ) -> Result<Option<usize>, KeeperError> {
         let area = self.take(link, len, PAGE, true)?;
-        Ok(area.inspect(|area| self.areas.insert(area.clone())).map(|area| area.start))
+        Ok(area
+            .inspect(|area| self.areas.insert(area.clone()))
+            .map(|area| area.start))
     }
 
     /// Adds these pages to the areas, and returns whether they were free.
-    pub(crate) fn extend_area(&mut self, link: &Link, pages: Range<usize>) -> Result<bool, KeeperError> {
+    pub(crate) fn extend_area(
+        &mut self,
+        link: &Link,
+        pages: Range<usize>,
+    ) -> Result<bool, KeeperError> {
         let is_taken = self.take_exactly(link, pages.clone(), true)?;
         if is_taken {
             self.areas.insert(pages);
@@ -163,8 +207,11 @@ impl Heap {
 
     /// Whether the program has all of these pages, in areas or in one block.
     pub(crate) fn is_taken(&self, pages: &Range<usize>) -> bool {
-        let in_block =
-            self.blocks.range(..=pages.start).next_back().is_some_and(|(start, len)| pages.end <= start + len);
+        let in_block = self
+            .blocks
+            .range(..=pages.start)
+            .next_back()
+            .is_some_and(|(start, len)| pages.end <= start + len);
         in_block || self.is_area(pages)
     }
 
@@ -173,7 +220,12 @@ impl Heap {
     }
 
     /// Replaces pages of the program by zeros with this protection, as `MAP_FIXED` does.
-    pub(crate) fn replace(&self, link: &Link, pages: &Range<usize>, protection: c_int) -> Result<(), KeeperError> {
+    pub(crate) fn replace(
+        &self,
+        link: &Link,
+        pages: &Range<usize>,
+        protection: c_int,
+    ) -> Result<(), KeeperError> {
         self.zero(link, pages)?;
         Ok(pages::protect(pages, protection)?)
     }
@@ -182,25 +234,50 @@ impl Heap {
         link.call(Request::Zero(self.offsets(pages)))
     }
 
-    fn take(&mut self, link: &Link, len: usize, align: usize, zeroes: bool) -> Result<Option<Range<usize>>, KeeperError> {
-        let Some(len) = len.checked_next_multiple_of(PAGE).filter(|len| *len <= self.pages.len()) else {
+    fn take(
+        &mut self,
+        link: &Link,
+        len: usize,
+        align: usize,
+        zeroes: bool,
+    ) -> Result<Option<Range<usize>>, KeeperError> {
+        let Some(len) = len
+            .checked_next_multiple_of(PAGE)
+            .filter(|len| *len <= self.pages.len())
+        else {
             return Ok(None);
         };
-        let place =
-            |free: &Range<usize>| free.start.checked_next_multiple_of(align).filter(|start| start + len <= free.end);
+        let place = |free: &Range<usize>| {
+            free.start
+                .checked_next_multiple_of(align)
+                .filter(|start| start + len <= free.end)
+        };
         let room = len.saturating_add(align - PAGE);
         if self.free.iter().find_map(place).is_none()
-            && !self.fetch(link, room.max(BATCH_BYTES.min(self.kept_bytes())), None, false)?
+            && !self.fetch(
+                link,
+                room.max(BATCH_BYTES.min(self.kept_bytes())),
+                None,
+                false,
+            )?
         {
             // The keeper joins the free pages of all processes.
             self.trim(link, 0);
             self.fetch(link, room, None, true)?;
         }
-        let Some(start) = self.free.iter().find_map(place) else { return Ok(None) };
-        self.use_free(link, start..start + len, zeroes).map(|()| Some(start..start + len))
+        let Some(start) = self.free.iter().find_map(place) else {
+            return Ok(None);
+        };
+        self.use_free(link, start..start + len, zeroes)
+            .map(|()| Some(start..start + len))
     }
 
-    fn take_exactly(&mut self, link: &Link, pages: Range<usize>, zeroes: bool) -> Result<bool, KeeperError> {
+    fn take_exactly(
+        &mut self,
+        link: &Link,
+        pages: Range<usize>,
+        zeroes: bool,
+    ) -> Result<bool, KeeperError> {
         let missing: Vec<_> = self.free.gaps(&pages).collect();
         for gap in missing {
             if gap.end > self.pages.end || !self.fetch(link, gap.len(), Some(gap.start), false)? {
@@ -210,9 +287,16 @@ impl Heap {
         self.use_free(link, pages, zeroes).map(|()| true)
     }
 
-    fn use_free(&mut self, link: &Link, pages: Range<usize>, zeroes: bool) -> Result<(), KeeperError> {
+    fn use_free(
+        &mut self,
+        link: &Link,
+        pages: Range<usize>,
+        zeroes: bool,
+    ) -> Result<(), KeeperError> {
         if zeroes {
-            self.clean.gaps(&pages).try_for_each(|used| self.zero(link, &used))?;
+            self.clean
+                .gaps(&pages)
+                .try_for_each(|used| self.zero(link, &used))?;
         }
         self.clean.remove(pages.clone());
         self.free.remove(pages);
@@ -220,9 +304,20 @@ impl Heap {
     }
 
     /// Gets free pages from the keeper, and returns whether it had them.
-    fn fetch(&mut self, link: &Link, len: usize, at: Option<usize>, is_last_attempt: bool) -> Result<bool, KeeperError> {
+    fn fetch(
+        &mut self,
+        link: &Link,
+        len: usize,
+        at: Option<usize>,
+        is_last_attempt: bool,
+    ) -> Result<bool, KeeperError> {
         let at = at.map(|at| (at - self.pages.start) as u64);
-        let Some(offset) = link.call::<Option<u64>>(Request::Take { len: len as u64, at, is_last_attempt })? else {
+        let Some(offset) = link.call::<Option<u64>>(Request::Take {
+            len: len as u64,
+            at,
+            is_last_attempt,
+        })?
+        else {
             return Ok(false);
         };
         let start = self.pages.start + offset as usize;
@@ -251,7 +346,12 @@ impl Heap {
     /// Returns the longest free ranges to the keeper, until at most `kept_bytes` are left.
     fn trim(&mut self, link: &Link, kept_bytes: usize) {
         while self.free.iter().map(Range::len).sum::<usize>() > kept_bytes {
-            let longest = self.free.iter().max_by_key(|free| free.len()).expect("some bytes are free").clone();
+            let longest = self
+                .free
+                .iter()
+                .max_by_key(|free| free.len())
+                .expect("some bytes are free")
+                .clone();
             // After a failure, the pages are lost until the end of the process.
             let _ = link.call::<()>(Request::Return(self.offsets(&longest)));
             self.clean.remove(longest.clone());
@@ -265,5 +365,7 @@ impl Heap {
 }
 
 fn common(set: &RangeSet<usize>, pages: &Range<usize>) -> Vec<Range<usize>> {
-    set.overlapping(pages).map(|found| found.start.max(pages.start)..found.end.min(pages.end)).collect()
+    set.overlapping(pages)
+        .map(|found| found.start.max(pages.start)..found.end.min(pages.end))
+        .collect()
 }

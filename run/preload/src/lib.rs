@@ -1,8 +1,9 @@
-//! The library that `mcomp run` preloads. It replaces functions of the C library, so that an unmodified program uses the memory
-//! of the cluster.
+//! The library that `mcomp run` preloads. It replaces functions of the C library, so that an
+//! unmodified program uses the memory of the cluster.
 //!
-//! Each replacement looks at its arguments first. If they have nothing to do with the cluster, it calls the function of the C
-//! library, and takes no lock. Otherwise it asks the keeper of the run (crate `keeper`), and maps memory through the pager.
+//! Each replacement looks at its arguments first. If they have nothing to do with the cluster, it
+//! calls the function of the C library, and takes no lock. Otherwise it asks the keeper of the run
+//! (crate `keeper`), and maps memory through the pager.
 //!
 //! **A call works, or fails with one sentence on stderr.** It never works on a local copy.
 //!
@@ -19,8 +20,9 @@
 //!
 //! `docs/run.md` describes what programs can rely on. The library needs glibc on a 64-bit machine.
 #![expect(unsafe_code)]
-// UNSAFETY: the library defines functions of the C library, and works on the raw pointers of their callers. Each replacement has
-// the contract of its manual page, which the caller keeps. Shared memory is accessed through atomics only.
+// UNSAFETY: the library defines functions of the C library, and works on the raw pointers of their
+// callers. Each replacement has the contract of its manual page, which the caller keeps. Shared
+// memory is accessed through atomics only.
 
 #[macro_use]
 mod real;

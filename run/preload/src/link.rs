@@ -1,7 +1,8 @@
 //! Connections to the keeper.
 //!
-//! The keeper holds the memory of a process while its [`Link`] is open. So that socket belongs to a thread with a table of
-//! descriptors of its own, where the program cannot close it. All other calls open a connection, and close it again.
+//! The keeper holds the memory of a process while its [`Link`] is open. So that socket belongs to a
+//! thread with a table of descriptors of its own, where the program cannot close it. All other
+//! calls open a connection, and close it again.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
@@ -22,7 +23,8 @@ pub(crate) struct Link {
     jobs: Arc<Slot<Option<Job>>>,
 }
 
-/// A place for one value. A channel of the standard library would call the allocator of the program.
+/// A place for one value. A channel of the standard library would call the allocator of the
+/// program.
 struct Slot<T>(Mutex<Option<T>>, Condvar);
 
 pub(crate) fn connect() -> Result<Channel, KeeperError> {
@@ -33,7 +35,8 @@ pub(crate) fn call<T: DeserializeOwned>(request: &Request) -> Result<T, KeeperEr
     connect()?.call(request)
 }
 
-/// Sends a request that has no reply. A failure is reported by the first call that needs the keeper.
+/// Sends a request that has no reply. A failure is reported by the first call that needs the
+/// keeper.
 pub(crate) fn tell(request: &Request) {
     connect().iter().for_each(|channel| channel.tell(request));
 }
@@ -51,15 +54,25 @@ impl Link {
         };
         DescriptorTable::private()?.run(move || thread::spawn(c"mcomp-link", serve).map(drop))?;
         let mut link = Link { user: 0, jobs };
-        link.user = link.call(Request::User(user)).inspect_err(|_| link.jobs.put(None))?;
+        link.user = link
+            .call(Request::User(user))
+            .inspect_err(|_| link.jobs.put(None))?;
         Ok(link)
     }
 
-    pub(crate) fn call<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T, KeeperError> {
+    pub(crate) fn call<T: DeserializeOwned + Send + 'static>(
+        &self,
+        request: Request,
+    ) -> Result<T, KeeperError> {
         let reply = Slot::new();
         let sent = Arc::clone(&reply);
         let call = move |channel: &Result<Channel, KeeperError>| {
-            sent.put(channel.as_ref().map_err(KeeperError::clone).and_then(|channel| channel.call(&request)));
+            sent.put(
+                channel
+                    .as_ref()
+                    .map_err(KeeperError::clone)
+                    .and_then(|channel| channel.call(&request)),
+            );
         };
         self.jobs.put(Some(Box::new(call)));
         reply.take()
@@ -79,7 +92,10 @@ impl<T> Slot<T> {
 
     fn take(&self) -> T {
         let filled = self.1.wait_while(self.lock(), |value| value.is_none());
-        filled.unwrap_or_else(PoisonError::into_inner).take().expect("the wait has ended")
+        filled
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
+            .expect("the wait has ended")
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<T>> {

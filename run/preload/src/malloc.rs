@@ -1,6 +1,7 @@
 //! malloc(3) and its relatives. Large blocks lie in the heap, and the C library keeps all others.
 //!
-//! Another allocator has further functions that take its blocks. So it keeps all blocks, and only its mmap(2) is caught.
+//! Another allocator has further functions that take its blocks. So it keeps all blocks, and only
+//! its mmap(2) is caught.
 
 use std::ffi::{c_int, c_void};
 use std::ptr;
@@ -48,7 +49,8 @@ pub(crate) fn start(has_heap: bool) {
     let is_of_glibc = is_malloc_of_glibc(Next::new("malloc\0").get()) && is_first(c"malloc");
     IS_OF_GLIBC.store(is_of_glibc, Relaxed);
     if has_heap {
-        // The threads of the library cannot start from inside another allocator, because pthread_create(3) calls that.
+        // The threads of the library cannot start from inside another allocator, because
+        // pthread_create(3) calls that.
         if !is_of_glibc && let Ok(mut state) = state::lock() {
             state.map_heap();
         }
@@ -71,8 +73,13 @@ fn is_ours(block: *mut c_void) -> bool {
 /// `None` leaves the call to the hidden function.
 #[inline]
 fn allocate(len: usize, align: usize, zeroes: bool) -> Option<*mut c_void> {
-    let is_caught = len >= BLOCK_BYTES_MIN && is_of_glibc() && state::uses_heap() && align.is_power_of_two();
-    if is_caught { allocate_block(len, align, zeroes) } else { None }
+    let is_caught =
+        len >= BLOCK_BYTES_MIN && is_of_glibc() && state::uses_heap() && align.is_power_of_two();
+    if is_caught {
+        allocate_block(len, align, zeroes)
+    } else {
+        None
+    }
 }
 
 #[inline(never)]
@@ -89,13 +96,18 @@ fn free_block(block: *mut c_void) {
     // The child of vfork(2) leaves the block to its parent.
     let Ok(mut state) = state::lock() else { return };
     let state::State { heap, link, .. } = &mut *state;
-    if !heap.as_mut().is_some_and(|heap| heap.free_block(link.as_ref(), block.addr())) {
+    if !heap
+        .as_mut()
+        .is_some_and(|heap| heap.free_block(link.as_ref(), block.addr()))
+    {
         invalid_pointer(block);
     }
 }
 
 fn block_len(block: *mut c_void) -> usize {
-    let len = state::lock().ok().and_then(|state| state.heap.as_ref()?.block_len(block.addr()));
+    let len = state::lock()
+        .ok()
+        .and_then(|state| state.heap.as_ref()?.block_len(block.addr()));
     len.unwrap_or_else(|| invalid_pointer(block))
 }
 
@@ -125,12 +137,19 @@ unsafe fn reallocate(block: *mut c_void, len: usize) -> Option<*mut c_void> {
 
 fn resize_in_place(block: *mut c_void, len: usize) -> bool {
     let _call = OwnCall::begin();
-    let Ok(mut state) = state::lock() else { return false };
-    state.mapped_heap().is_some_and(|(heap, link)| heap.resize_block(link, block.addr(), len) == Ok(true))
+    let Ok(mut state) = state::lock() else {
+        return false;
+    };
+    state
+        .mapped_heap()
+        .is_some_and(|(heap, link)| heap.resize_block(link, block.addr(), len) == Ok(true))
 }
 
 /// Ends the program, as the C library does.
 fn invalid_pointer(block: *mut c_void) -> ! {
-    say(format_args!("{block:p} is no block of the heap: the program has freed it already, or has never allocated it"));
+    say(format_args!(
+        "{block:p} is no block of the heap: the program has freed it already, or has never \
+         allocated it"
+    ));
     std::process::abort();
 }

@@ -4,7 +4,7 @@ use std::ffi::{CStr, c_int, c_uint, c_void};
 use std::os::fd::{BorrowedFd, IntoRawFd, OwnedFd};
 
 use libc::sem_t;
-use mcomp_keeper::{Creation, Opening, KeeperError, Request};
+use mcomp_keeper::{Creation, KeeperError, Opening, Request};
 use rustix::fs::{AtFlags, CWD, statat};
 use rustix::io::Errno;
 
@@ -52,7 +52,8 @@ replace! {
         |real| refuse_path(HERE, path).unwrap_or_else(real);
 }
 
-/// The name of the allocation, if a pattern matches. The C library rejects a name with a further slash.
+/// The name of the allocation, if a pattern matches. The C library rejects a name with a further
+/// slash.
 fn shared_name(prefix: &str, name: Text) -> Option<Result<String, KeeperError>> {
     start();
     let _call = OwnCall::begin();
@@ -60,32 +61,51 @@ fn shared_name(prefix: &str, name: Text) -> Option<Result<String, KeeperError>> 
     let name = without_slashes(name.get()?).filter(|name| name.count_bytes() <= NAME_MAX)?;
     let allocation = format!("{prefix}{}", name.to_string_lossy());
     if !settings::is_shared(name) {
-        settings.is_verbose.then(|| link::tell(&Request::NoteLocal(allocation)));
+        settings
+            .is_verbose
+            .then(|| link::tell(&Request::NoteLocal(allocation)));
         return None;
     }
     Some(match name.to_str() {
         Ok(_) => Ok(allocation),
-        Err(_) => Err(KeeperError::new(Errno::INVAL, format!("the name {name:?} is not UTF-8: choose another one"))),
+        Err(_) => Err(KeeperError::new(
+            Errno::INVAL,
+            format!("the name {name:?} is not UTF-8: choose another one"),
+        )),
     })
 }
 
 /// The text after the first slashes, unless it is empty or has another one.
 fn without_slashes(name: &CStr) -> Option<&CStr> {
-    let slashes = name.to_bytes().iter().take_while(|byte| **byte == b'/').count();
+    let slashes = name
+        .to_bytes()
+        .iter()
+        .take_while(|byte| **byte == b'/')
+        .count();
     Some(&name[slashes..]).filter(|name| !name.is_empty() && !name.to_bytes().contains(&b'/'))
 }
 
 /// Returns the id of the object, and a descriptor.
 fn open(name: String, flags: c_int, contents: Vec<u8>) -> Result<(u64, OwnedFd), KeeperError> {
-    let creation =
-        (flags & libc::O_CREAT != 0).then_some(Creation { is_exclusive: flags & libc::O_EXCL != 0, contents });
+    let creation = (flags & libc::O_CREAT != 0).then_some(Creation {
+        is_exclusive: flags & libc::O_EXCL != 0,
+        contents,
+    });
     let truncates = flags & libc::O_TRUNC != 0;
     let is_writable = flags & libc::O_ACCMODE != libc::O_RDONLY;
     let channel = link::connect()?;
-    let (object, file) = channel.call_with_file(&Request::Open(Opening { name, creation, truncates, is_writable }))?;
+    let (object, file) = channel.call_with_file(&Request::Open(Opening {
+        name,
+        creation,
+        truncates,
+        is_writable,
+    }))?;
     // The descriptor gets the lowest free number, as POSIX demands.
     drop(channel);
-    Ok((object, rustix::io::fcntl_dupfd_cloexec(file.ok_or(Errno::MFILE)?, 0)?))
+    Ok((
+        object,
+        rustix::io::fcntl_dupfd_cloexec(file.ok_or(Errno::MFILE)?, 0)?,
+    ))
 }
 
 fn remove_object(name: Result<String, KeeperError>) -> c_int {
@@ -94,7 +114,8 @@ fn remove_object(name: Result<String, KeeperError>) -> c_int {
 
 fn open_semaphore(name: String, flags: c_int, value: c_uint) -> Result<*mut sem_t, KeeperError> {
     // Without the flag, the caller has passed no value.
-    let value = c_int::try_from(if flags & libc::O_CREAT == 0 { 0 } else { value }).map_err(|_| Errno::INVAL)?;
+    let value = c_int::try_from(if flags & libc::O_CREAT == 0 { 0 } else { value })
+        .map_err(|_| Errno::INVAL)?;
     let mut contents = value.to_le_bytes().to_vec();
     contents.resize(size_of::<sem_t>(), 0);
     let (object, _file) = open(name, flags & (libc::O_CREAT | libc::O_EXCL), contents)?;
@@ -118,9 +139,16 @@ fn refuse_path<T: Failure>(folder: c_int, path: Text) -> Option<T> {
     if path.to_bytes().starts_with(b"/dev/shm/") {
         start();
     }
-    let name_at = path.to_bytes().iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+    let name_at = path
+        .to_bytes()
+        .iter()
+        .rposition(|byte| *byte == b'/')
+        .map_or(0, |slash| slash + 1);
     let name = Some(&path[name_at..]).filter(|name| ![c"", c".", c".."].contains(name))?;
-    let semaphore = name.to_bytes().starts_with(SEMAPHORE_FILE).then(|| &name[SEMAPHORE_FILE.len()..]);
+    let semaphore = name
+        .to_bytes()
+        .starts_with(SEMAPHORE_FILE)
+        .then(|| &name[SEMAPHORE_FILE.len()..]);
     let matches = |test: fn(&CStr) -> bool| test(name) || semaphore.is_some_and(test);
     // Most calls end at the first test, which costs no system call.
     let is_shared = matches(settings::may_be_shared)
@@ -128,15 +156,29 @@ fn refuse_path<T: Failure>(folder: c_int, path: Text) -> Option<T> {
         && matches(settings::is_shared);
     let remedy = "use shm_open, or another pattern";
     is_shared.then(|| {
-        refuse(Errno::NOTSUP, format_args!("{name:?} matches --share, but files in /dev/shm are not shared: {remedy}"))
+        refuse(
+            Errno::NOTSUP,
+            format_args!(
+                "{name:?} matches --share, but files in /dev/shm are not shared: {remedy}"
+            ),
+        )
     })
 }
 
-/// Whether a path from `folder` leads to /dev/shm. A longer one than a name would need an allocation.
+/// Whether a path from `folder` leads to /dev/shm. A longer one than a name would need an
+/// allocation.
 fn is_dev_shm(folder: c_int, path: &[u8]) -> bool {
-    let identity =
-        |folder, path| statat(folder, path, AtFlags::EMPTY_PATH).ok().map(|found| (found.st_dev, found.st_ino));
+    let identity = |folder, path| {
+        statat(folder, path, AtFlags::EMPTY_PATH)
+            .ok()
+            .map(|found| (found.st_dev, found.st_ino))
+    };
     // SAFETY: the kernel checks the number, and nothing keeps it.
-    let folder = if folder < 0 { CWD } else { unsafe { BorrowedFd::borrow_raw(folder) } };
-    path.len() <= NAME_MAX && identity(folder, path).is_some_and(|found| Some(found) == identity(CWD, b"/dev/shm"))
+    let folder = if folder < 0 {
+        CWD
+    } else {
+        unsafe { BorrowedFd::borrow_raw(folder) }
+    };
+    path.len() <= NAME_MAX
+        && identity(folder, path).is_some_and(|found| Some(found) == identity(CWD, b"/dev/shm"))
 }

@@ -1,6 +1,8 @@
-//! The memory of this library itself. It comes from the allocator of glibc, also if the program has another one.
+//! The memory of this library itself. It comes from the allocator of glibc, also if the program has
+//! another one.
 //!
-//! So it never lies in the heap, and an allocator of the program is not called from inside its own mmap(2).
+//! So it never lies in the heap, and an allocator of the program is not called from inside its own
+//! mmap(2).
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::{CStr, c_void};
@@ -19,16 +21,21 @@ struct Glibc {
     free: unsafe extern "C" fn(*mut u8),
 }
 
-/// Finds the functions. The constructor of another library may need them before the start of this one.
+/// Finds the functions. The constructor of another library may need them before the start of this
+/// one.
 fn glibc() -> &'static Glibc {
     // SAFETY: the library is loaded already, and each function has the type of its manual page.
     GLIBC.get_or_init(|| unsafe {
         let library = libc::dlopen(c"libc.so.6".as_ptr(), libc::RTLD_NOW | libc::RTLD_NOLOAD);
-        let find = |name: &CStr| Some(libc::dlsym(library, name.as_ptr())).filter(|found| !found.is_null());
+        let find = |name: &CStr| {
+            Some(libc::dlsym(library, name.as_ptr())).filter(|found| !found.is_null())
+        };
         let find = |name| find(name).unwrap_or_else(|| libc::abort());
         Glibc {
             malloc: find(c"malloc").addr(),
-            memalign: transmute::<*mut c_void, unsafe extern "C" fn(usize, usize) -> *mut u8>(find(c"memalign")),
+            memalign: transmute::<*mut c_void, unsafe extern "C" fn(usize, usize) -> *mut u8>(
+                find(c"memalign"),
+            ),
             free: transmute::<*mut c_void, unsafe extern "C" fn(*mut u8)>(find(c"free")),
         }
     })

@@ -1,4 +1,5 @@
-//! The definitions that this library hides: those of the C library, or of the next preloaded library.
+//! The definitions that this library hides: those of the C library, or of the next preloaded
+//! library.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::mem::MaybeUninit;
@@ -6,11 +7,12 @@ use std::ptr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicPtr};
 
-/// Defines functions of the C library, one for each name in the brackets. The expression gets a closure, which calls
-/// the hidden definition with the arguments of the caller.
+/// Defines functions of the C library, one for each name in the brackets. The expression gets a
+/// closure, which calls the hidden definition with the arguments of the caller.
 ///
-/// A variadic function is declared with the most arguments that it can have. The 64-bit ABIs of Linux pass both kinds of
-/// integers in the same way. The functions may unwind, because pthread_cancel(3) does that.
+/// A variadic function is declared with the most arguments that it can have. The 64-bit ABIs of
+/// Linux pass both kinds of integers in the same way. The functions may unwind, because
+/// pthread_cancel(3) does that.
 macro_rules! replace {
     ($(fn [$($name:ident),+] $arguments:tt -> $result:ty = |$real:pat_param| $body:expr;)+) => {
         $($(replace!(@one $name $arguments $result, $real, $body);)+)+
@@ -19,9 +21,11 @@ macro_rules! replace {
         const _: () = {
             static NEXT: $crate::real::Next = $crate::real::Next::new(concat!(stringify!($name), "\0"));
 
-            // A later lookup could wait for the lock of the dynamic linker, or run in a signal handler.
+            // A later lookup could wait for the lock of the dynamic linker, or run in a signal
+            // handler.
             #[used]
-            // SAFETY: the section is a list of pointers to functions of this type. The number puts this one before `START`.
+            // SAFETY: the section is a list of pointers to functions of this type. The number puts
+            // this one before `START`.
             #[unsafe(link_section = ".init_array.1000")]
             static LOOK_UP: extern "C" fn() = {
                 extern "C" fn look_up() {
@@ -48,20 +52,26 @@ macro_rules! replace {
     };
 }
 
-/// Versions for which dlsym(3) is not enough. Before glibc 2.36, it finds the condition variables of 2002.
+/// Versions for which dlsym(3) is not enough. Before glibc 2.36, it finds the condition variables
+/// of 2002.
 const CONDITION_VERSION: &CStr = c"GLIBC_2.3.2";
 /// Since glibc 2.33, it does not find `__fxstat` and its relatives, which older programs call.
 const STAT_VERSIONS: [&CStr; 3] = [c"GLIBC_2.2.5", c"GLIBC_2.4", c"GLIBC_2.17"];
 
 /// This library hides dlsym itself, which is in the first version of each processor.
-const FIRST_VERSION: &CStr = if cfg!(target_arch = "x86_64") { c"GLIBC_2.2.5" } else { c"GLIBC_2.17" };
+const FIRST_VERSION: &CStr = if cfg!(target_arch = "x86_64") {
+    c"GLIBC_2.2.5"
+} else {
+    c"GLIBC_2.17"
+};
 
-/// Before glibc 2.34, shm_open(3) is in librt, which a program may load late. Another function of it makes this library load it.
+/// Before glibc 2.34, shm_open(3) is in librt, which a program may load late. Another function of
+/// it makes this library load it.
 #[used]
 static OF_LIBRT: unsafe extern "C" fn(*const c_char) -> c_int = libc::mq_unlink;
 
-/// Definitions that are found together with `malloc`. After a failure, dlsym and dlerror call that first, and then these. A lookup
-/// from there would free the message that they work on.
+/// Definitions that are found together with `malloc`. After a failure, dlsym and dlerror call that
+/// first, and then these. A lookup from there would free the message that they work on.
 static EARLY: [(&CStr, AtomicPtr<c_void>); 3] = [
     (c"calloc", AtomicPtr::new(ptr::null_mut())),
     (c"realloc", AtomicPtr::new(ptr::null_mut())),
@@ -89,15 +99,25 @@ pub(crate) struct Next {
 
 impl Next {
     pub(crate) const fn new(name: &'static str) -> Next {
-        let Ok(name) = CStr::from_bytes_with_nul(name.as_bytes()) else { panic!("a name ends with a zero") };
-        Next { name, address: AtomicPtr::new(ptr::null_mut()), has_begun: AtomicBool::new(false) }
+        let Ok(name) = CStr::from_bytes_with_nul(name.as_bytes()) else {
+            panic!("a name ends with a zero")
+        };
+        Next {
+            name,
+            address: AtomicPtr::new(ptr::null_mut()),
+            has_begun: AtomicBool::new(false),
+        }
     }
 
     /// Null if there is none.
     #[inline]
     pub(crate) fn get(&self) -> *mut c_void {
         let address = self.address.load(Relaxed);
-        if address.is_null() { self.look_up() } else { address }
+        if address.is_null() {
+            self.look_up()
+        } else {
+            address
+        }
     }
 
     #[cold]
@@ -106,11 +126,18 @@ impl Next {
         if self.has_begun.swap(true, Relaxed) && self.name == c"calloc" {
             return ptr::null_mut();
         }
-        let early = EARLY.iter().find(|(name, _)| *name == self.name).map(|(_, address)| address.load(Relaxed));
-        let address = early.filter(|address| !address.is_null()).unwrap_or_else(|| find(self.name));
+        let early = EARLY
+            .iter()
+            .find(|(name, _)| *name == self.name)
+            .map(|(_, address)| address.load(Relaxed));
+        let address = early
+            .filter(|address| !address.is_null())
+            .unwrap_or_else(|| find(self.name));
         self.address.store(address, Relaxed);
         if self.name == c"malloc" {
-            EARLY.iter().for_each(|(name, address)| address.store(find(name), Relaxed));
+            EARLY
+                .iter()
+                .for_each(|(name, address)| address.store(find(name), Relaxed));
         }
         address
     }
@@ -123,9 +150,12 @@ fn find(name: &CStr) -> *mut c_void {
         b"dlsym" => &[FIRST_VERSION],
         _ => &[],
     };
-    // SAFETY: the arguments are C strings. The last call takes the message of a failure, which the program must not see.
+    // SAFETY: the arguments are C strings. The last call takes the message of a failure, which the
+    // program must not see.
     unsafe {
-        let mut found = versions.iter().map(|version| libc::dlvsym(libc::RTLD_NEXT, name.as_ptr(), version.as_ptr()));
+        let mut found = versions
+            .iter()
+            .map(|version| libc::dlvsym(libc::RTLD_NEXT, name.as_ptr(), version.as_ptr()));
         let address = found.find(|address| !address.is_null());
         let address = address.unwrap_or_else(|| libc::dlsym(libc::RTLD_NEXT, name.as_ptr()));
         if address.is_null() {
@@ -144,7 +174,8 @@ pub(crate) fn own_library() -> Option<&'static CStr> {
 pub(crate) fn is_first(name: &CStr) -> bool {
     // SAFETY: the name is a C string.
     let found = describe(unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) });
-    // A program at a fixed address has a stub for each function whose address it takes. The stub's symbol has no section.
+    // A program at a fixed address has a stub for each function whose address it takes. The stub's
+    // symbol has no section.
     found.is_some_and(|(library, symbol)| {
         Some(library) == own_library() || symbol.is_some_and(|symbol| symbol.st_shndx == 0)
     })
@@ -160,9 +191,16 @@ fn describe(address: *const c_void) -> Option<(&'static CStr, Option<&'static li
     const RTLD_DL_SYMENT: c_int = 1;
     let mut found = MaybeUninit::uninit();
     let mut symbol = ptr::null_mut();
-    // SAFETY: the call fills both results if it succeeds. The libraries of the start are never unloaded.
+    // SAFETY: the call fills both results if it succeeds. The libraries of the start are never
+    // unloaded.
     unsafe {
-        let is_found = libc::dladdr1(address, found.as_mut_ptr(), &raw mut symbol, RTLD_DL_SYMENT) != 0;
-        is_found.then(|| (CStr::from_ptr(found.assume_init().dli_fname), symbol.cast::<libc::Elf64_Sym>().as_ref()))
+        let is_found =
+            libc::dladdr1(address, found.as_mut_ptr(), &raw mut symbol, RTLD_DL_SYMENT) != 0;
+        is_found.then(|| {
+            (
+                CStr::from_ptr(found.assume_init().dli_fname),
+                symbol.cast::<libc::Elf64_Sym>().as_ref(),
+            )
+        })
     }
 }

@@ -45,7 +45,8 @@ impl<T> Failure for *mut T {
     const FAILED: *mut T = ptr::null_mut();
 }
 
-/// The time in which a thread of the program does work of this library. It cannot be cancelled, and `errno` keeps its value.
+/// The time in which a thread of the program does work of this library. It cannot be cancelled, and
+/// `errno` keeps its value.
 pub(crate) struct OwnCall {
     errno: c_int,
     cancel_state: c_int,
@@ -53,7 +54,10 @@ pub(crate) struct OwnCall {
 
 impl OwnCall {
     pub(crate) fn begin() -> OwnCall {
-        let mut call = OwnCall { errno: errno(), cancel_state: 0 };
+        let mut call = OwnCall {
+            errno: errno(),
+            cancel_state: 0,
+        };
         // SAFETY: the call writes only the earlier state.
         unsafe { pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &raw mut call.cancel_state) };
         call
@@ -104,7 +108,9 @@ pub(crate) fn say_parts<const N: usize>(parts: [&str; N]) {
     let mut line = [IoSlice::new(b""); PARTS_MAX];
     const { assert!(N + 2 <= PARTS_MAX) };
     let texts = ["mcomp run: "].into_iter().chain(parts).chain(["\n"]);
-    line.iter_mut().zip(texts).for_each(|(place, text)| *place = IoSlice::new(text.as_bytes()));
+    line.iter_mut()
+        .zip(texts)
+        .for_each(|(place, text)| *place = IoSlice::new(text.as_bytes()));
     // A program may have no stderr.
     let _ = rustix::io::writev(std::io::stderr(), &line);
 }

@@ -13,7 +13,11 @@ static SETTINGS: OnceLock<(Settings, Vec<CString>)> = OnceLock::new();
 /// Reads the settings at the start. Without them, the library catches nothing.
 pub(crate) fn load() -> Option<&'static Settings> {
     let settings = Settings::parse(&std::env::var(Settings::VARIABLE).ok()?)?;
-    let patterns = settings.patterns.iter().flat_map(|pattern| CString::new(pattern.as_str())).collect();
+    let patterns = settings
+        .patterns
+        .iter()
+        .flat_map(|pattern| CString::new(pattern.as_str()))
+        .collect();
     Some(&SETTINGS.get_or_init(|| (settings, patterns)).0)
 }
 
@@ -26,10 +30,14 @@ pub(crate) fn shares() -> bool {
     get().is_some_and(|settings| !settings.patterns.is_empty())
 }
 
-/// Whether a name begins with the plain start of a pattern. Unlike [`is_shared`], it is safe in a signal handler.
+/// Whether a name begins with the plain start of a pattern. Unlike [`is_shared`], it is safe in a
+/// signal handler.
 pub(crate) fn may_be_shared(name: &CStr) -> bool {
     let fits = |pattern: &String| {
-        let plain = pattern.bytes().take_while(|byte| !b"*?[\\!@+".contains(byte)).count();
+        let plain = pattern
+            .bytes()
+            .take_while(|byte| !b"*?[\\!@+".contains(byte))
+            .count();
         name.to_bytes().starts_with(&pattern.as_bytes()[..plain])
     };
     get().is_some_and(|settings| settings.patterns.iter().any(fits))
@@ -39,5 +47,7 @@ pub(crate) fn may_be_shared(name: &CStr) -> bool {
 pub(crate) fn is_shared(name: &CStr) -> bool {
     // SAFETY: both are C strings.
     let matches = |pattern: &CString| unsafe { libc::fnmatch(pattern.as_ptr(), name.as_ptr(), FNM_EXTMATCH) } == 0;
-    SETTINGS.get().is_some_and(|(_, patterns)| patterns.iter().any(matches))
+    SETTINGS
+        .get()
+        .is_some_and(|(_, patterns)| patterns.iter().any(matches))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::c_int;
 use std::ops::Range;
 
-use mcomp_keeper::{MemoryId, KeeperError, Request};
+use mcomp_keeper::{KeeperError, MemoryId, Request};
 use mcomp_pager::MappedMemory;
 use rustix::io::Errno;
 use rustix::mm::MapFlags;
@@ -54,38 +54,68 @@ impl Shared {
     ///
     /// # Safety
     /// With `MAP_FIXED`, the program has given up the pages, and they contain no cluster memory.
-    pub(crate) unsafe fn map(&mut self, link: &Link, placement: &Placement) -> Result<usize, KeeperError> {
+    pub(crate) unsafe fn map(
+        &mut self,
+        link: &Link,
+        placement: &Placement,
+    ) -> Result<usize, KeeperError> {
         // SAFETY: the caller's promise.
-        unsafe { self.try_map(link, placement) }.inspect_err(|_| self.release_unless_mapped(link, placement.object))
+        unsafe { self.try_map(link, placement) }
+            .inspect_err(|_| self.release_unless_mapped(link, placement.object))
     }
 
     unsafe fn try_map(&mut self, link: &Link, placement: &Placement) -> Result<usize, KeeperError> {
-        let Placement { object, offset, ref pages, protection, flags } = *placement;
+        let Placement {
+            object,
+            offset,
+            ref pages,
+            protection,
+            flags,
+        } = *placement;
         if self.0.len() == VIEWS_MAX {
             return Err(KeeperError::new(
                 Errno::NOMEM,
                 format!("this process has {VIEWS_MAX} shared mappings: unmap some"),
             ));
         }
-        let view = View { pages: pages.clone(), object, offset, tag: self.tag_for(object)? };
+        let view = View {
+            pages: pages.clone(),
+            object,
+            offset,
+            tag: self.tag_for(object)?,
+        };
         target_of(&view).measure(link)?;
         // SAFETY: the caller's promise.
-        let view = View { pages: unsafe { pages::reserve(pages.start, pages.len(), flags) }?, ..view };
+        let view = View {
+            pages: unsafe { pages::reserve(pages.start, pages.len(), flags) }?,
+            ..view
+        };
         // SAFETY: the pages were just reserved for it.
         let memory = unsafe { target_of(&view).map(link, &view.pages) };
-        let memory = memory.and_then(|memory| Ok(pages::protect(&view.pages, protection).map(|()| memory)?));
+        let memory =
+            memory.and_then(|memory| Ok(pages::protect(&view.pages, protection).map(|()| memory)?));
         // SAFETY: the program has not got the pages.
         let memory = memory.inspect_err(|_| unsafe { pages::release(&view.pages) })?;
         let start = view.pages.start;
-        self.insert(Mapped { view, memory, semaphore_count: 0 });
+        self.insert(Mapped {
+            view,
+            memory,
+            semaphore_count: 0,
+        });
         Ok(start)
     }
 
-    /// Ends the mappings in these pages, and leaves the pages reserved. It waits until the servers have their stores.
+    /// Ends the mappings in these pages, and leaves the pages reserved. It waits until the servers
+    /// have their stores.
     pub(crate) fn remove(&mut self, link: &Link, pages: &Range<usize>) -> Result<(), KeeperError> {
-        let is_cut = |border: usize| views::at(pages::pointer(border)).is_some_and(|view| view.pages.start < border);
+        let is_cut = |border: usize| {
+            views::at(pages::pointer(border)).is_some_and(|view| view.pages.start < border)
+        };
         if is_cut(pages.start) || is_cut(pages.end) {
-            return Err(KeeperError::new(Errno::INVAL, "a part of a shared mapping cannot be unmapped: unmap all of it"));
+            return Err(KeeperError::new(
+                Errno::INVAL,
+                "a part of a shared mapping cannot be unmapped: unmap all of it",
+            ));
         }
         let removed: Vec<_> = self.0.extract_if(pages.clone(), |_, _| true).collect();
         self.publish();
@@ -100,18 +130,37 @@ impl Shared {
     }
 
     /// Maps a semaphore, unless this process has it already. POSIX demands the same address then.
-    pub(crate) fn open_semaphore(&mut self, link: &Link, object: u64) -> Result<usize, KeeperError> {
-        let known = self.0.values().find(|mapped| mapped.view.object == object).map(|mapped| mapped.view.pages.start);
-        let anywhere =
-            Placement { object, offset: 0, pages: 0..PAGE, protection: pages::READ_WRITE, flags: MapFlags::empty() };
+    pub(crate) fn open_semaphore(
+        &mut self,
+        link: &Link,
+        object: u64,
+    ) -> Result<usize, KeeperError> {
+        let known = self
+            .0
+            .values()
+            .find(|mapped| mapped.view.object == object)
+            .map(|mapped| mapped.view.pages.start);
+        let anywhere = Placement {
+            object,
+            offset: 0,
+            pages: 0..PAGE,
+            protection: pages::READ_WRITE,
+            flags: MapFlags::empty(),
+        };
         // SAFETY: there is no `MAP_FIXED`.
         let start = known.map_or_else(|| unsafe { self.map(link, &anywhere) }, Ok)?;
-        self.0.entry(start).and_modify(|mapped| mapped.semaphore_count += 1);
+        self.0
+            .entry(start)
+            .and_modify(|mapped| mapped.semaphore_count += 1);
         Ok(start)
     }
 
     pub(crate) fn close_semaphore(&mut self, link: &Link, start: usize) -> Result<(), KeeperError> {
-        let count = self.0.get_mut(&start).map(|mapped| &mut mapped.semaphore_count).filter(|count| **count > 0);
+        let count = self
+            .0
+            .get_mut(&start)
+            .map(|mapped| &mut mapped.semaphore_count)
+            .filter(|count| **count > 0);
         let count = count.ok_or(Errno::INVAL)?;
         *count -= 1;
         if *count == 0 {
@@ -122,22 +171,37 @@ impl Shared {
         Ok(())
     }
 
-    /// Maps everything again in the child of a fork, with new tags. Pages that fail stay inaccessible.
+    /// Maps everything again in the child of a fork, with new tags. Pages that fail stay
+    /// inaccessible.
     ///
     /// # Safety
     /// The pages of all mappings are reserved.
     pub(crate) unsafe fn renew(&mut self, link: Result<&Link, &KeeperError>) {
         let inherited = std::mem::take(&mut self.0);
         self.publish();
-        for Mapped { view, semaphore_count, .. } in inherited.into_values() {
+        for Mapped {
+            view,
+            semaphore_count,
+            ..
+        } in inherited.into_values()
+        {
             let renewed = link.map_err(KeeperError::clone).and_then(|link| {
-                let view = View { tag: self.tag_for(view.object)?, ..view };
+                let view = View {
+                    tag: self.tag_for(view.object)?,
+                    ..view
+                };
                 // SAFETY: the caller's promise.
-                Ok(Mapped { memory: unsafe { target_of(&view).map(link, &view.pages) }?, view, semaphore_count })
+                Ok(Mapped {
+                    memory: unsafe { target_of(&view).map(link, &view.pages) }?,
+                    view,
+                    semaphore_count,
+                })
             });
             match renewed {
                 Ok(mapped) => self.insert(mapped),
-                Err(refusal) => say(format_args!("the child of a fork lacks a shared object: {refusal}")),
+                Err(refusal) => say(format_args!(
+                    "the child of a fork lacks a shared object: {refusal}"
+                )),
             }
         }
     }
@@ -151,12 +215,14 @@ impl Shared {
         views::publish(self.0.values().map(|mapped| &mapped.view));
     }
 
-    /// All mappings of an object have one tag, so a lock may be taken through one and released through another. A tag that has
-    /// ended never returns, so an owner that is dead stays dead.
+    /// All mappings of an object have one tag, so a lock may be taken through one and released
+    /// through another. A tag that has ended never returns, so an owner that is dead stays dead.
     fn tag_for(&self, object: u64) -> Result<u64, KeeperError> {
         match self.0.values().find(|mapped| mapped.view.object == object) {
             Some(mapped) => Ok(mapped.view.tag),
-            None => Ok((getrandom::u64().map_err(std::io::Error::from)? >> (u64::BITS - TAG_BITS)).max(1)),
+            None => Ok(
+                (getrandom::u64().map_err(std::io::Error::from)? >> (u64::BITS - TAG_BITS)).max(1),
+            ),
         }
     }
 
@@ -168,6 +234,17 @@ impl Shared {
     }
 }
 
-fn target_of(View { pages, object, offset, tag }: &View) -> Target {
-    Target { id: MemoryId::Object(*object), bytes: Some(*offset..offset.saturating_add(pages.len() as u64)), tag: *tag }
+fn target_of(
+    View {
+        pages,
+        object,
+        offset,
+        tag,
+    }: &View,
+) -> Target {
+    Target {
+        id: MemoryId::Object(*object),
+        bytes: Some(*offset..offset.saturating_add(pages.len() as u64)),
+        tag: *tag,
+    }
 }

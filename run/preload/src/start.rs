@@ -22,7 +22,9 @@ pub(crate) extern "C" fn start() {
         return;
     }
     let _call = OwnCall::begin();
-    let Some(settings) = settings::load() else { return };
+    let Some(settings) = settings::load() else {
+        return;
+    };
     mcomp_pager::hide_from_program();
     // Its first call needs the lock of the dynamic linker, see build.rs.
     let _ = getrandom::u32();

@@ -1,7 +1,7 @@
 //! All mappings of this process, behind the one lock of this library.
 //!
-//! The lock is held during calls to the keeper and the pager, so an outage delays all threads that need it. Those would wait for
-//! the same memory anyway. Calls for other memory do not take it.
+//! The lock is held during calls to the keeper and the pager, so an outage delays all threads that
+//! need it. Those would wait for the same memory anyway. Calls for other memory do not take it.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
@@ -16,9 +16,15 @@ use crate::refusal::say;
 use crate::shared::Shared;
 use crate::threads;
 
-static STATE: Mutex<State> =
-    Mutex::new(State { link: None, shared: Shared::new(), heap: None, has_failed: false, last_errno: None });
-/// The process that has the threads of the state. The atomics are relaxed, because the lock guards all else.
+static STATE: Mutex<State> = Mutex::new(State {
+    link: None,
+    shared: Shared::new(),
+    heap: None,
+    has_failed: false,
+    last_errno: None,
+});
+/// The process that has the threads of the state. The atomics are relaxed, because the lock guards
+/// all else.
 static PROCESS: AtomicU32 = AtomicU32::new(0);
 static USES_HEAP: AtomicBool = AtomicBool::new(false);
 
@@ -39,7 +45,8 @@ pub(crate) fn note_process() {
     PROCESS.store(std::process::id(), Relaxed);
 }
 
-/// `false` in a child that has skipped the handlers of a fork: that of vfork(2), clone(2) or `_Fork`.
+/// `false` in a child that has skipped the handlers of a fork: that of vfork(2), clone(2) or
+/// `_Fork`.
 pub(crate) fn is_own() -> bool {
     PROCESS.load(Relaxed) == std::process::id()
 }
@@ -69,21 +76,30 @@ pub(crate) fn take_from_heap(
     len: usize,
     take: impl FnOnce(&mut Heap, &Link) -> Result<Option<usize>, KeeperError>,
 ) -> Option<Result<usize, KeeperError>> {
-    // A thread of the library may call an allocator of the program while another thread waits for it.
+    // A thread of the library may call an allocator of the program while another thread waits for
+    // it.
     let mut state = (!threads::is_own()).then(lock)?.ok()?;
     state.map_heap();
     let (heap, link) = state.mapped_heap()?;
     let size = heap.pages.len();
     let full = || {
-        let message = format!("the heap of {} KiB has no room for {} KiB more: raise --heap", size >> 10, len >> 10);
+        let message = format!(
+            "the heap of {} KiB has no room for {} KiB more: raise --heap",
+            size >> 10,
+            len >> 10
+        );
         KeeperError::new(Errno::NOMEM, message)
     };
-    let taken =
-        take(heap, link).map_err(|refusal| refusal.during("use the heap")).and_then(|start| start.ok_or_else(full));
+    let taken = take(heap, link)
+        .map_err(|refusal| refusal.during("use the heap"))
+        .and_then(|start| start.ok_or_else(full));
     // Programs repeat a call that has failed, so each sentence comes once in a row.
     Some(taken.map_err(|KeeperError { errno, message }| {
         let is_new = state.last_errno.replace(errno) != Some(errno);
-        KeeperError { errno: libc::ENOMEM, message: message.filter(|_| is_new) }
+        KeeperError {
+            errno: libc::ENOMEM,
+            message: message.filter(|_| is_new),
+        }
     }))
 }
 
@@ -94,7 +110,10 @@ impl State {
 
     /// The heap, if this process maps it.
     pub(crate) fn mapped_heap(&mut self) -> Option<(&mut Heap, &Link)> {
-        self.heap.as_mut().filter(|heap| heap.is_mapped()).zip(self.link.as_ref())
+        self.heap
+            .as_mut()
+            .filter(|heap| heap.is_mapped())
+            .zip(self.link.as_ref())
     }
 
     /// Maps the heap, unless that was tried before.
@@ -106,7 +125,9 @@ impl State {
             Ok(heap) => self.heap = Some(heap),
             Err(reason) => {
                 self.has_failed = true;
-                say(format_args!("this process gets no heap, and uses the memory of its machine: {reason}"));
+                say(format_args!(
+                    "this process gets no heap, and uses the memory of its machine: {reason}"
+                ));
             }
         }
     }

@@ -1,7 +1,8 @@
 //! syscall(2): futexes in shared memory, and the calls that programs make without their wrappers.
 //!
-//! `FUTEX_WAIT` returns when the word differs. That is a right futex, because the waiter might have been that late anyway. So
-//! `FUTEX_WAKE` has nothing to do. Some programs wake without a change, so a wait without a limit also ends spuriously.
+//! `FUTEX_WAIT` returns when the word differs. That is a right futex, because the waiter might have
+//! been that late anyway. So `FUTEX_WAKE` has nothing to do. Some programs wake without a change,
+//! so a wait without a limit also ends spuriously.
 
 use std::ffi::{c_int, c_long};
 use std::sync::atomic::AtomicU32;
@@ -16,7 +17,8 @@ use crate::refusal::{fail, refuse};
 use crate::sync::wait::{Object, Time, Wait};
 use crate::{filter, fork, views};
 
-/// futex_wake(2), futex_wait(2) and futex_requeue(2), which have the same numbers on all architectures.
+/// futex_wake(2), futex_wait(2) and futex_requeue(2), which have the same numbers on all
+/// architectures.
 const SYS_FUTEX_WAKE: c_long = 454;
 const SYS_FUTEX_WAIT: c_long = 455;
 const SYS_FUTEX_REQUEUE: c_long = 456;
@@ -52,13 +54,19 @@ replace! {
 /// # Safety
 /// That of the system call.
 #[inline]
-unsafe fn catch(number: c_long, [a, b, c, d, e, f]: [usize; 6], real: impl FnOnce() -> c_long) -> Option<c_long> {
+unsafe fn catch(
+    number: c_long,
+    [a, b, c, d, e, f]: [usize; 6],
+    real: impl FnOnce() -> c_long,
+) -> Option<c_long> {
     let address = |pointer: *mut std::ffi::c_void| pointer.expose_provenance() as c_long;
     match number {
         libc::SYS_futex => futex(a, b as c_int, c as u32, Time(pointer(d).cast()), e),
         SYS_FUTEX_WAKE | SYS_FUTEX_WAIT => is_shared(a, d as c_int).then(refuse_futex),
         // SAFETY: the caller's promise.
-        libc::SYS_futex_waitv => unsafe { has_shared_waiter(a, b as u32 as usize) }.then(refuse_futex),
+        libc::SYS_futex_waitv => {
+            unsafe { has_shared_waiter(a, b as u32 as usize) }.then(refuse_futex)
+        }
         // SAFETY: the caller's promise.
         SYS_FUTEX_REQUEUE => unsafe { has_shared_waiter(a, 2) }.then(refuse_futex),
         libc::SYS_mmap => {
@@ -71,11 +79,15 @@ unsafe fn catch(number: c_long, [a, b, c, d, e, f]: [usize; 6], real: impl FnOnc
                 offset: f as i64,
             };
             // SAFETY: the caller's promise.
-            Some(address(unsafe { areas::map(&call, || pointer(real() as usize)) }))
+            Some(address(unsafe {
+                areas::map(&call, || pointer(real() as usize))
+            }))
         }
         libc::SYS_munmap => areas::unmap(&covering(pointer(a), b)).map(c_long::from),
         // SAFETY: the caller's promise.
-        libc::SYS_mremap => unsafe { areas::remap(pointer(a), b, c, d as c_int, pointer(e)) }.map(address),
+        libc::SYS_mremap => {
+            unsafe { areas::remap(pointer(a), b, c, d as c_int, pointer(e)) }.map(address)
+        }
         libc::SYS_madvise => areas::advise(&covering(pointer(a), b), c as c_int).map(c_long::from),
         #[cfg(target_arch = "x86_64")]
         libc::SYS_fork => start_child(0, real),
@@ -106,16 +118,32 @@ fn is_shared(word: usize, flags: c_int) -> bool {
 unsafe fn has_shared_waiter(waiters: usize, count: usize) -> bool {
     // SAFETY: the caller's promise.
     let waiter = |at| unsafe { pointer(waiters).cast::<Waiter>().add(at).read() };
-    waiters != 0 && count <= WAITV_MAX && (0..count).map(waiter).any(|waiter| is_shared(waiter.word, waiter.flags))
+    waiters != 0
+        && count <= WAITV_MAX
+        && (0..count)
+            .map(waiter)
+            .any(|waiter| is_shared(waiter.word, waiter.flags))
 }
 
 #[inline]
-fn futex(word: usize, flags: c_int, expected: u32, time: Time, second_word: usize) -> Option<c_long> {
+fn futex(
+    word: usize,
+    flags: c_int,
+    expected: u32,
+    time: Time,
+    second_word: usize,
+) -> Option<c_long> {
     let operation = flags & libc::FUTEX_CMD_MASK;
-    if !(is_shared(word, flags) || WITH_SECOND_WORD.contains(&operation) && is_shared(second_word, flags)) {
+    if !(is_shared(word, flags)
+        || WITH_SECOND_WORD.contains(&operation) && is_shared(second_word, flags))
+    {
         return None;
     }
-    let clock = if flags & libc::FUTEX_CLOCK_REALTIME == 0 { libc::CLOCK_MONOTONIC } else { libc::CLOCK_REALTIME };
+    let clock = if flags & libc::FUTEX_CLOCK_REALTIME == 0 {
+        libc::CLOCK_MONOTONIC
+    } else {
+        libc::CLOCK_REALTIME
+    };
     let limit = match operation {
         _ if !word.is_multiple_of(align_of::<AtomicU32>()) => return Some(fail(Errno::INVAL)),
         libc::FUTEX_WAKE | libc::FUTEX_WAKE_BITSET => return Some(0),
@@ -123,7 +151,8 @@ fn futex(word: usize, flags: c_int, expected: u32, time: Time, second_word: usiz
         libc::FUTEX_WAIT_BITSET => time.on(clock),
         _ => return Some(refuse_futex()),
     };
-    let waited = Object(pointer(word).cast()).if_shared(|word, _| wait_for_change(word, expected, Wait::new(limit)))?;
+    let waited = Object(pointer(word).cast())
+        .if_shared(|word, _| wait_for_change(word, expected, Wait::new(limit)))?;
     Some(waited.map_or_else(|code| fail(Errno::from_raw_os_error(code)), |()| 0))
 }
 
@@ -137,5 +166,8 @@ fn wait_for_change(word: &AtomicU32, expected: u32, wait: Wait) -> Result<(), c_
 }
 
 fn refuse_futex() -> c_long {
-    refuse(Errno::NOSYS, "this futex operation does not work across machines: use FUTEX_WAIT and FUTEX_WAKE")
+    refuse(
+        Errno::NOSYS,
+        "this futex operation does not work across machines: use FUTEX_WAIT and FUTEX_WAKE",
+    )
 }

@@ -15,7 +15,8 @@ const OWN_NAMES: [&CStr; 4] = [c"mcomp-link", c"mcomp-table", c"mcomp-map", LAST
 /// Interval in which [`LAST`] looks for other threads.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// Work for the end of a thread. It runs after the destructors of the program's own keys, see pthread_key_create(3).
+/// Work for the end of a thread. It runs after the destructors of the program's own keys, see
+/// pthread_key_create(3).
 pub(crate) struct AtEnd {
     key: OnceLock<Option<libc::pthread_key_t>>,
     work: fn(),
@@ -23,7 +24,10 @@ pub(crate) struct AtEnd {
 
 impl AtEnd {
     pub(crate) const fn new(work: fn()) -> AtEnd {
-        AtEnd { key: OnceLock::new(), work }
+        AtEnd {
+            key: OnceLock::new(),
+            work,
+        }
     }
 
     /// Makes the calling thread do the work, unless it ends together with its process.
@@ -36,13 +40,19 @@ impl AtEnd {
         extern "C" fn run(value: *mut c_void) {
             // SAFETY: the value is from `arm`.
             let at_end = unsafe { &*value.map_addr(|address| address & !1).cast::<AtEnd>() };
-            if value.addr() & 1 == 0 { at_end.set(value.wrapping_byte_add(1)) } else { (at_end.work)() }
+            if value.addr() & 1 == 0 {
+                at_end.set(value.wrapping_byte_add(1))
+            } else {
+                (at_end.work)()
+            }
         }
         let mut key = 0;
         // SAFETY: the first call writes only the key. The library is never unloaded.
         unsafe {
             let create = || (libc::pthread_key_create(&raw mut key, Some(run)) == 0).then_some(key);
-            self.key.get_or_init(create).inspect(|key| _ = libc::pthread_setspecific(*key, value));
+            self.key
+                .get_or_init(create)
+                .inspect(|key| _ = libc::pthread_setspecific(*key, value));
         }
     }
 }
@@ -60,18 +70,33 @@ pub(crate) fn is_own() -> bool {
 
 /// Number of living threads of the program. `None` if /proc does not tell.
 pub(crate) fn count() -> Option<usize> {
-    let tasks = rustix::fs::open(c"/proc/self/task", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+    let tasks = rustix::fs::open(
+        c"/proc/self/task",
+        OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+    );
     let entries: Vec<_> = tasks.and_then(Dir::new).and_then(Iterator::collect).ok()?;
-    let ids = entries.iter().filter_map(|entry| entry.file_name().to_str().ok()?.parse::<u32>().ok());
+    let ids = entries
+        .iter()
+        .filter_map(|entry| entry.file_name().to_str().ok()?.parse::<u32>().ok());
     let is_exempt = |status: Vec<u8>| {
         let status = String::from_utf8_lossy(&status);
-        let name = status.lines().next().and_then(|line| line.strip_prefix("Name:\t"));
+        let name = status
+            .lines()
+            .next()
+            .and_then(|line| line.strip_prefix("Name:\t"));
         status.contains("\nState:\tZ") || OWN_NAMES.iter().any(|own| own.to_str().ok() == name)
     };
-    Some(ids.filter(|id| !std::fs::read(format!("/proc/self/task/{id}/status")).is_ok_and(is_exempt)).count())
+    Some(
+        ids.filter(|id| {
+            !std::fs::read(format!("/proc/self/task/{id}/status")).is_ok_and(is_exempt)
+        })
+        .count(),
+    )
 }
 
-/// A process ends with its last thread, if its first one has ended alone. The threads of this library never end.
+/// A process ends with its last thread, if its first one has ended alone. The threads of this
+/// library never end.
 fn exit_after_last_thread() {
     let _call = OwnCall::begin();
     let watch = || {

@@ -1,7 +1,8 @@
 //! The addresses of shared objects, in a table that any thread can search without a lock.
 //!
-//! Each call for a mutex of the program searches it, and sem_post(3) may run in a signal handler. There are two copies. The writer
-//! fills the one that is not in use, and then raises the version. A reader repeats its search if the version has changed.
+//! Each call for a mutex of the program searches it, and sem_post(3) may run in a signal handler.
+//! There are two copies. The writer fills the one that is not in use, and then raises the version.
+//! A reader repeats its search if the version has changed.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -14,13 +15,19 @@ pub(crate) const VIEWS_MAX: usize = 4096;
 
 /// 0 until the first mapping.
 static VERSION: AtomicUsize = AtomicUsize::new(0);
-/// Threads in [`while_mapped`]. Its fence and that of [`await_visitors`] let one of the two see the other.
+/// Threads in [`while_mapped`]. Its fence and that of [`await_visitors`] let one of the two see the
+/// other.
 static VISITORS: AtomicUsize = AtomicUsize::new(0);
-static TABLES: [Table; 2] =
-    [const { Table { len: AtomicUsize::new(0), rows: [const { [const { AtomicU64::new(0) }; 5] }; VIEWS_MAX] } }; 2];
+static TABLES: [Table; 2] = [const {
+    Table {
+        len: AtomicUsize::new(0),
+        rows: [const { [const { AtomicU64::new(0) }; 5] }; VIEWS_MAX],
+    }
+}; 2];
 
 thread_local! {
-    /// The part of [`VISITORS`] that is this thread. A signal handler that unmaps must not wait for it.
+    /// The part of [`VISITORS`] that is this thread. A signal handler that unmaps must not wait for
+    /// it.
     static OWN_VISITS: Cell<usize> = const { Cell::new(0) };
 }
 
@@ -37,7 +44,8 @@ pub(crate) struct View {
     pub(crate) object: u64,
     /// Offset of the first page in the object.
     pub(crate) offset: u64,
-    /// Number of this process as the owner of locks in the object. Its servers know whether a mapping with this tag exists.
+    /// Number of this process as the owner of locks in the object. Its servers know whether a
+    /// mapping with this tag exists.
     pub(crate) tag: u64,
 }
 
@@ -50,7 +58,11 @@ pub(crate) fn at<T>(pointer: *const T) -> Option<View> {
 /// The first view that contains one of these addresses.
 #[inline]
 pub(crate) fn overlapping(addresses: &Range<usize>) -> Option<View> {
-    if VERSION.load(Relaxed) == 0 { None } else { search(addresses) }
+    if VERSION.load(Relaxed) == 0 {
+        None
+    } else {
+        search(addresses)
+    }
 }
 
 fn search(addresses: &Range<usize>) -> Option<View> {
@@ -58,11 +70,20 @@ fn search(addresses: &Range<usize>) -> Option<View> {
         let version = VERSION.load(Acquire);
         let table = &TABLES[version % 2];
         let rows = &table.rows[..table.len.load(Acquire)];
-        let row = rows.get(rows.partition_point(|[_, end, ..]| end.load(Acquire) <= addresses.start as u64));
-        let found = row.filter(|[start, ..]| start.load(Acquire) < addresses.end as u64).map(|row| {
-            let [start, end, object, offset, tag] = row.each_ref().map(|field| field.load(Acquire));
-            View { pages: start as usize..end as usize, object, offset, tag }
-        });
+        let row = rows
+            .get(rows.partition_point(|[_, end, ..]| end.load(Acquire) <= addresses.start as u64));
+        let found = row
+            .filter(|[start, ..]| start.load(Acquire) < addresses.end as u64)
+            .map(|row| {
+                let [start, end, object, offset, tag] =
+                    row.each_ref().map(|field| field.load(Acquire));
+                View {
+                    pages: start as usize..end as usize,
+                    object,
+                    offset,
+                    tag,
+                }
+            });
         if VERSION.load(Acquire) == version {
             return found;
         }
@@ -74,9 +95,20 @@ pub(crate) fn publish<'a>(views: impl ExactSizeIterator<Item = &'a View>) {
     let version = VERSION.load(Relaxed) + 1;
     let table = &TABLES[version % 2];
     table.len.store(views.len(), Release);
-    for (row, View { pages, object, offset, tag }) in table.rows.iter().zip(views) {
+    for (
+        row,
+        View {
+            pages,
+            object,
+            offset,
+            tag,
+        },
+    ) in table.rows.iter().zip(views)
+    {
         let values = [pages.start as u64, pages.end as u64, *object, *offset, *tag];
-        row.iter().zip(values).for_each(|(field, value)| field.store(value, Release));
+        row.iter()
+            .zip(values)
+            .for_each(|(field, value)| field.store(value, Release));
     }
     VERSION.store(version, Release);
 }
@@ -92,7 +124,8 @@ pub(crate) fn while_mapped<R>(work: impl FnOnce() -> R) -> R {
     result
 }
 
-/// Waits until [`while_mapped`] no longer uses a view from before the last [`publish`]. An outage delays that.
+/// Waits until [`while_mapped`] no longer uses a view from before the last [`publish`]. An outage
+/// delays that.
 pub(crate) fn await_visitors() {
     fence(SeqCst);
     while VISITORS.load(Acquire) > OWN_VISITS.get() {

@@ -22,10 +22,18 @@ pub(super) struct Identified {
 
 impl ServedConnection {
     /// Executes a control request and appends its reply.
-    pub(super) fn control(&mut self, kind: Kind, frame: &ReceivedFrame) -> Result<(), RequestError> {
+    pub(super) fn control(
+        &mut self,
+        kind: Kind,
+        frame: &ReceivedFrame,
+    ) -> Result<(), RequestError> {
         if matches!(
             kind,
-            Kind::PagerAttach | Kind::Notify | Kind::RestoreBegin | Kind::AcceptLoss | Kind::AcceptLostBlocks
+            Kind::PagerAttach
+                | Kind::Notify
+                | Kind::RestoreBegin
+                | Kind::AcceptLoss
+                | Kind::AcceptLostBlocks
         ) {
             self.context.moves.hold()?;
         }
@@ -78,7 +86,9 @@ impl ServedConnection {
                 self.context.metadata.peers.wake();
                 encode(&())
             }
-            Kind::RestoreRevoke => encode(&restores.revoke(id, &self.read_control(frame, Role::Admin)?)?),
+            Kind::RestoreRevoke => {
+                encode(&restores.revoke(id, &self.read_control(frame, Role::Admin)?)?)
+            }
             Kind::RestorePoison => {
                 let RestorePoison { restore, addr, len } = self.read_control(frame, Role::Admin)?;
                 restores.check(id, restore)?;
@@ -90,7 +100,9 @@ impl ServedConnection {
                 self.context.replace_lost_memory()?;
                 encode(&restores.end(id, &request)?)
             }
-            Kind::RestoreAbort => encode(&restores.abort(id, &self.read_control(frame, Role::Admin)?)?),
+            Kind::RestoreAbort => {
+                encode(&restores.abort(id, &self.read_control(frame, Role::Admin)?)?)
+            }
             Kind::AcceptLoss => {
                 let () = self.read_control(frame, Role::Admin)?;
                 match &self.context.replicas {
@@ -99,20 +111,39 @@ impl ServedConnection {
                 }
                 encode(&())
             }
-            Kind::Recover => encode(&self.context.metadata.recover(self.read_control(frame, Role::Admin)?)?),
+            Kind::Recover => encode(
+                &self
+                    .context
+                    .metadata
+                    .recover(self.read_control(frame, Role::Admin)?)?,
+            ),
             Kind::Mappings => {
                 decode::<()>(self.input.body(frame))?;
-                encode(&self.context.pager.as_ref().map(|pager| pager.report()).unwrap_or_default())
+                encode(
+                    &self
+                        .context
+                        .pager
+                        .as_ref()
+                        .map(|pager| pager.report())
+                        .unwrap_or_default(),
+                )
             }
             Kind::IsMapped => {
                 let tag = decode(self.input.body(frame))?;
                 let ServerContext { moves, pager, .. } = &*self.context;
                 moves.check_present()?;
-                encode(&(moves.check().is_err() || pager.as_ref().is_some_and(|pager| pager.may_have_tag(tag))))
+                encode(
+                    &(moves.check().is_err()
+                        || pager.as_ref().is_some_and(|pager| pager.may_have_tag(tag))),
+                )
             }
             Kind::AcceptLostBlocks => {
                 let () = self.read_control(frame, Role::Admin)?;
-                let of_expired_pagers = self.context.pager.as_ref().map_or(0, |pager| pager.accept_loss());
+                let of_expired_pagers = self
+                    .context
+                    .pager
+                    .as_ref()
+                    .map_or(0, |pager| pager.accept_loss());
                 encode(&(of_expired_pagers + self.context.segment.accept_lost_blocks()))
             }
             Kind::Command => encode(&self.context.metadata.command(self.command(frame)?)?),
@@ -123,7 +154,9 @@ impl ServedConnection {
                 }
                 encode(&self.context.metadata.query(query)?)
             }
-            Kind::MoveCopy => self.context.copy_memory(id, self.read_control(frame, Role::Node)?)?,
+            Kind::MoveCopy => self
+                .context
+                .copy_memory(id, self.read_control(frame, Role::Node)?)?,
             Kind::MoveInvite => {
                 let (cluster, list) = self.read_control(frame, Role::Node)?;
                 encode(&self.context.accept_invitation(cluster, list)?)
@@ -131,8 +164,13 @@ impl ServedConnection {
             Kind::Await => {
                 let AwaitApplied { index, home } = decode(self.input.body(frame))?;
                 match (home, &self.context.replicas) {
-                    (Some(home), Some(replicas)) => self.context.metadata.make_ready(replicas, index, home)?,
-                    _ => self.context.metadata.await_index(index, &self.context.moves)?,
+                    (Some(home), Some(replicas)) => {
+                        self.context.metadata.make_ready(replicas, index, home)?
+                    }
+                    _ => self
+                        .context
+                        .metadata
+                        .await_index(index, &self.context.moves)?,
                 }
                 encode(&())
             }
@@ -140,30 +178,42 @@ impl ServedConnection {
                 decode::<()>(self.input.body(frame))?;
                 encode(&(restores.revocation_time().as_millis() as u64))
             }
-            Kind::ConfirmIdentity => match self.context.connector.has_token(decode(self.input.body(frame))?) {
+            Kind::ConfirmIdentity => match self
+                .context
+                .connector
+                .has_token(decode(self.input.body(frame))?)
+            {
                 true => encode(&()),
                 false => {
                     let message = "this server has not opened a connection with this token";
                     return Err(RequestError::new(Status::Denied, message));
                 }
             },
-            _ => return Err(RequestError::new(Status::UnknownKind, format!("a memory server does not answer {kind}"))),
+            _ => {
+                return Err(RequestError::new(
+                    Status::UnknownKind,
+                    format!("a memory server does not answer {kind}"),
+                ));
+            }
         })
     }
 
-    /// Rejects a request for the whole memory if the peer has another number of servers, or if a server is
-    /// being added.
+    /// Rejects a request for the whole memory if the peer has another number of servers, or if a
+    /// server is being added.
     fn check_servers(&self) -> Result<(), RequestError> {
         let listed = self.listed;
         let servers = self.context.servers();
         if listed != 0 && listed != servers {
-            let message = format!("the cluster has {servers} servers, and the client knows {listed}: try again");
+            let message = format!(
+                "the cluster has {servers} servers, and the client knows {listed}: try again"
+            );
             return Err(RequestError::new(Status::WrongCluster, message));
         }
         match &self.context.replicas {
-            Some(replicas) if replicas.is_growing() => {
-                Err(RequestError::new(Status::Busy, "a server is being added: try again when that is done"))
-            }
+            Some(replicas) if replicas.is_growing() => Err(RequestError::new(
+                Status::Busy,
+                "a server is being added: try again when that is done",
+            )),
             Some(replicas) if replicas.is_closed_for_removal() => Err(being_removed()),
             _ if self.context.segment.is_closed_for_removal() => Err(being_removed()),
             _ => Ok(()),
@@ -178,9 +228,16 @@ impl ServedConnection {
             Command::OpenSession { token, ttl_ms } => {
                 let origin = match self.guard.origin {
                     PeerOrigin::Address(ip) => SessionOrigin::Address(ip),
-                    PeerOrigin::User(id) => SessionOrigin::User { server: self.context.id, id },
+                    PeerOrigin::User(id) => SessionOrigin::User {
+                        server: self.context.id,
+                        id,
+                    },
                 };
-                request.command = Command::OpenSessionFrom { token, ttl_ms, origin };
+                request.command = Command::OpenSessionFrom {
+                    token,
+                    ttl_ms,
+                    origin,
+                };
                 return Ok(request);
             }
             Command::OpenSessionFrom { .. } => {
@@ -193,15 +250,18 @@ impl ServedConnection {
             | Command::ReportMemory { .. }
             | Command::Describe { .. }
             | Command::AdmitDisk { .. } => {
-                let message = "only servers themselves join, and report their memory and their disks";
+                let message =
+                    "only servers themselves join, and report their memory and their disks";
                 return Err(RequestError::new(Status::Denied, message));
             }
             Command::AddServer { replicas, .. } | Command::RemoveServer { replicas, .. }
                 if replicas != self.context.copies() =>
             {
                 let ours = self.context.copies();
-                let message =
-                    format!("each block has {ours} replicas here, and {replicas} in the mcomp.cfg of the client");
+                let message = format!(
+                    "each block has {ours} replicas here, and {replicas} in the mcomp.cfg of the \
+                     client"
+                );
                 return Err(RequestError::new(Status::WrongCluster, message));
             }
             Command::ReplaceAllocations { .. } => "replacing the allocations",
@@ -221,7 +281,10 @@ impl ServedConnection {
         };
         match self.role {
             Role::Admin => Ok(request),
-            role => Err(RequestError::new(Status::Denied, format!("{action} is for an admin, and this is a {role}"))),
+            role => Err(RequestError::new(
+                Status::Denied,
+                format!("{action} is for an admin, and this is a {role}"),
+            )),
         }
     }
 
@@ -230,7 +293,10 @@ impl ServedConnection {
         let claim: Identify = decode(self.input.body(frame))?;
         let addresses = self.context.connector.addresses_of(claim.server);
         if addresses.is_empty() {
-            let message = format!("there is no server {} yet: `mcomp member add` adds one", claim.server);
+            let message = format!(
+                "there is no server {} yet: `mcomp member add` adds one",
+                claim.server
+            );
             return Err(RequestError::new(Status::Unavailable, message));
         }
         if !self.context.connector.confirms(&claim, &addresses) {
@@ -241,14 +307,18 @@ impl ServedConnection {
             );
             return Err(RequestError::new(Status::Denied, message));
         }
-        let peer = RaftPeer { server: claim.server, disk: claim.disk };
+        let peer = RaftPeer {
+            server: claim.server,
+            disk: claim.disk,
+        };
         let own_disk = self.context.connector.disk();
         self.identified = Some(Identified { peer, own_disk });
         self.reply_to_control(frame.header, &encode(&own_disk));
         Ok(())
     }
 
-    /// Rejects a message if another server than its sender has opened the connection, or an unknown process.
+    /// Rejects a message if another server than its sender has opened the connection, or an unknown
+    /// process.
     fn check_sender(&self, from: u32) -> Result<Identified, RequestError> {
         match self.identified {
             Some(identified) if identified.peer.server == from => Ok(identified),
@@ -262,7 +332,8 @@ impl ServedConnection {
     /// Takes a fragment of another server's message about the metadata. There is no reply.
     pub(super) fn peer(&mut self, frame: &ReceivedFrame) -> Result<(), RequestError> {
         let fragment = PeerFragment::parse(self.input.body(frame));
-        let fragment = fragment.map_err(|error| RequestError::new(Status::Malformed, error.to_string()))?;
+        let fragment =
+            fragment.map_err(|error| RequestError::new(Status::Malformed, error.to_string()))?;
         let Identified { peer, own_disk } = self.check_sender(fragment.from)?;
         if !peer.is_valid() || own_disk != self.context.connector.disk() {
             return Err(RequestError::new(
@@ -270,8 +341,11 @@ impl ServedConnection {
                 "a disk id of this connection is not valid: connect again",
             ));
         }
-        self.share.force_to(self.buffer_bytes() + fragment.bytes.len());
-        self.context.metadata.receive(&mut self.peer_inbox, peer, &fragment, self.guard.id)?;
+        self.share
+            .force_to(self.buffer_bytes() + fragment.bytes.len());
+        self.context
+            .metadata
+            .receive(&mut self.peer_inbox, peer, &fragment, self.guard.id)?;
         self.share.shrink_to(self.buffer_bytes());
         Ok(())
     }
@@ -281,10 +355,15 @@ impl ServedConnection {
         match &self.context.replicas {
             Some(replicas) => {
                 let body = self.input.body(frame);
-                Envelope::parse(body).map_or(Ok(()), |(envelope, _)| self.check_sender(envelope.from).map(drop))?;
+                Envelope::parse(body).map_or(Ok(()), |(envelope, _)| {
+                    self.check_sender(envelope.from).map(drop)
+                })?;
                 replicas.receive(body)
             }
-            None => Err(RequestError::new(Status::UnknownKind, "the blocks of this server are not replicated")),
+            None => Err(RequestError::new(
+                Status::UnknownKind,
+                "the blocks of this server are not replicated",
+            )),
         }
     }
 
@@ -306,7 +385,8 @@ impl ServedConnection {
 
     /// Appends the reply to a control request.
     pub(super) fn reply_to_control(&mut self, request: Header, body: &[u8]) {
-        // Other replies fit into a buffer without budget, and only one connection gets the parts of a move.
+        // Other replies fit into a buffer without budget, and only one connection gets the parts of
+        // a move.
         self.out.make_room(body.len());
         let at = begin_frame(&mut self.out.bytes);
         self.out.bytes.extend_from_slice(body);
@@ -316,7 +396,10 @@ impl ServedConnection {
 }
 
 fn being_removed() -> RequestError {
-    RequestError::new(Status::Busy, "a server is being removed: try again when that is done")
+    RequestError::new(
+        Status::Busy,
+        "a server is being removed: try again when that is done",
+    )
 }
 
 /// Decodes a control body.
@@ -324,9 +407,16 @@ pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, RequestError
     decode_with(body, control::decode)
 }
 
-fn decode_with<T>(body: &[u8], decode: fn(&[u8]) -> Result<T, mcomp_wire::Malformed>) -> Result<T, RequestError> {
+fn decode_with<T>(
+    body: &[u8],
+    decode: fn(&[u8]) -> Result<T, mcomp_wire::Malformed>,
+) -> Result<T, RequestError> {
     if body.len() > limits::MAX_CONTROL {
-        let message = format!("a control request of {} bytes; at most {} are allowed", body.len(), limits::MAX_CONTROL);
+        let message = format!(
+            "a control request of {} bytes; at most {} are allowed",
+            body.len(),
+            limits::MAX_CONTROL
+        );
         return Err(RequestError::new(Status::TooLarge, message));
     }
     decode(body).map_err(|error| RequestError::new(Status::Malformed, error.to_string()))

@@ -20,9 +20,11 @@ use crate::session::reply_cache::CachedReply;
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of times that it looks at the gate of a move meanwhile.
 const LATE_STEPS: u32 = 25;
-/// Further time for that without replicas, while the server catches up. Both are below the default timeout of clients.
+/// Further time for that without replicas, while the server catches up. Both are below the default
+/// timeout of clients.
 const LATE_FENCE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time in which a server confirms a lease. Clients of replicas wait for 500 ms, and then ask another one.
+/// Time in which a server confirms a lease. Clients of replicas wait for 500 ms, and then ask
+/// another one.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The fields before the body of a data request.
@@ -48,7 +50,14 @@ impl ServedConnection {
             self.context.wait_for_memory_report();
         }
         let parsed = parse(&header, self.input.body(frame));
-        let (Prefix { fence, generation, retry_id }, request) = match parsed {
+        let (
+            Prefix {
+                fence,
+                generation,
+                retry_id,
+            },
+            request,
+        ) = match parsed {
             Ok(parsed) => parsed,
             Err(error) => {
                 self.reject(header, malformed_status(&error), &error.to_string());
@@ -56,7 +65,8 @@ impl ServedConnection {
             }
         };
         // Replicated blocks store the results themselves, by retry id.
-        let is_cached = self.session_id.is_some() && request.modifies() && self.context.replicas.is_none();
+        let is_cached =
+            self.session_id.is_some() && request.modifies() && self.context.replicas.is_none();
         if is_cached && let Some(reply) = self.replies.find(header.request_id) {
             let reply = reply.cloned();
             return self.repeat_reply(header, reply);
@@ -71,7 +81,9 @@ impl ServedConnection {
             wait_for_serial(&self.context, generation.get(), &mut self.late_at);
         }
         let rights = self.rights(generation, fence);
-        if let (Request::Read { addr, .. }, Some(span)) = (request, self.zero_copy_span(&header, &request, rights)) {
+        if let (Request::Read { addr, .. }, Some(span)) =
+            (request, self.zero_copy_span(&header, &request, rights))
+        {
             return self.send_from_segment(header, addr, span, rights);
         }
         if self.context.replicas.is_some()
@@ -88,34 +100,52 @@ impl ServedConnection {
             return Ok(());
         }
         let started = self.context.oplog.is_some().then(Instant::now);
-        let progress = self.progress_record.map(|record| Progress { record, request: header.request_id });
+        let progress = self.progress_record.map(|record| Progress {
+            record,
+            request: header.request_id,
+        });
         let out = &mut self.out.bytes;
         let at = begin_frame(out);
         let (status, was_executed) = execute(
             &self.context,
             &self.guard,
             (&header, &request, rights, retry_id),
-            ConnectionMemory { staging: self.staging.as_deref(), progress },
+            ConnectionMemory {
+                staging: self.staging.as_deref(),
+                progress,
+            },
             &mut self.counters,
             out,
         );
-        if !was_executed && matches!(status, Status::Busy | Status::Unavailable) && self.context.is_stopping() {
-            // The stop has ended a wait of the request. Without a reply, the client sends it to the next server.
+        if !was_executed
+            && matches!(status, Status::Busy | Status::Unavailable)
+            && self.context.is_stopping()
+        {
+            // The stop has ended a wait of the request. Without a reply, the client sends it to the
+            // next server.
             out.truncate(at);
             return Err(ConnectionEnd::Stopping);
         }
         match is_cached {
-            true if was_executed => self.replies.remember(header.request_id, status, &out[at + HEADER_LEN..]),
+            true if was_executed => {
+                self.replies
+                    .remember(header.request_id, status, &out[at + HEADER_LEN..])
+            }
             true => self.replies.remember_rejection(header.request_id),
             false => {}
         }
-        if was_executed && request.modifies() && self.context.replicas.is_none() && self.context.waiters.has_any() {
+        if was_executed
+            && request.modifies()
+            && self.context.replicas.is_none()
+            && self.context.waiters.has_any()
+        {
             self.context.wake_waiters(&request);
         }
         if let (Some(log), Some(started)) = (&self.context.oplog, started) {
             log.log(self.guard.id, &request, status, started.elapsed());
         }
-        self.encoder.frame(out, at, self.context.reply_header(&header, status));
+        self.encoder
+            .frame(out, at, self.context.reply_header(&header, status));
         self.replies_to_data = true;
         Ok(())
     }
@@ -124,15 +154,29 @@ impl ServedConnection {
     pub(super) fn rights(&self, generation: Option<Generation>, fence: Option<Fence>) -> Rights {
         match self.role {
             Role::Admin if self.context.segment.is_restoring() => Rights::Restorer,
-            _ => Rights::Client { generation, fence, known: self.context.metadata.fences.known() },
+            _ => Rights::Client {
+                generation,
+                fence,
+                known: self.context.metadata.fences.known(),
+            },
         }
     }
 
     /// Appends the stored reply to a repeated request.
-    fn repeat_reply(&mut self, header: Header, reply: Option<CachedReply>) -> Result<(), ConnectionEnd> {
-        let stored = reply.as_ref().and_then(|reply| Some((reply.status, reply.body.bytes()?)));
+    fn repeat_reply(
+        &mut self,
+        header: Header,
+        reply: Option<CachedReply>,
+    ) -> Result<(), ConnectionEnd> {
+        let stored = reply
+            .as_ref()
+            .and_then(|reply| Some((reply.status, reply.body.bytes()?)));
         let Some((status, body)) = stored else {
-            self.reject(header, Status::ResultLost, "this request was executed before, and its reply is lost");
+            self.reject(
+                header,
+                Status::ResultLost,
+                "this request was executed before, and its reply is lost",
+            );
             return Ok(());
         };
         if !self.out.make_room(body.len()) {
@@ -161,7 +205,12 @@ pub(super) fn wait_for_serial(context: &ServerContext, number: u64, late_at: &mu
 #[cold]
 fn wait_while_late(context: &ServerContext, number: u64, late_at: &mut Option<Instant>) {
     context.metadata.hurrier()();
-    let has_arrived = || context.metadata.fences.wait_for_serial(number, FENCE_TIMEOUT / LATE_STEPS);
+    let has_arrived = || {
+        context
+            .metadata
+            .fences
+            .wait_for_serial(number, FENCE_TIMEOUT / LATE_STEPS)
+    };
     // Memory that has moved away gets no more entries.
     if late_at.is_none_or(|at| at.elapsed() >= FENCE_TIMEOUT)
         && !(0..LATE_STEPS).any(|_| context.moves.hold().is_err() || has_arrived())
@@ -172,8 +221,8 @@ fn wait_while_late(context: &ServerContext, number: u64, late_at: &mut Option<In
     }
 }
 
-/// Executes a request, counts it and appends the body of its reply. Returns the status, and whether the request was
-/// executed.
+/// Executes a request, counts it and appends the body of its reply. Returns the status, and whether
+/// the request was executed.
 #[inline(always)]
 pub(super) fn execute(
     context: &ServerContext,
@@ -183,27 +232,47 @@ pub(super) fn execute(
     counters: &mut ConnectionCounters,
     out: &mut Vec<u8>,
 ) -> (Status, bool) {
-    execute_admitted(context, guard, header, request, rights, out, |rights, out| {
-        let _pin = context.pin(request)?;
-        let check_item = |generation| context.metadata.fences.check_generation(generation, guard);
-        let executed = match &context.replicas {
-            None => context.memory.execute(request, own, check_item, counters, out),
-            Some(replicas) => {
-                return execute_replicated(replicas, request, (rights, retry_id), check_item, counters, out);
-            }
-        };
-        // A malformed staged write counts as not executed: the client may send the same write with its bytes instead.
-        // A client also repeats an accumulation that has met a busy block before its first change.
-        executed.map_err(|error| match error.status {
-            Status::Malformed | Status::Busy => DataError::NotExecuted(error),
-            _ => DataError::Executed(error),
-        })
-    })
+    execute_admitted(
+        context,
+        guard,
+        header,
+        request,
+        rights,
+        out,
+        |rights, out| {
+            let _pin = context.pin(request)?;
+            let check_item =
+                |generation| context.metadata.fences.check_generation(generation, guard);
+            let executed = match &context.replicas {
+                None => context
+                    .memory
+                    .execute(request, own, check_item, counters, out),
+                Some(replicas) => {
+                    return execute_replicated(
+                        replicas,
+                        request,
+                        (rights, retry_id),
+                        check_item,
+                        counters,
+                        out,
+                    );
+                }
+            };
+            // A malformed staged write counts as not executed: the client may send the same write
+            // with its bytes instead. A client also repeats an accumulation that has met a busy
+            // block before its first change.
+            executed.map_err(|error| match error.status {
+                Status::Malformed | Status::Busy => DataError::NotExecuted(error),
+                _ => DataError::Executed(error),
+            })
+        },
+    )
 }
 
 /// Executes a request on replicated blocks and counts it.
 ///
-/// Never inlined: its stack frame contains a batch, and an idle connection keeps the deepest stack that it ever used.
+/// Never inlined: its stack frame contains a batch, and an idle connection keeps the deepest stack
+/// that it ever used.
 #[inline(never)]
 fn execute_replicated(
     replicas: &Replicas,
@@ -215,11 +284,15 @@ fn execute_replicated(
 ) -> Result<(), DataError> {
     let body = out.len();
     loop {
-        let requester = requester(rights, retry_id, request, replicas).map_err(DataError::NotExecuted)?;
+        let requester =
+            requester(rights, retry_id, request, replicas).map_err(DataError::NotExecuted)?;
         match replicas.execute(request, requester, check_item, out) {
             Ok(()) => break,
-            // The server's own retry id had expired. It now knows the clock of the block, so its next id is newer.
-            Err(error) if retry_id.is_none() && error.status == Status::RetryExpired => out.truncate(body),
+            // The server's own retry id had expired. It now knows the clock of the block, so its
+            // next id is newer.
+            Err(error) if retry_id.is_none() && error.status == Status::RetryExpired => {
+                out.truncate(body)
+            }
             Err(error) => return Err(DataError::Executed(error)),
         }
     }
@@ -227,8 +300,8 @@ fn execute_replicated(
     Ok(())
 }
 
-/// Returns the retry id and the fencing token with which replicas execute an admitted request. Makes a retry id if the
-/// client sent none.
+/// Returns the retry id and the fencing token with which replicas execute an admitted request.
+/// Makes a retry id if the client sent none.
 pub(super) fn requester(
     rights: Rights,
     retry_id: Option<Attempt>,
@@ -236,23 +309,40 @@ pub(super) fn requester(
     replicas: &Replicas,
 ) -> Result<Requester, RequestError> {
     if replicas.is_draining() {
-        return Err(RequestError::new(Status::Unavailable, "this server is stopping: try another replica"));
+        return Err(RequestError::new(
+            Status::Unavailable,
+            "this server is stopping: try another replica",
+        ));
     }
-    retry_id.map_or(Ok(()), |attempt| replicas.check_retry_id(attempt.id, request))?;
+    retry_id.map_or(Ok(()), |attempt| {
+        replicas.check_retry_id(attempt.id, request)
+    })?;
     let is_repeated = retry_id.is_some_and(|attempt| attempt.is_repeated);
     let retry_id = retry_id.map_or_else(|| replicas.new_retry_id(), |attempt| attempt.id);
-    let of_block =
-        |fence: Fence| BlockFence { id: fence.id.as_u64_pair().1, number: replicas.log_number(fence.number) };
+    let of_block = |fence: Fence| BlockFence {
+        id: fence.id.as_u64_pair().1,
+        number: replicas.log_number(fence.number),
+    };
     let (generation, fence, known) = match rights {
         Rights::Restorer => (None, None, None),
-        Rights::Client { generation, fence, known } => (generation, fence, Some(replicas.log_number(known))),
+        Rights::Client {
+            generation,
+            fence,
+            known,
+        } => (generation, fence, Some(replicas.log_number(known))),
     };
     let is_owned = generation.or(request.newest_generation()).is_some();
-    Ok(Requester { retry_id, is_repeated, fence: fence.map(of_block).unwrap_or_default(), known, is_owned })
+    Ok(Requester {
+        retry_id,
+        is_repeated,
+        fence: fence.map(of_block).unwrap_or_default(),
+        known,
+        is_owned,
+    })
 }
 
-/// Calls `execute` to append the body of a reply, if the request may be executed now. Returns the status, and whether
-/// the request was executed.
+/// Calls `execute` to append the body of a reply, if the request may be executed now. Returns the
+/// status, and whether the request was executed.
 #[inline(always)]
 pub(super) fn execute_admitted(
     context: &ServerContext,
@@ -265,7 +355,9 @@ pub(super) fn execute_admitted(
 ) -> (Status, bool) {
     let body = out.len();
     guard.activity.begin();
-    let mut admitted = context.admit(guard, header, request, rights).map(|()| rights);
+    let mut admitted = context
+        .admit(guard, header, request, rights)
+        .map(|()| rights);
     if matches!(&admitted, Err(DataError::NotExecuted(error)) if error.status == Status::Moved) {
         admitted = admit_after_decision(context, guard, header, request, rights);
     }
@@ -298,11 +390,13 @@ fn admit_after_decision(
     let held = context.moves.hold();
     guard.activity.begin();
     held.map_err(DataError::NotExecuted)?;
-    context.admit(guard, header, request, rights).map(|()| rights)
+    context
+        .admit(guard, header, request, rights)
+        .map(|()| rights)
 }
 
-/// Checks a request again with the latest leases. The one that has rejected it may have ended long ago, if this server is late.
-/// Returns the rights with what the server knows then.
+/// Checks a request again with the latest leases. The one that has rejected it may have ended long
+/// ago, if this server is late. Returns the rights with what the server knows then.
 #[cold]
 #[inline(never)]
 fn admit_after_catching_up(
@@ -322,23 +416,38 @@ fn admit_after_catching_up(
         let has_caught_up = context.metadata.catch_up(CATCH_UP_TIMEOUT);
         guard.activity.begin();
         if !has_caught_up && context.replicas.is_some() {
-            let message = "the memory was leased, and this server cannot confirm that it still is: try another replica";
-            return Err(DataError::NotExecuted(RequestError::new(Status::Unavailable, message)));
+            let message = "the memory was leased, and this server cannot confirm that it still \
+                           is: try another replica";
+            return Err(DataError::NotExecuted(RequestError::new(
+                Status::Unavailable,
+                message,
+            )));
         }
         *known = fences.known();
     }
-    context.admit(guard, header, request, rights).map(|()| rights)
+    context
+        .admit(guard, header, request, rights)
+        .map(|()| rights)
 }
 
-/// Maximum length of the reply's body, including the error messages of the request or of batch items.
+/// Maximum length of the reply's body, including the error messages of the request or of batch
+/// items.
 fn max_reply_len(request: &Request<'_>) -> usize {
-    let of_items = if let Request::Batch(_) = request { limits::MAX_BATCH_ERROR_TEXTS } else { 0 };
+    let of_items = if let Request::Batch(_) = request {
+        limits::MAX_BATCH_ERROR_TEXTS
+    } else {
+        0
+    };
     request.reply_len() as usize + of_items + limits::MAX_MESSAGE
 }
 
-/// Parses a data request. Always inlined: a call would cost a small request 3 % of its instructions.
+/// Parses a data request. Always inlined: a call would cost a small request 3 % of its
+/// instructions.
 #[inline(always)]
-pub(super) fn parse<'a>(header: &Header, mut body: &'a [u8]) -> Result<(Prefix, Request<'a>), Malformed> {
+pub(super) fn parse<'a>(
+    header: &Header,
+    mut body: &'a [u8],
+) -> Result<(Prefix, Request<'a>), Malformed> {
     let mut prefix = Prefix::default();
     if header.flags & flags::FENCED != 0 {
         let (fence, rest) = Fence::parse(body)?;

@@ -1,8 +1,9 @@
-//! Small writes to replicated memory. The thread that learns that a majority has stored one also sends the reply.
+//! Small writes to replicated memory. The thread that learns that a majority has stored one also
+//! sends the reply.
 //!
-//! So the connection's thread is not woken only to send a few bytes. It waits for the next request instead, see
-//! [`crate::session::deferred_reply`]. Leaves out requests that touch many blocks or are followed by another request: the
-//! connection's thread waits for those.
+//! So the connection's thread is not woken only to send a few bytes. It waits for the next request
+//! instead, see [`crate::session::deferred_reply`]. Leaves out requests that touch many blocks or
+//! are followed by another request: the connection's thread waits for those.
 
 use std::sync::Arc;
 
@@ -27,11 +28,11 @@ pub(super) struct DeferredWrite {
 }
 
 impl ServedConnection {
-    /// Prepares a request whose reply another thread may send. Returns `None` for all others, and for requests with an
-    /// error: [`ServedConnection::data`] then executes or rejects them.
+    /// Prepares a request whose reply another thread may send. Returns `None` for all others, and
+    /// for requests with an error: [`ServedConnection::data`] then executes or rejects them.
     ///
-    /// The result is boxed, and the function never inlined, because an idle connection keeps the deepest stack that it
-    /// ever used.
+    /// The result is boxed, and the function never inlined, because an idle connection keeps the
+    /// deepest stack that it ever used.
     #[inline(never)]
     pub(super) fn deferrable_write(
         &self,
@@ -43,7 +44,8 @@ impl ServedConnection {
         let replicas = self.context.replicas.as_ref()?;
         // Without a retry id, the write may have to be repeated with another one.
         let retry_id = Some(retry_id?);
-        let is_small_write = is_one_round(request) && (1..=MAX_BYTES).contains(&request.access().writes.total());
+        let is_small_write =
+            is_one_round(request) && (1..=MAX_BYTES).contains(&request.access().writes.total());
         if !is_small_write || self.input.is_mid_frame() || !self.can_defer() {
             return None;
         }
@@ -52,9 +54,14 @@ impl ServedConnection {
             return None;
         }
         self.guard.activity.begin();
-        let admitted = self.context.admit(&self.guard, header, request, rights).ok();
+        let admitted = self
+            .context
+            .admit(&self.guard, header, request, rights)
+            .ok();
         let requester = admitted.and_then(|()| requester(rights, retry_id, request, replicas).ok());
-        let Some(prepared) = requester.and_then(|requester| replicas.prepare(request, requester).ok()) else {
+        let Some(prepared) =
+            requester.and_then(|requester| replicas.prepare(request, requester).ok())
+        else {
             self.guard.activity.end();
             return None;
         };
@@ -65,15 +72,27 @@ impl ServedConnection {
 
     /// Begins a write. The thread that learns its result replies to `request`.
     #[inline(never)]
-    #[expect(clippy::boxed_local, reason = "otherwise the stack frame of the caller would contain it")]
+    #[expect(
+        clippy::boxed_local,
+        reason = "otherwise the stack frame of the caller would contain it"
+    )]
     pub(super) fn begin_deferred(&mut self, request: Header, write: Box<DeferredWrite>) {
-        let DeferredWrite { prepared, mut counters } = *write;
+        let DeferredWrite {
+            prepared,
+            mut counters,
+        } = *write;
         let activity = Arc::clone(&self.guard.activity);
         let totals = Arc::clone(&self.context.counters);
         let origin = self.guard.origin;
-        let timed = self.received_at.map(|received_at| (received_at, counters.burst()));
+        let timed = self
+            .received_at
+            .map(|received_at| (received_at, counters.burst()));
         let reply = self.defer_reply(request, WRITE_UNKNOWN);
-        let replicas = self.context.replicas.as_ref().expect("they have prepared the write");
+        let replicas = self
+            .context
+            .replicas
+            .as_ref()
+            .expect("they have prepared the write");
         replicas.begin(prepared, move |result| {
             activity.end();
             let mut is_done = false;

@@ -1,7 +1,7 @@
 //! Handshake of a connection: authentication, role, session and features.
 //!
-//! [`Admission`] authenticates the peer. The server changes no state before that: only an authenticated client gets a
-//! session.
+//! [`Admission`] authenticates the peer. The server changes no state before that: only an
+//! authenticated client gets a session.
 
 use mcomp_net::{Admission, AdmissionStep, Phase, ReceivedFrame, admit_without_secret};
 use mcomp_wire::control::{Hello, Welcome, encode, features};
@@ -22,7 +22,8 @@ impl ServedConnection {
         let (hello, last) = self.authenticate()?;
         self.register_role(last, &hello)?;
         let welcome = self.accept_hello(&hello);
-        let welcome = welcome.map_err(|error| self.reject_and_end(last, error.status, &error.message))?;
+        let welcome =
+            welcome.map_err(|error| self.reject_and_end(last, error.status, &error.message))?;
         self.input.set_max_body(limits::MAX_BODY);
         self.reply_to_control(last, &encode(&welcome));
         // The reply above has a MAC in any case, because that is the server's proof.
@@ -37,7 +38,8 @@ impl ServedConnection {
         self.flush()
     }
 
-    /// Counts the connection. Other servers and snapshot processes are always accepted; only clients have a limit here.
+    /// Counts the connection. Other servers and snapshot processes are always accepted; only
+    /// clients have a limit here.
     fn register_role(&mut self, request: Header, hello: &Hello) -> Result<(), ConnectionEnd> {
         if hello.role == Role::Node {
             self.guard.register_node();
@@ -50,19 +52,23 @@ impl ServedConnection {
         })
     }
 
-    /// Receives frames until the peer may have its role. Returns its HELLO, and the header of the frame that gets the reply.
+    /// Receives frames until the peer may have its role. Returns its HELLO, and the header of the
+    /// frame that gets the reply.
     fn authenticate(&mut self) -> Result<(Hello, Header), ConnectionEnd> {
         let keyring = self.context.keyring.clone();
         let mut admission = Admission::new(keyring.as_deref());
         loop {
-            let frame = self.handshake_frame().inspect_err(|end| self.count_leaving(&admission, end))?;
+            let frame = self
+                .handshake_frame()
+                .inspect_err(|end| self.count_leaving(&admission, end))?;
             let reply = self.context.reply_header(&frame.header, Status::Ok);
             let step = admission.step(&frame.header, self.input.body(&frame), reply);
             match step.map_err(|rejection| self.end_with(frame.header, &rejection))? {
                 AdmissionStep::Challenge(challenge) => {
                     self.out.make_room(challenge.len());
                     self.out.bytes.extend_from_slice(&challenge);
-                    // `flush` would end the phase of the watchdog, but the deadline is for the whole handshake.
+                    // `flush` would end the phase of the watchdog, but the deadline is for the
+                    // whole handshake.
                     self.send()?;
                 }
                 AdmissionStep::Proven(hello, keys) => {
@@ -105,13 +111,25 @@ impl ServedConnection {
         }
         let mut resumed = false;
         if !hello.session.is_nil() {
-            let taken = self.context.reply_caches.take(hello.session, self.guard.origin, self.stream.handle());
-            let busy = || RequestError::new(Status::Busy, "this session is still in use by another connection");
+            let taken = self.context.reply_caches.take(
+                hello.session,
+                self.guard.origin,
+                self.stream.handle(),
+            );
+            let busy = || {
+                RequestError::new(
+                    Status::Busy,
+                    "this session is still in use by another connection",
+                )
+            };
             (self.replies, resumed) = taken.ok_or_else(busy)?;
             self.session_id = Some(hello.session);
             if hello.features & features::PROGRESS != 0 {
                 let is_new = hello.features & features::NEW_PROGRESS != 0;
-                let taken = self.context.progress_records.take(hello.session, self.guard.origin, is_new);
+                let taken =
+                    self.context
+                        .progress_records
+                        .take(hello.session, self.guard.origin, is_new);
                 self.progress_record = taken.map_err(|InUse| busy())?;
             }
         }
@@ -120,14 +138,24 @@ impl ServedConnection {
         let segment = &self.context.segment;
         let features = self.agree_on(hello);
         let has_id = features & features::CLUSTER_ID != 0;
-        let introduction =
-            if features & features::SEED != 0 { encode(&self.context.introduction()) } else { Vec::new() };
-        let cluster =
-            [&segment.log_id().to_le_bytes()[..], &self.context.connector.book.checksum().to_le_bytes(), &introduction];
+        let introduction = if features & features::SEED != 0 {
+            encode(&self.context.introduction())
+        } else {
+            Vec::new()
+        };
+        let cluster = [
+            &segment.log_id().to_le_bytes()[..],
+            &self.context.connector.book.checksum().to_le_bytes(),
+            &introduction,
+        ];
         Ok(Welcome {
             server: self.context.id,
             block_size: BLOCK_SIZE as u32,
-            restore_epoch: if self.context.knows_restore_epoch() { segment.restore_epoch() } else { 0 },
+            restore_epoch: if self.context.knows_restore_epoch() {
+                segment.restore_epoch()
+            } else {
+                0
+            },
             incarnation: segment.incarnation(),
             segment: Uuid::from_bytes(segment.segment_id()),
             features,

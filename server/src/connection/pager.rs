@@ -1,4 +1,5 @@
-//! Connections of pagers, and requests for blocks that pagers hold. Crate `pager` has the meaning of the messages.
+//! Connections of pagers, and requests for blocks that pagers hold. Crate `pager` has the meaning
+//! of the messages.
 
 use std::ops::Range;
 use std::os::fd::AsFd;
@@ -26,7 +27,10 @@ impl ServedConnection {
     pub(super) fn attach_pager(&mut self, frame: &ReceivedFrame) -> Result<(), RequestError> {
         let attach: Attach = decode(self.input.body(frame))?;
         let Some(pager) = &self.context.pager else {
-            return Err(RequestError::new(Status::UnknownKind, "replicated memory has no pagers: use release mode"));
+            return Err(RequestError::new(
+                Status::UnknownKind,
+                "replicated memory has no pagers: use release mode",
+            ));
         };
         let link = pager.attach(&attach, self.guard.origin)?;
         if !attach.resumes {
@@ -40,11 +44,21 @@ impl ServedConnection {
 
     /// Takes the messages of a pager, and appends the reply.
     pub(super) fn exchange(&mut self, frame: &ReceivedFrame) -> Result<(), ConnectionEnd> {
-        match self.pager_link.as_mut().map(|link| link.receive(self.input.body(frame))) {
+        match self
+            .pager_link
+            .as_mut()
+            .map(|link| link.receive(self.input.body(frame)))
+        {
             Some(Ok(())) => self.emit_to_pager(frame.header),
-            Some(Err(error)) => Err(self.reject_and_end(frame.header, error.status, &error.message)),
+            Some(Err(error)) => {
+                Err(self.reject_and_end(frame.header, error.status, &error.message))
+            }
             None => {
-                self.reject(frame.header, Status::Malformed, "an exchange needs PAGER_ATTACH first");
+                self.reject(
+                    frame.header,
+                    Status::Malformed,
+                    "an exchange needs PAGER_ATTACH first",
+                );
                 Ok(())
             }
         }
@@ -59,7 +73,10 @@ impl ServedConnection {
             && link.await_push(self.stream.as_fd())?
         {
             self.received_at = None;
-            self.emit_to_pager(Header { kind: Kind::PagerPush as u8, ..Header::default() })?;
+            self.emit_to_pager(Header {
+                kind: Kind::PagerPush as u8,
+                ..Header::default()
+            })?;
             self.flush()?;
         }
         Ok(())
@@ -79,7 +96,11 @@ impl ServedConnection {
             self.out.bytes.truncate(at);
             return Err(self.reject_and_end(request, error.status, &error.message));
         }
-        self.encoder.frame(&mut self.out.bytes, at, self.context.reply_header(&request, Status::Ok));
+        self.encoder.frame(
+            &mut self.out.bytes,
+            at,
+            self.context.reply_header(&request, Status::Ok),
+        );
         // A grant shows memory, so a cut withholds it like the reply to a read.
         self.replies_to_data = true;
         Ok(())
@@ -87,16 +108,24 @@ impl ServedConnection {
 }
 
 impl ServerContext {
-    /// Recalls the blocks of a request from pagers. The connection has begun its activity, see `attach_pager`.
+    /// Recalls the blocks of a request from pagers. The connection has begun its activity, see
+    /// `attach_pager`.
     #[inline]
     pub(super) fn pin(&self, request: &Request<'_>) -> Result<Option<Pin<'_>>, DataError> {
-        let Some(pager) = &self.pager else { return Ok(None) };
+        let Some(pager) = &self.pager else {
+            return Ok(None);
+        };
         pager.check_leases();
         if !pager.has_pagers() {
             return Ok(None);
         }
-        let pin = self.runs_to_pin(request).map(|runs| pager.pin(runs)).transpose();
-        pin.map_err(|error| DataError::NotExecuted(RequestError::new(Status::Busy, error.to_string())))
+        let pin = self
+            .runs_to_pin(request)
+            .map(|runs| pager.pin(runs))
+            .transpose();
+        pin.map_err(|error| {
+            DataError::NotExecuted(RequestError::new(Status::Busy, error.to_string()))
+        })
     }
 
     /// Whether a pager may have changed a block of a span.
@@ -105,20 +134,33 @@ impl ServerContext {
             && blocks(span).any(|block| self.segment.is_exclusive(block))
     }
 
-    /// Blocks of a request. `None` for a read of one block that is here: it is correct also if the block leaves meanwhile.
+    /// Blocks of a request. `None` for a read of one block that is here: it is correct also if the
+    /// block leaves meanwhile.
     #[cold]
     fn runs_to_pin(&self, request: &Request<'_>) -> Option<Vec<(Range<u64>, Need)>> {
         let Access { reads, writes } = request.access();
         if let Request::Accumulate(..) = request {
             // The result depends on the old bytes, also in a block that is covered as a whole.
-            return Some(self.runs(writes).filter(|run| !run.is_empty()).map(|run| (run, Need::Write)).collect());
+            return Some(
+                self.runs(writes)
+                    .filter(|run| !run.is_empty())
+                    .map(|run| (run, Need::Write))
+                    .collect(),
+            );
         }
         let mut read = self.runs(reads).flatten();
-        let is_simple = read.next().is_none_or(|block| !self.segment.is_exclusive(block) && !self.segment.is_torn(block))
+        let is_simple = read
+            .next()
+            .is_none_or(|block| !self.segment.is_exclusive(block) && !self.segment.is_torn(block))
             && read.next().is_none();
         (request.modifies() || !is_simple).then(|| {
-            let writes = self.spans(writes).flat_map(|span| written_runs(span.offset()..span.end()));
-            self.runs(reads).map(|run| (run, Need::Read)).chain(writes).collect()
+            let writes = self
+                .spans(writes)
+                .flat_map(|span| written_runs(span.offset()..span.end()));
+            self.runs(reads)
+                .map(|run| (run, Need::Read))
+                .chain(writes)
+                .collect()
         })
     }
 
@@ -128,7 +170,9 @@ impl ServerContext {
 
     /// The execution rejects the ranges that are left out.
     fn spans(&self, ranges: AccessRanges<'_>) -> impl Iterator<Item = Span> {
-        ranges.iter().filter_map(|(addr, len)| self.memory.span(addr, len).ok())
+        ranges
+            .iter()
+            .filter_map(|(addr, len)| self.memory.span(addr, len).ok())
     }
 }
 

@@ -1,11 +1,13 @@
-//! Large writes to replicated memory. The next one is received while other servers store the ones before.
+//! Large writes to replicated memory. The next one is received while other servers store the ones
+//! before.
 //!
-//! The bytes of a write stay in the buffer into which they were received, until a majority has stored them. The
-//! connection receives the next write into another buffer. Replies leave in the order of the requests. Other requests
-//! wait until all these writes have ended, because they may depend on them.
+//! The bytes of a write stay in the buffer into which they were received, until a majority has
+//! stored them. The connection receives the next write into another buffer. Replies leave in the
+//! order of the requests. Other requests wait until all these writes have ended, because they may
+//! depend on them.
 //!
-//! Leaves out small writes (`deferred_write`), and those that may be rejected or need a second attempt: `data` executes
-//! them.
+//! Leaves out small writes (`deferred_write`), and those that may be rejected or need a second
+//! attempt: `data` executes them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -46,7 +48,11 @@ impl PipelinedWrites {
     }
 
     pub(super) fn buffer_bytes(&self) -> usize {
-        self.writes.iter().map(|write| write.received.len()).chain(self.spare.iter().map(Vec::len)).sum()
+        self.writes
+            .iter()
+            .map(|write| write.received.len())
+            .chain(self.spare.iter().map(Vec::len))
+            .sum()
     }
 
     /// Frees the buffers that are not in use.
@@ -63,14 +69,16 @@ impl ServedConnection {
             && header.length as usize > MIN_BYTES
             && self.context.replicas.is_some()
             && !self.input.is_mid_frame()
-            // With TLS, the socket does not show whether the next request can be read without waiting.
+            // With TLS, the socket does not show whether the next request can be read without
+            // waiting.
             && self.stream.open_socket().is_some()
     }
 
     /// Begins a write, or returns false if it must be executed in the usual way.
     ///
-    /// While writes are in progress, other threads may wait for this connection's activity. So the connection never
-    /// waits for its peer in this time, and it ends all writes before too many have followed each other.
+    /// While writes are in progress, other threads may wait for this connection's activity. So the
+    /// connection never waits for its peer in this time, and it ends all writes before too many
+    /// have followed each other.
     #[inline(never)]
     pub(super) fn begin_pipelined(&mut self, frame: &ReceivedFrame) -> Result<bool, ConnectionEnd> {
         if self.pipelined.writes.len() == MAX_WRITES {
@@ -85,11 +93,21 @@ impl ServedConnection {
         let is_begun = begun.is_some();
         match begun {
             Some((ops, len)) => {
-                self.pipelined.writes.push_back(PipelinedWrite { request: frame.header, received, len, ops });
-                self.pipelined.spare.pop().into_iter().for_each(|buffer| self.input.take_back(buffer));
+                self.pipelined.writes.push_back(PipelinedWrite {
+                    request: frame.header,
+                    received,
+                    len,
+                    ops,
+                });
+                self.pipelined
+                    .spare
+                    .pop()
+                    .into_iter()
+                    .for_each(|buffer| self.input.take_back(buffer));
             }
             None => {
-                let buffer = Arc::into_inner(received).expect("only a write that was begun shares it");
+                let buffer =
+                    Arc::into_inner(received).expect("only a write that was begun shares it");
                 self.input.take_back(buffer);
                 if self.pipelined.is_empty() {
                     self.guard.activity.end();
@@ -100,18 +118,42 @@ impl ServedConnection {
         Ok(is_begun)
     }
 
-    fn try_begin(&self, frame: &ReceivedFrame, received: &Arc<Vec<u8>>) -> Option<(replica::StartedOps, usize)> {
-        let replicas = self.context.replicas.as_ref().filter(|_| self.context.oplog.is_none())?;
-        let (Prefix { fence, generation, retry_id }, request) = parse(&frame.header, frame.body_in(received)).ok()?;
-        let Request::Write { addr, data } = request else { return None };
-        // A generation or a fencing token that this server has not applied is not waited for here, because the activity
-        // already counts as in progress. `data` waits for it.
+    fn try_begin(
+        &self,
+        frame: &ReceivedFrame,
+        received: &Arc<Vec<u8>>,
+    ) -> Option<(replica::StartedOps, usize)> {
+        let replicas = self
+            .context
+            .replicas
+            .as_ref()
+            .filter(|_| self.context.oplog.is_none())?;
+        let (
+            Prefix {
+                fence,
+                generation,
+                retry_id,
+            },
+            request,
+        ) = parse(&frame.header, frame.body_in(received)).ok()?;
+        let Request::Write { addr, data } = request else {
+            return None;
+        };
+        // A generation or a fencing token that this server has not applied is not waited for here,
+        // because the activity already counts as in progress. `data` waits for it.
         let rights = self.rights(generation, fence);
-        self.context.admit(&self.guard, &frame.header, &request, rights).ok()?;
+        self.context
+            .admit(&self.guard, &frame.header, &request, rights)
+            .ok()?;
         // Without a retry id, the write may have to be repeated with another one.
         let requester = requester(rights, Some(retry_id?), &request, replicas).ok()?;
         let at = data.as_ptr().addr() - received.as_ptr().addr();
-        Some((replicas.begin_write(addr, received, at..at + data.len(), requester).ok()?, data.len()))
+        Some((
+            replicas
+                .begin_write(addr, received, at..at + data.len(), requester)
+                .ok()?,
+            data.len(),
+        ))
     }
 
     /// Whether writes are in progress and the next request has not arrived.
@@ -136,8 +178,20 @@ impl ServedConnection {
     }
 
     fn finish_first_write(&mut self) {
-        let Some(PipelinedWrite { request, received, len, ops }) = self.pipelined.writes.pop_front() else { return };
-        let replicas = self.context.replicas.as_ref().expect("they have begun the write");
+        let Some(PipelinedWrite {
+            request,
+            received,
+            len,
+            ops,
+        }) = self.pipelined.writes.pop_front()
+        else {
+            return;
+        };
+        let replicas = self
+            .context
+            .replicas
+            .as_ref()
+            .expect("they have begun the write");
         let result = replicas.end_write(ops);
         if self.pipelined.is_empty() {
             self.guard.activity.end();
@@ -152,7 +206,8 @@ impl ServedConnection {
             }
             Err(error) => error.reply(out, &self.context.counters),
         };
-        self.encoder.frame(out, at, self.context.reply_header(&request, status));
+        self.encoder
+            .frame(out, at, self.context.reply_header(&request, status));
         self.replies_to_data = true;
         // The buffer stays shared while a slow server has not received all of it.
         self.pipelined.spare.extend(Arc::into_inner(received));

@@ -24,7 +24,10 @@ fn the_budget_counts_both_buffers_of_a_connection() {
         client.call_raw(Kind::WriteV, &with_data).unwrap();
         let taken = running.server.context.budget.taken();
         let one_buffer = limits::MAX_PAYLOAD - SMALL..=limits::MAX_BODY + SMALL;
-        assert!((2 * one_buffer.start()..=2 * one_buffer.end()).contains(&taken), "{taken} bytes");
+        assert!(
+            (2 * one_buffer.start()..=2 * one_buffer.end()).contains(&taken),
+            "{taken} bytes"
+        );
     }
 }
 
@@ -35,7 +38,9 @@ fn a_returning_client_does_not_wait_for_a_cut() {
     let first = running.connect(session).unwrap();
     let busy = running.server.context.cuts.keep_busy();
     drop(first);
-    let second = running.connect(session).expect("the broken connection has returned the session");
+    let second = running
+        .connect(session)
+        .expect("the broken connection has returned the session");
     assert!(second.handshake().welcome.resumed);
     drop(busy);
 }
@@ -45,7 +50,11 @@ fn only_a_restore_that_wrote_leaves_the_memory_closed() {
     let running = Running::start();
     let write = |connection: &mut mcomp_net::Connection| {
         let mut body = Vec::new();
-        Request::Write { addr: 0, data: b"x" }.emit(&mut body);
+        Request::Write {
+            addr: 0,
+            data: b"x",
+        }
+        .emit(&mut body);
         match connection.call_raw(Kind::Write, &body) {
             Ok(_) => Status::Ok,
             Err(CallError::Rejected { status, .. }) => status,
@@ -55,13 +64,21 @@ fn only_a_restore_that_wrote_leaves_the_memory_closed() {
     let mut client = running.connect(Uuid::nil()).unwrap();
     let mut admin = running.connect_as(Role::Admin, Uuid::nil()).unwrap();
     let restore = Uuid::from_u128(1);
-    admin.call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore }).unwrap();
+    admin
+        .call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore })
+        .unwrap();
     assert_eq!(write(&mut client), Status::Restoring);
-    admin.call::<_, ()>(Kind::RestoreAbort, &RestoreAbort { restore }).unwrap();
+    admin
+        .call::<_, ()>(Kind::RestoreAbort, &RestoreAbort { restore })
+        .unwrap();
     assert_eq!(write(&mut client), Status::Ok, "the epoch is unchanged");
-    admin.call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore }).unwrap();
+    admin
+        .call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore })
+        .unwrap();
     assert_eq!(write(&mut admin), Status::Ok);
-    admin.call::<_, ()>(Kind::RestoreAbort, &RestoreAbort { restore }).unwrap_err();
+    admin
+        .call::<_, ()>(Kind::RestoreAbort, &RestoreAbort { restore })
+        .unwrap_err();
     assert_eq!(write(&mut client), Status::Restoring);
 }
 
@@ -69,9 +86,15 @@ fn only_a_restore_that_wrote_leaves_the_memory_closed() {
 fn no_connection_keeps_the_segment_of_a_stopped_server() {
     for round in 0..50 {
         let mut running = Running::start();
-        let clients: Vec<_> = (0..4).map(|_| running.connect(Uuid::nil()).unwrap()).collect();
+        let clients: Vec<_> = (0..4)
+            .map(|_| running.connect(Uuid::nil()).unwrap())
+            .collect();
         assert!(running.server.stop());
-        assert_eq!(Arc::strong_count(&running.server.context), 1, "round {round}");
+        assert_eq!(
+            Arc::strong_count(&running.server.context),
+            1,
+            "round {round}"
+        );
         drop(clients);
     }
 }
@@ -84,14 +107,20 @@ fn replies_leave_in_the_order_of_the_requests() {
     for round in 1..20 {
         let command = control::encode(&open_session(round));
         let mut frames = Vec::new();
-        for (id, kind, body) in [(1, Kind::Command, command.as_slice()), (2, Kind::Status, &[])] {
+        for (id, kind, body) in [
+            (1, Kind::Command, command.as_slice()),
+            (2, Kind::Status, &[]),
+        ] {
             let at = begin_frame(&mut frames);
             frames.extend_from_slice(body);
             let header = client.header(kind, id);
             client.finish_frame(&mut frames, at, header);
         }
         client.send_frames(&frames).unwrap();
-        assert_eq!([1, 2].map(|_| client.next_reply().unwrap().0.request_id), [1, 2]);
+        assert_eq!(
+            [1, 2].map(|_| client.next_reply().unwrap().0.request_id),
+            [1, 2]
+        );
     }
 }
 
@@ -100,7 +129,9 @@ fn a_half_closed_connection_gets_its_last_reply() {
     let running = Running::start();
     for round in 1..20 {
         let mut client = running.connect(Uuid::nil()).unwrap();
-        client.start(Kind::Command, &control::encode(&open_session(round))).unwrap();
+        client
+            .start(Kind::Command, &control::encode(&open_session(round)))
+            .unwrap();
         client.stream().handle().finish_writing();
         let (_, reply) = client.next_reply().expect("a reply");
         control::decode::<CommandReply>(reply).unwrap();
@@ -108,6 +139,9 @@ fn a_half_closed_connection_gets_its_last_reply() {
 }
 
 fn open_session(token: u128) -> CommandRequest {
-    let command = Command::OpenSession { token: Uuid::from_u128(token), ttl_ms: 10_000 };
+    let command = Command::OpenSession {
+        token: Uuid::from_u128(token),
+        ttl_ms: 10_000,
+    };
     CommandRequest::without_session(command)
 }

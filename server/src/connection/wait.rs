@@ -1,5 +1,6 @@
-//! WAIT: the connection's thread sleeps until a word meets a condition. A request that changes the word wakes it, and so
-//! does NOTIFY. The value in the reply comes from a READ, with all its checks.
+//! WAIT: the connection's thread sleeps until a word meets a condition. A request that changes the
+//! word wakes it, and so does NOTIFY. The value in the reply comes from a READ, with all its
+//! checks.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,10 @@ impl ServedConnection {
         let Notify { addr, generation } = decode(self.input.body(frame))?;
         if let Some(generation) = generation {
             data::wait_for_serial(&self.context, generation.get(), &mut self.late_at);
-            self.context.metadata.fences.check_generation(generation, &self.guard)?;
+            self.context
+                .metadata
+                .fences
+                .check_generation(generation, &self.guard)?;
         }
         self.reply_to_control(frame.header, &encode(&self.context.waiters.notify(addr)));
         Ok(())
@@ -31,7 +35,11 @@ impl ServedConnection {
         match decode::<Wait>(self.input.body(frame)) {
             Err(error) => self.reject(frame.header, error.status, &error.message),
             Ok(Wait { addr, .. }) if !addr.is_multiple_of(8) => {
-                self.reject(frame.header, Status::Unaligned, &format!("address {addr} is not a multiple of 8"));
+                self.reject(
+                    frame.header,
+                    Status::Unaligned,
+                    &format!("address {addr} is not a multiple of 8"),
+                );
             }
             Ok(wait) => match self.sleep_until(&frame.header, &wait) {
                 Ok(value) => self.reply_to_control(frame.header, &encode(&value)),
@@ -47,16 +55,31 @@ impl ServedConnection {
 
     /// Returns the last value of the word, or the rejection of its read, which is counted already.
     fn sleep_until(&mut self, header: &Header, wait: &Wait) -> Result<u64, (Status, String)> {
-        let serials = [wait.fence.map(|fence| fence.number), wait.generation.map(|generation| generation.get())];
+        let serials = [
+            wait.fence.map(|fence| fence.number),
+            wait.generation.map(|generation| generation.get()),
+        ];
         for serial in serials.into_iter().flatten() {
             data::wait_for_serial(&self.context, serial, &mut self.late_at);
         }
-        let deadline = Instant::now() + Duration::from_millis(wait.timeout_ms.min(limits::MAX_SLEEP_MS));
-        let request = Request::Read { addr: wait.addr, len: 8 };
+        let deadline =
+            Instant::now() + Duration::from_millis(wait.timeout_ms.min(limits::MAX_SLEEP_MS));
+        let request = Request::Read {
+            addr: wait.addr,
+            len: 8,
+        };
         loop {
-            let waiter = self.context.waiters.register(wait.addr, wait.until, self.guard.id);
+            let waiter = self
+                .context
+                .waiters
+                .register(wait.addr, wait.until, self.guard.id);
             let left = deadline.saturating_duration_since(Instant::now());
-            let read = (header, &request, self.rights(wait.generation, wait.fence), None);
+            let read = (
+                header,
+                &request,
+                self.rights(wait.generation, wait.fence),
+                None,
+            );
             let mut body = Vec::new();
             let (status, _) = data::execute(
                 &self.context,
@@ -79,11 +102,14 @@ impl ServedConnection {
 }
 
 impl ServerContext {
-    /// Wakes the connections that wait for the changes of a request. A replica wakes them when it stores a value.
+    /// Wakes the connections that wait for the changes of a request. A replica wakes them when it
+    /// stores a value.
     #[inline(never)]
     pub(super) fn wake_waiters(&self, request: &Request<'_>) {
         for (addr, len) in request.access().writes.iter() {
-            self.waiters.wake(addr..addr.saturating_add(len), |addr| self.memory.peek(addr));
+            self.waiters.wake(addr..addr.saturating_add(len), |addr| {
+                self.memory.peek(addr)
+            });
         }
     }
 }

@@ -1,15 +1,15 @@
-//! Large transfers on one machine: reads that the kernel sends straight from the segment, and staging buffers for
-//! writes.
+//! Large transfers on one machine: reads that the kernel sends straight from the segment, and
+//! staging buffers for writes.
 //!
-//! The reply to such a read has two parts. The first part has the bytes as the kernel found them. The second part is
-//! the reply proper: a cut may withhold it, it says whether the read is valid, and it contains the blocks that changed
-//! while the first part was sent.
+//! The reply to such a read has two parts. The first part has the bytes as the kernel found them.
+//! The second part is the reply proper: a cut may withhold it, it says whether the read is valid,
+//! and it contains the blocks that changed while the first part was sent.
 //!
-//! A client on this machine puts large writes into its staging buffer ([`mcomp_shm::Staging`]), and sends only their
-//! addresses over the socket.
+//! A client on this machine puts large writes into its staging buffer ([`mcomp_shm::Staging`]), and
+//! sends only their addresses over the socket.
 //!
-//! Leaves out replicated memory, because other servers need the bytes as well. Also leaves out connections with
-//! checksums or MACs, because the server does not see these bytes.
+//! Leaves out replicated memory, because other servers need the bytes as well. Also leaves out
+//! connections with checksums or MACs, because the server does not see these bytes.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Instant;
@@ -31,23 +31,51 @@ impl ServedConnection {
     /// Returns those features of `hello` that this connection will have.
     pub(super) fn agree_on(&self, hello: &Hello) -> u32 {
         let checksum = hello.features & features::CHECKSUM;
-        let no_mac = if may_omit_macs(&self.stream, hello) { features::NO_MAC } else { 0 };
+        let no_mac = if may_omit_macs(&self.stream, hello) {
+            features::NO_MAC
+        } else {
+            0
+        };
         let has_macs = self.encoder.signer.is_some() && no_mac == 0;
         let is_plain = checksum == 0 && !has_macs && self.stream.open_socket().is_some();
         let is_direct = is_plain && self.context.replicas.is_none();
         let corrections = if is_direct { features::CORRECTIONS } else { 0 };
-        let staging = if is_direct && matches!(self.stream, Stream::Unix(_)) { features::STAGING } else { 0 };
-        let progress = if self.progress_record.is_some() { features::PROGRESS } else { 0 };
-        checksum | no_mac | progress | hello.features & (corrections | staging | features::CLUSTER_ID | features::SEED)
+        let staging = if is_direct && matches!(self.stream, Stream::Unix(_)) {
+            features::STAGING
+        } else {
+            0
+        };
+        let progress = if self.progress_record.is_some() {
+            features::PROGRESS
+        } else {
+            0
+        };
+        checksum
+            | no_mac
+            | progress
+            | hello.features & (corrections | staging | features::CLUSTER_ID | features::SEED)
     }
 
-    /// Returns the span to send, if this is a read in two parts. Returns `None` for a read with an error, or of
-    /// blocks that a pager has changed; `data` then rejects it, or recalls them.
-    pub(super) fn zero_copy_span(&self, header: &Header, request: &Request<'_>, rights: Rights) -> Option<Span> {
+    /// Returns the span to send, if this is a read in two parts. Returns `None` for a read with an
+    /// error, or of blocks that a pager has changed; `data` then rejects it, or recalls them.
+    pub(super) fn zero_copy_span(
+        &self,
+        header: &Header,
+        request: &Request<'_>,
+        rights: Rights,
+    ) -> Option<Span> {
         match *request {
             Request::Read { addr, len } if self.takes_corrections && len >= MIN_READ_BYTES => {
-                let span = self.context.memory.span(addr, len).ok().filter(|span| !self.context.is_exclusive(*span))?;
-                self.context.admit(&self.guard, header, request, rights).ok().map(|()| span)
+                let span = self
+                    .context
+                    .memory
+                    .span(addr, len)
+                    .ok()
+                    .filter(|span| !self.context.is_exclusive(*span))?;
+                self.context
+                    .admit(&self.guard, header, request, rights)
+                    .ok()
+                    .map(|()| span)
             }
             _ => None,
         }
@@ -63,35 +91,60 @@ impl ServedConnection {
     ) -> Result<(), ConnectionEnd> {
         let started = Instant::now();
         let first = self.context.reply_header(&request, Status::Ok);
-        let first = Header { flags: first.flags | flags::MORE, length: span.len_bytes() as u32, ..first };
+        let first = Header {
+            flags: first.flags | flags::MORE,
+            length: span.len_bytes() as u32,
+            ..first
+        };
         self.out.make_room(0);
         self.out.bytes.extend_from_slice(&first.emit());
         let changed = self.send_with(|this| {
-            let socket = this.stream.open_socket().expect("the handshake has checked it");
+            let socket = this
+                .stream
+                .open_socket()
+                .expect("the handshake has checked it");
             this.context.segment.send(span, &this.out.bytes, socket)
         })?;
         self.out.bytes.clear();
 
-        let corrections: usize = changed.iter().map(|part| CORRECTION_HEAD_LEN + part.len_bytes()).sum();
+        let corrections: usize = changed
+            .iter()
+            .map(|part| CORRECTION_HEAD_LEN + part.len_bytes())
+            .sum();
         if !self.out.make_room(corrections + limits::MAX_MESSAGE) {
             self.reject_buffers(request);
             return Ok(());
         }
         let out = &mut self.out.bytes;
         let at = begin_frame(out);
-        let read = Request::Read { addr, len: span.len_bytes() as u64 };
-        // The request is admitted again after the bytes were read, because they may belong to a restore that has begun
-        // since, or to the next owner of the memory.
-        let (status, _) = execute_admitted(&self.context, &self.guard, &request, &read, rights, out, |_, out| {
-            self.context.memory.correct(span, &changed, out).map_err(DataError::Executed)
-        });
+        let read = Request::Read {
+            addr,
+            len: span.len_bytes() as u64,
+        };
+        // The request is admitted again after the bytes were read, because they may belong to a
+        // restore that has begun since, or to the next owner of the memory.
+        let (status, _) = execute_admitted(
+            &self.context,
+            &self.guard,
+            &request,
+            &read,
+            rights,
+            out,
+            |_, out| {
+                self.context
+                    .memory
+                    .correct(span, &changed, out)
+                    .map_err(DataError::Executed)
+            },
+        );
         if status == Status::Ok {
             memory::count(&read, &mut self.counters);
         }
         if let Some(log) = &self.context.oplog {
             log.log(self.guard.id, &read, status, started.elapsed());
         }
-        self.encoder.frame(out, at, self.context.reply_header(&request, status));
+        self.encoder
+            .frame(out, at, self.context.reply_header(&request, status));
         self.replies_to_data = true;
         Ok(())
     }
@@ -116,14 +169,29 @@ impl ServedConnection {
 
     fn new_staging(&mut self) -> Result<(Staging, OwnedFd), RequestError> {
         if !self.may_stage || self.staging.is_some() {
-            let reason = if self.may_stage { "this connection has one" } else { "the handshake did not agree on one" };
-            return Err(RequestError::new(Status::Malformed, format!("no staging buffer: {reason}")));
+            let reason = if self.may_stage {
+                "this connection has one"
+            } else {
+                "the handshake did not agree on one"
+            };
+            return Err(RequestError::new(
+                Status::Malformed,
+                format!("no staging buffer: {reason}"),
+            ));
         }
-        let failed = |reason: &str| RequestError::new(Status::Busy, format!("no staging buffer: {reason}"));
-        // An idle connection keeps its staging buffer, so it gets one only while most of the budget is free.
+        let failed =
+            |reason: &str| RequestError::new(Status::Busy, format!("no staging buffer: {reason}"));
+        // An idle connection keeps its staging buffer, so it gets one only while most of the budget
+        // is free.
         let has_spare = self.share.budget().has_spare(limits::STAGING_BYTES);
-        if !has_spare || !self.share.grow_to(self.buffer_bytes() + limits::STAGING_BYTES) {
-            return Err(failed("the buffers of this server are used up (limits.buffer_budget)"));
+        if !has_spare
+            || !self
+                .share
+                .grow_to(self.buffer_bytes() + limits::STAGING_BYTES)
+        {
+            return Err(failed(
+                "the buffers of this server are used up (limits.buffer_budget)",
+            ));
         }
         Staging::create(limits::STAGING_BYTES).map_err(|error| failed(&error.to_string()))
     }

@@ -1,5 +1,5 @@
-//! Keeps the flags *allocated* and *freed* of blocks without replicas, so that the bytes of freed allocations do not prevent the
-//! removal of their server (`crates/shm/src/written.rs`).
+//! Keeps the flags *allocated* and *freed* of blocks without replicas, so that the bytes of freed
+//! allocations do not prevent the removal of their server (`crates/shm/src/written.rs`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,7 +18,10 @@ pub(super) struct BlockUses {
 impl BlockUses {
     /// Returns `None` for server 0, which is never removed.
     pub(super) fn new(segment: &Arc<Segment>, pager: &Arc<Pager>) -> Option<BlockUses> {
-        (segment.server() > 0).then(|| BlockUses { segment: Arc::clone(segment), pager: Arc::clone(pager) })
+        (segment.server() > 0).then(|| BlockUses {
+            segment: Arc::clone(segment),
+            pager: Arc::clone(pager),
+        })
     }
 
     /// Notes memory that is allocated or freed.
@@ -34,9 +37,12 @@ impl BlockUses {
         }
     }
 
-    /// Takes all allocated memory. Blocks that were allocated before, and are not among it, have been freed.
+    /// Takes all allocated memory. Blocks that were allocated before, and are not among it, have
+    /// been freed.
     pub(super) fn set_allocations(&self, ranges: &[Range<u64>]) {
-        let blocks = ranges.iter().map(|bytes| self.own(bytes.start / BLOCK_SIZE..bytes.end.div_ceil(BLOCK_SIZE)));
+        let blocks = ranges
+            .iter()
+            .map(|bytes| self.own(bytes.start / BLOCK_SIZE..bytes.end.div_ceil(BLOCK_SIZE)));
         let mut allocated: Vec<Range<u64>> = blocks.filter(|blocks| !blocks.is_empty()).collect();
         allocated.sort_unstable_by_key(|blocks| blocks.start);
         let (mut next, end) = (0, self.segment.blocks());
@@ -57,7 +63,14 @@ impl BlockUses {
             // A program with such a mapping may store to the block without a change of its flags.
             let mapped = mapped.get_or_insert_with(|| self.pager.mapped_by_address());
             let is_mapped = mapped.iter().any(|blocks| blocks.contains(&block));
-            self.segment.set_block_use(block, if is_mapped { BlockUse::Plain } else { BlockUse::Freed });
+            self.segment.set_block_use(
+                block,
+                if is_mapped {
+                    BlockUse::Plain
+                } else {
+                    BlockUse::Freed
+                },
+            );
         }
     }
 

@@ -1,5 +1,5 @@
-//! The thread that owns the Raft node. Its input is messages, commands and time, its output goes to the disk, to other
-//! servers, to clients and to the applier.
+//! The thread that owns the Raft node. Its input is messages, commands and time, its output goes to
+//! the disk, to other servers, to clients and to the applier.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -14,8 +14,8 @@ use mcomp_moves::Stage;
 use mcomp_shm::{ReplicaState, Segment};
 use mcomp_wire::members::MemberState;
 use mcomp_wire::meta::{
-    Allocation, Command, CommandReply, CommandRequest, CommandResult, ConsensusReport, MembersReport, Query,
-    QueryResult,
+    Allocation, Command, CommandReply, CommandRequest, CommandResult, ConsensusReport,
+    MembersReport, Query, QueryResult,
 };
 use mcomp_wire::recover::{Contents, LogReport, MemoryReport, RecoverStep};
 use mcomp_wire::{ClusterSize, Remedy, Status};
@@ -64,13 +64,15 @@ pub(super) struct Driver {
     moves: Arc<MoveState>,
     segment: Arc<Segment>,
     version: VersionWatch,
-    /// Size of the cluster at the start of this server, the number of servers with which it began, and that of its removals.
+    /// Size of the cluster at the start of this server, the number of servers with which it began,
+    /// and that of its removals.
     size: (ClusterSize, u32, u16),
     /// Servers to which an attempt to connect has failed.
     refused: HashSet<u32>,
     next_tick_ms: u64,
     next_describe_ms: u64,
-    /// Whether a Raft snapshot has arrived, or a connection to the leader has begun, since the last look at the waiting requests.
+    /// Whether a Raft snapshot has arrived, or a connection to the leader has begun, since the last
+    /// look at the waiting requests.
     must_resend: bool,
     /// Last known leader and its term.
     leader: (Option<u32>, u64),
@@ -79,7 +81,8 @@ pub(super) struct Driver {
     status: Arc<DriverStatus>,
 }
 
-/// State of the thread for health checks, and whether it must end. Relaxed, except for `index`: it guards nothing.
+/// State of the thread for health checks, and whether it must end. Relaxed, except for `index`: it
+/// guards nothing.
 #[derive(Debug)]
 pub(crate) struct DriverStatus {
     /// A [`LogStatus`].
@@ -93,7 +96,8 @@ pub(crate) struct DriverStatus {
     seeds_asked: Condvar,
     /// See [`DriverStatus::stop`].
     is_stopping: AtomicBool,
-    /// The last applied entry, which a cut notes. SeqCst: it is stored before the entry has a reply or an effect.
+    /// The last applied entry, which a cut notes. SeqCst: it is stored before the entry has a reply
+    /// or an effect.
     pub(crate) index: Arc<AtomicU64>,
 }
 
@@ -132,7 +136,8 @@ impl DriverStatus {
         *self.summary.lock()
     }
 
-    /// Whether this server, which is `id`, is the leader. One whose log is stuck does not learn of its successor.
+    /// Whether this server, which is `id`, is the leader. One whose log is stuck does not learn of
+    /// its successor.
     pub(crate) fn is_leader(&self, id: u32) -> bool {
         let summary = self.summary();
         summary.leads && summary.leader == Some(id) && self.log() != LogStatus::Stuck
@@ -141,20 +146,30 @@ impl DriverStatus {
     /// Whether this server has the log of the metadata.
     pub(crate) fn log(&self) -> LogStatus {
         let log = self.log.load(Ordering::Relaxed);
-        let all = [LogStatus::Joined, LogStatus::New, LogStatus::Waiting, LogStatus::Lost];
-        all.into_iter().find(|one| *one as u8 == log).unwrap_or(LogStatus::Stuck)
+        let all = [
+            LogStatus::Joined,
+            LogStatus::New,
+            LogStatus::Waiting,
+            LogStatus::Lost,
+        ];
+        all.into_iter()
+            .find(|one| *one as u8 == log)
+            .unwrap_or(LogStatus::Stuck)
     }
 
-    /// Ends the thread after the present write to the disk. What is not written then is lost, as in a crash.
+    /// Ends the thread after the present write to the disk. What is not written then is lost, as in
+    /// a crash.
     pub(super) fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Waits until a server that has just started has asked the seeds. It may have been removed or replaced while it was down.
+    /// Waits until a server that has just started has asked the seeds. It may have been removed or
+    /// replaced while it was down.
     pub(crate) fn await_seeds(&self) {
         let mut awaited = self.seeds_awaited.lock();
         if let Some(deadline) = *awaited {
-            self.seeds_asked.wait_while_until(&mut awaited, |awaited| awaited.is_some(), deadline);
+            self.seeds_asked
+                .wait_while_until(&mut awaited, |awaited| awaited.is_some(), deadline);
         }
     }
 
@@ -173,7 +188,16 @@ impl Driver {
         applied: Arc<AppliedTracker>,
         context: MetadataContext,
     ) -> Driver {
-        let MetadataContext { replicas, on_grown, on_moved, on_removed, moves, segment, versions, .. } = context;
+        let MetadataContext {
+            replicas,
+            on_grown,
+            on_moved,
+            on_removed,
+            moves,
+            segment,
+            versions,
+            ..
+        } = context;
         transport.connector().set_disk(node.peer().disk);
         Driver {
             path: store.path().to_owned(),
@@ -227,19 +251,25 @@ impl Driver {
         }
     }
 
-    /// Whether the cluster seems to be new: neither this server nor one that it asks and can reach has had a log.
+    /// Whether the cluster seems to be new: neither this server nor one that it asks and can reach
+    /// has had a log.
     fn seems_new(&self) -> bool {
         let asked = self.node.asked_for_logs();
         let is_asked = |server: &u32| asked.contains(server) || *server == self.node.peer().server;
-        let mut logs = (0..).zip(self.node.listed_logs()).filter(|(server, _)| is_asked(server));
-        logs.all(|(server, log)| log.map_or(self.refused.contains(&server), |log| log == LogState::New))
+        let mut logs = (0..)
+            .zip(self.node.listed_logs())
+            .filter(|(server, _)| is_asked(server));
+        logs.all(|(server, log)| {
+            log.map_or(self.refused.contains(&server), |log| log == LogState::New)
+        })
     }
 
-    /// Applies the committed entries of the log on disk. This happens before the server serves clients, so that it
-    /// rejects all fencing tokens that it had rejected before its restart.
+    /// Applies the committed entries of the log on disk. This happens before the server serves
+    /// clients, so that it rejects all fencing tokens that it had rejected before its restart.
     pub(super) fn begin(&mut self) -> Result<(), MetadataError> {
         self.node.set_time(boot_time_ms());
-        self.version.follow(&self.path, self.node.state().members().version)?;
+        self.version
+            .follow(&self.path, self.node.state().members().version)?;
         self.apply(ApplyBatch::whole(self.node.state()));
         self.process_ready()?;
         self.update_log_status(false);
@@ -250,9 +280,13 @@ impl Driver {
     pub(super) fn run(mut self, events: &Receiver<DriverEvent>) {
         while let Some(mut result) = self.step(events) {
             self.update_log_status(result.is_err());
-            if let Err(error @ (MetadataError::Store { .. } | MetadataError::Folder { .. })) = &result {
+            if let Err(error @ (MetadataError::Store { .. } | MetadataError::Folder { .. })) =
+                &result
+            {
                 tracing::error!(%error, "this server takes no part in the metadata until its log can be written");
-                let Some(written) = self.retry_write(events) else { return };
+                let Some(written) = self.retry_write(events) else {
+                    return;
+                };
                 result = written;
             }
             if let Err(error) = result {
@@ -265,22 +299,32 @@ impl Driver {
         }
     }
 
-    /// Repeats a failed write, because the disk may be full for a while. The server has promised nothing that is not on
-    /// disk. Returns `None` after a stop event.
+    /// Repeats a failed write, because the disk may be full for a while. The server has promised
+    /// nothing that is not on disk. Returns `None` after a stop event.
     fn retry_write(&mut self, events: &Receiver<DriverEvent>) -> Option<Result<(), MetadataError>> {
         loop {
             let retry_at = Instant::now() + DISK_RETRY_DELAY;
             loop {
-                let unavailable =
-                    || CommandError { status: Status::Unavailable, message: "its log cannot be written".to_owned() };
+                let unavailable = || CommandError {
+                    status: Status::Unavailable,
+                    message: "its log cannot be written".to_owned(),
+                };
                 match events.recv_timeout(retry_at.saturating_duration_since(Instant::now())) {
                     Ok(DriverEvent::Stop) | Err(RecvTimeoutError::Disconnected) => return None,
                     Ok(DriverEvent::Command(_, target)) => target.reply(Err(unavailable())),
                     Ok(DriverEvent::Query(_, sender)) => drop(sender.try_send(Err(unavailable()))),
-                    Ok(DriverEvent::NewOwners(_, sender)) => drop(sender.try_send(Err(unavailable()))),
-                    Ok(DriverEvent::Recover(_, sender)) => drop(sender.try_send(Err(unavailable()))),
-                    Ok(DriverEvent::Connected(address, peer)) => self.node.connected(&address, peer),
-                    Ok(DriverEvent::Disconnected(address, peer)) => self.node.disconnected(&address, peer),
+                    Ok(DriverEvent::NewOwners(_, sender)) => {
+                        drop(sender.try_send(Err(unavailable())))
+                    }
+                    Ok(DriverEvent::Recover(_, sender)) => {
+                        drop(sender.try_send(Err(unavailable())))
+                    }
+                    Ok(DriverEvent::Connected(address, peer)) => {
+                        self.node.connected(&address, peer)
+                    }
+                    Ok(DriverEvent::Disconnected(address, peer)) => {
+                        self.node.disconnected(&address, peer)
+                    }
                     // Other servers send their messages again, as to a server that is down.
                     Ok(_) => {}
                     Err(RecvTimeoutError::Timeout) => break,
@@ -288,7 +332,12 @@ impl Driver {
             }
             match self.save().and_then(|()| self.process_ready()) {
                 Err(MetadataError::Store { .. } | MetadataError::Folder { .. }) => {}
-                result => return Some(result.inspect(|()| tracing::info!("the metadata log can be written again"))),
+                result => {
+                    return Some(
+                        result
+                            .inspect(|()| tracing::info!("the metadata log can be written again")),
+                    );
+                }
             }
         }
     }
@@ -325,13 +374,19 @@ impl Driver {
     /// Time until the node has to act by itself.
     fn idle_time(&self) -> Duration {
         let now_ms = boot_time_ms();
-        let wake_ms = self.node.next_expiry_local_ms().unwrap_or(u64::MAX).min(self.next_tick_ms);
+        let wake_ms = self
+            .node
+            .next_expiry_local_ms()
+            .unwrap_or(u64::MAX)
+            .min(self.next_tick_ms);
         Duration::from_millis(wake_ms.saturating_sub(now_ms))
     }
 
     fn handle(&mut self, event: DriverEvent) -> Result<(), MetadataError> {
         match event {
-            DriverEvent::Command(_, target) if self.node.is_log_lost_everywhere() => target.reply(Err(log_is_lost())),
+            DriverEvent::Command(_, target) if self.node.is_log_lost_everywhere() => {
+                target.reply(Err(log_is_lost()))
+            }
             DriverEvent::Command(request, target) => {
                 if self.pending.add_command(&request, target, boot_time_ms()) {
                     self.submit(request);
@@ -347,7 +402,9 @@ impl Driver {
                 let part = u64::from(server) * k..(u64::from(server) + 1) * k;
                 let effects = self.node.state().new_owners_since(0).into_iter();
                 // This fails if the receiver has stopped waiting.
-                let _ = sender.try_send(Ok(effects.filter_map(|effect| NewOwner::of(effect, &part)).collect()));
+                let _ = sender.try_send(Ok(effects
+                    .filter_map(|effect| NewOwner::of(effect, &part))
+                    .collect()));
             }
             DriverEvent::WholeState => self.apply(ApplyBatch::whole(self.node.state())),
             DriverEvent::Recover(step, sender) => drop(sender.try_send(self.recover(step)?)),
@@ -380,31 +437,45 @@ impl Driver {
     }
 
     /// Executes a step of a recovery, and returns its reply when the step is on disk.
-    fn recover(&mut self, step: RecoverStep) -> Result<Result<LogReport, CommandError>, MetadataError> {
+    fn recover(
+        &mut self,
+        step: RecoverStep,
+    ) -> Result<Result<LogReport, CommandError>, MetadataError> {
         let memory = self.memory_report();
         let end = self.node.log_report(memory).end;
         let result = match step {
             RecoverStep::Look => Ok(()),
-            RecoverStep::Leave { log_number, is_empty }
-                if log_number <= end.log_number || is_empty && end.index > 0 =>
-            {
+            RecoverStep::Leave {
+                log_number,
+                is_empty,
+            } if log_number <= end.log_number || is_empty && end.index > 0 => {
                 Err(format!("this server has log {} by now", end.log_number))
             }
             RecoverStep::Leave { log_number, .. } => {
-                tracing::warn!(log_number, "an operator recovers the metadata: this server leaves its log");
+                tracing::warn!(
+                    log_number,
+                    "an operator recovers the metadata: this server leaves its log"
+                );
                 self.node.leave_log(log_number);
                 Ok(())
             }
             RecoverStep::Follow { server, address } => {
                 let connector = self.transport.connector();
-                connector.keep_seeds(std::iter::once((server, address)).chain(connector.book.kept()));
+                connector
+                    .keep_seeds(std::iter::once((server, address)).chain(connector.book.kept()));
                 Ok(())
             }
             RecoverStep::Found(reports) => self.node.recover(unix_ms(), &reports),
         };
         self.process_ready()?;
-        let rejected = |message| CommandError { status: Status::Invalid, message };
-        let report = LogReport { versions: Some(self.version.versions), ..self.node.log_report(memory) };
+        let rejected = |message| CommandError {
+            status: Status::Invalid,
+            message,
+        };
+        let report = LogReport {
+            versions: Some(self.version.versions),
+            ..self.node.log_report(memory)
+        };
         Ok(result.map(|()| report).map_err(rejected))
     }
 
@@ -438,7 +509,8 @@ impl Driver {
         self.segment.life() != ReplicaState::Unknown
     }
 
-    /// Takes the list of another server. It may have new addresses, belong to a later log, or lack this process.
+    /// Takes the list of another server. It may have new addresses, belong to a later log, or lack
+    /// this process.
     fn hear(&mut self, list: &MembersReport, is_ready: bool) {
         self.transport.follow(list);
         if self.is_removed_in(list) || self.is_id_removed_in(list) {
@@ -450,8 +522,15 @@ impl Driver {
         match list.address(self.node.peer().server) {
             // The source of a move still has stored replies.
             Some(address) if self.replicas.is_none() => self.moves.note_replaced(address),
-            Some(address) => self.on_moved.iter().for_each(|on_moved| on_moved.call(address)),
-            None if list.removed.iter().any(|removed| removed.server == self.node.peer().server) => {
+            Some(address) => self
+                .on_moved
+                .iter()
+                .for_each(|on_moved| on_moved.call(address)),
+            None if list
+                .removed
+                .iter()
+                .any(|removed| removed.server == self.node.peer().server) =>
+            {
                 self.leave_removed(list, is_ready);
             }
             None => {}
@@ -459,20 +538,29 @@ impl Driver {
     }
 
     fn is_removed_in(&self, list: &MembersReport) -> bool {
-        list.has_removed(self.node.peer().disk, Uuid::from_bytes(self.segment.segment_id()))
+        list.has_removed(
+            self.node.peer().disk,
+            Uuid::from_bytes(self.segment.segment_id()),
+        )
     }
 
-    /// Whether the server of this process was removed since the end of its log. The list names only the last process of it.
+    /// Whether the server of this process was removed since the end of its log. The list names only
+    /// the last process of it.
     fn is_id_removed_in(&self, list: &MembersReport) -> bool {
         let (own, known) = (self.node.peer(), self.node.state().members());
-        let mut missed = list.removed.iter().rev().take(list.removals.saturating_sub(known.removals).into());
+        let mut missed = list
+            .removed
+            .iter()
+            .rev()
+            .take(list.removals.saturating_sub(known.removals).into());
         let is_unlisted = self.node.has_log() && list.process(own.server, own.disk).is_none();
         is_unlisted
             && list.position.log_number == known.position.log_number
             && missed.any(|removed| removed.server == own.server)
     }
 
-    /// Closes the memory of this removed server, and gives up its files as soon as Raft does not need it.
+    /// Closes the memory of this removed server, and gives up its files as soon as Raft does not
+    /// need it.
     fn leave_removed(&self, list: &MembersReport, is_ready: bool) {
         self.segment.set_closed_for_removal(true);
         let own = self.node.peer();
@@ -481,26 +569,39 @@ impl Driver {
         let is_member = list.process(own.server, own.disk).is_some();
         if is_added_again || is_ready && !is_member {
             let was_there = !is_added_again && self.is_removed_in(self.node.state().members());
-            self.on_removed.iter().for_each(|on_removed| on_removed.call(was_there));
+            self.on_removed
+                .iter()
+                .for_each(|on_removed| on_removed.call(was_there));
         }
     }
 
-    /// Whether the record of this process differs from mcomp.cfg, or from the versions of this build.
+    /// Whether the record of this process differs from mcomp.cfg, or from the versions of this
+    /// build.
     fn has_stale_record(&self) -> bool {
         let own = self.node.peer();
-        let Some((_, record)) = self.node.state().members().process(own.server, own.disk) else { return false };
+        let Some((_, record)) = self.node.state().members().process(own.server, own.disk) else {
+            return false;
+        };
         record.location != *self.node.location() || record.versions != Some(self.version.versions)
     }
 
     /// Corrects a stale record of this process.
     fn describe(&mut self, now_ms: u64) {
-        if self.has_stale_record() && self.node.leader().is_some() && now_ms >= self.next_describe_ms {
+        if self.has_stale_record()
+            && self.node.leader().is_some()
+            && now_ms >= self.next_describe_ms
+        {
             let own = self.node.peer();
             let location = self.node.location();
             let versions = self.version.versions;
-            self.next_describe_ms = now_ms + DESCRIBE_DELAY_MS * u64::from(patience(self.size.0.servers()));
-            let command =
-                Command::Describe { server: own.server, disk: own.disk, location: location.clone(), versions };
+            self.next_describe_ms =
+                now_ms + DESCRIBE_DELAY_MS * u64::from(patience(self.size.0.servers()));
+            let command = Command::Describe {
+                server: own.server,
+                disk: own.disk,
+                location: location.clone(),
+                versions,
+            };
             self.node.submit(CommandRequest::without_session(command));
         }
     }
@@ -508,24 +609,36 @@ impl Driver {
     /// Replies to queries about this server at once. All others share one Raft read.
     fn submit_queries(&mut self, queries: Vec<(Query, ResultSender<QueryResult>)>) {
         let is_local = |query: &Query| matches!(query, Query::Consensus | Query::LocalMembers);
-        let (local, shared): (Vec<_>, Vec<_>) = queries.into_iter().partition(|(query, _)| is_local(query));
+        let (local, shared): (Vec<_>, Vec<_>) =
+            queries.into_iter().partition(|(query, _)| is_local(query));
         for (query, sender) in local {
-            // A process without a leader may have heard a newer list than that of its log. That of an invitation is unconfirmed.
+            // A process without a leader may have heard a newer list than that of its log. That of
+            // an invitation is unconfirmed.
             let may_be_invited = !self.node.has_log() && self.size.0.servers() == 1;
-            let is_behind = query == Query::LocalMembers && self.node.leader().is_none() && !may_be_invited;
-            let heard = is_behind.then(|| self.transport.connector().book.newer_than(self.node.state().members()));
-            let _ = sender.try_send(Ok(heard.flatten().map_or_else(|| self.node.query(&query), QueryResult::Members)));
+            let is_behind =
+                query == Query::LocalMembers && self.node.leader().is_none() && !may_be_invited;
+            let heard = is_behind.then(|| {
+                self.transport
+                    .connector()
+                    .book
+                    .newer_than(self.node.state().members())
+            });
+            let _ = sender.try_send(Ok(heard
+                .flatten()
+                .map_or_else(|| self.node.query(&query), QueryResult::Members)));
         }
         if self.node.is_log_lost_everywhere() {
-            shared.into_iter().for_each(|(_, sender)| drop(sender.try_send(Err(log_is_lost()))));
+            shared
+                .into_iter()
+                .for_each(|(_, sender)| drop(sender.try_send(Err(log_is_lost()))));
         } else if !shared.is_empty() {
             let read = self.pending.add_queries(shared, boot_time_ms());
             self.node.read(read);
         }
     }
 
-    /// Advances the node. After a delay of this thread, missed ticks are not made up for: the other servers were not
-    /// idle in that time.
+    /// Advances the node. After a delay of this thread, missed ticks are not made up for: the other
+    /// servers were not idle in that time.
     fn tick(&mut self) {
         let now_ms = boot_time_ms();
         if now_ms >= self.next_tick_ms {
@@ -535,14 +648,21 @@ impl Driver {
         }
         self.describe(now_ms);
         self.node.propose_expiry();
-        let QueryResult::Consensus(report) = self.node.query(&Query::Consensus) else { return };
+        let QueryResult::Consensus(report) = self.node.query(&Query::Consensus) else {
+            return;
+        };
         let leader = (report.leader, report.term);
         let has_new_leader = leader != self.leader && leader.0.is_some();
         if has_new_leader {
-            tracing::info!(leader = report.leader, term = report.term, "the metadata has a leader");
+            tracing::info!(
+                leader = report.leader,
+                term = report.term,
+                "the metadata has a leader"
+            );
         }
         let has_changed = std::mem::replace(&mut self.leader, leader) != leader;
-        if self.status.summary().member_state == Some(MemberState::Present) && self.node.member_state() == Some(MemberState::Leaving)
+        if self.status.summary().member_state == Some(MemberState::Present)
+            && self.node.member_state() == Some(MemberState::Leaving)
         {
             self.pending.give_up();
         }
@@ -563,26 +683,49 @@ impl Driver {
         }
         let resends_all = std::mem::take(&mut self.must_resend) || has_new_leader;
         let (commands, reads) = self.pending.due_for_resend(now_ms, resends_all);
-        commands.into_iter().for_each(|command| self.submit(command));
+        commands
+            .into_iter()
+            .for_each(|command| self.submit(command));
         reads.into_iter().for_each(|read| self.node.read(read));
     }
 
-    fn update_roster(&self, ConsensusReport { voters, learners, .. }: ConsensusReport) {
-        let (list, votes) = (self.node.state().members(), self.node.voters().voters.contains(&self.node.peer()));
+    fn update_roster(
+        &self,
+        ConsensusReport {
+            voters, learners, ..
+        }: ConsensusReport,
+    ) {
+        let (list, votes) = (
+            self.node.state().members(),
+            self.node.voters().voters.contains(&self.node.peer()),
+        );
         let mut roster = self.status.roster.lock();
-        let known = (roster.list.position, &roster.voters, &roster.learners, roster.votes);
+        let known = (
+            roster.list.position,
+            &roster.voters,
+            &roster.learners,
+            roster.votes,
+        );
         if known != (list.position, &voters, &learners, votes) {
             if self.node.has_log() {
                 let mut processes: Vec<_> = list.processes().collect();
                 processes.sort_by_key(|(server, ..)| !voters.contains(server));
-                let seeds = processes.into_iter().map(|(server, _, record)| (server, record.location.address.clone()));
+                let seeds = processes
+                    .into_iter()
+                    .map(|(server, _, record)| (server, record.location.address.clone()));
                 self.transport.connector().keep_seeds(seeds);
             }
-            *roster = Arc::new(Roster { list: list.clone(), voters, learners, votes });
+            *roster = Arc::new(Roster {
+                list: list.clone(),
+                voters,
+                learners,
+                votes,
+            });
         }
     }
 
-    /// Submits a command, unless it already waits for a lock or at a barrier. Each copy would cost an entry in the log.
+    /// Submits a command, unless it already waits for a lock or at a barrier. Each copy would cost
+    /// an entry in the log.
     fn submit(&mut self, request: CommandRequest) {
         if !self.node.state().is_waiting(CommandKey::of(&request)) {
             self.node.submit(request);
@@ -600,7 +743,8 @@ impl Driver {
             self.unsaved = Some(ready.persist);
             self.save()?;
         }
-        // The next start must find the new size on disk. Otherwise it would be followed by another one.
+        // The next start must find the new size on disk. Otherwise it would be followed by another
+        // one.
         if cluster_size(self.node.state().members()) != self.size {
             self.on_grown.iter().for_each(OnGrown::call);
         }
@@ -610,7 +754,9 @@ impl Driver {
 
     /// Makes the node's state durable, and lets the node continue.
     fn save(&mut self) -> Result<(), MetadataError> {
-        let Some(unsaved) = &self.unsaved else { return Ok(()) };
+        let Some(unsaved) = &self.unsaved else {
+            return Ok(());
+        };
         let mut store = match self.store.take() {
             Some(store) => store,
             None => LogStore::open(&self.path)?.0,
@@ -624,20 +770,28 @@ impl Driver {
         self.accept(committed)
     }
 
-    /// Distributes the results of applied entries, unless they belong to a cluster version that this server cannot run. Such
-    /// entries may also be unreadable, so the version is checked first.
-    fn accept(&mut self, committed: Result<CommittedBatch, CorruptState>) -> Result<(), MetadataError> {
-        self.version.follow(&self.path, self.node.state().members().version)?;
+    /// Distributes the results of applied entries, unless they belong to a cluster version that
+    /// this server cannot run. Such entries may also be unreadable, so the version is checked
+    /// first.
+    fn accept(
+        &mut self,
+        committed: Result<CommittedBatch, CorruptState>,
+    ) -> Result<(), MetadataError> {
+        self.version
+            .follow(&self.path, self.node.state().members().version)?;
         self.distribute(committed.map_err(|source| corrupt(&self.path, source))?);
         Ok(())
     }
 
     /// Sends messages, passes effects to the applier, and replies to commands and queries.
     fn distribute(&mut self, committed: CommittedBatch) {
-        self.status.index.store(self.node.state().index(), Ordering::SeqCst);
+        self.status
+            .index
+            .store(self.node.state().index(), Ordering::SeqCst);
         // First, because the messages may contain a Raft snapshot without these allocations.
         let ended = ended_generations(&committed.effects);
-        self.applied.stop_waiting_for(|generation| committed.is_new_state || ended.contains(&generation));
+        self.applied
+            .stop_waiting_for(|generation| committed.is_new_state || ended.contains(&generation));
         self.transport.send(committed.send);
         let prepared = ranges_to_prepare(&committed.effects);
         // The effects come first, because the owners of new memory wait for them.
@@ -650,12 +804,14 @@ impl Driver {
         for (key, result) in committed.replies {
             for target in self.pending.take_command(key) {
                 self.reply(target, result.clone(), |index, allocation| {
-                    prepared.contains(&(index, allocation.addr)) && !ended.contains(&allocation.generation)
+                    prepared.contains(&(index, allocation.addr))
+                        && !ended.contains(&allocation.generation)
                 });
             }
         }
         for read in committed.readable {
-            self.pending.reply_to_queries(read, |query| self.node.query(query));
+            self.pending
+                .reply_to_queries(read, |query| self.node.query(query));
         }
     }
 
@@ -663,15 +819,18 @@ impl Driver {
         self.node.leader() == Some(self.node.peer())
     }
 
-    /// Replies to a command. The reply waits until servers have applied it, for the allocations that it has ended and for the
-    /// memory that its entry prepares. This server learns of that for its own memory, and as the leader for all memory.
+    /// Replies to a command. The reply waits until servers have applied it, for the allocations
+    /// that it has ended and for the memory that its entry prepares. This server learns of that for
+    /// its own memory, and as the leader for all memory.
     fn reply(
         &self,
         target: ReplyTarget,
         result: Result<CommandReply, CommandError>,
         is_prepared: impl Fn(u64, &Allocation) -> bool,
     ) {
-        let Ok(reply) = result else { return target.reply(result) };
+        let Ok(reply) = result else {
+            return target.reply(result);
+        };
         let own = self.node.peer().server;
         let reports_here = |server: &u32| self.is_leader() || *server == own;
         let memory = match &reply.result {
@@ -682,24 +841,37 @@ impl Driver {
         };
         let servers = AwaitedServers {
             memory: memory.filter(|servers| servers.iter().all(reports_here)),
-            end: reply.ended_on.iter().copied().filter(reports_here).collect(),
+            end: reply
+                .ended_on
+                .iter()
+                .copied()
+                .filter(reports_here)
+                .collect(),
         };
-        self.applied.reply_when_applied(servers, reply, target, boot_time_ms());
+        self.applied
+            .reply_when_applied(servers, reply, target, boot_time_ms());
     }
 
-    /// Passes a batch to the applier. After a change of the cluster's size, that is left to the next start.
+    /// Passes a batch to the applier. After a change of the cluster's size, that is left to the
+    /// next start.
     fn apply(&mut self, mut batch: ApplyBatch) {
-        batch.report = self.node.leader().filter(|leader| *leader != self.node.peer());
+        batch.report = self
+            .node
+            .leader()
+            .filter(|leader| *leader != self.node.peer());
         let own = self.node.peer();
-        batch.moves = self.replicas.is_none().then(|| MoveView::of(self.node.state(), own.server, own.disk));
+        batch.moves = self
+            .replicas
+            .is_none()
+            .then(|| MoveView::of(self.node.state(), own.server, own.disk));
         self.batched_index = self.node.state().index();
         let members = self.node.state().members();
         if self.is_removed_in(members) {
             self.leave_removed(members, false);
         }
         if cluster_size(members) != self.size {
-            // The placement of the blocks has changed, and maybe this server's part of the memory. The next start takes
-            // both from the log.
+            // The placement of the blocks has changed, and maybe this server's part of the memory.
+            // The next start takes both from the log.
             return tracing::info!(
                 servers = members.shape.servers(),
                 step = members.shape.step,
@@ -708,23 +880,34 @@ impl Driver {
         }
         self.transport.follow(members);
         // This must not wait for the applier, which may itself wait for replicas.
-        self.replicas.iter().for_each(|replicas| replicas.set_members(members));
+        self.replicas
+            .iter()
+            .for_each(|replicas| replicas.set_members(members));
         // This fails if the applier has ended, because the server is stopping.
         let _ = self.batches.send(batch);
     }
 }
 
 fn log_is_lost() -> CommandError {
-    let message =
-        format!("all servers have lost their metadata, and the cluster is not new: {}", Remedy::RecoverMetadata);
-    CommandError { status: Status::MemoryLost, message }
+    let message = format!(
+        "all servers have lost their metadata, and the cluster is not new: {}",
+        Remedy::RecoverMetadata
+    );
+    CommandError {
+        status: Status::MemoryLost,
+        message,
+    }
 }
 
 fn corrupt(path: &Path, source: CorruptState) -> MetadataError {
-    MetadataError::Corrupt { path: path.to_owned(), source }
+    MetadataError::Corrupt {
+        path: path.to_owned(),
+        source,
+    }
 }
 
-/// Entries and first addresses of the ranges that got a new owner. Their servers report when the memory is ready.
+/// Entries and first addresses of the ranges that got a new owner. Their servers report when the
+/// memory is ready.
 fn ranges_to_prepare(effects: &[(u64, MemoryEffect)]) -> HashSet<(u64, u64)> {
     let range = |(index, effect): &(u64, MemoryEffect)| match effect {
         MemoryEffect::Zero { addr, .. } | MemoryEffect::Seal { addr, .. } => Some((*index, *addr)),

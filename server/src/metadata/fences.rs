@@ -1,12 +1,14 @@
-//! Generations of allocations, and fencing tokens of leases and locks. Both are checked before a request is executed.
+//! Generations of allocations, and fencing tokens of leases and locks. Both are checked before a
+//! request is executed.
 //!
-//! Example: a program is stopped between two frames of a write to generation 7. Another program frees that allocation, and a
-//! third one gets its memory. The entry that frees it removes 7 from this table before the memory is zeroed. So the second
-//! frame is rejected, however late it comes.
+//! Example: a program is stopped between two frames of a write to generation 7. Another program
+//! frees that allocation, and a third one gets its memory. The entry that frees it removes 7 from
+//! this table before the memory is zeroed. So the second frame is rejected, however late it comes.
 //!
-//! The usual check costs one load: for a token if no memory is fenced, and for a generation if the connection has used it
-//! since the last entry. Otherwise it takes the read lock for a few map operations, and returns it before the memory is
-//! touched. After a change of the table, `apply` waits until all requests that were checked before have ended.
+//! The usual check costs one load: for a token if no memory is fenced, and for a generation if the
+//! connection has used it since the last entry. Otherwise it takes the read lock for a few map
+//! operations, and returns it before the memory is touched. After a change of the table, `apply`
+//! waits until all requests that were checked before have ended.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -25,16 +27,17 @@ use crate::memory::RequestError;
 /// Generations and fencing tokens that this server has applied.
 #[derive(Debug, Default)]
 pub(crate) struct FenceTable {
-    /// Number of fenced ranges. SeqCst: a request begins its activity and then loads this number. A change of the table
-    /// stores it and then loads the activities. So the request sees the change, or the change waits for the request.
+    /// Number of fenced ranges. SeqCst: a request begins its activity and then loads this number. A
+    /// change of the table stores it and then loads the activities. So the request sees the change,
+    /// or the change waits for the request.
     ranges: AtomicUsize,
     /// Taken alone.
     table: RwLock<Fences>,
-    /// Highest generation or number of a token that may be used. Stored with Release after a change of the table, and loaded with
-    /// Acquire before the table is read.
+    /// Highest generation or number of a token that may be used. Stored with Release after a change
+    /// of the table, and loaded with Acquire before the table is read.
     serial: AtomicU64,
-    /// Last entry that the table contains. Stored after a change of the table, and loaded before the table is read. SeqCst,
-    /// for the same reason as `ranges`.
+    /// Last entry that the table contains. Stored after a change of the table, and loaded before
+    /// the table is read. SeqCst, for the same reason as `ranges`.
     known: AtomicU64,
     /// Taken alone.
     progress: Mutex<AppliedProgress>,
@@ -72,9 +75,14 @@ struct AppliedProgress {
 }
 
 impl FenceTable {
-    /// Checks that the allocation of a request has not ended. The activity of its connection must have begun before.
+    /// Checks that the allocation of a request has not ended. The activity of its connection must
+    /// have begun before.
     #[inline]
-    pub(crate) fn check_generation(&self, generation: Generation, guard: &ConnectionGuard) -> Result<(), RequestError> {
+    pub(crate) fn check_generation(
+        &self,
+        generation: Generation,
+        guard: &ConnectionGuard,
+    ) -> Result<(), RequestError> {
         let now = Some((generation, self.known()));
         if guard.accepted.get() != now {
             self.find_generation(generation.get())?;
@@ -86,12 +94,18 @@ impl FenceTable {
     #[inline(never)]
     fn find_generation(&self, generation: u64) -> Result<(), RequestError> {
         if !self.has_applied(generation) {
-            return Err(RequestError::new(Status::Busy, "this server has not applied that allocation yet: try again"));
+            return Err(RequestError::new(
+                Status::Busy,
+                "this server has not applied that allocation yet: try again",
+            ));
         }
-        if self.table.read().generations.contains(&generation) || mutant::active() == Mutant::UncheckedGeneration {
+        if self.table.read().generations.contains(&generation)
+            || mutant::active() == Mutant::UncheckedGeneration
+        {
             return Ok(());
         }
-        let message = "the allocation was freed, replaced, moved or shrunk after it was opened: open it again";
+        let message = "the allocation was freed, replaced, moved or shrunk after it was opened: \
+                       open it again";
         Err(RequestError::new(Status::NotFound, message))
     }
 
@@ -103,7 +117,11 @@ impl FenceTable {
 
     /// Checks whether a request may write to its ranges. Its activity must have begun before.
     #[inline]
-    pub(crate) fn check(&self, request: &Request<'_>, fence: Option<Fence>) -> Result<(), RequestError> {
+    pub(crate) fn check(
+        &self,
+        request: &Request<'_>,
+        fence: Option<Fence>,
+    ) -> Result<(), RequestError> {
         if fence.is_none() && self.ranges.load(Ordering::SeqCst) == 0 {
             return Ok(());
         }
@@ -115,20 +133,32 @@ impl FenceTable {
         if let Some(fence) = fence
             && !self.has_applied(fence.number)
         {
-            return Err(RequestError::new(Status::Busy, "this server has not applied that fence yet: try again"));
+            return Err(RequestError::new(
+                Status::Busy,
+                "this server has not applied that fence yet: try again",
+            ));
         }
         let table = self.table.read();
         if let Some(fence) = fence
             && !table.is_valid(fence)
         {
-            let message = format!("fence {} of {} is stale: the lease or lock has ended", fence.number, fence.id);
+            let message = format!(
+                "fence {} of {} is stale: the lease or lock has ended",
+                fence.number, fence.id
+            );
             return Err(RequestError::new(Status::Fenced, message));
         }
-        match request.access().writes.iter().find_map(|(addr, len)| table.find_conflict(addr, len, fence)) {
+        match request
+            .access()
+            .writes
+            .iter()
+            .find_map(|(addr, len)| table.find_conflict(addr, len, fence))
+        {
             None => Ok(()),
             Some((addr, range)) => {
                 let message = format!(
-                    "the {} bytes at {addr} are under lease {}: write with its fence, or wait until it has ended",
+                    "the {} bytes at {addr} are under lease {}: write with its fence, or wait \
+                     until it has ended",
                     range.len, range.fence.id
                 );
                 Err(RequestError::new(Status::Fenced, message))
@@ -148,17 +178,24 @@ impl FenceTable {
     }
 
     /// Checks whether a program may map these bytes, to which it can then write at any time.
-    pub(crate) fn check_mapping(&self, addr: u64, len: u64, fence: Option<Fence>) -> Result<(), String> {
-        // A server that has just started knows no fence yet. The mapping ends when it learns of another lease.
+    pub(crate) fn check_mapping(
+        &self,
+        addr: u64,
+        len: u64,
+        fence: Option<Fence>,
+    ) -> Result<(), String> {
+        // A server that has just started knows no fence yet. The mapping ends when it learns of
+        // another lease.
         if fence.is_some_and(|fence| self.has_ended(fence)) {
             return Err("the lease or lock of its fence has ended".to_owned());
         }
         let table = self.table.read();
         match table.find_conflict(addr, len, fence) {
             None => Ok(()),
-            Some((addr, range)) => {
-                Err(format!("the {} bytes at {addr} are leased: map them with that fence", range.len))
-            }
+            Some((addr, range)) => Err(format!(
+                "the {} bytes at {addr} are leased: map them with that fence",
+                range.len
+            )),
         }
     }
 
@@ -172,7 +209,8 @@ impl FenceTable {
         self.wait_until(timeout, |progress| progress.index >= index)
     }
 
-    /// Waits until the fences of the entry at `index` were applied. Returns false after the timeout.
+    /// Waits until the fences of the entry at `index` were applied. Returns false after the
+    /// timeout.
     pub(super) fn wait_for_fences_of(&self, index: u64, timeout: Duration) -> bool {
         self.wait_until(timeout, |progress| progress.fences_index >= index)
     }
@@ -181,15 +219,20 @@ impl FenceTable {
         let deadline = Instant::now() + timeout;
         let mut progress = self.progress.lock();
         while !is_reached(&progress) && !progress.is_closed {
-            if self.advanced.wait_until(&mut progress, deadline).timed_out() {
+            if self
+                .advanced
+                .wait_until(&mut progress, deadline)
+                .timed_out()
+            {
                 break;
             }
         }
         is_reached(&progress)
     }
 
-    /// Applies the effects of the entries up to `index` to the table. From now on, generations and tokens that
-    /// have ended are rejected. New ones are rejected until [`FenceTable::accept_up_to`].
+    /// Applies the effects of the entries up to `index` to the table. From now on, generations and
+    /// tokens that have ended are rejected. New ones are rejected until
+    /// [`FenceTable::accept_up_to`].
     pub(super) fn apply<'a>(&self, index: u64, effects: impl Iterator<Item = &'a MemoryEffect>) {
         let mut effects = effects.peekable();
         if effects.peek().is_some() {
@@ -200,12 +243,14 @@ impl FenceTable {
         self.known.store(index, Ordering::SeqCst);
     }
 
-    /// Accepts generations and tokens up to the number `serial`. All requests of earlier holders must have ended, or will be rejected.
+    /// Accepts generations and tokens up to the number `serial`. All requests of earlier holders
+    /// must have ended, or will be rejected.
     pub(super) fn accept_up_to(&self, serial: u64) {
         self.serial.store(serial, Ordering::Release);
     }
 
-    /// Publishes the last entry that was applied to the memory, and the last one whose fences were applied.
+    /// Publishes the last entry that was applied to the memory, and the last one whose fences were
+    /// applied.
     pub(super) fn publish(&self, index: u64, fences_index: u64) {
         let mut progress = self.progress.lock();
         progress.index = index;
@@ -227,9 +272,16 @@ impl Fences {
             MemoryEffect::Begin(generation) => drop(self.generations.insert(generation)),
             MemoryEffect::End { generation, .. } => drop(self.generations.remove(&generation)),
             MemoryEffect::Free { .. } | MemoryEffect::Zero { .. } | MemoryEffect::Seal { .. } => {}
-            MemoryEffect::Guard { addr, len, fence, shared, .. } => {
+            MemoryEffect::Guard {
+                addr,
+                len,
+                fence,
+                shared,
+                ..
+            } => {
                 self.leases.insert(fence.id, fence.number);
-                self.ranges.insert(addr, GuardedRange { len, fence, shared });
+                self.ranges
+                    .insert(addr, GuardedRange { len, fence, shared });
             }
             MemoryEffect::Unguard { addr } => {
                 if let Some(range) = self.ranges.remove(&addr) {
@@ -248,12 +300,18 @@ impl Fences {
     }
 
     /// Returns a fenced range that overlaps with the given one and belongs to another token.
-    fn find_conflict(&self, addr: u64, len: u64, fence: Option<Fence>) -> Option<(u64, GuardedRange)> {
+    fn find_conflict(
+        &self,
+        addr: u64,
+        len: u64,
+        fence: Option<Fence>,
+    ) -> Option<(u64, GuardedRange)> {
         let end = addr.saturating_add(len);
         let before = self.ranges.range(..addr).next_back();
         let mut near = before.into_iter().chain(self.ranges.range(addr..end));
-        let conflict = near
-            .find(|(at, range)| **at + range.len > addr && **at < end && !range.shared && fence != Some(range.fence));
+        let conflict = near.find(|(at, range)| {
+            **at + range.len > addr && **at < end && !range.shared && fence != Some(range.fence)
+        });
         conflict.map(|(at, range)| (*at, *range))
     }
 }
@@ -262,12 +320,24 @@ impl Fences {
 mod tests {
     use super::*;
 
-    const LEASE: Fence = Fence { id: Uuid::from_u128(1), number: 5 };
-    const LOCK: Fence = Fence { id: Uuid::from_u128(2), number: 6 };
+    const LEASE: Fence = Fence {
+        id: Uuid::from_u128(1),
+        number: 5,
+    };
+    const LOCK: Fence = Fence {
+        id: Uuid::from_u128(2),
+        number: 6,
+    };
 
     fn table(shared: bool) -> FenceTable {
         let table = FenceTable::default();
-        let guard = MemoryEffect::Guard { addr: 100, len: 50, fence: LEASE, deadline_ms: 0, shared };
+        let guard = MemoryEffect::Guard {
+            addr: 100,
+            len: 50,
+            fence: LEASE,
+            deadline_ms: 0,
+            shared,
+        };
         table.apply(1, [guard, MemoryEffect::Hold(LOCK)].iter());
         table.accept_up_to(6);
         table
@@ -282,18 +352,47 @@ mod tests {
     #[test]
     fn leased_memory_needs_the_token_of_its_lease() {
         let table = table(false);
-        for (addr, len, touches) in [(0, 100, false), (50, 51, true), (149, 1, true), (150, 9, false), (120, 1, true)] {
+        for (addr, len, touches) in [
+            (0, 100, false),
+            (50, 51, true),
+            (149, 1, true),
+            (150, 9, false),
+            (120, 1, true),
+        ] {
             let expected = if touches { Status::Fenced } else { Status::Ok };
             assert_eq!(write(&table, addr, len, None), expected, "{addr} {len}");
-            assert_eq!(write(&table, addr, len, Some(LOCK)), expected, "the token of a lock is not enough");
+            assert_eq!(
+                write(&table, addr, len, Some(LOCK)),
+                expected,
+                "the token of a lock is not enough"
+            );
             assert_eq!(write(&table, addr, len, Some(LEASE)), Status::Ok);
         }
-        assert_eq!(write(&table, 0, 1, Some(Fence { number: 4, ..LEASE })), Status::Fenced, "an earlier holder");
-        assert_eq!(write(&table, 0, 1, Some(Fence { number: 7, ..LEASE })), Status::Busy, "not applied yet");
+        assert_eq!(
+            write(&table, 0, 1, Some(Fence { number: 4, ..LEASE })),
+            Status::Fenced,
+            "an earlier holder"
+        );
+        assert_eq!(
+            write(&table, 0, 1, Some(Fence { number: 7, ..LEASE })),
+            Status::Busy,
+            "not applied yet"
+        );
         let next = Fence { number: 7, ..LOCK };
         table.apply(2, [MemoryEffect::Hold(next)].iter());
-        assert_eq!(write(&table, 0, 1, Some(next)), Status::Busy, "an earlier holder's write may be in progress");
-        table.apply(3, [MemoryEffect::Unguard { addr: 100 }, MemoryEffect::LetGo(LOCK)].iter());
+        assert_eq!(
+            write(&table, 0, 1, Some(next)),
+            Status::Busy,
+            "an earlier holder's write may be in progress"
+        );
+        table.apply(
+            3,
+            [
+                MemoryEffect::Unguard { addr: 100 },
+                MemoryEffect::LetGo(LOCK),
+            ]
+            .iter(),
+        );
         assert_eq!(write(&table, 100, 50, None), Status::Ok);
         assert_eq!(write(&table, 0, 1, Some(LEASE)), Status::Fenced);
         assert_eq!(write(&table, 0, 1, Some(LOCK)), Status::Fenced);

@@ -1,10 +1,12 @@
-//! Poisoned blocks in freed memory. No program wants their bytes, so the server zeroes them, which clears their marks.
+//! Poisoned blocks in freed memory. No program wants their bytes, so the server zeroes them, which
+//! clears their marks.
 //!
-//! A pager may die just before the free, and its blocks get their marks a lease later. So a block that is away at the free
-//! is watched until it is back or poisoned.
+//! A pager may die just before the free, and its blocks get their marks a lease later. So a block
+//! that is away at the free is watched until it is back or poisoned.
 //!
-//! Leaves out all other blocks, because a program may use plain addresses in free memory. A block that it loses there must
-//! stay an error. So does a block that is still watched when the server stops, until it has a new owner.
+//! Leaves out all other blocks, because a program may use plain addresses in free memory. A block
+//! that it loses there must stay an error. So does a block that is still watched when the server
+//! stops, until it has a new owner.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -20,7 +22,8 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of blocks that are zeroed at a time, because log entries wait meanwhile.
 const STEP_BLOCKS: usize = 4096;
 
-/// Freed blocks of a segment that have a mark, or may get one. All ranges are offsets in the segment.
+/// Freed blocks of a segment that have a mark, or may get one. All ranges are offsets in the
+/// segment.
 pub(super) struct FreedBlocks {
     segment: Arc<Segment>,
     pager: Arc<Pager>,
@@ -31,7 +34,12 @@ pub(super) struct FreedBlocks {
 
 impl FreedBlocks {
     pub(super) fn new(segment: Arc<Segment>, pager: Arc<Pager>) -> FreedBlocks {
-        FreedBlocks { segment, pager, watched: BTreeSet::new(), next_look: Instant::now() }
+        FreedBlocks {
+            segment,
+            pager,
+            watched: BTreeSet::new(),
+            next_look: Instant::now(),
+        }
     }
 
     /// Notes that memory has lost its owner and its last reference.
@@ -46,7 +54,8 @@ impl FreedBlocks {
         }
     }
 
-    /// Notes that memory has a new owner. Returns `bytes` with the rest of each watched block, which is zeroed with them.
+    /// Notes that memory has a new owner. Returns `bytes` with the rest of each watched block,
+    /// which is zeroed with them.
     pub(super) fn allocate(&mut self, mut bytes: Range<u64>) -> Range<u64> {
         let blocks = bytes.start / BLOCK_SIZE..bytes.end.div_ceil(BLOCK_SIZE);
         for block in self.watched.extract_if(blocks, |_| true) {
@@ -71,12 +80,17 @@ impl FreedBlocks {
             return;
         }
         self.next_look = Instant::now() + INTERVAL;
-        // A restore waits for this thread before its first write, and its allocation table clears the list.
+        // A restore waits for this thread before its first write, and its allocation table clears
+        // the list.
         if self.segment.is_restoring() {
             return;
         }
         self.forget_others();
-        let poisoned = self.watched.iter().copied().filter(|block| self.segment.is_torn(*block));
+        let poisoned = self
+            .watched
+            .iter()
+            .copied()
+            .filter(|block| self.segment.is_torn(*block));
         let mut poisoned: Vec<u64> = poisoned.take(STEP_BLOCKS).collect();
         if !self.end_mappings(&poisoned) {
             return;
@@ -97,32 +111,44 @@ impl FreedBlocks {
     /// Forgets the blocks that are back, and those that a program uses by plain addresses.
     fn forget_others(&mut self) {
         let used = self.pager.mapped_by_address();
-        self.watched
-            .retain(|block| has_overrun(&self.segment, *block) && !used.iter().any(|used| used.contains(block)));
+        self.watched.retain(|block| {
+            has_overrun(&self.segment, *block) && !used.iter().any(|used| used.contains(block))
+        });
     }
 
-    /// A program of an expired pager may return after its reference has expired, and must not load the zeros. Returns `false` if
-    /// there are no blocks, and while a pager has not announced its mappings to this server. The blocks are in their order.
+    /// A program of an expired pager may return after its reference has expired, and must not load
+    /// the zeros. Returns `false` if there are no blocks, and while a pager has not announced its
+    /// mappings to this server. The blocks are in their order.
     fn end_mappings(&self, blocks: &[u64]) -> bool {
-        let (Some(first), Some(last)) = (blocks.first(), blocks.last()) else { return false };
+        let (Some(first), Some(last)) = (blocks.first(), blocks.last()) else {
+            return false;
+        };
         let has_one = |mapped: Range<u64>| {
-            blocks.get(blocks.partition_point(|block| *block < mapped.start)).is_some_and(|block| *block < mapped.end)
+            blocks
+                .get(blocks.partition_point(|block| *block < mapped.start))
+                .is_some_and(|block| *block < mapped.end)
         };
         self.pager
-            .revoke_lazily("it was freed", &(*first..last + 1), |claim| claim.is_allocation && has_one(claim.blocks()))
+            .revoke_lazily("it was freed", &(*first..last + 1), |claim| {
+                claim.is_allocation && has_one(claim.blocks())
+            })
     }
 
     fn zero(&mut self, blocks: Range<u64>) -> Result<(), Box<dyn std::error::Error>> {
         let bytes = blocks.start * BLOCK_SIZE..blocks.end * BLOCK_SIZE;
         let _pin = self.pager.pin(vec![(blocks.clone(), Need::Overwrite)])?;
-        self.segment.zero(self.segment.span(bytes.start, bytes.end - bytes.start).expect("blocks of the segment"))?;
+        self.segment.zero(
+            self.segment
+                .span(bytes.start, bytes.end - bytes.start)
+                .expect("blocks of the segment"),
+        )?;
         blocks.for_each(|block| _ = self.watched.remove(&block));
         Ok(())
     }
 }
 
-/// Whether a block has a mark, or gets one if its pager falls silent. The flags are read in this order, because
-/// the mark is set first when a pager is given up.
+/// Whether a block has a mark, or gets one if its pager falls silent. The flags are read in this
+/// order, because the mark is set first when a pager is given up.
 fn has_overrun(segment: &Segment, block: u64) -> bool {
     segment.is_exclusive(block) || segment.is_torn(block)
 }

@@ -1,7 +1,8 @@
 //! The health of the other servers.
 //!
-//! A server reports its state over each of its Raft links. So the leader hears all servers, and the voters hear each other.
-//! The leader passes on the list of those that are gone or not whole. Any other knowledge of a server is from that list.
+//! A server reports its state over each of its Raft links. So the leader hears all servers, and the
+//! voters hear each other. The leader passes on the list of those that are gone or not whole. Any
+//! other knowledge of a server is from that list.
 
 use std::time::{Duration, Instant};
 
@@ -14,9 +15,18 @@ struct Pace {
     gone_after: Duration,
 }
 
-const BETWEEN_VOTERS: Pace = Pace { report: Duration::from_millis(250), gone_after: Duration::from_secs(2) };
-const OF_LEARNERS: Pace = Pace { report: Duration::from_secs(1), gone_after: Duration::from_secs(3) };
-const WHOLE: PeerState = PeerState { is_whole: true, has_memory: true };
+const BETWEEN_VOTERS: Pace = Pace {
+    report: Duration::from_millis(250),
+    gone_after: Duration::from_secs(2),
+};
+const OF_LEARNERS: Pace = Pace {
+    report: Duration::from_secs(1),
+    gone_after: Duration::from_secs(3),
+};
+const WHOLE: PeerState = PeerState {
+    is_whole: true,
+    has_memory: true,
+};
 
 /// The states of all servers.
 #[derive(Debug)]
@@ -52,31 +62,57 @@ struct Heard {
 
 impl PeerStates {
     pub(super) fn new(own: u32, n: u32) -> PeerStates {
-        let known = Mutex::new(Known { heard: vec![Heard::default(); n as usize], ..Known::default() });
-        PeerStates { own, known, changed: Condvar::new() }
+        let known = Mutex::new(Known {
+            heard: vec![Heard::default(); n as usize],
+            ..Known::default()
+        });
+        PeerStates {
+            own,
+            known,
+            changed: Condvar::new(),
+        }
     }
 
     /// State of each server. `None` for a server that is gone, or unknown.
     pub(crate) fn all(&self) -> Vec<Option<PeerState>> {
-        self.known.lock().states(self.own).map(Option::flatten).collect()
+        self.known
+            .lock()
+            .states(self.own)
+            .map(Option::flatten)
+            .collect()
     }
 
-    /// Like [`PeerStates::all`], without this server and the unknown ones. A server is unknown if it has no link to this one,
-    /// and no recent list has it. A list outlives its sender for the time of an election, and until another leader is known.
+    /// Like [`PeerStates::all`], without this server and the unknown ones. A server is unknown if
+    /// it has no link to this one, and no recent list has it. A list outlives its sender for the
+    /// time of an election, and until another leader is known.
     pub(crate) fn known_others(&self) -> Vec<(u32, Option<PeerState>)> {
         let known = self.known.lock();
-        let states = (0..).zip(known.states(self.own)).filter(|(server, _)| *server != self.own);
-        states.filter_map(|(server, state)| Some((server, state?))).collect()
+        let states = (0..)
+            .zip(known.states(self.own))
+            .filter(|(server, _)| *server != self.own);
+        states
+            .filter_map(|(server, state)| Some((server, state?)))
+            .collect()
     }
 
     /// Whether a server has ever sent a message to this one.
     pub(crate) fn was_heard(&self, server: u32) -> bool {
-        self.known.lock().heard.get(server as usize).is_some_and(|heard| heard.state.is_some())
+        self.known
+            .lock()
+            .heard
+            .get(server as usize)
+            .is_some_and(|heard| heard.state.is_some())
     }
 
-    /// Number of servers to which the last attempt to connect failed because of a secret or a certificate.
+    /// Number of servers to which the last attempt to connect failed because of a secret or a
+    /// certificate.
     pub(crate) fn denied(&self) -> usize {
-        self.known.lock().heard.iter().filter(|heard| heard.is_denied).count()
+        self.known
+            .lock()
+            .heard
+            .iter()
+            .filter(|heard| heard.is_denied)
+            .count()
     }
 
     /// Sets the state that this server reports.
@@ -86,16 +122,23 @@ impl PeerStates {
         }
     }
 
-    /// The messages with which this server reports over each link: its state, and as the leader its list.
+    /// The messages with which this server reports over each link: its state, and as the leader its
+    /// list.
     pub(crate) fn report(&self) -> Vec<PeerMessage> {
         let known = self.known.lock();
         let own = known.heard.get(self.own as usize).and_then(|own| own.state);
         let list = known.links.leads.then(|| {
             let states = (0..).zip(known.states(self.own).map(Option::flatten));
             let unwell = states.filter(|(_, state)| *state != Some(WHOLE)).collect();
-            PeerMessage::Unwell { servers: known.heard.len() as u32, unwell }
+            PeerMessage::Unwell {
+                servers: known.heard.len() as u32,
+                unwell,
+            }
         });
-        own.map(PeerMessage::Alive).into_iter().chain(list).collect()
+        own.map(PeerMessage::Alive)
+            .into_iter()
+            .chain(list)
+            .collect()
     }
 
     /// Time between two reports to a server.
@@ -107,7 +150,13 @@ impl PeerStates {
     pub(super) fn heard_from(&self, server: u32, state: Option<PeerState>) {
         let mut known = self.known.lock();
         let before = known.first_hand(server);
-        let Some(heard) = known.heard.get_mut(server as usize).filter(|_| server != self.own) else { return };
+        let Some(heard) = known
+            .heard
+            .get_mut(server as usize)
+            .filter(|_| server != self.own)
+        else {
+            return;
+        };
         heard.at = Some(Instant::now());
         heard.state = state.or(heard.state);
         if heard.state != before {
@@ -115,16 +164,24 @@ impl PeerStates {
         }
     }
 
-    /// Takes the list of a leader that knows so many `servers`. An earlier leader cannot replace that of the present one.
+    /// Takes the list of a leader that knows so many `servers`. An earlier leader cannot replace
+    /// that of the present one.
     pub(super) fn take_list(&self, from: u32, servers: u32, unwell: &[(u32, Option<PeerState>)]) {
         let mut known = self.known.lock();
         let is_leader = |server| known.links.leader == Some(server);
-        if !is_leader(from) && known.recent_list().is_some_and(|(sender, _)| is_leader(*sender)) {
+        if !is_leader(from)
+            && known
+                .recent_list()
+                .is_some_and(|(sender, _)| is_leader(*sender))
+        {
             return;
         }
         let mut states = vec![Some(WHOLE); known.heard.len().min(servers as usize)];
         for &(server, state) in unwell {
-            states.get_mut(server as usize).into_iter().for_each(|place| *place = state);
+            states
+                .get_mut(server as usize)
+                .into_iter()
+                .for_each(|place| *place = state);
         }
         let list = Some((from, states));
         let had_list = known.recent_list().is_some();
@@ -135,10 +192,15 @@ impl PeerStates {
         }
     }
 
-    /// Follows the links of the Raft node. A living server with a new link counts as not whole until its first report.
+    /// Follows the links of the Raft node. A living server with a new link counts as not whole
+    /// until its first report.
     pub(super) fn follow(&self, links: &Links) {
         let mut known = self.known.lock();
-        let added: Vec<u32> = links.watched.difference(&known.links.watched).copied().collect();
+        let added: Vec<u32> = links
+            .watched
+            .difference(&known.links.watched)
+            .copied()
+            .collect();
         for server in added {
             if server != self.own
                 && known.first_hand(server).is_none()
@@ -146,14 +208,18 @@ impl PeerStates {
             {
                 let heard = &mut known.heard[server as usize];
                 heard.at = Some(Instant::now());
-                heard.state = Some(PeerState { is_whole: false, ..listed });
+                heard.state = Some(PeerState {
+                    is_whole: false,
+                    ..listed
+                });
             }
         }
         known.links.clone_from(links);
         self.signal(&mut known);
     }
 
-    /// Records whether an attempt to connect to a server failed because of a secret or a certificate.
+    /// Records whether an attempt to connect to a server failed because of a secret or a
+    /// certificate.
     pub(super) fn set_denied(&self, server: u32, is_denied: bool) {
         if let Some(heard) = self.known.lock().heard.get_mut(server as usize) {
             heard.is_denied = is_denied;
@@ -168,7 +234,8 @@ impl PeerStates {
     /// Waits until a state or a link has changed since the last call, at most for `timeout`.
     pub(crate) fn wait_for_change(&self, timeout: Duration) {
         let mut known = self.known.lock();
-        self.changed.wait_while_for(&mut known, |known| !known.has_changed, timeout);
+        self.changed
+            .wait_while_for(&mut known, |known| !known.has_changed, timeout);
         known.has_changed = false;
     }
 
@@ -179,17 +246,24 @@ impl PeerStates {
 }
 
 impl Known {
-    /// For each server: `None` if it is unknown, `Some(None)` if it is gone, and otherwise its state.
+    /// For each server: `None` if it is unknown, `Some(None)` if it is gone, and otherwise its
+    /// state.
     fn states(&self, own: u32) -> impl Iterator<Item = Option<Option<PeerState>>> {
         let sender = self.recent_list().map(|(sender, _)| *sender);
-        let has_list = sender.is_some() && (self.links.leader.is_none() || self.links.leader == sender);
+        let has_list =
+            sender.is_some() && (self.links.leader.is_none() || self.links.leader == sender);
         (0..self.heard.len() as u32).map(move |server| match () {
             () if server == own => Some(self.heard[own as usize].state),
             // The first report of a leader may have come before this server knew its record.
-            () if self.links.leader == Some(server) && has_list && self.heard[server as usize].state.is_none() => {
+            () if self.links.leader == Some(server)
+                && has_list
+                && self.heard[server as usize].state.is_none() =>
+            {
                 Some(self.listed(server))
             }
-            () if self.links.watched.contains(&server) || sender == Some(server) => Some(self.first_hand(server)),
+            () if self.links.watched.contains(&server) || sender == Some(server) => {
+                Some(self.first_hand(server))
+            }
             () if has_list => Some(self.listed(server)),
             () => self.first_hand(server).map(Some),
         })
@@ -198,11 +272,18 @@ impl Known {
     /// The state of a server whose messages arrive.
     fn first_hand(&self, server: u32) -> Option<PeerState> {
         let heard = self.heard.get(server as usize)?;
-        heard.state.filter(|_| heard.at.is_some_and(|at| at.elapsed() < self.pace(server).gone_after))
+        heard.state.filter(|_| {
+            heard
+                .at
+                .is_some_and(|at| at.elapsed() < self.pace(server).gone_after)
+        })
     }
 
     fn recent_list(&self) -> Option<&(u32, Vec<Option<PeerState>>)> {
-        self.list.as_ref().filter(|_| self.listed_at.is_some_and(|at| at.elapsed() < OF_LEARNERS.gone_after))
+        self.list.as_ref().filter(|_| {
+            self.listed_at
+                .is_some_and(|at| at.elapsed() < OF_LEARNERS.gone_after)
+        })
     }
 
     /// The state of a server in the recent list.
@@ -211,7 +292,11 @@ impl Known {
     }
 
     fn pace(&self, server: u32) -> &'static Pace {
-        if self.links.voters.contains(&server) { &BETWEEN_VOTERS } else { &OF_LEARNERS }
+        if self.links.voters.contains(&server) {
+            &BETWEEN_VOTERS
+        } else {
+            &OF_LEARNERS
+        }
     }
 }
 
@@ -219,11 +304,18 @@ impl Known {
 mod tests {
     use super::*;
 
-    const REBUILDING: PeerState = PeerState { is_whole: false, has_memory: false };
+    const REBUILDING: PeerState = PeerState {
+        is_whole: false,
+        has_memory: false,
+    };
 
     /// The links of a learner.
     fn following(leader: Option<u32>) -> Links {
-        Links { watched: leader.into_iter().collect(), leader, ..Links::default() }
+        Links {
+            watched: leader.into_iter().collect(),
+            leader,
+            ..Links::default()
+        }
     }
 
     #[test]
@@ -231,14 +323,25 @@ mod tests {
         let states = PeerStates::new(4, 5);
         states.follow(&following(Some(0)));
         states.heard_from(0, Some(WHOLE));
-        assert_eq!(states.known_others(), [(0, Some(WHOLE))], "there is no list yet");
+        assert_eq!(
+            states.known_others(),
+            [(0, Some(WHOLE))],
+            "there is no list yet"
+        );
 
         states.take_list(0, 5, &[(2, None), (3, Some(REBUILDING)), (u32::MAX, None)]);
         states.take_list(1, u32::MAX, &[]);
-        assert_eq!(states.all()[..4], [Some(WHOLE), Some(WHOLE), None, Some(REBUILDING)]);
+        assert_eq!(
+            states.all()[..4],
+            [Some(WHOLE), Some(WHOLE), None, Some(REBUILDING)]
+        );
 
         states.follow(&following(Some(1)));
-        assert_eq!(states.all()[2..4], [None, None], "the list is that of an earlier leader");
+        assert_eq!(
+            states.all()[2..4],
+            [None, None],
+            "the list is that of an earlier leader"
+        );
     }
 
     #[test]
@@ -247,8 +350,29 @@ mod tests {
         states.set_own(WHOLE);
         states.follow(&following(Some(0)));
         states.take_list(0, 4, &[(3, None)]);
-        states.follow(&Links { watched: (0..4).collect(), leader: Some(1), leads: true, ..Links::default() });
-        let unwell = vec![(0, None), (2, Some(PeerState { is_whole: false, ..WHOLE })), (3, None)];
-        assert_eq!(states.report(), [PeerMessage::Alive(WHOLE), PeerMessage::Unwell { servers: 4, unwell }]);
+        states.follow(&Links {
+            watched: (0..4).collect(),
+            leader: Some(1),
+            leads: true,
+            ..Links::default()
+        });
+        let unwell = vec![
+            (0, None),
+            (
+                2,
+                Some(PeerState {
+                    is_whole: false,
+                    ..WHOLE
+                }),
+            ),
+            (3, None),
+        ];
+        assert_eq!(
+            states.report(),
+            [
+                PeerMessage::Alive(WHOLE),
+                PeerMessage::Unwell { servers: 4, unwell }
+            ]
+        );
     }
 }

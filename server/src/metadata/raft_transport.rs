@@ -1,8 +1,10 @@
-//! Sends Raft messages to the processes with which the node wants a link. Each has a thread and a connection of its own. A message is
-//! for one disk, and takes the connection whose reply has named that disk.
+//! Sends Raft messages to the processes with which the node wants a link. Each has a thread and a
+//! connection of its own. A message is for one disk, and takes the connection whose reply has named
+//! that disk.
 //!
-//! A message that cannot be sent soon is dropped, and the node is told, because Raft repeats what it needs. After a
-//! broken connection the thread connects again. Messages for the old connection are dropped with it.
+//! A message that cannot be sent soon is dropped, and the node is told, because Raft repeats what
+//! it needs. After a broken connection the thread connects again. Messages for the old connection
+//! are dropped with it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,8 +27,8 @@ use crate::threads::SpawnThread;
 const QUEUE: usize = 1024;
 /// Waiting messages are sent together, in about this many bytes.
 const GROUP_BYTES: usize = 64 << 10;
-/// First and longest delay before the next attempt to connect. It doubles each time, because servers are often started
-/// together.
+/// First and longest delay before the next attempt to connect. It doubles each time, because
+/// servers are often started together.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(200)];
 /// Timeout for a connection, and for a peer that does not accept bytes.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,7 +54,8 @@ struct TransportContext {
 #[derive(Debug, Default)]
 struct PeerSenders {
     senders: Vec<(Arc<PeerSender>, JoinHandle<()>)>,
-    /// Stopped senders whose threads may still run. Their successors wait, so the node gets the events of an address in order.
+    /// Stopped senders whose threads may still run. Their successors wait, so the node gets the
+    /// events of an address in order.
     ending: Vec<(Arc<PeerSender>, JoinHandle<()>)>,
     links: Links,
     /// Whether all senders for `links` and the newest list run.
@@ -90,8 +93,17 @@ impl RaftTransport {
         states: Arc<PeerStates>,
         spawn: SpawnThread,
     ) -> RaftTransport {
-        let context = Arc::new(TransportContext { own, connector, driver, states });
-        RaftTransport { context, state: Arc::default(), spawn }
+        let context = Arc::new(TransportContext {
+            own,
+            connector,
+            driver,
+            states,
+        });
+        RaftTransport {
+            context,
+            state: Arc::default(),
+            spawn,
+        }
     }
 
     /// Takes a list of servers if it is newer than the last one. The links follow its addresses.
@@ -122,14 +134,26 @@ impl RaftTransport {
         let connector = &self.context.connector;
         let mut wanted = connector.book.processes(connector.disk());
         wanted.retain(|(server, _)| state.links.servers.contains(server));
-        let is_wanted = |sender: &PeerSender| wanted.iter().any(|(server, address)| sender.leads_to(*server, address));
+        let is_wanted = |sender: &PeerSender| {
+            wanted
+                .iter()
+                .any(|(server, address)| sender.leads_to(*server, address))
+        };
         state.ending.retain(|(_, thread)| !thread.is_finished());
-        for (sender, thread) in state.senders.extract_if(.., |(sender, _)| !is_wanted(sender)) {
+        for (sender, thread) in state
+            .senders
+            .extract_if(.., |(sender, _)| !is_wanted(sender))
+        {
             sender.stop();
             state.ending.push((sender, thread));
         }
         for (server, address) in &wanted {
-            if !state.senders.iter().chain(&state.ending).any(|(sender, _)| sender.leads_to(*server, address)) {
+            if !state
+                .senders
+                .iter()
+                .chain(&state.ending)
+                .any(|(sender, _)| sender.leads_to(*server, address))
+            {
                 self.start_sender(state, *server, address);
             }
         }
@@ -140,12 +164,20 @@ impl RaftTransport {
         let queue = Mutex::default();
         let changed = Condvar::new();
         let context = Arc::clone(&self.context);
-        let sender = Arc::new(PeerSender { server, address: address.to_owned(), context, queue, changed });
+        let sender = Arc::new(PeerSender {
+            server,
+            address: address.to_owned(),
+            context,
+            queue,
+            changed,
+        });
         let run = Arc::clone(&sender);
         match (self.spawn)(&format!("raft-send-{server}"), Box::new(move || run.run())) {
             Ok(thread) => state.senders.push((sender, thread)),
             // The next step of the driver causes another attempt.
-            Err(error) => tracing::error!(%error, peer = server, "cannot start a thread that sends to a server"),
+            Err(error) => {
+                tracing::error!(%error, peer = server, "cannot start a thread that sends to a server")
+            }
         }
     }
 
@@ -165,7 +197,9 @@ impl RaftTransport {
         let state = self.state.lock();
         for (to, message) in messages {
             let has_snapshot = message.has_snapshot();
-            let is_queued = state.sender_to(to).is_some_and(|sender| sender.push(to.disk, message));
+            let is_queued = state
+                .sender_to(to)
+                .is_some_and(|sender| sender.push(to.disk, message));
             if has_snapshot && !is_queued {
                 // With a full queue, the node repeats the snapshot after a timeout.
                 let _ = self.context.driver.try_send(DriverEvent::Unreachable(to));
@@ -177,7 +211,11 @@ impl RaftTransport {
     pub(super) fn is_present(&self, peer: RaftPeer) -> bool {
         let book = &self.context.connector.book;
         book.has_disk(peer.server, peer.disk)
-            || self.state.lock().sender_to(peer).is_some_and(|sender| book.is_present(peer.server, &sender.address))
+            || self
+                .state
+                .lock()
+                .sender_to(peer)
+                .is_some_and(|sender| book.is_present(peer.server, &sender.address))
     }
 
     pub(super) fn states(&self) -> &PeerStates {
@@ -206,7 +244,9 @@ impl RaftTransport {
 impl PeerSenders {
     fn sender_to(&self, peer: RaftPeer) -> Option<&Arc<PeerSender>> {
         let mut senders = self.senders.iter().map(|(sender, _)| sender);
-        senders.find(|sender| sender.server == peer.server && sender.queue.lock().disk == Some(peer.disk))
+        senders.find(|sender| {
+            sender.server == peer.server && sender.queue.lock().disk == Some(peer.disk)
+        })
     }
 }
 
@@ -233,19 +273,34 @@ impl PeerSender {
 
     fn run(&self) {
         let [mut delay, longest] = RETRY_DELAYS;
-        let TransportContext { connector, states, .. } = &*self.context;
+        let TransportContext {
+            connector, states, ..
+        } = &*self.context;
         while !self.queue.lock().is_stopped {
             let own_disk = connector.disk();
             let opened = connector.open_for_messages(&self.address, self.server, TIMEOUT);
-            states.set_denied(self.server, opened.as_ref().is_err_and(PeerError::is_denied));
+            states.set_denied(
+                self.server,
+                opened.as_ref().is_err_and(PeerError::is_denied),
+            );
             match opened {
                 Ok((connection, disk)) => {
-                    self.serve(connection, own_disk, RaftPeer { server: self.server, disk });
+                    self.serve(
+                        connection,
+                        own_disk,
+                        RaftPeer {
+                            server: self.server,
+                            disk,
+                        },
+                    );
                     delay = longest;
                 }
                 Err(error) => {
                     tracing::debug!(peer = self.server, %error, "cannot connect for the metadata");
-                    let _ = self.context.driver.try_send(DriverEvent::Refused(self.server));
+                    let _ = self
+                        .context
+                        .driver
+                        .try_send(DriverEvent::Refused(self.server));
                 }
             }
             self.wait(delay);
@@ -254,17 +309,25 @@ impl PeerSender {
         states.set_denied(self.server, false);
     }
 
-    /// Sends messages until the connection breaks, the sender is stopped, or this server has another disk than `own_disk`.
+    /// Sends messages until the connection breaks, the sender is stopped, or this server has
+    /// another disk than `own_disk`.
     fn serve(&self, mut connection: Connection, own_disk: u64, peer: RaftPeer) {
         if !peer.is_valid() {
             return;
         }
         self.queue.lock().disk = Some(peer.disk);
-        // These events wait for room, because the node must know each connection. They fail if the driver has ended.
-        let _ = self.context.driver.send(DriverEvent::Connected(self.address.clone(), peer));
+        // These events wait for room, because the node must know each connection. They fail if the
+        // driver has ended.
+        let _ = self
+            .context
+            .driver
+            .send(DriverEvent::Connected(self.address.clone(), peer));
         let mut frames = Vec::new();
         let mut next_alive = Instant::now();
-        while let Some(messages) = self.next(&mut next_alive).filter(|_| self.context.connector.disk() == own_disk) {
+        while let Some(messages) = self
+            .next(&mut next_alive)
+            .filter(|_| self.context.connector.disk() == own_disk)
+        {
             if let Err(error) = self.send(&mut connection, &mut frames, messages) {
                 tracing::debug!(?peer, %error, "connection for the metadata lost");
                 break;
@@ -274,7 +337,10 @@ impl PeerSender {
         queue.disk = None;
         queue.messages.clear();
         drop(queue);
-        let _ = self.context.driver.send(DriverEvent::Disconnected(self.address.clone(), peer));
+        let _ = self
+            .context
+            .driver
+            .send(DriverEvent::Disconnected(self.address.clone(), peer));
     }
 
     /// Waits for messages and takes all of them. Adds the report of health when it is due.
@@ -311,7 +377,12 @@ impl PeerSender {
             while let Some(part) = parts.next() {
                 let at = begin_frame(frames);
                 let more = parts.peek().is_some();
-                PeerFragment { from: self.context.own, more, bytes: part }.emit(frames);
+                PeerFragment {
+                    from: self.context.own,
+                    more,
+                    bytes: part,
+                }
+                .emit(frames);
                 // The request id is 0, because there are no replies.
                 let header = connection.header(Kind::Peer, 0);
                 connection.finish_frame(frames, at, header);

@@ -1,8 +1,10 @@
-//! This server's part in the check before a removal: it closes the memory of the last server, looks for a written block, and
-//! reports the result. `crates/meta/src/removal.rs` has the whole procedure.
+//! This server's part in the check before a removal: it closes the memory of the last server, looks
+//! for a written block, and reports the result. `crates/meta/src/removal.rs` has the whole
+//! procedure.
 //!
-//! The memory opens again only when the log has ended the check, and never after a timeout or a restart. Without replicas, the
-//! gate of the segment closes it. Replicas stop voting on these blocks when they get the entry (`Replicas::set_members`).
+//! The memory opens again only when the log has ended the check, and never after a timeout or a
+//! restart. Without replicas, the gate of the segment closes it. Replicas stop voting on these
+//! blocks when they get the entry (`Replicas::set_members`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -50,7 +52,11 @@ struct Search {
 }
 
 impl RemovalChecker {
-    pub(super) fn new(id: u32, context: &MetadataContext, events: SyncSender<DriverEvent>) -> RemovalChecker {
+    pub(super) fn new(
+        id: u32,
+        context: &MetadataContext,
+        events: SyncSender<DriverEvent>,
+    ) -> RemovalChecker {
         let segment = Arc::clone(&context.segment);
         let connections = Arc::clone(&context.connections);
         let replicas = context.replicas.clone();
@@ -73,20 +79,30 @@ impl RemovalChecker {
             return;
         }
         let check = check.filter(|check| match &self.replicas {
-            Some(replicas) => replicas.placement().replica_of(self.id, check.server).is_some(),
+            Some(replicas) => replicas
+                .placement()
+                .replica_of(self.id, check.server)
+                .is_some(),
             None => check.server == self.id,
         });
         let Some(check) = check else {
             self.search = None;
             // A restarted server may be at an earlier entry than the one that has closed the gate.
-            if self.segment.is_closed_for_removal() && log_id != 0 && index >= self.segment.ended_index(log_id) {
+            if self.segment.is_closed_for_removal()
+                && log_id != 0
+                && index >= self.segment.ended_index(log_id)
+            {
                 self.segment.set_closed_for_removal(false);
             }
             return;
         };
         if check.unwritten_on.contains(&self.id) {
             self.search = None;
-        } else if self.search.as_ref().is_none_or(|search| search.epoch != check.epoch) {
+        } else if self
+            .search
+            .as_ref()
+            .is_none_or(|search| search.epoch != check.epoch)
+        {
             let blocks = self.segment.blocks() / u64::from(check.replicas);
             let left = u64::from(check.server) * blocks..u64::from(check.server + 1) * blocks;
             // Programs that map the memory would lose their mappings at a closed gate.
@@ -95,7 +111,12 @@ impl RemovalChecker {
                 self.close_gate(log_id, index);
             }
             let found = found.or_else(|| self.first_mapped());
-            self.search = Some(Search { epoch: check.epoch, left, found, due: Instant::now() });
+            self.search = Some(Search {
+                epoch: check.epoch,
+                left,
+                found,
+                due: Instant::now(),
+            });
         }
     }
 
@@ -112,7 +133,9 @@ impl RemovalChecker {
 
     /// Searches the next blocks or sends the report, if that is due.
     pub(super) fn step(&mut self) {
-        let Some(mut search) = self.search.take_if(|search| search.due <= Instant::now()) else { return };
+        let Some(mut search) = self.search.take_if(|search| search.due <= Instant::now()) else {
+            return;
+        };
         if !self.has_memory() {
             search.due = Instant::now() + RETRY_DELAY;
         } else if search.found.is_none() && !search.left.is_empty() {
@@ -128,8 +151,13 @@ impl RemovalChecker {
 
     /// Whether the segment has all that was written. New memory is empty for another reason.
     fn has_memory(&self) -> bool {
-        let is_whole = self.replicas.as_ref().is_none_or(|replicas| replicas.is_whole());
-        is_whole && self.segment.memory_state() == MemoryState::Accepted && !self.segment.is_restoring()
+        let is_whole = self
+            .replicas
+            .as_ref()
+            .is_none_or(|replicas| replicas.is_whole());
+        is_whole
+            && self.segment.memory_state() == MemoryState::Accepted
+            && !self.segment.is_restoring()
     }
 
     fn is_written(&self, block: u64) -> bool {
@@ -141,15 +169,27 @@ impl RemovalChecker {
 
     /// The first block that a program maps by plain addresses. It may store there at any time.
     fn first_mapped(&self) -> Option<u64> {
-        let first = self.pager.as_ref()?.mapped_by_address().iter().map(|blocks| blocks.start).min()?;
+        let first = self
+            .pager
+            .as_ref()?
+            .mapped_by_address()
+            .iter()
+            .map(|blocks| blocks.start)
+            .min()?;
         Some(u64::from(self.id) * self.segment.blocks() + first)
     }
 
     fn report(&self, search: &Search) {
         let written = search.found.map(|block| block * BLOCK_SIZE);
-        let command = Command::RemovalChecked { server: self.id, epoch: search.epoch, written };
-        let event =
-            DriverEvent::Command(CommandRequest::without_session(command), ReplyTarget::Thread(sync_channel(1).0));
+        let command = Command::RemovalChecked {
+            server: self.id,
+            epoch: search.epoch,
+            written,
+        };
+        let event = DriverEvent::Command(
+            CommandRequest::without_session(command),
+            ReplyTarget::Thread(sync_channel(1).0),
+        );
         // The report is repeated until the log has it.
         let _ = self.events.try_send(event);
     }

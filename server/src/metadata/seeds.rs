@@ -1,8 +1,9 @@
 //! The thread that asks other servers for the list of servers.
 //!
-//! No leader sends messages to a process that was replaced or removed, or does not know the leader's address. Voters that have
-//! missed a recovery may even elect a leader of their own. So a server asks at its start, while it has no leader or is not a
-//! server itself, and as the leader of a cluster that is not ready.
+//! No leader sends messages to a process that was replaced or removed, or does not know the
+//! leader's address. Voters that have missed a recovery may even elect a leader of their own. So a
+//! server asks at its start, while it has no leader or is not a server itself, and as the leader of
+//! a cluster that is not ready.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError};
@@ -24,10 +25,12 @@ const FIRST_DELAY: Duration = Duration::from_millis(500);
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for a connection, and for each reply.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of servers that are asked in one round of a small cluster. The next round continues with the others.
+/// Maximum number of servers that are asked in one round of a small cluster. The next round
+/// continues with the others.
 const MAX_ASKED: usize = 8;
 
-/// Runs until the sender of `wakes` is dropped. `has_log` says whether this server has started with a log.
+/// Runs until the sender of `wakes` is dropped. `has_log` says whether this server has started with
+/// a log.
 pub(super) fn run(
     connector: &PeerConnector,
     status: &Arc<DriverStatus>,
@@ -36,21 +39,32 @@ pub(super) fn run(
     has_log: bool,
 ) {
     let hear = |(server, address): &(u32, String)| {
-        let Some((list, is_ready)) = ask(connector, *server, address) else { return false };
+        let Some((list, is_ready)) = ask(connector, *server, address) else {
+            return false;
+        };
         // With a full queue, the next round asks again.
-        let _ = driver.try_send(DriverEvent::Heard { list: Box::new(list), is_ready });
+        let _ = driver.try_send(DriverEvent::Heard {
+            list: Box::new(list),
+            is_ready,
+        });
         true
     };
     let runs = |_: &&(u32, String)| wakes.try_recv() != Err(TryRecvError::Disconnected);
     if has_log {
         // More servers than there are voters, because all of those may have an old log.
         let seeds = connector.book.seeds(connector.disk());
-        seeds.iter().take(MAX_ASKED).take_while(runs).for_each(|seed| _ = hear(seed));
+        seeds
+            .iter()
+            .take(MAX_ASKED)
+            .take_while(runs)
+            .for_each(|seed| _ = hear(seed));
     }
     let _ = driver.send(DriverEvent::SeedsAsked);
     let mut delay = FIRST_DELAY;
     let mut next = 0;
-    while wakes.recv_timeout(std::mem::replace(&mut delay, INTERVAL)) != Err(RecvTimeoutError::Disconnected) {
+    while wakes.recv_timeout(std::mem::replace(&mut delay, INTERVAL))
+        != Err(RecvTimeoutError::Disconnected)
+    {
         let summary = status.summary();
         if connector.has_met_stray_founder() && summary.leads {
             invite_founder(connector, &status.roster().list);
@@ -59,8 +73,16 @@ pub(super) fn run(
             continue;
         }
         let seeds = connector.book.seeds(connector.disk());
-        let most = MAX_ASKED.div_ceil(patience(seeds.len() as u32) as usize).min(seeds.len());
-        let mut round = seeds.iter().cycle().skip(next).take(most).take_while(runs).inspect(|_| next += 1);
+        let most = MAX_ASKED
+            .div_ceil(patience(seeds.len() as u32) as usize)
+            .min(seeds.len());
+        let mut round = seeds
+            .iter()
+            .cycle()
+            .skip(next)
+            .take(most)
+            .take_while(runs)
+            .inspect(|_| next += 1);
         // Most servers that a leader asks first may be its own followers in an old log.
         if summary.leads {
             round.for_each(|seed| _ = hear(seed));
@@ -69,14 +91,21 @@ pub(super) fn run(
         }
         if !summary.has_log {
             // After a recovery, this is the founder. All other seeds may have an old list.
-            connector.book.kept().iter().take(1).take_while(runs).for_each(|seed| _ = hear(seed));
+            connector
+                .book
+                .kept()
+                .iter()
+                .take(1)
+                .take_while(runs)
+                .for_each(|seed| _ = hear(seed));
         }
         next %= seeds.len().max(1);
     }
 }
 
-/// Invites server 0 back after it has founded another cluster. It does that after the loss of its disk and its memory, if its
-/// mcomp.cfg is from the time when it was the only server. It gives that cluster up, and takes the addresses of the next invitation.
+/// Invites server 0 back after it has founded another cluster. It does that after the loss of its
+/// disk and its memory, if its mcomp.cfg is from the time when it was the only server. It gives
+/// that cluster up, and takes the addresses of the next invitation.
 fn invite_founder(connector: &PeerConnector, list: &MembersReport) {
     if let Some(address) = list.address(0)
         && let Err(error) = connector.invite(address, 0, list)
@@ -86,7 +115,10 @@ fn invite_founder(connector: &PeerConnector, list: &MembersReport) {
 }
 
 fn needs_list(summary: &MetadataSummary) -> bool {
-    let is_member = matches!(summary.member_state, Some(MemberState::Present | MemberState::Target));
+    let is_member = matches!(
+        summary.member_state,
+        Some(MemberState::Present | MemberState::Target)
+    );
     summary.leader.is_none() || !is_member || summary.leads && !summary.is_ready
 }
 
@@ -94,7 +126,11 @@ fn needs_list(summary: &MetadataSummary) -> bool {
 fn ask(connector: &PeerConnector, server: u32, address: &str) -> Option<(MembersReport, bool)> {
     let mut connection = connector.open(address, server, TIMEOUT).ok()?;
     let mut query = |query: Query| connection.call(Kind::Query, &query).ok();
-    let QueryResult::Members(list) = query(Query::LocalMembers)? else { return None };
-    let QueryResult::Consensus(report) = query(Query::Consensus)? else { return None };
+    let QueryResult::Members(list) = query(Query::LocalMembers)? else {
+        return None;
+    };
+    let QueryResult::Consensus(report) = query(Query::Consensus)? else {
+        return None;
+    };
     (!list.servers.is_empty() && check_records(&list).is_ok()).then_some((list, report.is_ready))
 }

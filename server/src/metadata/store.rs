@@ -1,7 +1,9 @@
-//! The Raft log, the votes and the last Raft snapshot on disk: a redb database, with a write-ahead log for new batches.
+//! The Raft log, the votes and the last Raft snapshot on disk: a redb database, with a write-ahead
+//! log for new batches.
 //!
-//! redb checks most of what it reads, but not everything: about one damaged byte in fifty causes a panic instead of an
-//! error. While the file is opened or closed, such a panic is treated as an error. In between, a panic is a bug.
+//! redb checks most of what it reads, but not everything: about one damaged byte in fifty causes a
+//! panic instead of an error. While the file is opened or closed, such a panic is treated as an
+//! error. In between, a panic is a bug.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -19,7 +21,10 @@ use mcomp_net::private::open_own;
 use mcomp_wire::control;
 use mcomp_wire::versions::Formats;
 use redb::backends::{FileBackend, InMemoryBackend};
-use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend, Table, TableDefinition, WriteTransaction};
+use redb::{
+    Database, ReadableDatabase, ReadableTable, StorageBackend, Table, TableDefinition,
+    WriteTransaction,
+};
 use rustix::fs::OFlags;
 
 use super::wal::WriteAheadLog;
@@ -27,8 +32,8 @@ use crate::error::MetadataError;
 
 /// Entries of the log by index.
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-/// The last Raft snapshot, under key 0. It has a table of its own, because redb writes the neighbours of a changed
-/// value again, and the hard state changes with each batch.
+/// The last Raft snapshot, under key 0. It has a table of its own, because redb writes the
+/// neighbours of a changed value again, and the hard state changes with each batch.
 const SNAPSHOTS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("image");
 /// All other values by name.
 const REST: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("rest");
@@ -40,7 +45,8 @@ const DISK: &str = "disk";
 const LAP: &str = "lap";
 /// Format that this version reads and writes.
 const FORMAT_VERSION: &[u8] = &[Formats::NEWEST.log];
-/// Cache of redb. It has room for the log between two Raft snapshots, so that entries are not read again to be deleted.
+/// Cache of redb. It has room for the log between two Raft snapshots, so that entries are not read
+/// again to be deleted.
 const CACHE_BYTES: usize = 8 << 20;
 
 /// An open log.
@@ -51,7 +57,8 @@ pub(crate) struct LogStore {
     wal: WriteAheadLog,
 }
 
-/// A database whose close cannot panic. redb writes when it closes, and may only then meet damage. `None` during the drop.
+/// A database whose close cannot panic. redb writes when it closes, and may only then meet damage.
+/// `None` during the drop.
 #[derive(Debug)]
 struct OpenDatabase(Option<Database>);
 
@@ -80,28 +87,62 @@ impl LogStore {
     pub(crate) fn open(path: &Path) -> Result<(LogStore, Recovered), MetadataError> {
         let folder = path.parent().unwrap_or(Path::new("."));
         let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-        made.map_err(|source| MetadataError::Folder { path: folder.to_owned(), source })?;
-        // A new file gets its name when it is complete. So a server that is killed before begins again.
-        let is_new =
-            path.metadata().map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.len() == 0);
+        made.map_err(|source| MetadataError::Folder {
+            path: folder.to_owned(),
+            source,
+        })?;
+        // A new file gets its name when it is complete. So a server that is killed before begins
+        // again.
+        let is_new = path.metadata().map_or_else(
+            |error| error.kind() == io::ErrorKind::NotFound,
+            |file| file.len() == 0,
+        );
         let unfinished = path.with_extension("new");
-        let unusable = |source| MetadataError::Folder { path: path.to_owned(), source };
-        let file = if is_new { open_own(&unfinished, OFlags::TRUNC) } else { open_own(path, OFlags::empty()) };
+        let unusable = |source| MetadataError::Folder {
+            path: path.to_owned(),
+            source,
+        };
+        let file = if is_new {
+            open_own(&unfinished, OFlags::TRUNC)
+        } else {
+            open_own(path, OFlags::empty())
+        };
         let file = file.map_err(|error| unusable(error.into()))?;
         let backend = FileBackend::new(file).map_err(|error| failed(path, error.into()))?;
-        let create = || Ok(Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend)?);
-        let database = OpenDatabase(Some(catch_panic(create).map_err(|error| failed(path, error))?));
+        let create = || {
+            Ok(Database::builder()
+                .set_cache_size(CACHE_BYTES)
+                .create_with_backend(backend)?)
+        };
+        let database = OpenDatabase(Some(
+            catch_panic(create).map_err(|error| failed(path, error))?,
+        ));
         let wal_path = path.with_extension("journal");
         let wal = WriteAheadLog::open(&wal_path);
-        let wal = wal.map_err(|source| MetadataError::Folder { path: wal_path, source })?;
-        let mut store = LogStore { path: path.to_owned(), database, wal };
-        let corrupt = |source| MetadataError::Corrupt { path: path.to_owned(), source };
-        catch_panic(|| store.begin()).map_err(|error| failed(path, error))?.map_err(corrupt)?;
+        let wal = wal.map_err(|source| MetadataError::Folder {
+            path: wal_path,
+            source,
+        })?;
+        let mut store = LogStore {
+            path: path.to_owned(),
+            database,
+            wal,
+        };
+        let corrupt = |source| MetadataError::Corrupt {
+            path: path.to_owned(),
+            source,
+        };
+        catch_panic(|| store.begin())
+            .map_err(|error| failed(path, error))?
+            .map_err(corrupt)?;
         if is_new {
-            let renamed = std::fs::rename(&unfinished, path).and_then(|()| File::open(folder)?.sync_all());
+            let renamed =
+                std::fs::rename(&unfinished, path).and_then(|()| File::open(folder)?.sync_all());
             renamed.map_err(unusable)?;
         }
-        let recovered = catch_panic(|| store.read()).map_err(|error| failed(path, error))?.map_err(corrupt)?;
+        let recovered = catch_panic(|| store.read())
+            .map_err(|error| failed(path, error))?
+            .map_err(corrupt)?;
         Ok((store, recovered))
     }
 
@@ -123,18 +164,24 @@ impl LogStore {
         let records = self.wal.read()?;
         let transaction = self.database.begin_write()?;
         let lap = {
-            // This creates missing tables. A file with an unknown format is not changed, because nothing is committed.
+            // This creates missing tables. A file with an unknown format is not changed, because
+            // nothing is committed.
             let mut tables = Tables::open(&transaction)?;
             let found = tables.rest.get(FORMAT)?.map(|found| found.value().to_vec());
             match found {
                 None => drop(tables.rest.insert(FORMAT, FORMAT_VERSION)?),
                 Some(found) if found == FORMAT_VERSION => {}
                 Some(found) => {
-                    let message = format!("it has format {found:?}, and this version writes {FORMAT_VERSION:?}");
+                    let message = format!(
+                        "it has format {found:?}, and this version writes {FORMAT_VERSION:?}"
+                    );
                     return Ok(Err(CorruptState::Contradiction(message)));
                 }
             }
-            let lap = tables.rest.get(LAP)?.map(|found| control::decode::<u64>(found.value()));
+            let lap = tables
+                .rest
+                .get(LAP)?
+                .map(|found| control::decode::<u64>(found.value()));
             match lap.transpose() {
                 Ok(None) => {}
                 Ok(Some(lap)) => drop(tables.add_all(decode_records(&records, lap), None)?),
@@ -153,9 +200,15 @@ impl LogStore {
         let log = transaction.open_table(LOG)?;
         let snapshots = transaction.open_table(SNAPSHOTS)?;
         let mut recovered = Recovered::default();
-        let hard_state = rest.get(HARD_STATE)?.map(|found| control::decode::<HardState>(found.value()));
-        let snapshot = snapshots.get(0)?.map(|found| control::decode::<RaftSnapshot>(found.value()));
-        let disk = rest.get(DISK)?.map(|found| control::decode::<Disk>(found.value()));
+        let hard_state = rest
+            .get(HARD_STATE)?
+            .map(|found| control::decode::<HardState>(found.value()));
+        let snapshot = snapshots
+            .get(0)?
+            .map(|found| control::decode::<RaftSnapshot>(found.value()));
+        let disk = rest
+            .get(DISK)?
+            .map(|found| control::decode::<Disk>(found.value()));
         let decoded = || {
             recovered.hard_state = hard_state.transpose()?.unwrap_or_default();
             recovered.snapshot = snapshot.transpose()?;
@@ -177,7 +230,9 @@ impl LogStore {
 
     /// Stores the address of the server beside the log.
     pub(crate) fn set_address(&self, address: &str) -> Result<(), MetadataError> {
-        self.wal.set_address(address).map_err(|error| failed(&self.path, error.into()))
+        self.wal
+            .set_address(address)
+            .map_err(|error| failed(&self.path, error.into()))
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -186,7 +241,10 @@ impl LogStore {
 
     /// Makes an error about the contents of this file.
     pub(crate) fn corrupt(&self, source: CorruptState) -> MetadataError {
-        MetadataError::Corrupt { path: self.path.clone(), source }
+        MetadataError::Corrupt {
+            path: self.path.clone(),
+            source,
+        }
     }
 
     /// Makes a batch durable, as a whole or not at all.
@@ -194,11 +252,20 @@ impl LogStore {
         if persist.is_empty() {
             return Ok(());
         }
-        let is_written = self.wal.write(persist).map_err(|error| failed(&self.path, error.into()))?;
-        if is_written { Ok(()) } else { self.checkpoint(Some(persist)).map_err(|error| failed(&self.path, error)) }
+        let is_written = self
+            .wal
+            .write(persist)
+            .map_err(|error| failed(&self.path, error.into()))?;
+        if is_written {
+            Ok(())
+        } else {
+            self.checkpoint(Some(persist))
+                .map_err(|error| failed(&self.path, error))
+        }
     }
 
-    /// Adds the records of the write-ahead log to the database, and then the batch `last`, which is in no record.
+    /// Adds the records of the write-ahead log to the database, and then the batch `last`, which is
+    /// in no record.
     fn checkpoint(&mut self, last: Option<&PersistBatch>) -> Result<(), redb::Error> {
         let (records, written) = self.wal.read_lap()?;
         let transaction = self.database.begin_write()?;
@@ -206,7 +273,10 @@ impl LogStore {
             let mut tables = Tables::open(&transaction)?;
             let found = tables.add_all(decode_records(&records, self.wal.lap()), last)?;
             if found != written {
-                let message = format!("record {found} of {written} in the write-ahead log was damaged after the write");
+                let message = format!(
+                    "record {found} of {written} in the write-ahead log was damaged after the \
+                     write"
+                );
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message).into());
             }
             tables.begin_lap()?
@@ -239,11 +309,16 @@ impl<'a> Tables<'a> {
     fn open(transaction: &'a WriteTransaction) -> Result<Tables<'a>, redb::Error> {
         let log = transaction.open_table(LOG)?;
         let snapshots = transaction.open_table(SNAPSHOTS)?;
-        Ok(Tables { log, snapshots, rest: transaction.open_table(REST)? })
+        Ok(Tables {
+            log,
+            snapshots,
+            rest: transaction.open_table(REST)?,
+        })
     }
 
-    /// Adds the batches of a write-ahead log, none of which has a Raft snapshot, and then `last`. Skips the entries
-    /// that `last` deletes, which are most of them. Returns the number of batches in the write-ahead log.
+    /// Adds the batches of a write-ahead log, none of which has a Raft snapshot, and then `last`.
+    /// Skips the entries that `last` deletes, which are most of them. Returns the number of batches
+    /// in the write-ahead log.
     fn add_all(
         &mut self,
         records: impl Iterator<Item = PersistBatch>,
@@ -263,7 +338,8 @@ impl<'a> Tables<'a> {
             hard_state = last.hard_state.or(hard_state);
         }
         if let Some(hard_state) = hard_state {
-            self.rest.insert(HARD_STATE, control::encode(&hard_state).as_slice())?;
+            self.rest
+                .insert(HARD_STATE, control::encode(&hard_state).as_slice())?;
         }
         Ok(count)
     }
@@ -271,7 +347,8 @@ impl<'a> Tables<'a> {
     /// Adds a batch, except its hard state and the entries up to `dropped_up_to`.
     fn add(&mut self, persist: &PersistBatch, dropped_up_to: u64) -> Result<(), redb::Error> {
         if let Some(snapshot) = &persist.snapshot {
-            self.snapshots.insert(0, control::encode(snapshot).as_slice())?;
+            self.snapshots
+                .insert(0, control::encode(snapshot).as_slice())?;
             match persist.forget_up_to {
                 Some(up_to) => self.log.retain_in(..=up_to, |_, _| false)?,
                 // The Raft snapshot came from the leader and replaces the whole log.
@@ -280,8 +357,13 @@ impl<'a> Tables<'a> {
         }
         if let Some(first) = persist.entries.first() {
             self.log.retain_in(first.index.., |_, _| false)?;
-            for entry in persist.entries.iter().filter(|entry| entry.index > dropped_up_to) {
-                self.log.insert(entry.index, control::encode(entry).as_slice())?;
+            for entry in persist
+                .entries
+                .iter()
+                .filter(|entry| entry.index > dropped_up_to)
+            {
+                self.log
+                    .insert(entry.index, control::encode(entry).as_slice())?;
             }
         }
         if let Some(disk) = persist.disk {
@@ -298,19 +380,28 @@ impl<'a> Tables<'a> {
     }
 }
 
-/// Checks whether the log in this file can be opened. Opening may repair the file, so this opens a copy in memory. The
-/// result means nothing while a server uses the file.
+/// Checks whether the log in this file can be opened. Opening may repair the file, so this opens a
+/// copy in memory. The result means nothing while a server uses the file.
 ///
 /// # Errors
 /// The error that the server would report.
 pub fn look_at_log(path: &Path) -> Result<(), MetadataError> {
-    let bytes = std::fs::read(path).map_err(|source| MetadataError::Folder { path: path.to_owned(), source })?;
+    let bytes = std::fs::read(path).map_err(|source| MetadataError::Folder {
+        path: path.to_owned(),
+        source,
+    })?;
     let copy = InMemoryBackend::new();
-    let copied = copy.set_len(bytes.len() as u64).and_then(|()| copy.write(0, &bytes));
+    let copied = copy
+        .set_len(bytes.len() as u64)
+        .and_then(|()| copy.write(0, &bytes));
     copied.map_err(|error| failed(path, error.into()))?;
     let open = || {
         // Closing it may panic too.
-        drop(Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(copy)?);
+        drop(
+            Database::builder()
+                .set_cache_size(CACHE_BYTES)
+                .create_with_backend(copy)?,
+        );
         Ok(())
     };
     catch_panic(open).map_err(|error| failed(path, error))
@@ -320,7 +411,9 @@ fn failed(path: &Path, source: redb::Error) -> MetadataError {
     let path = path.to_owned();
     match &source {
         redb::Error::Corrupted(_) => MetadataError::Damaged { path, source },
-        redb::Error::Io(error) if error.kind() == io::ErrorKind::InvalidData => MetadataError::Damaged { path, source },
+        redb::Error::Io(error) if error.kind() == io::ErrorKind::InvalidData => {
+            MetadataError::Damaged { path, source }
+        }
         _ => MetadataError::Store { path, source },
     }
 }
@@ -329,25 +422,33 @@ thread_local! {
     static IS_READING_DAMAGE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether a panic of the calling thread would be treated as a damaged file. A panic hook should then print nothing,
-/// because an error follows.
+/// Whether a panic of the calling thread would be treated as a damaged file. A panic hook should
+/// then print nothing, because an error follows.
 pub fn is_reading_damage() -> bool {
     IS_READING_DAMAGE.get()
 }
 
 /// Calls `read`, and converts a panic into the error that the file is damaged.
-pub(super) fn catch_panic<T>(read: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, redb::Error> {
+pub(super) fn catch_panic<T>(
+    read: impl FnOnce() -> Result<T, redb::Error>,
+) -> Result<T, redb::Error> {
     IS_READING_DAMAGE.set(true);
     // Unwind safe, because the panic drops everything that was made from the file.
     let result = catch_unwind(AssertUnwindSafe(read));
     IS_READING_DAMAGE.set(false);
-    result
-        .unwrap_or_else(|panic| Err(redb::Error::Corrupted(format!("it cannot be read ({})", panic_message(&*panic)))))
+    result.unwrap_or_else(|panic| {
+        Err(redb::Error::Corrupted(format!(
+            "it cannot be read ({})",
+            panic_message(&*panic)
+        )))
+    })
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let literal = panic.downcast_ref::<&str>().copied();
-    literal.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no reason given")
+    literal
+        .or_else(|| panic.downcast_ref::<String>().map(String::as_str))
+        .unwrap_or("no reason given")
 }
 
 #[cfg(test)]
@@ -360,12 +461,21 @@ mod tests {
     use super::*;
 
     fn entry(index: u64, term: u64) -> LogEntry {
-        LogEntry { index, term, data: vec![index as u8; 3], change: None }
+        LogEntry {
+            index,
+            term,
+            data: vec![index as u8; 3],
+            change: None,
+        }
     }
 
     fn indices(path: &Path) -> Vec<(u64, u64)> {
         let (_, recovered) = LogStore::open(path).unwrap();
-        recovered.entries.iter().map(|entry| (entry.index, entry.term)).collect()
+        recovered
+            .entries
+            .iter()
+            .map(|entry| (entry.index, entry.term))
+            .collect()
     }
 
     #[test]
@@ -374,26 +484,71 @@ mod tests {
         let path = folder.path().join("deep/one.redb");
         let (mut store, recovered) = LogStore::open(&path).unwrap();
         assert_eq!(recovered, Recovered::default());
-        let hard_state = HardState { term: 2, vote: 1, commit: 1 };
+        let hard_state = HardState {
+            term: 2,
+            vote: 1,
+            commit: 1,
+        };
         let entries = vec![entry(1, 1), entry(2, 1), entry(3, 1)];
         let hard = Some(hard_state);
-        store.write(&PersistBatch { entries, hard_state: hard, ..PersistBatch::default() }).unwrap();
-        store.write(&PersistBatch { entries: vec![entry(2, 2)], ..PersistBatch::default() }).unwrap();
+        store
+            .write(&PersistBatch {
+                entries,
+                hard_state: hard,
+                ..PersistBatch::default()
+            })
+            .unwrap();
+        store
+            .write(&PersistBatch {
+                entries: vec![entry(2, 2)],
+                ..PersistBatch::default()
+            })
+            .unwrap();
         drop(store);
-        assert_eq!(indices(&path), [(1, 1), (2, 2)], "entries of a newer leader replace older ones");
+        assert_eq!(
+            indices(&path),
+            [(1, 1), (2, 2)],
+            "entries of a newer leader replace older ones"
+        );
         let (mut store, recovered) = LogStore::open(&path).unwrap();
         assert_eq!(recovered.hard_state, hard_state);
-        let disk = Disk { id: 3, min_log_number: 2, has_left: true };
-        store.write(&PersistBatch { disk: Some(disk), ..PersistBatch::default() }).unwrap();
+        let disk = Disk {
+            id: 3,
+            min_log_number: 2,
+            has_left: true,
+        };
+        store
+            .write(&PersistBatch {
+                disk: Some(disk),
+                ..PersistBatch::default()
+            })
+            .unwrap();
         let voters = Voters::default();
-        let snapshot = RaftSnapshot { index: 2, term: 2, voters, data: vec![7] };
-        let own = PersistBatch { snapshot: Some(snapshot.clone()), forget_up_to: Some(1), ..PersistBatch::default() };
+        let snapshot = RaftSnapshot {
+            index: 2,
+            term: 2,
+            voters,
+            data: vec![7],
+        };
+        let own = PersistBatch {
+            snapshot: Some(snapshot.clone()),
+            forget_up_to: Some(1),
+            ..PersistBatch::default()
+        };
         store.write(&own).unwrap();
         drop(store);
         assert_eq!(indices(&path), [(2, 2)]);
         let (mut store, recovered) = LogStore::open(&path).unwrap();
-        assert_eq!((recovered.snapshot, recovered.disk), (Some(snapshot.clone()), disk));
-        store.write(&PersistBatch { snapshot: Some(snapshot), ..PersistBatch::default() }).unwrap();
+        assert_eq!(
+            (recovered.snapshot, recovered.disk),
+            (Some(snapshot.clone()), disk)
+        );
+        store
+            .write(&PersistBatch {
+                snapshot: Some(snapshot),
+                ..PersistBatch::default()
+            })
+            .unwrap();
         drop(store);
         assert_eq!(indices(&path), []);
     }
@@ -413,7 +568,12 @@ mod tests {
             ["one", "whole", "alone", "old"].map(|name| folder.path().join(format!("{name}.redb")));
         let (mut store, _) = LogStore::open(&path).unwrap();
         let write = |store: &mut LogStore, index| {
-            store.write(&PersistBatch { entries: vec![entry(index, 1)], ..PersistBatch::default() }).unwrap();
+            store
+                .write(&PersistBatch {
+                    entries: vec![entry(index, 1)],
+                    ..PersistBatch::default()
+                })
+                .unwrap();
         };
         (1..=20).for_each(|index| write(&mut store, index));
         copy(&path, &whole, &BOTH);
@@ -424,12 +584,20 @@ mod tests {
         store.checkpoint(None).unwrap();
         write(&mut store, 21);
         copy(&path, &old, &BOTH[1..]);
-        assert_eq!(indices(&old).len(), 0, "the write-ahead log is of a later lap than the database");
+        assert_eq!(
+            indices(&old).len(),
+            0,
+            "the write-ahead log is of a later lap than the database"
+        );
         copy(&path, &whole, &BOTH);
         assert_eq!(indices(&whole).len(), 21);
         drop(store);
         copy(&path, &alone, &BOTH[..1]);
-        assert_eq!(indices(&alone).len(), 21, "after a stop, the database is enough");
+        assert_eq!(
+            indices(&alone).len(),
+            21,
+            "after a stop, the database is enough"
+        );
     }
 
     #[test]
@@ -437,17 +605,35 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("one.redb");
         let (mut store, _) = LogStore::open(&path).unwrap();
-        let length = || std::fs::metadata(path.with_extension("journal")).unwrap().len();
+        let length = || {
+            std::fs::metadata(path.with_extension("journal"))
+                .unwrap()
+                .len()
+        };
         let mut lengths = vec![length()];
         let mut laps = 0;
         for index in 1..=70 {
-            let entries = vec![LogEntry { data: vec![7; 1 << 20], ..entry(index, 1) }];
-            store.write(&PersistBatch { entries, ..PersistBatch::default() }).unwrap();
+            let entries = vec![LogEntry {
+                data: vec![7; 1 << 20],
+                ..entry(index, 1)
+            }];
+            store
+                .write(&PersistBatch {
+                    entries,
+                    ..PersistBatch::default()
+                })
+                .unwrap();
             laps += u32::from(store.wal.is_empty());
             lengths.push(length());
         }
         lengths.dedup();
-        assert_eq!((lengths, laps), (vec![1 << 20, 2 << 20, 4 << 20, 8 << 20, 16 << 20, 32 << 20], 2));
+        assert_eq!(
+            (lengths, laps),
+            (
+                vec![1 << 20, 2 << 20, 4 << 20, 8 << 20, 16 << 20, 32 << 20],
+                2
+            )
+        );
         drop(store);
         assert_eq!(indices(&path).len(), 70);
     }
@@ -458,16 +644,30 @@ mod tests {
         let path = folder.path().join("one.redb");
         let (mut store, _) = LogStore::open(&path).unwrap();
         let write = |store: &mut LogStore, index, term| {
-            store.write(&PersistBatch { entries: vec![entry(index, term)], ..PersistBatch::default() }).unwrap();
+            store
+                .write(&PersistBatch {
+                    entries: vec![entry(index, term)],
+                    ..PersistBatch::default()
+                })
+                .unwrap();
         };
-        let snapshot = |index| RaftSnapshot { index, term: 1, voters: Voters::default(), data: vec![] };
+        let snapshot = |index| RaftSnapshot {
+            index,
+            term: 1,
+            voters: Voters::default(),
+            data: vec![],
+        };
         (1..=9).for_each(|index| write(&mut store, index, 1));
         store.checkpoint(None).unwrap();
         // Another leader replaces the entries from 8 on, and then all up to 9 are dropped.
         (8..=12).for_each(|index| write(&mut store, index, 2));
         assert_eq!(store.wal.read_lap().unwrap().1, 5);
         store
-            .write(&PersistBatch { snapshot: Some(snapshot(11)), forget_up_to: Some(9), ..PersistBatch::default() })
+            .write(&PersistBatch {
+                snapshot: Some(snapshot(11)),
+                forget_up_to: Some(9),
+                ..PersistBatch::default()
+            })
             .unwrap();
         assert!(store.wal.is_empty());
         write(&mut store, 13, 2);
@@ -491,15 +691,22 @@ mod tests {
     #[test]
     fn a_damaged_file_never_causes_a_panic() {
         let folder = tempfile::tempdir().unwrap();
-        let [whole, path] = ["whole", "damaged"].map(|name| folder.path().join(format!("{name}.redb")));
+        let [whole, path] =
+            ["whole", "damaged"].map(|name| folder.path().join(format!("{name}.redb")));
         let (mut store, _) = LogStore::open(&whole).unwrap();
         for index in 1..=300 {
-            store.write(&PersistBatch { entries: vec![entry(index, 1)], ..PersistBatch::default() }).unwrap();
+            store
+                .write(&PersistBatch {
+                    entries: vec![entry(index, 1)],
+                    ..PersistBatch::default()
+                })
+                .unwrap();
         }
         drop(store);
         let bytes = std::fs::read(&whole).unwrap();
         // With the default seed, some files panic only when they are closed.
-        let seed = std::env::var("MCOMP_TEST_SEED").map_or(11_071_352_266_007_683_380, |seed| seed.parse().unwrap());
+        let seed = std::env::var("MCOMP_TEST_SEED")
+            .map_or(11_071_352_266_007_683_380, |seed| seed.parse().unwrap());
         println!("MCOMP_TEST_SEED={seed}");
         let mut rng = fastrand::Rng::with_seed(seed);
         // Most of the file is unused.
@@ -510,7 +717,11 @@ mod tests {
             for _ in 0..rng.usize(1..4) {
                 let at = used[rng.usize(..used.len())];
                 let len = rng.usize(1..200);
-                damaged.iter_mut().skip(at).take(len).for_each(|byte| *byte = rng.u8(..));
+                damaged
+                    .iter_mut()
+                    .skip(at)
+                    .take(len)
+                    .for_each(|byte| *byte = rng.u8(..));
             }
             std::fs::write(&path, &damaged).unwrap();
             let _ = std::fs::remove_file(path.with_extension("journal"));
@@ -527,9 +738,17 @@ mod tests {
         let path = folder.path().join("one.redb");
         let (mut store, _) = LogStore::open(&path).unwrap();
         for index in 1..=3 {
-            store.write(&PersistBatch { entries: vec![entry(index, 1)], ..PersistBatch::default() }).unwrap();
+            store
+                .write(&PersistBatch {
+                    entries: vec![entry(index, 1)],
+                    ..PersistBatch::default()
+                })
+                .unwrap();
         }
-        let wal = OpenOptions::new().write(true).open(path.with_extension("journal")).unwrap();
+        let wal = OpenOptions::new()
+            .write(true)
+            .open(path.with_extension("journal"))
+            .unwrap();
         wal.write_all_at(&[0xff; 8], 2 * 4096 + 20).unwrap();
         let error = store.checkpoint(None).unwrap_err().to_string();
         assert!(error.contains("record 1 of 3"), "{error}");
@@ -541,24 +760,50 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (mut store, _) = LogStore::open(&folder.path().join("one.redb")).unwrap();
         let voters = Voters::default();
-        let snapshot = RaftSnapshot { index: 1, term: 1, voters, data: vec![7; SNAPSHOT_BYTES] };
-        store.write(&PersistBatch { snapshot: Some(snapshot), ..PersistBatch::default() }).unwrap();
+        let snapshot = RaftSnapshot {
+            index: 1,
+            term: 1,
+            voters,
+            data: vec![7; SNAPSHOT_BYTES],
+        };
+        store
+            .write(&PersistBatch {
+                snapshot: Some(snapshot),
+                ..PersistBatch::default()
+            })
+            .unwrap();
         let before = written_bytes();
         for index in 2..20 {
-            let hard_state = Some(HardState { term: 1, vote: 1, commit: index });
+            let hard_state = Some(HardState {
+                term: 1,
+                vote: 1,
+                commit: index,
+            });
             store
-                .write(&PersistBatch { entries: vec![entry(index, 1)], hard_state, ..PersistBatch::default() })
+                .write(&PersistBatch {
+                    entries: vec![entry(index, 1)],
+                    hard_state,
+                    ..PersistBatch::default()
+                })
                 .unwrap();
             store.checkpoint(None).unwrap();
         }
         let written = written_bytes() - before;
-        assert!(written < SNAPSHOT_BYTES as u64, "{written} bytes for 18 entries");
+        assert!(
+            written < SNAPSHOT_BYTES as u64,
+            "{written} bytes for 18 entries"
+        );
     }
 
     /// Bytes that this thread has passed to system calls that write.
     fn written_bytes() -> u64 {
         let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
-        counts.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
+        counts
+            .lines()
+            .find_map(|line| line.strip_prefix("wchar: "))
+            .unwrap()
+            .parse()
+            .unwrap()
     }
 
     /// A server is killed while it creates the file.
@@ -583,10 +828,17 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         let (store, _) = LogStore::open(&path).unwrap();
         let transaction = store.database.begin_write().unwrap();
-        transaction.open_table(REST).unwrap().insert(FORMAT, [FORMAT_VERSION[0] + 1].as_slice()).unwrap();
+        transaction
+            .open_table(REST)
+            .unwrap()
+            .insert(FORMAT, [FORMAT_VERSION[0] + 1].as_slice())
+            .unwrap();
         transaction.commit().unwrap();
         drop(store);
-        assert!(matches!(LogStore::open(&path), Err(MetadataError::Corrupt { .. })));
+        assert!(matches!(
+            LogStore::open(&path),
+            Err(MetadataError::Corrupt { .. })
+        ));
     }
 
     #[test]
@@ -596,7 +848,10 @@ mod tests {
             panic!("page 7 is invalid")
         };
         let error = catch_panic(read).unwrap_err();
-        assert!(matches!(&error, redb::Error::Corrupted(why) if why.contains("page 7 is invalid")), "{error}");
+        assert!(
+            matches!(&error, redb::Error::Corrupted(why) if why.contains("page 7 is invalid")),
+            "{error}"
+        );
         assert!(!is_reading_damage(), "the next panic is a bug");
         assert!(catch_panic(|| Ok(())).is_ok());
     }

@@ -1,8 +1,8 @@
 //! The check that this server can run the active cluster version.
 //!
-//! A server notes that version at a fixed place of its write-ahead log. So a start can read it without a lock, before it changes
-//! a file, and whatever the format of the log is. A running server that finds a version outside its range
-//! notes it too, and restarts. That start fails.
+//! A server notes that version at a fixed place of its write-ahead log. So a start can read it
+//! without a lock, before it changes a file, and whatever the format of the log is. A running
+//! server that finds a version outside its range notes it too, and restarts. That start fails.
 
 use std::path::Path;
 
@@ -11,12 +11,14 @@ use mcomp_wire::versions::VersionRange;
 use super::wal;
 use crate::error::MetadataError;
 
-/// The active cluster version that the server with the log at `path` has last seen, if it has seen one.
+/// The active cluster version that the server with the log at `path` has last seen, if it has seen
+/// one.
 pub fn noted_version(path: &Path) -> Option<u16> {
     wal::version_in(&path.with_extension("journal"))
 }
 
-/// Checks that a server with these `versions` can run the one that is noted beside the log at `path`.
+/// Checks that a server with these `versions` can run the one that is noted beside the log at
+/// `path`.
 ///
 /// # Errors
 /// [`MetadataError::Version`].
@@ -37,7 +39,8 @@ impl VersionWatch {
         VersionWatch { versions, noted: 0 }
     }
 
-    /// Notes the `active` version beside the log at `path`, and checks it. A server without a log has the version 0.
+    /// Notes the `active` version beside the log at `path`, and checks it. A server without a log
+    /// has the version 0.
     pub(super) fn follow(&mut self, path: &Path, active: u16) -> Result<(), MetadataError> {
         if active == 0 {
             return Ok(());
@@ -52,5 +55,9 @@ impl VersionWatch {
 }
 
 fn check(active: u16, versions: VersionRange) -> Result<(), MetadataError> {
-    if versions.contains(active) { Ok(()) } else { Err(MetadataError::Version { active, versions }) }
+    if versions.contains(active) {
+        Ok(())
+    } else {
+        Err(MetadataError::Version { active, versions })
+    }
 }

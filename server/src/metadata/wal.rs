@@ -1,12 +1,14 @@
 //! Write-ahead log: the file that has new batches until the database has them.
 //!
-//! A transaction of redb needs a third of a millisecond of processor time, and changes seven places of its file.
-//! Syncing these takes a disk two or three times as long as syncing one place, and each allocation waits for it. So a
-//! batch is first written here as one record. The database takes over thousands of them at once (`store`). Most records
-//! never get there, because a Raft snapshot has replaced their entries by then.
+//! A transaction of redb needs a third of a millisecond of processor time, and changes seven places
+//! of its file. Syncing these takes a disk two or three times as long as syncing one place, and
+//! each allocation waits for it. So a batch is first written here as one record. The database takes
+//! over thousands of them at once (`store`). Most records never get there, because a Raft snapshot
+//! has replaced their entries by then.
 //!
-//! The format of a record is in `mcomp_consensus::wal`. The records follow a page with the address of the server. So a
-//! server that has got another id in mcomp.cfg finds out that its memory has the old one. The page ends with the cluster version.
+//! The format of a record is in `mcomp_consensus::wal`. The records follow a page with the address
+//! of the server. So a server that has got another id in mcomp.cfg finds out that its memory has
+//! the old one. The page ends with the cluster version.
 
 use std::fs::File;
 use std::io;
@@ -24,12 +26,13 @@ const HEADER_BYTES: u64 = 4096;
 const VERSION_AT: u64 = HEADER_BYTES - 2;
 /// Initial size of the file.
 const MIN_BYTES: u64 = 1 << 20;
-/// Maximum size of the file. Even with busy clients, the log is long enough for a Raft snapshot before this is reached.
-/// If a record does not fit, the database takes over all records, and the metadata cannot change in that time.
+/// Maximum size of the file. Even with busy clients, the log is long enough for a Raft snapshot
+/// before this is reached. If a record does not fit, the database takes over all records, and the
+/// metadata cannot change in that time.
 const MAX_BYTES: u64 = 32 << 20;
 
-/// An open write-ahead log. It is used in *laps*: each begins at the start of the file, after the database has taken
-/// over the records of the previous one.
+/// An open write-ahead log. It is used in *laps*: each begins at the start of the file, after the
+/// database has taken over the records of the previous one.
 #[derive(Debug)]
 pub(super) struct WriteAheadLog {
     /// Opened with `O_DSYNC`: written bytes are on disk when the call returns.
@@ -44,10 +47,17 @@ pub(super) struct WriteAheadLog {
 }
 
 impl WriteAheadLog {
-    /// Opens the file or creates it. [`WriteAheadLog::begin_lap`] must follow before the first write.
+    /// Opens the file or creates it. [`WriteAheadLog::begin_lap`] must follow before the first
+    /// write.
     pub(super) fn open(path: &Path) -> io::Result<WriteAheadLog> {
         let file = open_own(path, OFlags::DSYNC)?;
-        let mut log = WriteAheadLog { file, lap: 0, number: 0, offset: HEADER_BYTES, length: 0 };
+        let mut log = WriteAheadLog {
+            file,
+            lap: 0,
+            number: 0,
+            offset: HEADER_BYTES,
+            length: 0,
+        };
         log.length = log.file.metadata()?.len();
         log.grow(MIN_BYTES)?;
         // The name of a new file is durable once its folder is synced.
@@ -81,8 +91,9 @@ impl WriteAheadLog {
         self.offset = HEADER_BYTES;
     }
 
-    /// Makes a batch durable. Returns false if the database must take it instead: a Raft snapshot is long, and dropped
-    /// entries make room only there. A new disk id is no record either, because records show that the server has had a log.
+    /// Makes a batch durable. Returns false if the database must take it instead: a Raft snapshot
+    /// is long, and dropped entries make room only there. A new disk id is no record either,
+    /// because records show that the server has had a log.
     pub(super) fn write(&mut self, persist: &PersistBatch) -> io::Result<bool> {
         if persist.snapshot.is_some() || persist.forget_up_to.is_some() || persist.disk.is_some() {
             return Ok(false);
@@ -99,12 +110,13 @@ impl WriteAheadLog {
         Ok(true)
     }
 
-    /// Doubles the file until it has `needed` bytes. This is rare, because a write that extends the file must also sync
-    /// the metadata of the file system.
+    /// Doubles the file until it has `needed` bytes. This is rare, because a write that extends the
+    /// file must also sync the metadata of the file system.
     fn grow(&mut self, needed: u64) -> io::Result<()> {
         while self.length < needed {
             let longer = (2 * self.length).clamp(MIN_BYTES, MAX_BYTES);
-            self.file.write_all_at(&vec![0; (longer - self.length) as usize], self.length)?;
+            self.file
+                .write_all_at(&vec![0; (longer - self.length) as usize], self.length)?;
             self.length = longer;
         }
         Ok(())
@@ -132,12 +144,20 @@ pub(super) fn address_in(path: &Path) -> Option<String> {
     String::from_utf8(page).ok()
 }
 
-/// The cluster version in this file, if it has one. An error of the file is reported when it is opened.
+/// The cluster version in this file, if it has one. An error of the file is reported when it is
+/// opened.
 pub(super) fn version_in(path: &Path) -> Option<u16> {
     let mut bytes = [0; 2];
     // A named pipe must not block the start.
-    let file = rustix::fs::open(path, OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()).ok()?;
-    File::from(file).read_exact_at(&mut bytes, VERSION_AT).ok()?;
+    let file = rustix::fs::open(
+        path,
+        OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    )
+    .ok()?;
+    File::from(file)
+        .read_exact_at(&mut bytes, VERSION_AT)
+        .ok()?;
     Some(u16::from_le_bytes(bytes)).filter(|version| *version != 0)
 }
 
@@ -152,5 +172,8 @@ pub(super) fn set_version(path: &Path, version: u16) -> io::Result<()> {
 /// Whether a record was ever written to this file.
 pub(super) fn has_records(path: &Path) -> bool {
     let mut head = [0; 16];
-    File::open(path).and_then(|file| file.read_exact_at(&mut head, HEADER_BYTES)).is_ok() && head != [0; 16]
+    File::open(path)
+        .and_then(|file| file.read_exact_at(&mut head, HEADER_BYTES))
+        .is_ok()
+        && head != [0; 16]
 }

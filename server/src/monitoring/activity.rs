@@ -7,13 +7,19 @@ use mcomp_wire::control::{Activity, GetActivity};
 
 use crate::context::ServerContext;
 
-/// Number of blocks of a replica above which only a sample is read. So a replica takes about 2 ms at any size.
+/// Number of blocks of a replica above which only a sample is read. So a replica takes about 2 ms
+/// at any size.
 const MAX_SAMPLES: u64 = 1 << 18;
 
 impl ServerContext {
     pub(crate) fn activity(&self, request: &GetActivity) -> Activity {
         let placement = self.placement();
-        let changes = |replica| Some((placement.home(self.id, replica)?, self.changes(replica, request.slices)));
+        let changes = |replica| {
+            Some((
+                placement.home(self.id, replica)?,
+                self.changes(replica, request.slices),
+            ))
+        };
         Activity {
             status: self.quick_status(),
             is_leader: self.metadata.status.is_leader(self.id),
@@ -31,7 +37,10 @@ impl ServerContext {
         let start = |slice: u64| u64::from(replica) * blocks + slice * blocks / slices;
         let count = |slice: u64| {
             let sample = (start(slice)..start(slice + 1)).step_by(step as usize);
-            sample.map(|block| self.segment.changes(block)).fold(0, u64::wrapping_add).wrapping_mul(step) as u32
+            sample
+                .map(|block| self.segment.changes(block))
+                .fold(0, u64::wrapping_add)
+                .wrapping_mul(step) as u32
         };
         (0..slices).map(count).collect()
     }

@@ -1,7 +1,8 @@
 //! Health of this server: the only list of its problems.
 //!
-//! `/readyz`, `/metrics`, the status reply and the ready line follow from this list, and so do the commands `status`,
-//! `health` and `doctor`. Each server learns which others are gone or not whole, so its list also has their problems.
+//! `/readyz`, `/metrics`, the status reply and the ready line follow from this list, and so do the
+//! commands `status`, `health` and `doctor`. Each server learns which others are gone or not whole,
+//! so its list also has their problems.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,16 +16,18 @@ use mcomp_pager::NotRevoked;
 use mcomp_shm::{MemoryState, MoveStage, ReplicaState, ShmError};
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::meta::Query;
-use mcomp_wire::{Remedy, Problem, ProblemKind, is_ready};
+use mcomp_wire::{Problem, ProblemKind, Remedy, is_ready};
 
 use crate::context::ServerContext;
 use crate::metadata::LogStatus;
 use crate::monitoring::pager_health::PagerHealth;
 use crate::peers::patience::patience;
 
-/// Interval at which a server that is not ready looks for changes. It is also the least time between two reports of a change.
+/// Interval at which a server that is not ready looks for changes. It is also the least time
+/// between two reports of a change.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval at which the monitor of a whole server looks for changes without an event, such as the silence of another server.
+/// Interval at which the monitor of a whole server looks for changes without an event, such as the
+/// silence of another server.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time before its expiry at which a certificate is reported.
 const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
@@ -56,7 +59,11 @@ impl ServerContext {
         let mut problems = Vec::new();
         let mut add = |kind, text: &str, remedy| problems.push(Problem::new(kind, text, remedy));
         if self.is_stopping() {
-            add(ProblemKind::Stopping, "this server is stopping", Remedy::Plain("wait for its end, and start it again"));
+            add(
+                ProblemKind::Stopping,
+                "this server is stopping",
+                Remedy::Plain("wait for its end, and start it again"),
+            );
         }
         if self.is_removed {
             let remedy = Remedy::Plain("wait: it ends by itself when the other servers are ready");
@@ -64,15 +71,27 @@ impl ServerContext {
             return problems;
         }
         if self.segment.is_restoring() && self.restores.is_running() {
-            add(ProblemKind::Restoring, "a restore is running", Remedy::Plain("wait for its end"));
+            add(
+                ProblemKind::Restoring,
+                "a restore is running",
+                Remedy::Plain("wait for its end"),
+            );
         } else if self.segment.is_restoring() {
-            add(ProblemKind::Restoring, "a restore was interrupted: the memory is incomplete", Remedy::RepeatRestore);
+            add(
+                ProblemKind::Restoring,
+                "a restore was interrupted: the memory is incomplete",
+                Remedy::RepeatRestore,
+            );
         }
         if let Some((text, remedy)) = self.closed_by_move() {
             add(ProblemKind::Joining, text, Remedy::Plain(remedy));
         } else if let Some(address) = self.moves.move_status().replaced_by {
             let remedy = Remedy::Plain("stop this process, and correct the address in mcomp.cfg");
-            add(ProblemKind::Joining, &format!("server {} has moved to {address}", self.id), remedy);
+            add(
+                ProblemKind::Joining,
+                &format!("server {} has moved to {address}", self.id),
+                remedy,
+            );
         } else if self.replicas.is_none() {
             match self.memory_state() {
                 MemoryState::Accepted => {}
@@ -82,21 +101,40 @@ impl ServerContext {
                     Remedy::Plain("wait, and start the other servers"),
                 ),
                 MemoryState::Lost => {
-                    let text = format!("the memory was lost, as after a restart of the machine of server {}", self.id);
-                    add(ProblemKind::MemoryLost, &text, Remedy::RestoreOrAcceptLoss(self.id));
+                    let text = format!(
+                        "the memory was lost, as after a restart of the machine of server {}",
+                        self.id
+                    );
+                    add(
+                        ProblemKind::MemoryLost,
+                        &text,
+                        Remedy::RestoreOrAcceptLoss(self.id),
+                    );
                 }
             }
         }
         if let Some(replicas) = &self.replicas {
             if self.has_lost_replicas() {
-                let text = "most replicas of some memory are lost, as after a restart of their machines";
+                let text =
+                    "most replicas of some memory are lost, as after a restart of their machines";
                 add(ProblemKind::MemoryLost, text, Remedy::Restore);
             } else if !replicas.is_member() {
-                let remedy = Remedy::Plain("wait, and start the other servers: a majority must accept it");
-                add(ProblemKind::Joining, "this server has not joined the replicas yet", remedy);
+                let remedy =
+                    Remedy::Plain("wait, and start the other servers: a majority must accept it");
+                add(
+                    ProblemKind::Joining,
+                    "this server has not joined the replicas yet",
+                    remedy,
+                );
             } else if let Some(percent) = replicas.rebuilding_percent() {
-                let text = format!("{percent}% of this server's blocks are rebuilt from the other replicas");
-                add(ProblemKind::Rebuilding, &text, Remedy::Plain("wait for the rest"));
+                let text = format!(
+                    "{percent}% of this server's blocks are rebuilt from the other replicas"
+                );
+                add(
+                    ProblemKind::Rebuilding,
+                    &text,
+                    Remedy::Plain("wait for the rest"),
+                );
             }
         }
         let driver = &self.metadata.status;
@@ -106,26 +144,43 @@ impl ServerContext {
             add(ProblemKind::LogFailed, text, Remedy::RecoverMetadata);
         } else if log == LogStatus::Stuck {
             let remedy = Remedy::Plain("see the log of this server, and make room on its disk");
-            add(ProblemKind::LogFailed, "the metadata log of this server cannot be written", remedy);
+            add(
+                ProblemKind::LogFailed,
+                "the metadata log of this server cannot be written",
+                remedy,
+            );
         } else if !driver.has_leader() {
             let remedy = Remedy::Plain(
-                "start the other servers, because a majority must run, and check the network between them; \
-                 if their machines are lost, see \"Lost metadata\" in docs/operations.md",
+                "start the other servers, because a majority must run, and check the network \
+                 between them; if their machines are lost, see \"Lost metadata\" in \
+                 docs/operations.md",
             );
-            add(ProblemKind::NoLeader, "the metadata have no leader that this server can reach", remedy);
+            add(
+                ProblemKind::NoLeader,
+                "the metadata have no leader that this server can reach",
+                remedy,
+            );
         }
         if matches!(log, LogStatus::New | LogStatus::Waiting)
-            || driver.has_leader() && (!self.has_caught_up.load(Ordering::Relaxed) || self.is_memory_unrecorded())
+            || driver.has_leader()
+                && (!self.has_caught_up.load(Ordering::Relaxed) || self.is_memory_unrecorded())
         {
             let text = "this server does not have all entries of the metadata log yet";
-            add(ProblemKind::LogBehind, text, Remedy::Plain("wait, and start the other servers"));
+            add(
+                ProblemKind::LogBehind,
+                text,
+                Remedy::Plain("wait, and start the other servers"),
+            );
         }
         problems
     }
 
-    /// Whether the memory of a new cluster is served, and the log lacks it. After a restart it would wait for a majority.
+    /// Whether the memory of a new cluster is served, and the log lacks it. After a restart it
+    /// would wait for a majority.
     fn is_memory_unrecorded(&self) -> bool {
-        self.replicas.is_none() && self.segment.life() == ReplicaState::Unknown && !self.segment.is_closed()
+        self.replicas.is_none()
+            && self.segment.life() == ReplicaState::Unknown
+            && !self.segment.is_closed()
     }
 
     /// The reason and the remedy, if a move keeps this process from serving.
@@ -136,9 +191,17 @@ impl ServerContext {
                 "the memory is closed until the metadata log has decided its move",
                 "wait, and start the other servers, because a majority must run",
             )),
-            MoveStage::Gone => Some(("the memory has moved to another process", "wait until this process ends")),
-            MoveStage::Incoming => Some(("this process has an incomplete copy of the memory of its server", wait)),
-            MoveStage::Empty if self.moves.log().is_target => Some(("this process is the target of a move", wait)),
+            MoveStage::Gone => Some((
+                "the memory has moved to another process",
+                "wait until this process ends",
+            )),
+            MoveStage::Incoming => Some((
+                "this process has an incomplete copy of the memory of its server",
+                wait,
+            )),
+            MoveStage::Empty if self.moves.log().is_target => {
+                Some(("this process is the target of a move", wait))
+            }
             MoveStage::Empty | MoveStage::Open => None,
         }
     }
@@ -147,28 +210,47 @@ impl ServerContext {
     fn problems_of_peers(&self) -> Vec<Problem> {
         let states = self.metadata.peers.known_others();
         let has_all = states.len() + 1 == self.servers() as usize;
-        let (gone, alive): (Vec<_>, Vec<_>) = states.into_iter().partition(|(_, state)| state.is_none());
-        let is_incomplete = |(_, state): &(u32, Option<PeerState>)| state.is_some_and(|state| !state.is_whole);
+        let (gone, alive): (Vec<_>, Vec<_>) =
+            states.into_iter().partition(|(_, state)| state.is_none());
+        let is_incomplete =
+            |(_, state): &(u32, Option<PeerState>)| state.is_some_and(|state| !state.is_whole);
         let incomplete: Vec<_> = alive.into_iter().filter(is_incomplete).collect();
         let mut problems = Vec::new();
         if let Some((first, _)) = gone.first() {
-            let text = format!("no messages arrive from server {first}{}", and_others(gone.len()));
+            let text = format!(
+                "no messages arrive from server {first}{}",
+                and_others(gone.len())
+            );
             let remedy = Remedy::Plain("check that server, and the network between the two");
             problems.push(Problem::new(ProblemKind::PeerGone, text, remedy));
         }
         if let Some((first, _)) = incomplete.first() {
-            let text = format!("memory or metadata are incomplete at server {first}{}", and_others(incomplete.len()));
-            let remedy = Remedy::Plain("wait until that server is ready; its own problems and its log have the reason");
+            let text = format!(
+                "memory or metadata are incomplete at server {first}{}",
+                and_others(incomplete.len())
+            );
+            let remedy = Remedy::Plain(
+                "wait until that server is ready; its own problems and its log have the reason",
+            );
             problems.push(Problem::new(ProblemKind::PeerIncomplete, text, remedy));
         }
         let summary = self.metadata.status.summary();
         if problems.is_empty() && summary.leader.is_some() && !has_all {
             let text = "the leader has not reported the health of the other servers yet";
-            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, Remedy::Plain("wait, and stop no server")));
+            problems.push(Problem::new(
+                ProblemKind::PeerIncomplete,
+                text,
+                Remedy::Plain("wait, and stop no server"),
+            ));
         }
         if problems.is_empty() && summary.leader.is_some() && !summary.is_ready {
-            let text = "the members of the metadata are changing, and some servers have not stored the final ones";
-            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, Remedy::Plain("wait, and stop no server")));
+            let text = "the members of the metadata are changing, and some servers have not \
+                        stored the final ones";
+            problems.push(Problem::new(
+                ProblemKind::PeerIncomplete,
+                text,
+                Remedy::Plain("wait, and stop no server"),
+            ));
         }
         problems
     }
@@ -176,21 +258,33 @@ impl ServerContext {
     fn certificate_problem(&self) -> Option<Problem> {
         let (tls, address) = self.certificate.as_ref()?;
         let expiry_at = |time| match tls.doubt(Some(address), time) {
-            Some(CertificateProblem::Time(why)) => Some(format!("the certificate of this server {why}")),
+            Some(CertificateProblem::Time(why)) => {
+                Some(format!("the certificate of this server {why}"))
+            }
             _ => None,
         };
         let remedy = || Remedy::RenewCertificate(self.launch.supervision(), std::process::id());
         let now = SystemTime::now();
-        expiry_at(now).map(|text| Problem::new(ProblemKind::Certificate, text, remedy())).or_else(|| {
-            let text = "the certificate of this server expires within 14 days";
-            expiry_at(now + EXPIRY_NOTICE).map(|_| Problem::new(ProblemKind::CertificateExpires, text, remedy()))
-        })
+        expiry_at(now)
+            .map(|text| Problem::new(ProblemKind::Certificate, text, remedy()))
+            .or_else(|| {
+                let text = "the certificate of this server expires within 14 days";
+                expiry_at(now + EXPIRY_NOTICE)
+                    .map(|_| Problem::new(ProblemKind::CertificateExpires, text, remedy()))
+            })
     }
 
     fn rejected_reload(&self) -> Option<Problem> {
-        let text = || format!("server {} has rejected a reload, and its next start would use those files", self.id);
-        let remedy =
-            Remedy::Plain("see its log for the reason; put the files from before back, or correct them and reload again");
+        let text = || {
+            format!(
+                "server {} has rejected a reload, and its next start would use those files",
+                self.id
+            )
+        };
+        let remedy = Remedy::Plain(
+            "see its log for the reason; put the files from before back, or correct them and \
+             reload again",
+        );
         self.has_rejected_reload
             .load(Ordering::Relaxed)
             .then(|| Problem::new(ProblemKind::ReloadRejected, text(), remedy))
@@ -202,17 +296,26 @@ impl ServerContext {
                 format!("allocations wait for process {pid}, which maps memory without userfaultfd")
             }
             NotRevoked::Unknown => {
-                format!("a program that maps memory has not answered since the start of server {}", self.id)
+                format!(
+                    "a program that maps memory has not answered since the start of server {}",
+                    self.id
+                )
             }
         };
-        Some(Problem::new(ProblemKind::UnresponsiveProgram, text, Remedy::ListMappings))
+        Some(Problem::new(
+            ProblemKind::UnresponsiveProgram,
+            text,
+            Remedy::ListMappings,
+        ))
     }
 
-    /// The snapshot processes know the age of the snapshots. A server knows only the attempts since its start.
+    /// The snapshot processes know the age of the snapshots. A server knows only the attempts since
+    /// its start.
     fn snapshot_problem(&self) -> Option<Problem> {
         let last = self.counters.last_snapshot();
         let text = format!("the last snapshot failed: {}", last.error);
-        last.has_failed.then(|| Problem::new(ProblemKind::Snapshots, text, Remedy::CreateSnapshot))
+        last.has_failed
+            .then(|| Problem::new(ProblemKind::Snapshots, text, Remedy::CreateSnapshot))
     }
 
     /// A segment whose file was removed or replaced.
@@ -221,14 +324,21 @@ impl ServerContext {
             return None;
         }
         let path = self.segment.path().display();
-        let text = format!("the segment {path} was removed or replaced: snapshots fail, and a kill loses the memory");
+        let text = format!(
+            "the segment {path} was removed or replaced: snapshots fail, and a kill loses the \
+             memory"
+        );
         let stranded = |reason: &str, remedy| {
             let effect = if self.saved.has_room_for(&self.segment) {
                 "a stop saves it on disk, but the next start may fail"
             } else {
                 "so does a stop, because the disk of metadata.dir has no room for it"
             };
-            Problem::new(ProblemKind::SegmentStranded, format!("{text}; {effect}; {reason}"), Remedy::Plain(remedy))
+            Problem::new(
+                ProblemKind::SegmentStranded,
+                format!("{text}; {effect}; {reason}"),
+                Remedy::Plain(remedy),
+            )
         };
         Some(match self.segment.check_regain_name(&self.cluster) {
             Ok(()) => {
@@ -236,16 +346,26 @@ impl ServerContext {
                 Problem::new(ProblemKind::SegmentUnlinked, text, remedy)
             }
             Err(ShmError::Mapped { .. }) => {
-                let text = format!("{text}; a restart would end the mappings on the machine of this server");
+                let text = format!(
+                    "{text}; a restart would end the mappings on the machine of this server"
+                );
                 Problem::new(ProblemKind::SegmentStranded, text, Remedy::ListMappings)
             }
-            Err(ShmError::Full { needed_bytes, what, .. }) => {
-                let reason = format!("a new segment needs {} in {what}", format_size(needed_bytes));
+            Err(ShmError::Full {
+                needed_bytes, what, ..
+            }) => {
+                let reason = format!(
+                    "a new segment needs {} in {what}",
+                    format_size(needed_bytes)
+                );
                 stranded(&reason, "keep this server running, and make room")
             }
             Err(_) => {
                 let reason = "another user or server has taken the name";
-                stranded(reason, "keep this server running, and rename the other file")
+                stranded(
+                    reason,
+                    "keep this server running, and rename the other file",
+                )
             }
         })
     }
@@ -254,8 +374,12 @@ impl ServerContext {
         let taken = self.metadata.status.summary().counts.taken_bytes;
         let size = self.space.size();
         let percent = u128::from(taken) * 100 / u128::from(size);
-        let text = format!("the cluster is nearly full: allocations take {percent}% of {}", format_size(size));
-        (percent >= NEARLY_FULL_PERCENT).then(|| Problem::new(ProblemKind::NearlyFull, text, Remedy::FreeMemory))
+        let text = format!(
+            "the cluster is nearly full: allocations take {percent}% of {}",
+            format_size(size)
+        );
+        (percent >= NEARLY_FULL_PERCENT)
+            .then(|| Problem::new(ProblemKind::NearlyFull, text, Remedy::FreeMemory))
     }
 
     /// State as `status` shows it in a word.
@@ -267,10 +391,15 @@ impl ServerContext {
             ProblemKind::Joining if self.segment.move_gate().stage == MoveStage::Gone => {
                 Some(ServerStatus::MOVED.to_owned())
             }
-            ProblemKind::Joining if self.closed_by_move().is_some() => Some(ServerStatus::MOVING.to_owned()),
+            ProblemKind::Joining if self.closed_by_move().is_some() => {
+                Some(ServerStatus::MOVING.to_owned())
+            }
             ProblemKind::Joining => Some(ServerStatus::JOINING.to_owned()),
             ProblemKind::Rebuilding => {
-                let percent = self.replicas.as_ref().and_then(|replicas| replicas.rebuilding_percent());
+                let percent = self
+                    .replicas
+                    .as_ref()
+                    .and_then(|replicas| replicas.rebuilding_percent());
                 percent.map(ServerStatus::rebuilding)
             }
             _ => None,
@@ -279,7 +408,10 @@ impl ServerContext {
     }
 
     pub(crate) fn status(&self) -> ServerStatus {
-        ServerStatus { bytes_used: self.segment.bytes_used(), ..self.quick_status() }
+        ServerStatus {
+            bytes_used: self.segment.bytes_used(),
+            ..self.quick_status()
+        }
     }
 
     /// The status without `bytes_used`, which takes a pass over all blocks.
@@ -311,10 +443,12 @@ impl ServerContext {
         }
     }
 
-    /// Main function of the monitor's thread. It keeps the state that the other servers get up to date, and logs when
-    /// one of them is gone or back, or the segment has lost its name. Returns when the server stops.
+    /// Main function of the monitor's thread. It keeps the state that the other servers get up to
+    /// date, and logs when one of them is gone or back, or the segment has lost its name. Returns
+    /// when the server stops.
     pub(crate) fn monitor_health(&self) {
-        // Servers that have sent a message since the start of this one, and whether each is gone now.
+        // Servers that have sent a message since the start of this one, and whether each is gone
+        // now.
         let mut gone = BTreeMap::new();
         let mut is_loss_logged = false;
         let mut reported = Vec::new();
@@ -325,9 +459,18 @@ impl ServerContext {
                 is_loss_logged = true;
             }
             self.check_metadata_log();
-            let is_whole = !self.own_problems().iter().any(|problem| problem.kind.is_own());
-            let has_memory = self.replicas.as_ref().is_none_or(|replicas| replicas.has_memory());
-            peers.set_own(PeerState { is_whole, has_memory });
+            let is_whole = !self
+                .own_problems()
+                .iter()
+                .any(|problem| problem.kind.is_own());
+            let has_memory = self
+                .replicas
+                .as_ref()
+                .is_none_or(|replicas| replicas.has_memory());
+            peers.set_own(PeerState {
+                is_whole,
+                has_memory,
+            });
             let report = peers.report();
             if report != reported {
                 reported = report;
@@ -356,13 +499,15 @@ impl ServerContext {
         POLL_INTERVAL * patience(self.servers())
     }
 
-    /// Reads from the leader once after each time without one. The reply shows that this server has all entries that
-    /// were committed before.
+    /// Reads from the leader once after each time without one. The reply shows that this server has
+    /// all entries that were committed before.
     fn check_metadata_log(&self) {
         let has_caught_up = &self.has_caught_up;
         if !self.metadata.status.has_leader() {
             has_caught_up.store(false, Ordering::Relaxed);
-        } else if !has_caught_up.load(Ordering::Relaxed) && self.metadata.query(Query::Members).is_ok() {
+        } else if !has_caught_up.load(Ordering::Relaxed)
+            && self.metadata.query(Query::Members).is_ok()
+        {
             has_caught_up.store(true, Ordering::Relaxed);
         }
     }
@@ -370,7 +515,11 @@ impl ServerContext {
 
 /// Continues a sentence about the first of `count` servers.
 fn and_others(count: usize) -> String {
-    if count > 1 { format!(" and {} more", count - 1) } else { String::new() }
+    if count > 1 {
+        format!(" and {} more", count - 1)
+    } else {
+        String::new()
+    }
 }
 
 /// Waits for a server to become ready. Drop it before the next server with the same segment starts.
@@ -378,7 +527,8 @@ fn and_others(count: usize) -> String {
 pub struct ReadyWait(pub(crate) Arc<ServerContext>);
 
 impl ReadyWait {
-    /// Waits until the server is ready or stops, at most until `deadline`. Returns the problems that it has then.
+    /// Waits until the server is ready or stops, at most until `deadline`. Returns the problems
+    /// that it has then.
     pub fn until(&self, deadline: Option<Instant>) -> Vec<Problem> {
         loop {
             let problems = self.0.problems();

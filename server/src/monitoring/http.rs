@@ -26,11 +26,17 @@ pub(crate) struct Http {
 
 impl Http {
     /// Starts the thread. Until [`Http::attach`] it reports that the server is starting.
-    pub(crate) fn start(listener: Listener, limits: &LimitsConfig, spawn: SpawnThread) -> io::Result<Http> {
+    pub(crate) fn start(
+        listener: Listener,
+        limits: &LimitsConfig,
+        spawn: SpawnThread,
+    ) -> io::Result<Http> {
         let server = Arc::new(OnceLock::new());
         let attached = Arc::clone(&server);
         let timeouts = [limits.handshake_timeout, limits.write_timeout];
-        let endpoint = MonitorEndpoint::start(listener, timeouts, spawn, move |path| respond(attached.get(), path))?;
+        let endpoint = MonitorEndpoint::start(listener, timeouts, spawn, move |path| {
+            respond(attached.get(), path)
+        })?;
         Ok(Http { endpoint, server })
     }
 
@@ -58,11 +64,19 @@ fn respond(server: Option<&Arc<ServerContext>>, path: &str) -> HttpResponse {
 /// Response to `/readyz`: the reasons why the server is not ready, or its warnings.
 fn readiness(problems: &[Problem]) -> HttpResponse {
     let (status, first) = match is_ready(problems) {
-        true => (200, "ready: this server and all others have their memory and metadata"),
+        true => (
+            200,
+            "ready: this server and all others have their memory and metadata",
+        ),
         false => (503, "not ready"),
     };
-    let lines =
-        problems.iter().map(|problem| format!("\n{}: {}", problem.kind.word(), printable::line(&problem.to_string())));
+    let lines = problems.iter().map(|problem| {
+        format!(
+            "\n{}: {}",
+            problem.kind.word(),
+            printable::line(&problem.to_string())
+        )
+    });
     HttpResponse::text(status, &(first.to_owned() + &lines.collect::<String>()))
 }
 
@@ -79,12 +93,17 @@ mod tests {
     fn start() -> (Http, String) {
         let listener = Listener::bind(&mcomp_net::Endpoint::Tcp("127.0.0.1:0".to_owned())).unwrap();
         let address = listener.tcp_address().unwrap().to_string();
-        (Http::start(listener, one_server().config().limits(), spawn).unwrap(), address)
+        (
+            Http::start(listener, one_server().config().limits(), spawn).unwrap(),
+            address,
+        )
     }
 
     fn get(address: &str, path: &str) -> String {
         let mut stream = TcpStream::connect(address).unwrap();
-        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes()).unwrap();
+        stream
+            .write_all(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes())
+            .unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
         response
@@ -95,7 +114,10 @@ mod tests {
         let (http, address) = start();
         let is_unready = |reason: &str| {
             let response = get(&address, "/readyz");
-            assert!(response.starts_with("HTTP/1.1 503 ") && response.contains(reason), "{response}");
+            assert!(
+                response.starts_with("HTTP/1.1 503 ") && response.contains(reason),
+                "{response}"
+            );
             assert!(get(&address, "/healthz").starts_with("HTTP/1.1 200 "));
         };
         is_unready("this server is starting");
@@ -106,7 +128,10 @@ mod tests {
         running.server.context.segment.set_restoring(true);
         is_unready("a restore was interrupted");
         let metrics = get(&address, "/metrics");
-        assert!(metrics.contains("\nmcomp_ready 0\n") && metrics.contains("{kind=\"restoring\"} 1\n"), "{metrics}");
+        assert!(
+            metrics.contains("\nmcomp_ready 0\n") && metrics.contains("{kind=\"restoring\"} 1\n"),
+            "{metrics}"
+        );
         running.server.context.segment.set_restoring(false);
         running.server.stop();
         is_unready("is stopping");
@@ -116,7 +141,9 @@ mod tests {
     fn the_endpoint_ends_without_waiting_for_clients() {
         for round in 0..20 {
             let (http, address) = start();
-            let silent: Vec<_> = (0..round % 8).map(|_| TcpStream::connect(&address).unwrap()).collect();
+            let silent: Vec<_> = (0..round % 8)
+                .map(|_| TcpStream::connect(&address).unwrap())
+                .collect();
             drop(http);
             TcpStream::connect(&address).expect_err("the port is closed");
             drop(silent);

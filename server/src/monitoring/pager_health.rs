@@ -1,18 +1,21 @@
 //! Problems of a server with the pagers of other machines, and with blocks that cannot be read.
 //!
-//! The segment counts the poisoned blocks of an expired pager as torn. They are reported with their pager instead, because the
-//! remedy for torn blocks would discard stores that can still return. An expired pager without poisoned blocks is no problem.
+//! The segment counts the poisoned blocks of an expired pager as torn. They are reported with their
+//! pager instead, because the remedy for torn blocks would discard stores that can still return. An
+//! expired pager without poisoned blocks is no problem.
 
 use std::cmp::Reverse;
 
 use mcomp_wire::mapping::PagerReport;
-use mcomp_wire::{Remedy, Problem, ProblemKind};
+use mcomp_wire::{Problem, ProblemKind, Remedy};
 
 use crate::context::ServerContext;
 
-/// Age of a store from which write-back counts as too slow. It is ten times the longest interval of write-back.
+/// Age of a store from which write-back counts as too slow. It is ten times the longest interval of
+/// write-back.
 const STORE_AGE_MAX_MS: u64 = 300_000;
-/// Number of expired pagers with a problem of their own. Further ones share one, so that the status stays small.
+/// Number of expired pagers with a problem of their own. Further ones share one, so that the status
+/// stays small.
 const NAMED_PAGERS_MAX: usize = 8;
 
 /// The pagers and the torn blocks of a server, at one instant.
@@ -28,7 +31,10 @@ impl ServerContext {
             Some(pager) => pager.report_pagers(),
             None => (Vec::new(), self.segment.torn_blocks()),
         };
-        PagerHealth { pagers, torn_blocks }
+        PagerHealth {
+            pagers,
+            torn_blocks,
+        }
     }
 }
 
@@ -42,28 +48,44 @@ impl PagerHealth {
 
     fn torn(&self) -> Option<Problem> {
         let count = self.torn_blocks;
-        let text = format!("blocks are half written, or were lost with a pager; {count} cannot be read");
+        let text =
+            format!("blocks are half written, or were lost with a pager; {count} cannot be read");
         (count > 0).then(|| Problem::new(ProblemKind::TornBlocks, text, Remedy::AcceptLostBlocks))
     }
 
     fn expired_writers(&self) -> Vec<Problem> {
-        let mut writers: Vec<_> = self.pagers.iter().filter(|pager| pager.poisoned_blocks > 0).collect();
+        let mut writers: Vec<_> = self
+            .pagers
+            .iter()
+            .filter(|pager| pager.poisoned_blocks > 0)
+            .collect();
         writers.sort_by_key(|pager| Reverse(pager.quiet_ms));
         let (named, others) = writers.split_at(writers.len().min(NAMED_PAGERS_MAX));
         let mut problems: Vec<_> = named.iter().map(|pager| expired_writer(pager)).collect();
         if !others.is_empty() {
             let poisoned = others.iter().map(|pager| pager.poisoned_blocks).sum();
             let text = format!("further expired pagers have {}", poisoned_blocks(poisoned));
-            problems.push(Problem::new(ProblemKind::ExpiredPager, text, Remedy::ListMappings));
+            problems.push(Problem::new(
+                ProblemKind::ExpiredPager,
+                text,
+                Remedy::ListMappings,
+            ));
         }
         problems
     }
 
     fn slow_write_back(&self) -> Option<Problem> {
         let live = self.pagers.iter().filter(|pager| !pager.is_expired);
-        let (age_ms, machine) = live.filter_map(|pager| Some((pager.oldest_store_ms?, &pager.machine))).max()?;
-        let text = format!("the pager of machine {machine:?} has not sent a store of {} s ago", age_ms / 1000);
-        let remedy = Remedy::Plain("check the network of that machine, or let its programs store less or call sync");
+        let (age_ms, machine) = live
+            .filter_map(|pager| Some((pager.oldest_store_ms?, &pager.machine)))
+            .max()?;
+        let text = format!(
+            "the pager of machine {machine:?} has not sent a store of {} s ago",
+            age_ms / 1000
+        );
+        let remedy = Remedy::Plain(
+            "check the network of that machine, or let its programs store less or call sync",
+        );
         (age_ms > STORE_AGE_MAX_MS).then(|| Problem::new(ProblemKind::SlowWriteBack, text, remedy))
     }
 }
@@ -73,13 +95,18 @@ fn expired_writer(pager: &PagerReport) -> Problem {
     let quiet_s = pager.quiet_ms / 1000;
     let left_s = pager.expel_in_ms.div_ceil(1000);
     let text = format!(
-        "the pager of machine {machine:?} has been expired for {quiet_s} s with {held}, and is given up in {left_s} s"
+        "the pager of machine {machine:?} has been expired for {quiet_s} s with {held}, and is \
+         given up in {left_s} s"
     );
     Problem::new(ProblemKind::ExpiredPager, text, Remedy::ExpelPagers)
 }
 
 fn poisoned_blocks(count: u64) -> String {
-    if count == 1 { "1 poisoned block".to_owned() } else { format!("{count} poisoned blocks") }
+    if count == 1 {
+        "1 poisoned block".to_owned()
+    } else {
+        format!("{count} poisoned blocks")
+    }
 }
 
 #[cfg(test)]
@@ -87,25 +114,54 @@ mod tests {
     use super::*;
 
     fn pager(is_expired: bool, poisoned_blocks: u64, oldest_store_ms: Option<u64>) -> PagerReport {
-        PagerReport { machine: "left".into(), is_expired, poisoned_blocks, oldest_store_ms, ..PagerReport::default() }
+        PagerReport {
+            machine: "left".into(),
+            is_expired,
+            poisoned_blocks,
+            oldest_store_ms,
+            ..PagerReport::default()
+        }
     }
 
     fn kinds(pagers: Vec<PagerReport>) -> Vec<ProblemKind> {
-        PagerHealth { pagers, torn_blocks: 0 }.problems().iter().map(|problem| problem.kind).collect()
+        PagerHealth {
+            pagers,
+            torn_blocks: 0,
+        }
+        .problems()
+        .iter()
+        .map(|problem| problem.kind)
+        .collect()
     }
 
     #[test]
     fn an_old_store_is_a_problem_only_far_beyond_write_back() {
         let late = Some(STORE_AGE_MAX_MS + 1);
-        assert_eq!(kinds(vec![pager(false, 0, Some(60_000)), pager(true, 0, None)]), []);
-        assert_eq!(kinds(vec![pager(false, 0, Some(1)), pager(false, 0, late)]), [ProblemKind::SlowWriteBack]);
-        assert_eq!(kinds(vec![pager(true, 1, late)]), [ProblemKind::ExpiredPager]);
+        assert_eq!(
+            kinds(vec![pager(false, 0, Some(60_000)), pager(true, 0, None)]),
+            []
+        );
+        assert_eq!(
+            kinds(vec![pager(false, 0, Some(1)), pager(false, 0, late)]),
+            [ProblemKind::SlowWriteBack]
+        );
+        assert_eq!(
+            kinds(vec![pager(true, 1, late)]),
+            [ProblemKind::ExpiredPager]
+        );
     }
 
     #[test]
     fn many_expired_pagers_share_a_problem() {
-        let problems = PagerHealth { pagers: vec![pager(true, 2, None); 128], torn_blocks: 0 }.problems();
+        let problems = PagerHealth {
+            pagers: vec![pager(true, 2, None); 128],
+            torn_blocks: 0,
+        }
+        .problems();
         assert_eq!(problems.len(), NAMED_PAGERS_MAX + 1);
-        assert_eq!(problems[NAMED_PAGERS_MAX].text, "further expired pagers have 240 poisoned blocks");
+        assert_eq!(
+            problems[NAMED_PAGERS_MAX].text,
+            "further expired pagers have 240 poisoned blocks"
+        );
     }
 }

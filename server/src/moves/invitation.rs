@@ -1,9 +1,10 @@
 //! The move of a cluster's only server.
 //!
-//! The mcomp.cfg of its target lists no other server. So the target cannot know that a cluster exists, and founds its own. The
-//! source therefore *invites* it. The target gives its cluster up if that was never used, and starts again without a log. The
-//! next invitation tells it where the source is. The leader of a cluster that has grown from one server invites server 0 in the
-//! same way.
+//! The mcomp.cfg of its target lists no other server. So the target cannot know that a cluster
+//! exists, and founds its own. The source therefore *invites* it. The target gives its cluster up
+//! if that was never used, and starts again without a log. The next invitation tells it where the
+//! source is. The leader of a cluster that has grown from one server invites server 0 in the same
+//! way.
 
 use mcomp_meta::check_records;
 use mcomp_moves::Stage;
@@ -21,34 +22,48 @@ impl ServerContext {
     /// The attempt whose target this process must invite.
     pub(super) fn attempt_to_invite(&self, move_status: &MoveStatus) -> Option<u64> {
         let log = move_status.view.log;
-        let is_alone = log.is_server && self.servers() == 1 && self.segment.move_gate().stage == Stage::Open;
-        let is_waiting = || self.moves.progress().is_some_and(|progress| progress.phase == MovePhase::Waiting);
+        let is_alone =
+            log.is_server && self.servers() == 1 && self.segment.move_gate().stage == Stage::Open;
+        let is_waiting = || {
+            self.moves
+                .progress()
+                .is_some_and(|progress| progress.phase == MovePhase::Waiting)
+        };
         log.undecided.filter(|_| is_alone && is_waiting())
     }
 
     /// Sends the id of the cluster and its list of servers to the process at `target`.
     pub(super) fn invite(&self, target: &str) -> Result<(), String> {
-        let Ok(QueryResult::Members(list)) = self.metadata.query(Query::LocalMembers) else { return Ok(()) };
+        let Ok(QueryResult::Members(list)) = self.metadata.query(Query::LocalMembers) else {
+            return Ok(());
+        };
         let sent = self.connector.invite(target, self.id, &list);
         sent.map_err(|error| format!("the process at {target} does not become the target: {error}"))
     }
 
     /// Takes the invitation of the cluster with this id and this list.
-    pub(crate) fn accept_invitation(&self, cluster: u64, list: MembersReport) -> Result<(), RequestError> {
+    pub(crate) fn accept_invitation(
+        &self,
+        cluster: u64,
+        list: MembersReport,
+    ) -> Result<(), RequestError> {
         let is_meant = |(server, _, record): (u32, _, &ServerRecord)| {
             server == self.id && record.location.address == self.connector.book.own_address()
         };
         let is_valid = check_records(&list).is_ok() && list.processes().any(is_meant);
         if is_valid && [0, cluster].contains(&self.segment.log_id()) {
-            // Any node may be the sender. So the list is only for a process with neither memory, nor a log, nor a seed.
-            let is_empty = self.segment.move_gate().stage == Stage::Empty && self.moves.log().index == 0;
+            // Any node may be the sender. So the list is only for a process with neither memory,
+            // nor a log, nor a seed.
+            let is_empty =
+                self.segment.move_gate().stage == Stage::Empty && self.moves.log().index == 0;
             if is_empty && self.servers() == 1 && self.replicas.is_none() {
                 self.metadata.ask_server_of(&list);
             }
             return Ok(());
         }
         if !is_valid || self.servers() != 1 || self.replicas.is_some() {
-            let message = "its mcomp.cfg must list one server without replicas, at the address of the move";
+            let message =
+                "its mcomp.cfg must list one server without replicas, at the address of the move";
             return Err(RequestError::new(Status::WrongCluster, message));
         }
         self.give_up_cluster()
@@ -67,15 +82,16 @@ impl ServerContext {
             self.connections.wait_for_requests(0);
             if is_unused() {
                 tracing::warn!(
-                    "this process belongs to another cluster: it gives up the empty cluster that it has founded"
+                    "this process belongs to another cluster: it gives up the empty cluster that \
+                     it has founded"
                 );
                 on_invited.call();
                 return Ok(());
             }
             self.segment.set_memory_state(state);
         }
-        let message =
-            "it serves another cluster with the same name: stop it, run `mcomp purge` there, and start it again";
+        let message = "it serves another cluster with the same name: stop it, run `mcomp purge` \
+                       there, and start it again";
         Err(RequestError::new(Status::WrongCluster, message))
     }
 }

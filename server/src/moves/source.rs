@@ -1,4 +1,5 @@
-//! The source of a move: it replies to the requests of the target, and closes its memory for the last pass.
+//! The source of a move: it replies to the requests of the target, and closes its memory for the
+//! last pass.
 
 use std::time::Duration;
 
@@ -13,39 +14,65 @@ use crate::context::ServerContext;
 use crate::memory::RequestError;
 use crate::outgoing_copy::{OutgoingCopy, Pass};
 
-/// Time for which the close waits for the thread that applies entries. The memory is served meanwhile.
+/// Time for which the close waits for the thread that applies entries. The memory is served
+/// meanwhile.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ServerContext {
     /// Executes a request that has arrived over this connection, and returns the body of its reply.
-    pub(crate) fn copy_memory(&self, connection: u64, request: CopyRequest) -> Result<Vec<u8>, RequestError> {
+    pub(crate) fn copy_memory(
+        &self,
+        connection: u64,
+        request: CopyRequest,
+    ) -> Result<Vec<u8>, RequestError> {
         if let CopyRequest::Begin { attempt, token } = request {
-            return self.begin_copy(connection, attempt, token).map(|blocks| encode(&blocks));
+            return self
+                .begin_copy(connection, attempt, token)
+                .map(|blocks| encode(&blocks));
         }
         let mut outgoing = self.outgoing.lock();
-        let copy = outgoing.as_mut().filter(|copy| copy.connection == connection);
-        let copy =
-            copy.ok_or_else(|| RequestError::new(Status::NotFound, "no copy is in progress on this connection"))?;
+        let copy = outgoing
+            .as_mut()
+            .filter(|copy| copy.connection == connection);
+        let copy = copy.ok_or_else(|| {
+            RequestError::new(
+                Status::NotFound,
+                "no copy is in progress on this connection",
+            )
+        })?;
         match (request, copy.pass) {
             (CopyRequest::Next, Pass::Early | Pass::Last) => self.next_part(copy),
             (CopyRequest::Close, Pass::Early) if copy.is_between_passes() => {
                 let closed = self.close(copy);
                 let blocker = closed.clone().err().unwrap_or_default();
-                self.moves.update(copy.attempt, |progress| progress.blocker = blocker);
+                self.moves
+                    .update(copy.attempt, |progress| progress.blocker = blocker);
                 closed.map(|()| Vec::new()).map_err(busy)
             }
-            (CopyRequest::Finish, Pass::Ended) => {
-                Ok(encode(&self.progress_records.while_unchanged(|| self.segment.inherited_words())))
-            }
-            _ => Err(RequestError::new(Status::Malformed, format!("{request:?} is out of order in this copy"))),
+            (CopyRequest::Finish, Pass::Ended) => Ok(encode(
+                &self
+                    .progress_records
+                    .while_unchanged(|| self.segment.inherited_words()),
+            )),
+            _ => Err(RequestError::new(
+                Status::Malformed,
+                format!("{request:?} is out of order in this copy"),
+            )),
         }
     }
 
     /// Forgets the copy of a connection that has ended.
     pub(crate) fn end_copy_of(&self, connection: u64) {
-        let Some(copy) = self.outgoing.lock().take_if(|copy| copy.connection == connection) else { return };
+        let Some(copy) = self
+            .outgoing
+            .lock()
+            .take_if(|copy| copy.connection == connection)
+        else {
+            return;
+        };
         if self.moves.log().undecided == Some(copy.attempt) {
-            self.moves.update(copy.attempt, |progress| progress.phase = MovePhase::Waiting);
+            self.moves
+                .update(copy.attempt, |progress| progress.phase = MovePhase::Waiting);
         }
     }
 
@@ -61,10 +88,17 @@ impl ServerContext {
         let view = self.moves.move_status().view;
         self.closed_gate(attempt).map_err(busy)?;
         if !self.connector.confirms_at(&view.target, self.id, token) {
-            let message = format!("the target of the move does not confirm this connection at {:?}", view.target);
+            let message = format!(
+                "the target of the move does not confirm this connection at {:?}",
+                view.target
+            );
             return Err(RequestError::new(Status::Denied, message));
         }
-        *self.outgoing.lock() = Some(OutgoingCopy::new(connection, attempt, self.segment.blocks()));
+        *self.outgoing.lock() = Some(OutgoingCopy::new(
+            connection,
+            attempt,
+            self.segment.blocks(),
+        ));
         let written_bytes = self.segment.bytes_used();
         self.moves.note_beginning(attempt, written_bytes);
         Ok(written_bytes / BLOCK_SIZE)
@@ -72,10 +106,17 @@ impl ServerContext {
 
     /// The gate with which this process would close now.
     fn closed_gate(&self, attempt: u64) -> Result<Gate, String> {
-        let gate = self.segment.move_gate().closed_for(attempt, &self.moves.log());
-        let gate = gate.ok_or_else(|| format!("this process is not the open source of attempt {attempt}"))?;
+        let gate = self
+            .segment
+            .move_gate()
+            .closed_for(attempt, &self.moves.log());
+        let gate = gate
+            .ok_or_else(|| format!("this process is not the open source of attempt {attempt}"))?;
         if self.segment.is_closed() {
-            return Err(format!("server {} does not serve its memory: see `mcomp health`", self.id));
+            return Err(format!(
+                "server {} does not serve its memory: see `mcomp health`",
+                self.id
+            ));
         }
         Ok(gate)
     }
@@ -86,33 +127,49 @@ impl ServerContext {
         }
         let mut bytes = Vec::new();
         let part = copy.next_part(&self.segment, &mut bytes);
-        let part = part.map_err(|block| busy(format!("a program may still store to block {block}")))?;
-        self.moves.update(copy.attempt, |progress| progress.copied_bytes += part.blocks.len() as u64 * BLOCK_SIZE);
+        let part =
+            part.map_err(|block| busy(format!("a program may still store to block {block}")))?;
+        self.moves.update(copy.attempt, |progress| {
+            progress.copied_bytes += part.blocks.len() as u64 * BLOCK_SIZE
+        });
         Ok([encode(&part), bytes].concat())
     }
 
-    /// Lets the next pass repeat the blocks that plain mappings may have changed. Returns whether there are any.
+    /// Lets the next pass repeat the blocks that plain mappings may have changed. Returns whether
+    /// there are any.
     fn forget_plain_blocks(&self, copy: &mut OutgoingCopy) -> bool {
-        self.own_pager().take_plain_blocks().map(|blocks| copy.forget(blocks)).is_some()
+        self.own_pager()
+            .take_plain_blocks()
+            .map(|blocks| copy.forget(blocks))
+            .is_some()
     }
 
     /// Closes the memory for the last pass. After an error it is open.
     fn close(&self, copy: &mut OutgoingCopy) -> Result<(), String> {
         self.check_in_place()?;
         if self.forget_plain_blocks(copy) {
-            return Err("a mapping without userfaultfd has ended, so its blocks are copied again".to_owned());
+            return Err(
+                "a mapping without userfaultfd has ended, so its blocks are copied again"
+                    .to_owned(),
+            );
         }
-        // A pager keeps the blocks that it does not return, or fetches again. The target inherits their holders.
+        // A pager keeps the blocks that it does not return, or fetches again. The target inherits
+        // their holders.
         let _ = self.own_pager().recall_all();
-        let turn = self.moves.turn_within(TURN_TIMEOUT).ok_or("the server is zeroing memory for a new owner")?;
+        let turn = self
+            .moves
+            .turn_within(TURN_TIMEOUT)
+            .ok_or("the server is zeroing memory for a new owner")?;
         let open = self.segment.move_gate();
         let closed = self.closed_gate(copy.attempt)?;
         self.cuts.interrupt("the server is being moved", || {
             if !self.moves.close(&turn, closed) {
                 return Err("a restore has begun".to_owned());
             }
-            // A mapping takes its file lock and then checks the gate. So this sees each mapping that was admitted.
-            self.check_in_place().inspect_err(|_| self.moves.set_gate(&turn, open))
+            // A mapping takes its file lock and then checks the gate. So this sees each mapping
+            // that was admitted.
+            self.check_in_place()
+                .inspect_err(|_| self.moves.set_gate(&turn, open))
         })?;
         drop(turn);
         self.quiesce(copy.connection);

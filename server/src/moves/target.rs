@@ -1,6 +1,8 @@
-//! The target of a move: it copies the memory in passes, until so few blocks change that the source can close.
+//! The target of a move: it copies the memory in passes, until so few blocks change that the source
+//! can close.
 //!
-//! A copy belongs to one connection. After a broken one, or a restart of either process, the next copy begins with empty memory.
+//! A copy belongs to one connection. After a broken one, or a restart of either process, the next
+//! copy begins with empty memory.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -15,7 +17,8 @@ use mcomp_wire::{BLOCK_SIZE, Kind, Status};
 use crate::context::ServerContext;
 use crate::move_state::Turn;
 
-/// Timeout for the connection to the source, and for a leader to confirm that this process has the whole log.
+/// Timeout for the connection to the source, and for a leader to confirm that this process has the
+/// whole log.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a request. The source recalls the blocks of its pagers before it closes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,48 +30,80 @@ const BLOCKER_DELAY: Duration = Duration::from_millis(200);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ServerContext {
-    /// Copies the memory from the process at `source`, and marks it as complete. The error is a sentence.
+    /// Copies the memory from the process at `source`, and marks it as complete. The error is a
+    /// sentence.
     pub(super) fn receive_memory(&self, attempt: u64, source: &str) -> Result<(), String> {
-        let opened = self.connector.with_checksums().open(source, self.id, CONNECT_TIMEOUT);
-        let mut link = opened.map_err(|error| format!("the target cannot reach the source: {error}"))?;
+        let opened = self
+            .connector
+            .with_checksums()
+            .open(source, self.id, CONNECT_TIMEOUT);
+        let mut link =
+            opened.map_err(|error| format!("the target cannot reach the source: {error}"))?;
         self.moves.watch_link(attempt, Some(link.stream().handle()));
         let received = self.receive_over(&mut link, attempt);
         self.moves.watch_link(attempt, None);
-        received.inspect_err(|_| self.moves.update(attempt, |progress| progress.phase = MovePhase::Waiting))
+        received.inspect_err(|_| {
+            self.moves
+                .update(attempt, |progress| progress.phase = MovePhase::Waiting)
+        })
     }
 
-    /// Replaces an incomplete or stale copy by new memory. Its report then shows that the memory of the server is lost.
+    /// Replaces an incomplete or stale copy by new memory. Its report then shows that the memory of
+    /// the server is lost.
     pub(super) fn discard_memory(&self) -> Result<(), String> {
         let turn = self.moves.turn();
         let attempt = self.segment.move_gate().attempt;
         if self.moves.next_step() == Some(Step::Discard) {
             self.empty_memory(&turn, attempt)?;
-            self.moves.set_gate(&turn, Gate { stage: Stage::Empty, attempt });
+            self.moves.set_gate(
+                &turn,
+                Gate {
+                    stage: Stage::Empty,
+                    attempt,
+                },
+            );
         }
         Ok(())
     }
 
     fn receive_over(&self, link: &mut Connection, attempt: u64) -> Result<(), String> {
-        link.set_request_timeout(REQUEST_TIMEOUT).map_err(|error| failed(error.into()))?;
-        let begin = CopyRequest::Begin { attempt, token: self.connector.token() };
+        link.set_request_timeout(REQUEST_TIMEOUT)
+            .map_err(|error| failed(error.into()))?;
+        let begin = CopyRequest::Begin {
+            attempt,
+            token: self.connector.token(),
+        };
         let written: u64 = link.call(Kind::MoveCopy, &begin).map_err(failed)?;
-        // Only now, because the source has shown that the memory of this process is not the only one.
+        // Only now, because the source has shown that the memory of this process is not the only
+        // one.
         self.empty_memory(&self.turn_of(attempt)?, attempt)?;
-        self.moves.note_beginning(attempt, written.min(self.segment.blocks()) * BLOCK_SIZE);
+        self.moves
+            .note_beginning(attempt, written.min(self.segment.blocks()) * BLOCK_SIZE);
         self.copy_until_closed(link, attempt).map_err(failed)?;
         self.copy_pass(link, attempt).map_err(failed)?;
-        let words: Vec<u64> = link.call(Kind::MoveCopy, &CopyRequest::Finish).map_err(failed)?;
-        // A restart trusts the applied index in the words, so the log on this disk must have those entries.
+        let words: Vec<u64> = link
+            .call(Kind::MoveCopy, &CopyRequest::Finish)
+            .map_err(failed)?;
+        // A restart trusts the applied index in the words, so the log on this disk must have those
+        // entries.
         if !self.metadata.catch_up(CONNECT_TIMEOUT) {
             return Err("the metadata has no leader that could decide the move".to_owned());
         }
         let turn = self.turn_of(attempt)?;
-        self.segment.inherit(&words).map_err(|error| error.to_string())?;
+        self.segment
+            .inherit(&words)
+            .map_err(|error| error.to_string())?;
         self.progress_records.reload(remote_ip(link));
         self.own_pager().reload_pagers();
         self.segment.set_life(ReplicaState::Complete);
         self.segment.set_memory_state(MemoryState::Accepted);
-        self.moves.set_gate(&turn, Gate { stage: Stage::Complete, attempt });
+        self.moves.set_gate(
+            &turn,
+            Gate {
+                stage: Stage::Complete,
+                attempt,
+            },
+        );
         mutant::freeze_at("move-complete");
         Ok(())
     }
@@ -77,15 +112,24 @@ impl ServerContext {
     fn turn_of(&self, attempt: u64) -> Result<Turn<'_>, String> {
         let turn = self.moves.turn();
         let is_current = self.moves.next_step() == Some(Step::Receive(attempt));
-        is_current.then_some(turn).ok_or_else(|| format!("attempt {attempt} is decided"))
+        is_current
+            .then_some(turn)
+            .ok_or_else(|| format!("attempt {attempt} is decided"))
     }
 
     /// Closes the memory, ends all of its uses, and makes it like that of a new segment.
     fn empty_memory(&self, turn: &Turn<'_>, attempt: u64) -> Result<(), String> {
-        self.cuts.interrupt("the memory is replaced by a move", || {
-            self.moves.set_gate(turn, Gate { stage: Stage::Incoming, attempt });
-            self.check_in_place()
-        })?;
+        self.cuts
+            .interrupt("the memory is replaced by a move", || {
+                self.moves.set_gate(
+                    turn,
+                    Gate {
+                        stage: Stage::Incoming,
+                        attempt,
+                    },
+                );
+                self.check_in_place()
+            })?;
         self.quiesce(0);
         let deadline = Instant::now() + LEAVE_TIMEOUT;
         while self.progress_records.has_users() {
@@ -120,7 +164,9 @@ impl ServerContext {
                 true => self.ask_to_close(link)?,
                 false => Some("the metadata has no leader that could decide the move".to_owned()),
             };
-            self.moves.update(attempt, |progress| progress.blocker = blocker.clone().unwrap_or_default());
+            self.moves.update(attempt, |progress| {
+                progress.blocker = blocker.clone().unwrap_or_default()
+            });
             if blocker.is_none() {
                 return Ok(());
             }
@@ -133,20 +179,26 @@ impl ServerContext {
         self.moves.note_pause();
         match link.call(Kind::MoveCopy, &CopyRequest::Close) {
             Ok(()) => Ok(None),
-            Err(CallError::Rejected { status: Status::Busy, message }) => Ok(Some(message)),
+            Err(CallError::Rejected {
+                status: Status::Busy,
+                message,
+            }) => Ok(Some(message)),
             Err(error) => Err(error),
         }
     }
 
     /// Receives one pass, and returns the number of its blocks.
     fn copy_pass(&self, link: &mut Connection, attempt: u64) -> Result<u64, CallError> {
-        let (request, mut remaining, mut copied) = (encode(&CopyRequest::Next), 0..self.segment.blocks(), 0);
+        let (request, mut remaining, mut copied) =
+            (encode(&CopyRequest::Next), 0..self.segment.blocks(), 0);
         while !remaining.is_empty() {
             let (_, body) = link.call_raw(Kind::MoveCopy, &request)?;
             let (part, bytes) = CopyPart::parse(body, remaining.clone())?;
             self.store_part(&part, bytes);
             let blocks = part.blocks.len() as u64;
-            self.moves.update(attempt, |progress| progress.copied_bytes += blocks * BLOCK_SIZE);
+            self.moves.update(attempt, |progress| {
+                progress.copied_bytes += blocks * BLOCK_SIZE
+            });
             remaining.start = part.scanned.end;
             copied = copied + blocks;
         }
@@ -155,17 +207,46 @@ impl ServerContext {
 
     fn store_part(&self, part: &CopyPart, bytes: &[u8]) {
         let mut contents = bytes.as_chunks::<BLOCK_BYTES>().0.iter();
-        for &CopiedBlock { block, change_epoch, is_torn, is_lost, is_allocated, is_freed, has_bytes } in &part.blocks {
-            let bytes = if has_bytes { contents.next().expect("a checked part") } else { &[0; BLOCK_BYTES] };
+        for &CopiedBlock {
+            block,
+            change_epoch,
+            is_torn,
+            is_lost,
+            is_allocated,
+            is_freed,
+            has_bytes,
+        } in &part.blocks
+        {
+            let bytes = if has_bytes {
+                contents.next().expect("a checked part")
+            } else {
+                &[0; BLOCK_BYTES]
+            };
             let block_use = match (is_allocated, is_freed) {
                 (true, _) => BlockUse::Allocated,
                 (false, true) => BlockUse::Freed,
                 (false, false) => BlockUse::Plain,
             };
-            self.segment.write_for_move(block, BlockState { change_epoch, is_torn, is_lost, block_use }, bytes);
+            self.segment.write_for_move(
+                block,
+                BlockState {
+                    change_epoch,
+                    is_torn,
+                    is_lost,
+                    block_use,
+                },
+                bytes,
+            );
         }
-        for HeldRange { blocks, pagers, is_exclusive } in &part.held {
-            blocks.clone().for_each(|block| self.segment.set_holders(block, *pagers, *is_exclusive));
+        for HeldRange {
+            blocks,
+            pagers,
+            is_exclusive,
+        } in &part.held
+        {
+            blocks
+                .clone()
+                .for_each(|block| self.segment.set_holders(block, *pagers, *is_exclusive));
         }
     }
 }

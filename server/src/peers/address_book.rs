@@ -1,10 +1,12 @@
 //! Addresses of the other processes of the cluster.
 //!
-//! The records in the log are the truth, and the addresses in mcomp.cfg are *seeds*. A server without a list uses the seeds.
-//! Afterwards it uses a seed in place of a record's address only if the recorded disk is there. The server has then changed
-//! its address with its disk, or this machine reaches it in another way than the others.
+//! The records in the log are the truth, and the addresses in mcomp.cfg are *seeds*. A server
+//! without a list uses the seeds. Afterwards it uses a seed in place of a record's address only if
+//! the recorded disk is there. The server has then changed its address with its disk, or this
+//! machine reaches it in another way than the others.
 //!
-//! All addresses in mcomp.cfg may be gone when a server loses its log. So its segment has *kept seeds*: addresses from its last list.
+//! All addresses in mcomp.cfg may be gone when a server loses its log. So its segment has *kept
+//! seeds*: addresses from its last list.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -36,7 +38,8 @@ struct Known {
     list: MembersReport,
     /// Checksum of the addresses of `list`, or of the seeds until there is one.
     checksum: u32,
-    /// For each server: the address of its record, and whether its seed has led to the same process.
+    /// For each server: the address of its record, and whether its seed has led to the same
+    /// process.
     tried: BTreeMap<u32, (String, bool)>,
     /// Server id and address of each kept seed.
     kept: Vec<(u32, String)>,
@@ -57,10 +60,21 @@ impl AddressBook {
     pub(crate) fn new(config: &Config, own: u32, kept: &str) -> AddressBook {
         let seeds = seeds_of(config);
         let own_address = seeds.get(own as usize).cloned().unwrap_or_default();
-        let known = Mutex::new(Known { checksum: address_checksum(&seeds), seeds, ..Known::default() });
-        let book = AddressBook { own, own_address, path: config.path().to_owned(), known };
+        let known = Mutex::new(Known {
+            checksum: address_checksum(&seeds),
+            seeds,
+            ..Known::default()
+        });
+        let book = AddressBook {
+            own,
+            own_address,
+            path: config.path().to_owned(),
+            known,
+        };
         let lines = kept.lines().filter_map(|line| line.split_once(' '));
-        book.keep(lines.filter_map(|(server, address)| Some((server.parse().ok()?, address.to_owned()))));
+        book.keep(
+            lines.filter_map(|(server, address)| Some((server.parse().ok()?, address.to_owned()))),
+        );
         book
     }
 
@@ -77,7 +91,9 @@ impl AddressBook {
 
     /// The known list, if it is newer than this one.
     pub(crate) fn newer_than(&self, list: &MembersReport) -> Option<MembersReport> {
-        Some(&self.known.lock().list).filter(|known| known.position > list.position).cloned()
+        Some(&self.known.lock().list)
+            .filter(|known| known.position > list.position)
+            .cloned()
     }
 
     /// Sets the kept seeds. Returns their text for the segment: a line for each, as many as fit.
@@ -88,7 +104,11 @@ impl AddressBook {
             let line = format!("{} {}\n", seed.0, seed.1);
             let is_own = seed.0 == self.own && seed.1 == self.own_address;
             let is_valid = seed.0 < limits::MAX_SERVERS && seed.1.parse::<HostPort>().is_ok();
-            if is_valid && !is_own && !kept.contains(&seed) && text.len() + line.len() <= SEEDS_MAX_BYTES {
+            if is_valid
+                && !is_own
+                && !kept.contains(&seed)
+                && text.len() + line.len() <= SEEDS_MAX_BYTES
+            {
                 text += &line;
                 kept.push(seed);
             }
@@ -118,9 +138,13 @@ impl AddressBook {
         let mut all: Vec<(u32, String)> = if known.list.servers.is_empty() {
             (0..).zip(known.seeds.clone()).collect()
         } else {
-            let others =
-                known.list.processes().filter(|(id, _, record)| (*id, record.disk) != (self.own, Some(own_disk)));
-            others.map(|(server, _, record)| (server, record.location.address.clone())).collect()
+            let others = known
+                .list
+                .processes()
+                .filter(|(id, _, record)| (*id, record.disk) != (self.own, Some(own_disk)));
+            others
+                .map(|(server, _, record)| (server, record.location.address.clone()))
+                .collect()
         };
         all.retain(|(server, address)| *server != self.own || *address != self.own_address);
         all
@@ -129,34 +153,62 @@ impl AddressBook {
     /// Like [`AddressBook::processes`], with all seeds.
     pub(crate) fn seeds(&self, own_disk: u64) -> Vec<(u32, String)> {
         let mut all = self.processes(own_disk);
-        all.extend((0..).zip(self.known.lock().seeds.clone()).filter(|(server, _)| *server != self.own));
+        all.extend(
+            (0..)
+                .zip(self.known.lock().seeds.clone())
+                .filter(|(server, _)| *server != self.own),
+        );
         all.extend(self.kept());
         all.sort_unstable();
         all.dedup();
         all
     }
 
-    /// Whether the process at `address` is the server itself, and neither the target of its move nor leaving.
+    /// Whether the process at `address` is the server itself, and neither the target of its move
+    /// nor leaving.
     pub(crate) fn is_present(&self, server: u32, address: &str) -> bool {
-        self.known.lock().list.address(server).is_none_or(|present| present == address)
+        self.known
+            .lock()
+            .list
+            .address(server)
+            .is_none_or(|present| present == address)
     }
 
     /// Whether the record of a server has this disk.
     pub(crate) fn has_disk(&self, server: u32, disk: u64) -> bool {
-        self.known.lock().list.servers.get(server as usize).is_some_and(|record| record.disk == Some(disk))
+        self.known
+            .lock()
+            .list
+            .servers
+            .get(server as usize)
+            .is_some_and(|record| record.disk == Some(disk))
     }
 
-    /// The seed of the server whose record has `address`, unless some record of that server has the seed's address.
+    /// The seed of the server whose record has `address`, unless some record of that server has the
+    /// seed's address.
     pub(crate) fn other_seed(&self, server: u32, address: &str) -> Option<OtherSeed> {
         let known = self.known.lock();
-        let seed = known.seeds.get(server as usize).filter(|seed| *seed != address && server != self.own)?;
+        let seed = known
+            .seeds
+            .get(server as usize)
+            .filter(|seed| *seed != address && server != self.own)?;
         let records = || known.list.processes().filter(|(id, ..)| *id == server);
-        let (_, _, record) = records().find(|(_, member_state, _)| *member_state == MemberState::Present)?;
-        if record.location.address != address || records().any(|(.., record)| record.location.address == *seed) {
+        let (_, _, record) =
+            records().find(|(_, member_state, _)| *member_state == MemberState::Present)?;
+        if record.location.address != address
+            || records().any(|(.., record)| record.location.address == *seed)
+        {
             return None;
         }
-        let tried = known.tried.get(&server).filter(|(tried, _)| tried == address);
-        Some(OtherSeed { address: seed.clone(), disk: record.disk, is_same: tried.map(|(_, is_same)| *is_same) })
+        let tried = known
+            .tried
+            .get(&server)
+            .filter(|(tried, _)| tried == address);
+        Some(OtherSeed {
+            address: seed.clone(),
+            disk: record.disk,
+            is_same: tried.map(|(_, is_same)| *is_same),
+        })
     }
 
     /// Sets [`OtherSeed::is_same`].
@@ -168,14 +220,16 @@ impl AddressBook {
         };
     }
 
-    /// The address at which the process of a claim is now according to mcomp.cfg, if it has the recorded disk. This reads the
-    /// file again, because that server may have got a new address since the start of this one.
+    /// The address at which the process of a claim is now according to mcomp.cfg, if it has the
+    /// recorded disk. This reads the file again, because that server may have got a new address
+    /// since the start of this one.
     pub(crate) fn renew_seed(&self, claim: &Identify) -> Option<String> {
         if claim.server == self.own || !self.has_disk(claim.server, claim.disk) {
             return None;
         }
         let listed = Config::load(&Search::of_process(Some(self.path.clone()))).ok();
-        let listed = listed.and_then(|listed| seeds_of(&listed).into_iter().nth(claim.server as usize));
+        let listed =
+            listed.and_then(|listed| seeds_of(&listed).into_iter().nth(claim.server as usize));
         let mut known = self.known.lock();
         let seed = known.seeds.get_mut(claim.server as usize)?;
         let address = listed.unwrap_or_else(|| seed.clone());
@@ -187,5 +241,9 @@ impl AddressBook {
 }
 
 fn seeds_of(config: &Config) -> Vec<String> {
-    config.servers().iter().map(|server| server.address.to_string()).collect()
+    config
+        .servers()
+        .iter()
+        .map(|server| server.address.to_string())
+        .collect()
 }

@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 /// Unused blocks, at most 4 MiB.
 static FREE: FreeList<Arc<AlignedBlock>> = FreeList::new(1024);
 
-/// Aligned, because processors copy faster between aligned addresses. Blocks of a segment have a larger alignment.
+/// Aligned, because processors copy faster between aligned addresses. Blocks of a segment have a
+/// larger alignment.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[repr(align(64))]
 struct AlignedBlock([u8; BLOCK_LEN]);
@@ -33,20 +34,36 @@ enum Source {
 impl BlockBuffer {
     /// Makes contents with `fill`, which must write all bytes. Before, they have any values.
     pub(super) fn new(fill: impl FnOnce(&mut [u8; BLOCK_LEN])) -> BlockBuffer {
-        let mut bytes = FREE.take().unwrap_or_else(|| Arc::new(AlignedBlock([0; BLOCK_LEN])));
-        fill(&mut Arc::get_mut(&mut bytes).expect("free memory is not shared").0);
-        BlockBuffer { source: Source::Own(bytes) }
+        let mut bytes = FREE
+            .take()
+            .unwrap_or_else(|| Arc::new(AlignedBlock([0; BLOCK_LEN])));
+        fill(
+            &mut Arc::get_mut(&mut bytes)
+                .expect("free memory is not shared")
+                .0,
+        );
+        BlockBuffer {
+            source: Source::Own(bytes),
+        }
     }
 
     /// The block in a received request that begins at `at`. Nothing is copied.
     pub(super) fn received(request: &Arc<Vec<u8>>, at: usize) -> BlockBuffer {
-        assert!(at + BLOCK_LEN <= request.len(), "a block at {at} of {} bytes", request.len());
-        BlockBuffer { source: Source::Received(Arc::clone(request), at as u32) }
+        assert!(
+            at + BLOCK_LEN <= request.len(),
+            "a block at {at} of {} bytes",
+            request.len()
+        );
+        BlockBuffer {
+            source: Source::Received(Arc::clone(request), at as u32),
+        }
     }
 
     /// Placeholder for contents that will be replaced. Reading them panics.
     pub(super) fn left_out() -> BlockBuffer {
-        BlockBuffer { source: Source::None }
+        BlockBuffer {
+            source: Source::None,
+        }
     }
 
     pub(super) fn copied(contents: &[u8; BLOCK_LEN]) -> BlockBuffer {
@@ -61,9 +78,9 @@ impl Deref for BlockBuffer {
     fn deref(&self) -> &[u8; BLOCK_LEN] {
         match &self.source {
             Source::Own(bytes) => &bytes.0,
-            Source::Received(request, at) => {
-                request[*at as usize..].first_chunk().expect("`received` has checked the length")
-            }
+            Source::Received(request, at) => request[*at as usize..]
+                .first_chunk()
+                .expect("`received` has checked the length"),
             Source::None => panic!("these contents were left out"),
         }
     }
@@ -72,7 +89,11 @@ impl Deref for BlockBuffer {
 impl DerefMut for BlockBuffer {
     /// Copies shared contents first, so the other owners see no change.
     fn deref_mut(&mut self) -> &mut [u8; BLOCK_LEN] {
-        let own = if let Source::Own(bytes) = &mut self.source { Arc::get_mut(bytes) } else { None };
+        let own = if let Source::Own(bytes) = &mut self.source {
+            Arc::get_mut(bytes)
+        } else {
+            None
+        };
         if own.is_none() {
             *self = BlockBuffer::copied(self);
         }
@@ -108,8 +129,8 @@ impl Drop for BlockBuffer {
 
 /// Up to `max` unused values for reuse.
 ///
-/// A large write allocates memory on one thread and frees it on another, thousands of times. Allocators are slow at
-/// this, because their threads wait for each other.
+/// A large write allocates memory on one thread and frees it on another, thousands of times.
+/// Allocators are slow at this, because their threads wait for each other.
 #[derive(Debug)]
 pub(super) struct FreeList<T> {
     /// Taken last.
@@ -119,7 +140,10 @@ pub(super) struct FreeList<T> {
 
 impl<T> FreeList<T> {
     pub(super) const fn new(max: usize) -> FreeList<T> {
-        FreeList { items: Mutex::new(Vec::new()), max }
+        FreeList {
+            items: Mutex::new(Vec::new()),
+            max,
+        }
     }
 
     /// Returns the value that was added last.
@@ -140,8 +164,8 @@ impl<T> FreeList<T> {
 }
 
 impl<T> FreeList<Arc<T>> {
-    /// Adds a value if it is not shared. If the last two owners call this at the same time, both may find it shared. It
-    /// is then freed, which does no harm.
+    /// Adds a value if it is not shared. If the last two owners call this at the same time, both
+    /// may find it shared. It is then freed, which does no harm.
     pub(super) fn put_unshared(&self, mut shared: Arc<T>) {
         if Arc::get_mut(&mut shared).is_some() {
             self.put(shared);
@@ -167,14 +191,25 @@ mod tests {
 
     #[test]
     fn a_block_stays_in_its_request_until_a_change() {
-        let request = Arc::new((0..3 * BLOCK_LEN).map(|at| (at / 100) as u8).collect::<Vec<u8>>());
+        let request = Arc::new(
+            (0..3 * BLOCK_LEN)
+                .map(|at| (at / 100) as u8)
+                .collect::<Vec<u8>>(),
+        );
         let mut block = BlockBuffer::received(&request, 700);
-        assert!(std::ptr::eq(block.as_slice(), &request[700..][..BLOCK_LEN]), "nothing was copied");
+        assert!(
+            std::ptr::eq(block.as_slice(), &request[700..][..BLOCK_LEN]),
+            "nothing was copied"
+        );
         let copy = BlockBuffer::copied(&block);
         assert_eq!(block, copy);
         block[0] = 99;
         assert!(block != copy && request[700] == 7);
-        assert_eq!(Arc::strong_count(&request), 1, "the change has copied the block");
+        assert_eq!(
+            Arc::strong_count(&request),
+            1,
+            "the change has copied the block"
+        );
     }
 
     #[test]
@@ -183,7 +218,9 @@ mod tests {
             for byte in 1..=4 {
                 scope.spawn(move || {
                     for _ in 0..2000 {
-                        let kept: Vec<_> = (0..3).map(|_| BlockBuffer::copied(&[byte; BLOCK_LEN])).collect();
+                        let kept: Vec<_> = (0..3)
+                            .map(|_| BlockBuffer::copied(&[byte; BLOCK_LEN]))
+                            .collect();
                         let shared = kept.clone();
                         scope.spawn(move || drop(shared));
                         assert!(kept.iter().all(|contents| **contents == [byte; BLOCK_LEN]));

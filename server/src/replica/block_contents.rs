@@ -1,10 +1,13 @@
-//! Contents of a replicated block, the operations on them, and their bytes in a segment and in a frame.
+//! Contents of a replicated block, the operations on them, and their bytes in a segment and in a
+//! frame.
 
 use std::sync::Arc;
 
 use mcomp_quorum::{Ballot, Object, OpId, Origin, Proposal, Register};
 use mcomp_shm::REGISTER_BYTES;
-use mcomp_wire::replica::{BLOCK_LEN, BlockFence, BlockStep, BlockValue, MAX_FENCES, MAX_RESULTS, OpResult};
+use mcomp_wire::replica::{
+    BLOCK_LEN, BlockFence, BlockStep, BlockValue, MAX_FENCES, MAX_RESULTS, OpResult,
+};
 use mcomp_wire::{Accumulation, AtomicOp};
 
 use super::block_buffer::{BlockBuffer, FreeList};
@@ -13,19 +16,22 @@ use super::block_buffer::{BlockBuffer, FreeList};
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct BlockContents {
     pub(super) bytes: BlockBuffer,
-    /// Entry of the Raft log for which the block was zeroed last. Like the numbers of `fences`, it is made by
-    /// [`log_number`].
+    /// Entry of the Raft log for which the block was zeroed last. Like the numbers of `fences`, it
+    /// is made by [`log_number`].
     pub(super) generation: u64,
-    /// Whether the last write was to allocated memory. After the free, no program misses such bytes.
+    /// Whether the last write was to allocated memory. After the free, no program misses such
+    /// bytes.
     pub(super) was_allocated: bool,
-    /// Last fencing tokens that were used here, the newest first. An operation with a lower token of the same lock or
-    /// lease is rejected, even if a server has accepted it.
+    /// Last fencing tokens that were used here, the newest first. An operation with a lower token
+    /// of the same lock or lease is rejected, even if a server has accepted it.
     pub(super) fences: [BlockFence; MAX_FENCES],
 }
 
 impl std::fmt::Debug for BlockContents {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("BlockContents").field("generation", &self.generation).finish_non_exhaustive()
+        f.debug_struct("BlockContents")
+            .field("generation", &self.generation)
+            .finish_non_exhaustive()
     }
 }
 
@@ -34,15 +40,17 @@ impl std::fmt::Debug for BlockContents {
 pub(super) struct FencedOp {
     pub(super) op: Op,
     pub(super) fence: BlockFence,
-    /// Last entry whose fences the server knew when it checked the request, as [`log_number`] makes it. `None` for
-    /// operations that no fence forbids: those of the servers themselves and of a restore.
+    /// Last entry whose fences the server knew when it checked the request, as [`log_number`] makes
+    /// it. `None` for operations that no fence forbids: those of the servers themselves and of a
+    /// restore.
     pub(super) known: Option<u64>,
     /// Whether an allocation has a byte of the block. The coordinator sets this.
     pub(super) is_allocated: bool,
 }
 
-/// Whether a request was checked against the present owner of a block with this generation; `known` is as in [`FencedOp`].
-/// Numbers of another log are older: a new log begins only when the earlier one is lost. A server without a log knows no owner.
+/// Whether a request was checked against the present owner of a block with this generation; `known`
+/// is as in [`FencedOp`]. Numbers of another log are older: a new log begins only when the earlier
+/// one is lost. A server without a log knows no owner.
 pub(super) fn is_known(known: Option<u64>, generation: u64) -> bool {
     let is_newer = |known| generation != known && has_reached(generation, known);
     known.is_none_or(|known| generation == 0 || known > 0 && !is_newer(known))
@@ -78,8 +86,8 @@ pub(super) enum Op {
     },
     /// Changes no bytes, but stores the fencing token. So no earlier holder can write any more.
     Touch,
-    /// Zeroes bytes that have a new owner since the entry `generation`, or none if the owner gets them as they are. Has
-    /// no effect if this was done before.
+    /// Zeroes bytes that have a new owner since the entry `generation`, or none if the owner gets
+    /// them as they are. Has no effect if this was done before.
     Zero {
         within: usize,
         len: usize,
@@ -87,7 +95,8 @@ pub(super) enum Op {
     },
 }
 
-/// All parts of an accumulation that lie in one block, in the order of the request. They may overlap.
+/// All parts of an accumulation that lie in one block, in the order of the request. They may
+/// overlap.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct AccumulatedParts {
     accumulation: Accumulation,
@@ -99,7 +108,11 @@ pub(super) struct AccumulatedParts {
 
 impl AccumulatedParts {
     pub(super) fn new(accumulation: Accumulation) -> AccumulatedParts {
-        AccumulatedParts { accumulation, parts: Vec::new(), operands: Vec::new() }
+        AccumulatedParts {
+            accumulation,
+            parts: Vec::new(),
+            operands: Vec::new(),
+        }
     }
 
     pub(super) fn push(&mut self, within: usize, operands: &[u8]) {
@@ -110,7 +123,8 @@ impl AccumulatedParts {
     fn apply(&self, block: &mut [u8]) {
         let mut at = 0;
         for &(within, len) in &self.parts {
-            self.accumulation.apply(&mut block[within..][..len], &self.operands[at..][..len]);
+            self.accumulation
+                .apply(&mut block[within..][..len], &self.operands[at..][..len]);
             at += len;
         }
     }
@@ -127,12 +141,16 @@ pub(super) struct BlockOpReply {
 
 impl BlockOpReply {
     fn of(previous: u128, applied: bool) -> BlockOpReply {
-        BlockOpReply { previous, applied, is_fenced: false }
+        BlockOpReply {
+            previous,
+            applied,
+            is_fenced: false,
+        }
     }
 }
 
-/// Each new Raft log numbers its entries and fencing tokens from 1. So blocks store these numbers with the id of the
-/// log in the upper 16 bits.
+/// Each new Raft log numbers its entries and fencing tokens from 1. So blocks store these numbers
+/// with the id of the log in the upper 16 bits.
 const LOG_SHIFT: u32 = 48;
 
 /// Number of an entry or a fencing token as blocks store it.
@@ -151,8 +169,14 @@ impl BlockContents {
         if new.number == 0 {
             return true;
         }
-        match self.fences.iter_mut().find(|fence| fence.number != 0 && fence.id == new.id) {
-            Some(fence) if fence.number != new.number && has_reached(fence.number, new.number) => return false,
+        match self
+            .fences
+            .iter_mut()
+            .find(|fence| fence.number != 0 && fence.id == new.id)
+        {
+            Some(fence) if fence.number != new.number && has_reached(fence.number, new.number) => {
+                return false;
+            }
             Some(fence) => fence.number = new.number,
             None => {
                 self.fences.rotate_right(1);
@@ -185,29 +209,47 @@ impl Object for BlockContents {
         is_known(op.known, self.generation)
     }
 
-    /// Memory with a new owner accepts no older operation. One of the previous owner may still arrive from a frozen
-    /// server.
+    /// Memory with a new owner accepts no older operation. One of the previous owner may still
+    /// arrive from a frozen server.
     fn expires_older(FencedOp { op, .. }: &FencedOp, reply: &BlockOpReply) -> bool {
         matches!(op, Op::Zero { .. }) && reply.applied
     }
 
-    /// Small allocations share a block, and one with a new owner must not expire the operations on the others.
+    /// Small allocations share a block, and one with a new owner must not expire the operations on
+    /// the others.
     fn parts(FencedOp { op, .. }: &FencedOp) -> u64 {
         match op {
             // An owner that keeps the contents zeroes nothing, so its range is unknown.
             Op::Whole(_) | Op::Touch | Op::Zero { len: 0, .. } => u64::MAX,
             Op::Patch { within, bytes } => parts_of(*within, bytes.len()),
-            Op::Patches(patches) => patches.iter().fold(0, |all, (within, bytes)| all | parts_of(*within, bytes.len())),
-            Op::Accumulate(own) => own.parts.iter().fold(0, |all, (within, len)| all | parts_of(*within, *len)),
+            Op::Patches(patches) => patches.iter().fold(0, |all, (within, bytes)| {
+                all | parts_of(*within, bytes.len())
+            }),
+            Op::Accumulate(own) => own
+                .parts
+                .iter()
+                .fold(0, |all, (within, len)| all | parts_of(*within, *len)),
             Op::Fill { within, len, .. } | Op::Zero { within, len, .. } => parts_of(*within, *len),
             Op::Atomic { within, .. } => parts_of(*within, 8),
             Op::Cas16 { within, .. } => parts_of(*within, 16),
         }
     }
 
-    fn apply(&mut self, FencedOp { op, fence, is_allocated, .. }: &FencedOp) -> BlockOpReply {
+    fn apply(
+        &mut self,
+        FencedOp {
+            op,
+            fence,
+            is_allocated,
+            ..
+        }: &FencedOp,
+    ) -> BlockOpReply {
         if !self.accept_fence(*fence) {
-            return BlockOpReply { previous: 0, applied: false, is_fenced: true };
+            return BlockOpReply {
+                previous: 0,
+                applied: false,
+                is_fenced: true,
+            };
         }
         if !matches!(op, Op::Touch | Op::Zero { .. }) {
             self.was_allocated = *is_allocated;
@@ -221,27 +263,46 @@ impl Object for BlockContents {
             Op::Whole(_) => {}
             Op::Patch { within, bytes: new } => bytes[*within..][..new.len()].copy_from_slice(new),
             Op::Patches(patches) => {
-                patches.iter().for_each(|(within, new)| bytes[*within..][..new.len()].copy_from_slice(new));
+                patches
+                    .iter()
+                    .for_each(|(within, new)| bytes[*within..][..new.len()].copy_from_slice(new));
             }
             Op::Accumulate(parts) => parts.apply(bytes),
             Op::Touch => {}
             Op::Fill { within, len, byte } => bytes[*within..][..*len].fill(*byte),
-            Op::Zero { within, len, generation } => {
+            Op::Zero {
+                within,
+                len,
+                generation,
+            } => {
                 if has_reached(self.generation, *generation) {
                     return BlockOpReply::of(0, false);
                 }
                 self.generation = *generation;
                 bytes[*within..][..*len].fill(0);
             }
-            Op::Atomic { within, op, operand, expected } => {
-                let word: &mut [u8; 8] = (&mut bytes[*within..][..8]).try_into().expect("eight bytes");
+            Op::Atomic {
+                within,
+                op,
+                operand,
+                expected,
+            } => {
+                let word: &mut [u8; 8] = (&mut bytes[*within..][..8])
+                    .try_into()
+                    .expect("eight bytes");
                 let previous = u64::from_le_bytes(*word);
                 let new = op.apply(previous, *operand, *expected);
                 *word = new.unwrap_or(previous).to_le_bytes();
                 return BlockOpReply::of(previous.into(), new.is_some());
             }
-            Op::Cas16 { within, expected, new } => {
-                let word: &mut [u8; 16] = (&mut bytes[*within..][..16]).try_into().expect("sixteen bytes");
+            Op::Cas16 {
+                within,
+                expected,
+                new,
+            } => {
+                let word: &mut [u8; 16] = (&mut bytes[*within..][..16])
+                    .try_into()
+                    .expect("sixteen bytes");
                 let previous = u128::from_le_bytes(*word);
                 let applied = previous == *expected;
                 if applied {
@@ -254,7 +315,8 @@ impl Object for BlockContents {
     }
 }
 
-/// Offsets in the register of a block. Docs: `docs/internals/segment.md`. The two ballots come first.
+/// Offsets in the register of a block. Docs: `docs/internals/segment.md`. The two ballots come
+/// first.
 pub(super) const CLOCK: usize = 16;
 pub(super) const EXPIRED_UP_TO: usize = 24;
 pub(super) const GENERATION: usize = 32;
@@ -269,7 +331,11 @@ const _: () = assert!(EXPIRED_PARTS + 8 <= REGISTER_BYTES);
 const _: () = assert!(MAX_RESULTS == mcomp_quorum::RESULTS);
 
 /// Makes the register that a segment stores beside the contents.
-pub(super) fn to_segment(promised: Ballot, accepted: Ballot, value: &BlockValue<'_>) -> [u8; REGISTER_BYTES] {
+pub(super) fn to_segment(
+    promised: Ballot,
+    accepted: Ballot,
+    value: &BlockValue<'_>,
+) -> [u8; REGISTER_BYTES] {
     let mut bytes = [0; REGISTER_BYTES];
     let mut put = |at: usize, number: u64| bytes[at..at + 8].copy_from_slice(&number.to_le_bytes());
     put(0, promised.to_bits());
@@ -290,11 +356,16 @@ pub(super) fn to_segment(promised: Ballot, accepted: Ballot, value: &BlockValue<
     bytes
 }
 
-/// Reads the register of [`to_segment`], without the contents. Numbers of results above the maximum are reduced to it.
+/// Reads the register of [`to_segment`], without the contents. Numbers of results above the maximum
+/// are reduced to it.
 fn parse_register(register: &[u8; REGISTER_BYTES]) -> BlockValue<'_> {
-    let number = |at: usize| u64::from_le_bytes(register[at..at + 8].try_into().expect("eight bytes"));
+    let number =
+        |at: usize| u64::from_le_bytes(register[at..at + 8].try_into().expect("eight bytes"));
     let count = (number(COUNT) as usize).min(MAX_RESULTS);
-    let fence = |index: usize| BlockFence { id: number(FENCES + 16 * index), number: number(FENCES + 16 * index + 8) };
+    let fence = |index: usize| BlockFence {
+        id: number(FENCES + 16 * index),
+        number: number(FENCES + 16 * index + 8),
+    };
     BlockValue {
         clock: number(CLOCK),
         expired_up_to: number(EXPIRED_UP_TO),
@@ -315,13 +386,24 @@ pub(super) fn was_allocated(register: &[u8; REGISTER_BYTES]) -> bool {
 }
 
 /// Makes a register from the bytes of a segment.
-pub(super) fn from_segment(bytes: BlockBuffer, register: &[u8; REGISTER_BYTES]) -> Register<BlockContents> {
+pub(super) fn from_segment(
+    bytes: BlockBuffer,
+    register: &[u8; REGISTER_BYTES],
+) -> Register<BlockContents> {
     with_contents(bytes, &parse_register(register))
 }
 
 /// Calls `visit` with a register in the form of a frame.
-pub(super) fn with_value<T>(register: &Register<BlockContents>, visit: impl FnOnce(BlockValue<'_>) -> T) -> T {
-    let BlockContents { generation, was_allocated, fences, .. } = *register.object();
+pub(super) fn with_value<T>(
+    register: &Register<BlockContents>,
+    visit: impl FnOnce(BlockValue<'_>) -> T,
+) -> T {
+    let BlockContents {
+        generation,
+        was_allocated,
+        fences,
+        ..
+    } = *register.object();
     // The contents of an unused block are left out. In a new cluster this is true of most blocks.
     let is_new = register.clock() == 0 && generation == 0;
     visit(BlockValue {
@@ -340,18 +422,40 @@ pub(super) fn with_value<T>(register: &Register<BlockContents>, visit: impl FnOn
 
 /// Makes a register from the form of a frame.
 pub(super) fn from_value(value: &BlockValue<'_>) -> Register<BlockContents> {
-    with_contents(BlockBuffer::copied(value.page.unwrap_or(&[0; BLOCK_LEN])), value)
+    with_contents(
+        BlockBuffer::copied(value.page.unwrap_or(&[0; BLOCK_LEN])),
+        value,
+    )
 }
 
 fn with_contents(bytes: BlockBuffer, value: &BlockValue<'_>) -> Register<BlockContents> {
-    let BlockValue { generation, was_allocated, fences, .. } = *value;
-    let contents = BlockContents { bytes, generation, was_allocated, fences };
-    let register = Register::kept(contents, value.clock, value.expired_up_to, PackedResults::copied(value.results));
+    let BlockValue {
+        generation,
+        was_allocated,
+        fences,
+        ..
+    } = *value;
+    let contents = BlockContents {
+        bytes,
+        generation,
+        was_allocated,
+        fences,
+    };
+    let register = Register::kept(
+        contents,
+        value.clock,
+        value.expired_up_to,
+        PackedResults::copied(value.results),
+    );
     register.with_origin(origin_of(value))
 }
 
 fn origin_of(value: &BlockValue<'_>) -> Origin {
-    Origin { parent: Ballot::from_bits(value.parent), added: value.added, expired_parts: value.expired_parts }
+    Origin {
+        parent: Ballot::from_bits(value.parent),
+        added: value.added,
+        expired_parts: value.expired_parts,
+    }
 }
 
 /// The parts that the history records of a value with this ballot.
@@ -360,7 +464,12 @@ pub(super) fn proposal_of<'a>(
     value: &BlockValue<'a>,
 ) -> Proposal<impl ExactSizeIterator<Item = (OpId, BlockOpReply)> + use<'a>> {
     let results = unpacked_results(value.results);
-    Proposal { ballot, origin: origin_of(value), expired_up_to: value.expired_up_to, results }
+    Proposal {
+        ballot,
+        origin: origin_of(value),
+        expired_up_to: value.expired_up_to,
+        results,
+    }
 }
 
 /// The step of a value with this ballot, in the form of a frame.
@@ -386,15 +495,20 @@ pub(super) fn from_step<'a>(
         added: results.len() as u8,
         expired_parts: step.expired_parts,
     };
-    Proposal { ballot, origin, expired_up_to: step.floor, results }
+    Proposal {
+        ballot,
+        origin,
+        expired_up_to: step.floor,
+        results,
+    }
 }
 
 /// Unused memory for results, at most half a MiB.
 static FREE: FreeList<Arc<ResultBytes>> = FreeList::new(1024);
 
-/// Results of the last operations on a block, the oldest first, in the bytes that segments and frames contain. So a
-/// write only compares ids, and converts nothing. Clones share the bytes until one of them changes. `None` if there are
-/// no results.
+/// Results of the last operations on a block, the oldest first, in the bytes that segments and
+/// frames contain. So a write only compares ids, and converts nothing. Clones share the bytes until
+/// one of them changes. `None` if there are no results.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct PackedResults(Option<Arc<ResultBytes>>);
 
@@ -423,16 +537,29 @@ impl PackedResults {
 
     /// Returns the results in unshared memory.
     fn make_own(&mut self) -> &mut ResultBytes {
-        if self.0.as_mut().is_none_or(|bytes| Arc::get_mut(bytes).is_none()) {
-            let mut own = FREE.take().unwrap_or_else(|| Arc::new(ResultBytes { len: 0, all: [0; _] }));
-            let ResultBytes { len, all } = Arc::get_mut(&mut own).expect("free memory is not shared");
+        if self
+            .0
+            .as_mut()
+            .is_none_or(|bytes| Arc::get_mut(bytes).is_none())
+        {
+            let mut own = FREE.take().unwrap_or_else(|| {
+                Arc::new(ResultBytes {
+                    len: 0,
+                    all: [0; _],
+                })
+            });
+            let ResultBytes { len, all } =
+                Arc::get_mut(&mut own).expect("free memory is not shared");
             let kept = self.bytes();
             all[..kept.len()].copy_from_slice(kept);
             all[kept.len()..].fill(0);
             *len = kept.len();
             *self = PackedResults(Some(own));
         }
-        self.0.as_mut().and_then(Arc::get_mut).expect("not shared any more")
+        self.0
+            .as_mut()
+            .and_then(Arc::get_mut)
+            .expect("not shared any more")
     }
 }
 
@@ -446,19 +573,45 @@ impl Drop for PackedResults {
 
 /// Encodes a result as segments and frames contain it.
 pub(super) fn packed(id: OpId, reply: BlockOpReply) -> [u8; OpResult::LEN] {
-    let BlockOpReply { previous, applied, is_fenced } = reply;
-    OpResult { session: id.session, number: id.number, previous, applied, is_fenced }.emit()
+    let BlockOpReply {
+        previous,
+        applied,
+        is_fenced,
+    } = reply;
+    OpResult {
+        session: id.session,
+        number: id.number,
+        previous,
+        applied,
+        is_fenced,
+    }
+    .emit()
 }
 
 /// Decodes the results of [`packed`].
-pub(super) fn unpacked_results(bytes: &[u8]) -> impl ExactSizeIterator<Item = (OpId, BlockOpReply)> {
+pub(super) fn unpacked_results(
+    bytes: &[u8],
+) -> impl ExactSizeIterator<Item = (OpId, BlockOpReply)> {
     bytes.as_chunks().0.iter().map(unpacked)
 }
 
 #[inline]
 fn unpacked(bytes: &[u8; OpResult::LEN]) -> (OpId, BlockOpReply) {
-    let OpResult { session, number, previous, applied, is_fenced } = OpResult::parse(bytes);
-    (OpId { session, number }, BlockOpReply { previous, applied, is_fenced })
+    let OpResult {
+        session,
+        number,
+        previous,
+        applied,
+        is_fenced,
+    } = OpResult::parse(bytes);
+    (
+        OpId { session, number },
+        BlockOpReply {
+            previous,
+            applied,
+            is_fenced,
+        },
+    )
 }
 
 impl mcomp_quorum::Results<BlockOpReply> for PackedResults {
@@ -471,7 +624,9 @@ impl mcomp_quorum::Results<BlockOpReply> for PackedResults {
         let number = id.number.to_le_bytes();
         let (kept, _) = self.bytes().as_chunks::<{ OpResult::LEN }>();
         // The number is compared first, because it differs more often.
-        let found = kept.iter().find(|bytes| bytes[8..16] == number && bytes[..8] == session)?;
+        let found = kept
+            .iter()
+            .find(|bytes| bytes[8..16] == number && bytes[..8] == session)?;
         Some(unpacked(found).1)
     }
 
@@ -505,9 +660,18 @@ mod tests {
         })
     }
 
-    /// An operation with fencing token `number`, or none for 0. Odd and even tokens belong to different locks.
+    /// An operation with fencing token `number`, or none for 0. Odd and even tokens belong to
+    /// different locks.
     fn with_fence(op: Op, number: u64) -> FencedOp {
-        FencedOp { op, fence: BlockFence { id: number & 1, number }, known: None, is_allocated: false }
+        FencedOp {
+            op,
+            fence: BlockFence {
+                id: number & 1,
+                number,
+            },
+            known: None,
+            is_allocated: false,
+        }
     }
 
     /// A server that has not applied the new token of a lock accepts the earlier holder.
@@ -515,16 +679,51 @@ mod tests {
     fn an_operation_with_an_older_fence_is_rejected() {
         let mut register = blank();
         let id = |number| OpId { session: 1, number };
-        let write = |byte, fence| with_fence(Op::Fill { within: 0, len: 1, byte }, fence);
-        let is_rejected =
-            |result| matches!(result, Applied::Done(BlockOpReply { is_fenced: true, applied: false, .. }));
+        let write = |byte, fence| {
+            with_fence(
+                Op::Fill {
+                    within: 0,
+                    len: 1,
+                    byte,
+                },
+                fence,
+            )
+        };
+        let is_rejected = |result| {
+            matches!(
+                result,
+                Applied::Done(BlockOpReply {
+                    is_fenced: true,
+                    applied: false,
+                    ..
+                })
+            )
+        };
         assert!(!is_rejected(register.apply(id(1), &write(1, 5))));
-        assert!(!is_rejected(register.apply(id(2), &with_fence(Op::Touch, 7))), "a read also stores its token");
+        assert!(
+            !is_rejected(register.apply(id(2), &with_fence(Op::Touch, 7))),
+            "a read also stores its token"
+        );
         assert!(is_rejected(register.apply(id(3), &write(3, 3))));
-        assert!(!is_rejected(register.apply(id(4), &write(4, 0))), "without a token");
-        assert!(is_rejected(register.apply(id(3), &write(3, 3))), "a retry gets the same result");
-        assert!(!is_rejected(register.apply(id(5), &write(5, 2))), "the token of another lock");
-        assert_eq!((register.object().bytes[0], register.object().fences[1].number), (5, 7));
+        assert!(
+            !is_rejected(register.apply(id(4), &write(4, 0))),
+            "without a token"
+        );
+        assert!(
+            is_rejected(register.apply(id(3), &write(3, 3))),
+            "a retry gets the same result"
+        );
+        assert!(
+            !is_rejected(register.apply(id(5), &write(5, 2))),
+            "the token of another lock"
+        );
+        assert_eq!(
+            (
+                register.object().bytes[0],
+                register.object().fences[1].number
+            ),
+            (5, 7)
+        );
     }
 
     #[test]
@@ -534,47 +733,122 @@ mod tests {
         let id = |number| OpId { session: 1, number };
         for (number, fence) in [(1, 5), (2, 7), (3, 3)] {
             let new = [number as u8; BLOCK_LEN];
-            let result = whole.apply(id(number), &with_fence(Op::Whole(BlockBuffer::copied(&new)), fence));
+            let result = whole.apply(
+                id(number),
+                &with_fence(Op::Whole(BlockBuffer::copied(&new)), fence),
+            );
             assert_eq!(
                 result,
-                patched.apply(id(number), &with_fence(Op::Patch { within: 0, bytes: new.into() }, fence))
+                patched.apply(
+                    id(number),
+                    &with_fence(
+                        Op::Patch {
+                            within: 0,
+                            bytes: new.into()
+                        },
+                        fence
+                    )
+                )
             );
             assert_eq!(whole, patched);
         }
-        assert_eq!(whole.object().bytes[BLOCK_LEN - 1], 2, "the last write has an older token");
+        assert_eq!(
+            whole.object().bytes[BLOCK_LEN - 1],
+            2,
+            "the last write has an older token"
+        );
         // The contents are shared with the request until the next change.
         let contents = BlockBuffer::copied(&[9; BLOCK_LEN]);
         whole.apply(id(4), &with_fence(Op::Whole(contents.clone()), 0));
-        whole.apply(id(5), &with_fence(Op::Fill { within: 0, len: 1, byte: 1 }, 0));
-        assert_eq!((contents[0], whole.object().bytes[0], whole.object().bytes[1]), (9, 1, 9));
+        whole.apply(
+            id(5),
+            &with_fence(
+                Op::Fill {
+                    within: 0,
+                    len: 1,
+                    byte: 1,
+                },
+                0,
+            ),
+        );
+        assert_eq!(
+            (
+                contents[0],
+                whole.object().bytes[0],
+                whole.object().bytes[1]
+            ),
+            (9, 1, 9)
+        );
     }
 
     #[test]
     fn segments_and_frames_preserve_registers() {
-        let mut register = blank().with_origin(Origin { parent: Ballot::from_bits(9), added: 0, expired_parts: 5 });
+        let mut register = blank().with_origin(Origin {
+            parent: Ballot::from_bits(9),
+            added: 0,
+            expired_parts: 5,
+        });
         for number in 1..=20 {
-            let op = with_fence(Op::Atomic { within: 8, op: AtomicOp::Add, operand: number, expected: 0 }, number);
+            let op = with_fence(
+                Op::Atomic {
+                    within: 8,
+                    op: AtomicOp::Add,
+                    operand: number,
+                    expected: 0,
+                },
+                number,
+            );
             register.apply(OpId { session: 7, number }, &op);
             let ballot = Ballot::ZERO.next(Incarnation(3)).unwrap();
             let promised = ballot.next(Incarnation(3)).unwrap();
             let kept = with_value(&register, |value| to_segment(promised, ballot, &value));
-            assert_eq!(from_segment(register.object().bytes.clone(), &kept), register);
+            assert_eq!(
+                from_segment(register.object().bytes.clone(), &kept),
+                register
+            );
             assert_eq!(with_value(&register, |value| from_value(&value)), register);
         }
-        assert_eq!(with_value(&blank(), |value| (value.page.is_none(), from_value(&value))), (true, blank()));
+        assert_eq!(
+            with_value(&blank(), |value| (value.page.is_none(), from_value(&value))),
+            (true, blank())
+        );
     }
 
     #[test]
     fn numbers_of_different_logs_are_not_compared() {
         let [old, new] = [7, 8].map(|log_id| log_number(5, log_id));
-        assert!(has_reached(old, old) && has_reached(log_number(6, 7), old) && !has_reached(log_number(4, 7), old));
+        assert!(
+            has_reached(old, old)
+                && has_reached(log_number(6, 7), old)
+                && !has_reached(log_number(4, 7), old)
+        );
         assert!(!has_reached(old, new) && !has_reached(new, old));
         let mut register = blank();
         for (count, log_id) in [7, 8, 7].into_iter().enumerate() {
-            let id = OpId { session: 1, number: count as u64 + 1 };
-            let fence = BlockFence { id: 3, number: log_number(9 - count as u64, log_id) };
-            let result = register.apply(id, &FencedOp { op: Op::Touch, fence, known: None, is_allocated: false });
-            assert!(matches!(result, Applied::Done(BlockOpReply { is_fenced: false, .. })));
+            let id = OpId {
+                session: 1,
+                number: count as u64 + 1,
+            };
+            let fence = BlockFence {
+                id: 3,
+                number: log_number(9 - count as u64, log_id),
+            };
+            let result = register.apply(
+                id,
+                &FencedOp {
+                    op: Op::Touch,
+                    fence,
+                    known: None,
+                    is_allocated: false,
+                },
+            );
+            assert!(matches!(
+                result,
+                Applied::Done(BlockOpReply {
+                    is_fenced: false,
+                    ..
+                })
+            ));
         }
     }
 
@@ -582,31 +856,76 @@ mod tests {
     fn memory_is_zeroed_once_for_each_owner() {
         let mut register = blank();
         let id = |number| OpId { session: 1, number };
-        let write = with_fence(Op::Patch { within: 0, bytes: vec![9; 10].into() }, 0);
-        let zero = |generation| with_fence(Op::Zero { within: 0, len: 5, generation }, 0);
+        let write = with_fence(
+            Op::Patch {
+                within: 0,
+                bytes: vec![9; 10].into(),
+            },
+            0,
+        );
+        let zero = |generation| {
+            with_fence(
+                Op::Zero {
+                    within: 0,
+                    len: 5,
+                    generation,
+                },
+                0,
+            )
+        };
         let applied = |result| matches!(result, Applied::Done(BlockOpReply { applied: true, .. }));
         assert!(applied(register.apply(id(1), &write)));
         assert!(applied(register.apply(id(2), &zero(3))));
-        assert_eq!(register.object().bytes[..10], [0, 0, 0, 0, 0, 9, 9, 9, 9, 9]);
+        assert_eq!(
+            register.object().bytes[..10],
+            [0, 0, 0, 0, 0, 9, 9, 9, 9, 9]
+        );
         assert!(applied(register.apply(id(3), &write)));
-        assert!(!applied(register.apply(id(4), &zero(3))), "a restarted server repeats it");
+        assert!(
+            !applied(register.apply(id(4), &zero(3))),
+            "a restarted server repeats it"
+        );
         assert_eq!(register.object().bytes[0], 9);
         assert!(applied(register.apply(id(5), &zero(4))));
     }
 
-    /// A server that has not applied the entry of a new owner knows neither its lease nor that the last one has ended.
+    /// A server that has not applied the entry of a new owner knows neither its lease nor that the
+    /// last one has ended.
     #[test]
     fn only_a_server_that_knows_the_owner_changes_memory() {
         let mut register = blank();
-        let zero = Op::Zero { within: 0, len: 5, generation: log_number(5, 7) };
-        register.apply(OpId { session: 1, number: 1 }, &with_fence(zero, 0));
+        let zero = Op::Zero {
+            within: 0,
+            len: 5,
+            generation: log_number(5, 7),
+        };
+        register.apply(
+            OpId {
+                session: 1,
+                number: 1,
+            },
+            &with_fence(zero, 0),
+        );
         let mut write = |number, known| {
-            let op = FencedOp { known, ..with_fence(Op::Fill { within: 0, len: 1, byte: 1 }, 0) };
+            let op = FencedOp {
+                known,
+                ..with_fence(
+                    Op::Fill {
+                        within: 0,
+                        len: 1,
+                        byte: 1,
+                    },
+                    0,
+                )
+            };
             register.apply(OpId { session: 1, number }, &op) != Applied::Rejected
         };
         assert!(!write(2, Some(log_number(4, 7))));
         assert!(!write(3, Some(0)), "without a log");
-        assert!(write(2, Some(log_number(5, 7))), "the refused operation is asked for again");
+        assert!(
+            write(2, Some(log_number(5, 7))),
+            "the refused operation is asked for again"
+        );
         assert!(write(2, Some(log_number(4, 7))), "its result is stored");
         assert!(write(4, Some(log_number(1, 8))), "of a later log");
         assert!(write(5, None));
@@ -616,33 +935,100 @@ mod tests {
     fn zeroing_expires_older_operations() {
         let mut register = blank();
         let id = |number| OpId { session: 1, number };
-        let write = with_fence(Op::Patch { within: 0, bytes: vec![9; 10].into() }, 0);
+        let write = with_fence(
+            Op::Patch {
+                within: 0,
+                bytes: vec![9; 10].into(),
+            },
+            0,
+        );
         assert!(matches!(register.apply(id(3), &write), Applied::Done(_)));
-        register.apply(id(7), &with_fence(Op::Zero { within: 0, len: 5, generation: 3 }, 0));
+        register.apply(
+            id(7),
+            &with_fence(
+                Op::Zero {
+                    within: 0,
+                    len: 5,
+                    generation: 3,
+                },
+                0,
+            ),
+        );
         assert_eq!(register.apply(id(5), &write), Applied::RetryExpired);
-        assert!(matches!(register.apply(id(3), &write), Applied::Done(_)), "its result is still stored");
+        assert!(
+            matches!(register.apply(id(3), &write), Applied::Done(_)),
+            "its result is still stored"
+        );
         assert_eq!(register.object().bytes[..6], [0, 0, 0, 0, 0, 9]);
         // A repeated zeroing has no effect, so it expires nothing.
-        register.apply(id(9), &with_fence(Op::Zero { within: 0, len: 5, generation: 3 }, 0));
+        register.apply(
+            id(9),
+            &with_fence(
+                Op::Zero {
+                    within: 0,
+                    len: 5,
+                    generation: 3,
+                },
+                0,
+            ),
+        );
         assert!(matches!(register.apply(id(8), &write), Applied::Done(_)));
     }
 
     #[test]
     fn a_range_has_each_part_that_it_touches() {
-        let ranges = [(0, 64), (63, 2), (128, 1), (BLOCK_LEN - 1, 1), (0, BLOCK_LEN)];
-        assert_eq!(ranges.map(|(within, len)| parts_of(within, len)), [1, 3, 4, 1 << 63, u64::MAX]);
+        let ranges = [
+            (0, 64),
+            (63, 2),
+            (128, 1),
+            (BLOCK_LEN - 1, 1),
+            (0, BLOCK_LEN),
+        ];
+        assert_eq!(
+            ranges.map(|(within, len)| parts_of(within, len)),
+            [1, 3, 4, 1 << 63, u64::MAX]
+        );
     }
 
     #[test]
     fn atomics_return_the_previous_value() {
         let mut register = blank();
         let id = |number| OpId { session: 1, number };
-        let cas = |expected, new| with_fence(Op::Cas16 { within: 16, expected, new }, 0);
-        assert_eq!(register.apply(id(1), &cas(0, 5)), Applied::Done(BlockOpReply::of(0, true)));
-        assert_eq!(register.apply(id(2), &cas(4, 6)), Applied::Done(BlockOpReply::of(5, false)));
-        let add = with_fence(Op::Atomic { within: 16, op: AtomicOp::Add, operand: 2, expected: 0 }, 0);
-        assert_eq!(register.apply(id(3), &add), Applied::Done(BlockOpReply::of(5, true)));
-        assert_eq!(register.apply(id(3), &add), Applied::Done(BlockOpReply::of(5, true)));
+        let cas = |expected, new| {
+            with_fence(
+                Op::Cas16 {
+                    within: 16,
+                    expected,
+                    new,
+                },
+                0,
+            )
+        };
+        assert_eq!(
+            register.apply(id(1), &cas(0, 5)),
+            Applied::Done(BlockOpReply::of(0, true))
+        );
+        assert_eq!(
+            register.apply(id(2), &cas(4, 6)),
+            Applied::Done(BlockOpReply::of(5, false))
+        );
+        let add = with_fence(
+            Op::Atomic {
+                within: 16,
+                op: AtomicOp::Add,
+                operand: 2,
+                expected: 0,
+            },
+            0,
+        );
+        assert_eq!(
+            register.apply(id(3), &add),
+            Applied::Done(BlockOpReply::of(5, true))
+        );
+        assert_eq!(
+            register.apply(id(3), &add),
+            Applied::Done(BlockOpReply::of(5, true))
+        );
         assert_eq!(register.object().bytes[16], 7);
     }
 
@@ -651,7 +1037,10 @@ mod tests {
         let mut packed = PackedResults::default();
         let mut unpacked = RecentResults::<BlockOpReply>::default();
         for number in 0..3 * MAX_RESULTS as u64 {
-            let id = OpId { session: number % 5, number: number * 7 };
+            let id = OpId {
+                session: number % 5,
+                number: number * 7,
+            };
             let reply = BlockOpReply {
                 previous: u128::MAX - u128::from(number),
                 applied: number % 2 == 0,
@@ -660,7 +1049,10 @@ mod tests {
             assert_eq!(packed.keep(id, reply), unpacked.keep(id, reply));
             assert_eq!(PackedResults::copied(packed.bytes()), packed);
             for number in 0..=number + 1 {
-                let id = OpId { session: number % 5, number: number * 7 };
+                let id = OpId {
+                    session: number % 5,
+                    number: number * 7,
+                };
                 assert_eq!(packed.find(id), unpacked.find(id));
             }
         }

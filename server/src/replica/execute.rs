@@ -1,7 +1,7 @@
 //! Data requests on replicated blocks, split into one operation for each block.
 //!
-//! Each block of a request is changed atomically, and independently of the others, as without replicas. Operations that
-//! do not depend on each other go through the same rounds.
+//! Each block of a request is changed atomically, and independently of the others, as without
+//! replicas. Operations that do not depend on each other go through the same rounds.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -12,12 +12,14 @@ use std::time::Instant;
 use mcomp_quorum::Replica;
 use mcomp_wire::replica::BLOCK_LEN;
 use mcomp_wire::{
-    AccessRanges, Accumulation, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply, Kind, Ranges, ReadReplicaReply,
-    Request, Space, Status, emit_reply_item, limits,
+    AccessRanges, Accumulation, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply, Kind, Ranges,
+    ReadReplicaReply, Request, Space, Status, emit_reply_item, limits,
 };
 
 use super::block_buffer::BlockBuffer;
-use super::block_contents::{AccumulatedParts, BlockContents, BlockOpReply, FencedOp, GENERATION, Op};
+use super::block_contents::{
+    AccumulatedParts, BlockContents, BlockOpReply, FencedOp, GENERATION, Op,
+};
 use super::operations::{BlockOpResult, StartedOps};
 use super::retry_id::{Requester, retry_expired};
 use super::throttle::{Admitted, FEW};
@@ -59,8 +61,9 @@ impl WriteResult {
     }
 }
 
-/// Whether all operations of a request can go through the same rounds. In the other kinds, later parts depend on
-/// earlier ones, or the reply is not made from single blocks, or the request may have to wait before it begins.
+/// Whether all operations of a request can go through the same rounds. In the other kinds, later
+/// parts depend on earlier ones, or the reply is not made from single blocks, or the request may
+/// have to wait before it begins.
 pub(crate) fn is_one_round(request: &Request<'_>) -> bool {
     match request {
         Request::WriteV(ranges, _) => ranges.iter().len() <= FEW,
@@ -81,7 +84,8 @@ pub(crate) fn is_one_round(request: &Request<'_>) -> bool {
 }
 
 impl Replicas {
-    /// Executes a request and appends the body of its reply. After an error `out` may contain a part of a reply.
+    /// Executes a request and appends the body of its reply. After an error `out` may contain a
+    /// part of a reply.
     pub(crate) fn execute(
         &self,
         request: &Request<'_>,
@@ -94,9 +98,10 @@ impl Replicas {
             self.store_fence(request, requester)?;
         }
         match *request {
-            Request::Batch(batch) if batch.stops() => {
-                Err(RequestError::new(Status::Malformed, "replicated memory accepts no batch that stops at a failure"))
-            }
+            Request::Batch(batch) if batch.stops() => Err(RequestError::new(
+                Status::Malformed,
+                "replicated memory accepts no batch that stops at a failure",
+            )),
             Request::Batch(batch) => {
                 self.batch(batch, requester, check_item, out);
                 Ok(())
@@ -122,10 +127,13 @@ impl Replicas {
                 self.append(&parts, requester, out)
             }
             Request::Read { addr, len } => self.append(&self.parts(addr, len)?, requester, out),
-            Request::ReadReplica { addr, len, bytes } => self.read_replica(addr, len, bytes, requester, out),
-            Request::WriteStaged { .. } => {
-                Err(RequestError::new(Status::Malformed, "replicated memory accepts no staged writes"))
+            Request::ReadReplica { addr, len, bytes } => {
+                self.read_replica(addr, len, bytes, requester, out)
             }
+            Request::WriteStaged { .. } => Err(RequestError::new(
+                Status::Malformed,
+                "replicated memory accepts no staged writes",
+            )),
             Request::Fill { addr, len, .. } => {
                 let parts = self.parts(addr, len)?;
                 for (count, some) in parts.chunks(MAX_BLOCKS).enumerate() {
@@ -141,9 +149,12 @@ impl Replicas {
                 write_result(&self.run(ops, OP_TIMEOUT)).map(drop)
             }
             Request::Accumulate(accumulation, ranges, operands) => {
-                let blocks = self.accumulated_parts(accumulation, ranges, operands)?.into_iter();
+                let blocks = self
+                    .accumulated_parts(accumulation, ranges, operands)?
+                    .into_iter();
                 let _admitted = self.admit(ranges.iter().len(), blocks.len())?;
-                let ops = blocks.map(|(block, parts)| (block, requester.write(Op::Accumulate(parts.into()))));
+                let ops = blocks
+                    .map(|(block, parts)| (block, requester.write(Op::Accumulate(parts.into()))));
                 write_result(&self.run(ops, OP_TIMEOUT)).map(drop)
             }
             Request::WriteV(ranges, _) => {
@@ -160,7 +171,9 @@ impl Replicas {
 
     /// Waits until a request with so many ranges or items, and blocks, may begin.
     fn admit(&self, ranges: usize, blocks: usize) -> Result<Admitted<'_>, RequestError> {
-        self.throttle.admit(ranges, blocks, Instant::now() + OP_TIMEOUT).ok_or_else(unavailable)
+        self.throttle
+            .admit(ranges, blocks, Instant::now() + OP_TIMEOUT)
+            .ok_or_else(unavailable)
     }
 
     /// Begins a write of received bytes. Whole blocks stay in the buffer until they are stored.
@@ -171,7 +184,10 @@ impl Replicas {
         data: Range<usize>,
         requester: Requester,
     ) -> Result<StartedOps, RequestError> {
-        let request = Request::Write { addr, data: &received[data.clone()] };
+        let request = Request::Write {
+            addr,
+            data: &received[data.clone()],
+        };
         self.check_not_expired(&request, requester)?;
         let parts = self.parts(addr, data.len() as u64)?;
         let ops = parts.iter().map(|part| match part.len {
@@ -192,19 +208,34 @@ impl Replicas {
     }
 
     /// Checks a write and makes its operations. [`is_one_round`] must hold.
-    pub(crate) fn prepare(&self, request: &Request<'_>, requester: Requester) -> Result<PreparedWrite, RequestError> {
+    pub(crate) fn prepare(
+        &self,
+        request: &Request<'_>,
+        requester: Requester,
+    ) -> Result<PreparedWrite, RequestError> {
         self.check_not_expired(request, requester)?;
-        Ok(PreparedWrite { kind: request.kind(), ops: self.block_ops(request, requester)? })
+        Ok(PreparedWrite {
+            kind: request.kind(),
+            ops: self.block_ops(request, requester)?,
+        })
     }
 
-    /// Begins a prepared write. The thread that learns the last result calls `then`, which must not block.
-    pub(crate) fn begin(&self, write: PreparedWrite, then: impl FnOnce(WriteResult) + Send + 'static) {
+    /// Begins a prepared write. The thread that learns the last result calls `then`, which must not
+    /// block.
+    pub(crate) fn begin(
+        &self,
+        write: PreparedWrite,
+        then: impl FnOnce(WriteResult) + Send + 'static,
+    ) {
         let PreparedWrite { kind, ops } = write;
-        self.run_then(ops, OP_TIMEOUT, move |results| then(WriteResult { kind, results }));
+        self.run_then(ops, OP_TIMEOUT, move |results| {
+            then(WriteResult { kind, results })
+        });
     }
 
-    /// Stores the fencing token of a request in all blocks that it reads. Afterwards, an earlier holder cannot write to
-    /// them, even through a server that has not applied the new token. Written blocks get the token with the write.
+    /// Stores the fencing token of a request in all blocks that it reads. Afterwards, an earlier
+    /// holder cannot write to them, even through a server that has not applied the new token.
+    /// Written blocks get the token with the write.
     fn store_fence(&self, request: &Request<'_>, requester: Requester) -> Result<(), RequestError> {
         let mut blocks = Vec::new();
         for (addr, len) in request.access().reads.iter() {
@@ -212,7 +243,10 @@ impl Replicas {
         }
         blocks.dedup();
         for some in blocks.chunks(MAX_BLOCKS) {
-            let toucher = Requester { retry_id: self.new_retry_id(), ..requester };
+            let toucher = Requester {
+                retry_id: self.new_retry_id(),
+                ..requester
+            };
             let touches = some.iter().map(|block| (*block, toucher.write(Op::Touch)));
             write_result(&self.run(touches, OP_TIMEOUT))?;
         }
@@ -220,11 +254,17 @@ impl Replicas {
     }
 
     /// Makes the operations of a vectored write, or of a request for which [`is_one_round`] holds.
-    fn block_ops(&self, request: &Request<'_>, requester: Requester) -> Result<Vec<(u64, BlockOp)>, RequestError> {
+    fn block_ops(
+        &self,
+        request: &Request<'_>,
+        requester: Requester,
+    ) -> Result<Vec<(u64, BlockOp)>, RequestError> {
         match *request {
-            Request::Read { addr, len } => {
-                Ok(self.parts(addr, len)?.iter().map(|part| (part.block, BlockOp::Read)).collect())
-            }
+            Request::Read { addr, len } => Ok(self
+                .parts(addr, len)?
+                .iter()
+                .map(|part| (part.block, BlockOp::Read))
+                .collect()),
             Request::WriteV(ranges, data) => {
                 // All writes to one block are one operation, because they share a retry id.
                 let mut ops = Vec::new();
@@ -253,15 +293,22 @@ impl Replicas {
                 let AccessRanges::One(addr, len) = request.access().writes else {
                     unreachable!("the parts of a {} depend on each other", request.kind())
                 };
-                if matches!(request, Request::Atomic { .. } | Request::Cas16 { .. }) && !addr.is_multiple_of(len) {
+                if matches!(request, Request::Atomic { .. } | Request::Cas16 { .. })
+                    && !addr.is_multiple_of(len)
+                {
                     return Err(memory::unaligned(addr, len));
                 }
-                Ok(self.parts(addr, len)?.iter().map(|part| write_op(request, part, requester)).collect())
+                Ok(self
+                    .parts(addr, len)?
+                    .iter()
+                    .map(|part| write_op(request, part, requester))
+                    .collect())
             }
         }
     }
 
-    /// Sorts the parts of an accumulation by block. Those of one block are one operation, because they share a retry id.
+    /// Sorts the parts of an accumulation by block. Those of one block are one operation, because
+    /// they share a retry id.
     fn accumulated_parts(
         &self,
         accumulation: Accumulation,
@@ -271,30 +318,42 @@ impl Replicas {
         let mut blocks = BTreeMap::new();
         for (addr, len) in ranges.iter() {
             for part in self.parts(addr, len)? {
-                let own = operands.split_off(..part.len).expect("operands for each range");
-                blocks.entry(part.block).or_insert_with(|| AccumulatedParts::new(accumulation)).push(part.within, own);
+                let own = operands
+                    .split_off(..part.len)
+                    .expect("operands for each range");
+                blocks
+                    .entry(part.block)
+                    .or_insert_with(|| AccumulatedParts::new(accumulation))
+                    .push(part.within, own);
             }
         }
         memory::check_elements(accumulation, ranges)?;
         if blocks.len() > limits::MAX_RANGES {
             let count = blocks.len();
             let max = limits::MAX_RANGES;
-            let message = format!("the ranges lie in {count} replicated blocks: send at most {max} in one request");
+            let message = format!(
+                "the ranges lie in {count} replicated blocks: send at most {max} in one request"
+            );
             return Err(RequestError::new(Status::TooLarge, message));
         }
         Ok(blocks)
     }
 
     /// Appends the bytes of some parts.
-    fn append(&self, parts: &[BlockPart], requester: Requester, out: &mut Vec<u8>) -> Result<(), RequestError> {
+    fn append(
+        &self,
+        parts: &[BlockPart],
+        requester: Requester,
+        out: &mut Vec<u8>,
+    ) -> Result<(), RequestError> {
         self.for_each_part(parts, requester, |bytes| {
             out.extend_from_slice(bytes);
             true
         })
     }
 
-    /// Reads parts and passes their bytes to `visit` in order, until it returns false. Consecutive parts of one block share a
-    /// read.
+    /// Reads parts and passes their bytes to `visit` in order, until it returns false. Consecutive
+    /// parts of one block share a read.
     fn for_each_part(
         &self,
         parts: &[BlockPart],
@@ -306,7 +365,10 @@ impl Replicas {
             let ops = some.iter().map(|parts| (parts[0].block, BlockOp::Read));
             for (result, parts) in self.run(ops, OP_TIMEOUT).iter().zip(some) {
                 let contents = contents_of(result, requester)?;
-                if !parts.iter().all(|part| visit(&contents.bytes[part.within..part.within + part.len])) {
+                if !parts
+                    .iter()
+                    .all(|part| visit(&contents.bytes[part.within..part.within + part.len]))
+                {
                     return Ok(());
                 }
             }
@@ -314,13 +376,24 @@ impl Replicas {
         Ok(())
     }
 
-    fn compare(&self, addr: u64, data: &[u8], requester: Requester, out: &mut Vec<u8>) -> Result<(), RequestError> {
+    fn compare(
+        &self,
+        addr: u64,
+        data: &[u8],
+        requester: Requester,
+        out: &mut Vec<u8>,
+    ) -> Result<(), RequestError> {
         let mut at = 0;
         let mut first = u64::MAX;
         self.for_each_part(&self.parts(addr, data.len() as u64)?, requester, |bytes| {
             let expected = &data[at..at + bytes.len()];
             if bytes != expected {
-                first = (at + bytes.iter().zip(expected).take_while(|(a, b)| a == b).count()) as u64;
+                first = (at
+                    + bytes
+                        .iter()
+                        .zip(expected)
+                        .take_while(|(a, b)| a == b)
+                        .count()) as u64;
                 return false;
             }
             at += bytes.len();
@@ -330,8 +403,8 @@ impl Replicas {
         Ok(())
     }
 
-    /// Copies in steps of a megabyte. Towards higher addresses it begins at the end, as `memmove` does. No two steps
-    /// write to one block, because there they would be one operation.
+    /// Copies in steps of a megabyte. Towards higher addresses it begins at the end, as `memmove`
+    /// does. No two steps write to one block, because there they would be one operation.
     fn copy(&self, from: u64, to: u64, len: u64, requester: Requester) -> Result<(), RequestError> {
         self.parts(from, len)?;
         self.parts(to, len)?;
@@ -344,16 +417,22 @@ impl Replicas {
             let end = ((index + 1) * step - before).min(len);
             let mut bytes = Vec::with_capacity((end - at) as usize);
             let failed = |error| if count > 0 { partly_done(error) } else { error };
-            self.append(&self.parts(from + at, end - at)?, requester, &mut bytes).map_err(failed)?;
-            let write = Request::Write { addr: to + at, data: &bytes };
-            write_result(&self.run(self.block_ops(&write, requester)?, OP_TIMEOUT)).map_err(failed)?;
+            self.append(&self.parts(from + at, end - at)?, requester, &mut bytes)
+                .map_err(failed)?;
+            let write = Request::Write {
+                addr: to + at,
+                data: &bytes,
+            };
+            write_result(&self.run(self.block_ops(&write, requester)?, OP_TIMEOUT))
+                .map_err(failed)?;
         }
         Ok(())
     }
 
     /// Splits a range into blocks. Fails unless this server has a replica of each.
     pub(super) fn parts(&self, addr: u64, len: u64) -> Result<Vec<BlockPart>, RequestError> {
-        let space = Space::new(self.part * BLOCK_SIZE, self.servers()).expect("a checked config has a space");
+        let space = Space::new(self.part * BLOCK_SIZE, self.servers())
+            .expect("a checked config has a space");
         space.check(addr, len)?;
         let mut parts = Vec::with_capacity((len / BLOCK_SIZE) as usize + 2);
         let mut done = 0;
@@ -362,7 +441,9 @@ impl Replicas {
             let within = (addr + done) % BLOCK_SIZE;
             let part_len = (BLOCK_SIZE - within).min(len - done);
             if self.replica_of(self.id, block).is_none() {
-                let message = format!("this server has no replica of all blocks at address {addr} + {len} bytes");
+                let message = format!(
+                    "this server has no replica of all blocks at address {addr} + {len} bytes"
+                );
                 return Err(RequestError::new(Status::OutOfRange, message));
             }
             if self.is_closed(block) {
@@ -371,15 +452,26 @@ impl Replicas {
                     format!("the server of address {addr} is being removed"),
                 ));
             }
-            parts.push(BlockPart { block, within: within as usize, len: part_len as usize, skip: done as usize });
+            parts.push(BlockPart {
+                block,
+                within: within as usize,
+                len: part_len as usize,
+                skip: done as usize,
+            });
             done += part_len;
         }
         Ok(parts)
     }
 
-    /// Executes the items of a batch in order. Consecutive items go through the same rounds, unless one reads a block
-    /// that another writes.
-    fn batch(&self, batch: BatchItems<'_>, requester: Requester, check_item: impl CheckItem, out: &mut Vec<u8>) {
+    /// Executes the items of a batch in order. Consecutive items go through the same rounds, unless
+    /// one reads a block that another writes.
+    fn batch(
+        &self,
+        batch: BatchItems<'_>,
+        requester: Requester,
+        check_item: impl CheckItem,
+        out: &mut Vec<u8>,
+    ) {
         let mut message_bytes = 0;
         let mut group = ItemGroup::default();
         for (index, (generation, request)) in batch.owned_requests().enumerate() {
@@ -390,9 +482,11 @@ impl Replicas {
             }
             if !is_one_round(&request) {
                 self.run_group(&mut group, requester, &mut message_bytes, out);
-                emit_item(&request, &mut message_bytes, out, |out| match group.is_rejected {
-                    true => Err(unavailable()),
-                    false => self.execute(&request, requester, check_item, out),
+                emit_item(&request, &mut message_bytes, out, |out| {
+                    match group.is_rejected {
+                        true => Err(unavailable()),
+                        false => self.execute(&request, requester, check_item, out),
+                    }
                 });
                 continue;
             }
@@ -406,18 +500,35 @@ impl Replicas {
     }
 
     /// Runs the operations of a group and appends the replies to its items.
-    fn run_group(&self, group: &mut ItemGroup<'_>, requester: Requester, message_bytes: &mut usize, out: &mut Vec<u8>) {
-        let ItemGroup { items, ops, blocks, is_rejected } = std::mem::take(group);
+    fn run_group(
+        &self,
+        group: &mut ItemGroup<'_>,
+        requester: Requester,
+        message_bytes: &mut usize,
+        out: &mut Vec<u8>,
+    ) {
+        let ItemGroup {
+            items,
+            ops,
+            blocks,
+            is_rejected,
+        } = std::mem::take(group);
         group.is_rejected = is_rejected;
         if items.is_empty() {
             return;
         }
-        let admitted = if is_rejected { None } else { self.admit(items.len(), blocks.len()).ok() };
+        let admitted = if is_rejected {
+            None
+        } else {
+            self.admit(items.len(), blocks.len()).ok()
+        };
         let results = match admitted {
             Some(_admitted) => self.run(ops, OP_TIMEOUT),
             None => vec![BlockOpResult::NotApplied; ops.len()],
         };
-        let is_done = |result: &BlockOpResult| matches!(result, BlockOpResult::Read(_) | BlockOpResult::Written(_));
+        let is_done = |result: &BlockOpResult| {
+            matches!(result, BlockOpResult::Read(_) | BlockOpResult::Written(_))
+        };
         group.is_rejected |= !results.iter().all(is_done);
         for (request, range) in items {
             emit_item(&request, message_bytes, out, |out| {
@@ -426,8 +537,8 @@ impl Replicas {
         }
     }
 
-    /// Appends the ballots of this server's replicas of a range, and their bytes if the client wants them. The client
-    /// reads from a majority itself: see [`mcomp_quorum::is_chosen`].
+    /// Appends the ballots of this server's replicas of a range, and their bytes if the client
+    /// wants them. The client reads from a majority itself: see [`mcomp_quorum::is_chosen`].
     fn read_replica(
         &self,
         addr: u64,
@@ -440,8 +551,16 @@ impl Replicas {
         let membership = self.membership.read();
         let head = out.len();
         ReadReplicaReply::emit(membership.epoch, parts.iter().map(|_| 0), out);
-        for (index, BlockPart { block, within, len, .. }) in parts.into_iter().enumerate() {
-            let Some(me) = self.replica_of(self.id, block) else { return Err(unavailable()) };
+        for (
+            index,
+            BlockPart {
+                block, within, len, ..
+            },
+        ) in parts.into_iter().enumerate()
+        {
+            let Some(me) = self.replica_of(self.id, block) else {
+                return Err(unavailable());
+            };
             let replica = self.local_replica(&membership, me, block);
             // The ballot must belong to the bytes.
             let _shard = self.shard(block).lock();
@@ -454,9 +573,13 @@ impl Replicas {
             let at = head + 8 * (1 + index);
             out[at..at + 8].copy_from_slice(&replica.accepted().to_bits().to_le_bytes());
             if with_bytes {
-                let span = self.segment.span(replica.block * BLOCK_SIZE + within as u64, len as u64);
+                let span = self
+                    .segment
+                    .span(replica.block * BLOCK_SIZE + within as u64, len as u64);
                 let span = span.expect("the segment contains all replicas of this server");
-                self.segment.read_append(span, out).map_err(|_| unavailable())?;
+                self.segment
+                    .read_append(span, out)
+                    .map_err(|_| unavailable())?;
             }
         }
         Ok(())
@@ -471,23 +594,29 @@ struct ItemGroup<'a> {
     ops: Vec<(u64, BlockOp)>,
     /// Blocks of the operations, and whether they are written.
     blocks: HashMap<u64, bool>,
-    /// Whether the client must resend an item of an earlier group. No later item may overtake it, so all are rejected.
+    /// Whether the client must resend an item of an earlier group. No later item may overtake it,
+    /// so all are rejected.
     is_rejected: bool,
 }
 
 impl<'a> ItemGroup<'a> {
-    /// Whether the next item must wait for the group: the group would be too large, or one of them reads a block that
-    /// the other writes.
+    /// Whether the next item must wait for the group: the group would be too large, or one of them
+    /// reads a block that the other writes.
     fn conflicts_with(&self, ops: &[(u64, BlockOp)]) -> bool {
         let is_conflict = |(block, op): &(u64, BlockOp)| {
-            self.blocks.get(block).is_some_and(|is_written| *is_written != matches!(op, BlockOp::Write(..)))
+            self.blocks
+                .get(block)
+                .is_some_and(|is_written| *is_written != matches!(op, BlockOp::Write(..)))
         };
         self.ops.len() + ops.len() > MAX_BLOCKS || ops.iter().any(is_conflict)
     }
 
     fn push(&mut self, request: Request<'a>, ops: Result<Vec<(u64, BlockOp)>, RequestError>) {
         let range = ops.map(|ops| {
-            self.blocks.extend(ops.iter().map(|(block, op)| (*block, matches!(op, BlockOp::Write(..)))));
+            self.blocks.extend(
+                ops.iter()
+                    .map(|(block, op)| (*block, matches!(op, BlockOp::Write(..)))),
+            );
             let range = self.ops.len()..self.ops.len() + ops.len();
             self.ops.extend(ops);
             range
@@ -502,28 +631,59 @@ fn is_same_block(a: &BlockPart, b: &BlockPart) -> bool {
 
 /// Makes the operation with which a request changes one of its blocks.
 fn write_op(request: &Request<'_>, part: &BlockPart, requester: Requester) -> (u64, BlockOp) {
-    let BlockPart { block, within, len, skip } = *part;
+    let BlockPart {
+        block,
+        within,
+        len,
+        skip,
+    } = *part;
     let op = match *request {
-        Request::Write { data, .. } => match <&[u8; BLOCK_LEN]>::try_from(&data[skip..skip + len]) {
-            Ok(whole) => Op::Whole(BlockBuffer::copied(whole)),
-            Err(_) => Op::Patch { within, bytes: data[skip..skip + len].into() },
-        },
+        Request::Write { data, .. } => {
+            match <&[u8; BLOCK_LEN]>::try_from(&data[skip..skip + len]) {
+                Ok(whole) => Op::Whole(BlockBuffer::copied(whole)),
+                Err(_) => Op::Patch {
+                    within,
+                    bytes: data[skip..skip + len].into(),
+                },
+            }
+        }
         Request::Fill { byte, .. } => Op::Fill { within, len, byte },
-        Request::Atomic { op, operand, expected, .. } => Op::Atomic { within, op, operand, expected },
-        Request::Cas16 { expected, new, .. } => Op::Cas16 { within, expected, new },
+        Request::Atomic {
+            op,
+            operand,
+            expected,
+            ..
+        } => Op::Atomic {
+            within,
+            op,
+            operand,
+            expected,
+        },
+        Request::Cas16 { expected, new, .. } => Op::Cas16 {
+            within,
+            expected,
+            new,
+        },
         _ => unreachable!("a {} has no operation of its own", request.kind()),
     };
     (block, requester.write(op))
 }
 
-/// Adds bytes to an operation that writes to a block. They are written after those that it has already.
+/// Adds bytes to an operation that writes to a block. They are written after those that it has
+/// already.
 fn add_patch(op: &mut BlockOp, within: usize, patch: Box<[u8]>) {
-    let BlockOp::Write(_, FencedOp { op, .. }) = op else { unreachable!("a vectored write only writes") };
+    let BlockOp::Write(_, FencedOp { op, .. }) = op else {
+        unreachable!("a vectored write only writes")
+    };
     match op {
         Op::Patches(patches) => patches.push((within, patch)),
         Op::Whole(contents) => contents[within..][..patch.len()].copy_from_slice(&patch),
         _ => {
-            let Op::Patch { within: first, bytes } = std::mem::replace(op, Op::Touch) else {
+            let Op::Patch {
+                within: first,
+                bytes,
+            } = std::mem::replace(op, Op::Touch)
+            else {
                 unreachable!("a vectored write only has patches")
             };
             *op = Op::Patches(vec![(first, bytes), (within, patch)]);
@@ -552,7 +712,9 @@ fn emit_result(
     results: &[BlockOpResult],
     out: &mut Vec<u8>,
 ) -> Result<(), RequestError> {
-    let Request::Read { addr, len } = *request else { return emit_write_result(request.kind(), results, out) };
+    let Request::Read { addr, len } = *request else {
+        return emit_write_result(request.kind(), results, out);
+    };
     let mut within = (addr % BLOCK_SIZE) as usize;
     let mut left = len as usize;
     for result in results {
@@ -565,16 +727,30 @@ fn emit_result(
 }
 
 /// Appends the body of the reply to a write.
-fn emit_write_result(kind: Kind, results: &[BlockOpResult], out: &mut Vec<u8>) -> Result<(), RequestError> {
+fn emit_write_result(
+    kind: Kind,
+    results: &[BlockOpResult],
+    out: &mut Vec<u8>,
+) -> Result<(), RequestError> {
     let last = write_result(results)?;
     let reply = || last.expect("an atomic has one block");
     match kind {
         Kind::Atomic => {
-            let BlockOpReply { previous, applied, .. } = reply();
-            out.extend_from_slice(&AtomicReply { previous: previous as u64, applied }.emit());
+            let BlockOpReply {
+                previous, applied, ..
+            } = reply();
+            out.extend_from_slice(
+                &AtomicReply {
+                    previous: previous as u64,
+                    applied,
+                }
+                .emit(),
+            );
         }
         Kind::Cas16 => {
-            let BlockOpReply { previous, applied, .. } = reply();
+            let BlockOpReply {
+                previous, applied, ..
+            } = reply();
             out.extend_from_slice(&Cas16Reply { previous, applied }.emit());
         }
         _ => {}
@@ -582,7 +758,10 @@ fn emit_write_result(kind: Kind, results: &[BlockOpResult], out: &mut Vec<u8>) -
     Ok(())
 }
 
-fn contents_of(result: &BlockOpResult, requester: Requester) -> Result<&BlockContents, RequestError> {
+fn contents_of(
+    result: &BlockOpResult,
+    requester: Requester,
+) -> Result<&BlockContents, RequestError> {
     match result {
         BlockOpResult::Read(contents) if requester.may_read(contents.generation) => Ok(contents),
         BlockOpResult::Read(_) => Err(behind()),
@@ -590,8 +769,8 @@ fn contents_of(result: &BlockOpResult, requester: Requester) -> Result<&BlockCon
     }
 }
 
-/// Combines the results of a write. If all blocks were written, returns the last reply. If none was, the write had no
-/// effect. Otherwise the outcome is unknown.
+/// Combines the results of a write. If all blocks were written, returns the last reply. If none
+/// was, the write had no effect. Otherwise the outcome is unknown.
 fn write_result(results: &[BlockOpResult]) -> Result<Option<BlockOpReply>, RequestError> {
     let mut last = None;
     let mut is_written = false;
@@ -603,7 +782,9 @@ fn write_result(results: &[BlockOpResult]) -> Result<Option<BlockOpReply>, Reque
     let mut clock = None;
     for result in results {
         match result {
-            BlockOpResult::Written(BlockOpReply { is_fenced: true, .. }) => is_fenced = true,
+            BlockOpResult::Written(BlockOpReply {
+                is_fenced: true, ..
+            }) => is_fenced = true,
             BlockOpResult::Written(reply) => (last, is_written) = (Some(*reply), true),
             BlockOpResult::Unknown => is_unknown = true,
             BlockOpResult::NotApplied | BlockOpResult::Read(_) => is_missing = true,
@@ -612,15 +793,25 @@ fn write_result(results: &[BlockOpResult]) -> Result<Option<BlockOpReply>, Reque
         }
     }
     if is_fenced && !is_written && !is_unknown {
-        return Err(RequestError::new(Status::Fenced, "stale fence: a later holder has used this block"));
+        return Err(RequestError::new(
+            Status::Fenced,
+            "stale fence: a later holder has used this block",
+        ));
     }
     if is_unknown || is_written && (is_fenced || is_missing || is_behind || clock.is_some()) {
-        let message = "no majority of the replicas replied in time: the write may or may not have happened";
-        return Err(RequestError { clock, ..RequestError::new(Status::Unknown, message) });
+        let message =
+            "no majority of the replicas replied in time: the write may or may not have happened";
+        return Err(RequestError {
+            clock,
+            ..RequestError::new(Status::Unknown, message)
+        });
     }
     match clock {
         _ if is_behind => Err(behind()),
-        _ if is_missing => Err(RequestError { clock, ..unavailable() }),
+        _ if is_missing => Err(RequestError {
+            clock,
+            ..unavailable()
+        }),
         Some(clock) => Err(retry_expired(clock)),
         None => Ok(last),
     }
@@ -628,17 +819,27 @@ fn write_result(results: &[BlockOpResult]) -> Result<Option<BlockOpReply>, Reque
 
 /// Error of a server that has not applied the entry by which the memory got its present owner.
 fn behind() -> RequestError {
-    let message =
-        "this server does not know the newest owner of this memory yet, and has done nothing: try another replica";
+    let message = "this server does not know the newest owner of this memory yet, and has done \
+                   nothing: try another replica";
     RequestError::new(Status::Unavailable, message)
 }
 
 pub(super) fn unavailable() -> RequestError {
-    RequestError::new(Status::Unavailable, "no majority of the replicas replied in time: nothing was done")
+    RequestError::new(
+        Status::Unavailable,
+        "no majority of the replicas replied in time: nothing was done",
+    )
 }
 
 /// Converts the error of a later part of a request, whose earlier parts were executed.
 fn partly_done(error: RequestError) -> RequestError {
-    let message = format!("{}; an earlier part of the request was executed", error.message);
-    RequestError { status: Status::Unknown, message, ..error }
+    let message = format!(
+        "{}; an earlier part of the request was executed",
+        error.message
+    );
+    RequestError {
+        status: Status::Unknown,
+        message,
+        ..error
+    }
 }

@@ -1,7 +1,7 @@
 //! A frame for another replica, until it is sent.
 //!
-//! The contents of many blocks are not copied into the frame. They stay where they are, shared with frames for other
-//! servers, and the kernel takes them from there.
+//! The contents of many blocks are not copied into the frame. They stay where they are, shared with
+//! frames for other servers, and the kernel takes them from there.
 
 use std::io::IoSlice;
 
@@ -27,14 +27,19 @@ pub(super) struct OutgoingFrame {
     referred: usize,
 }
 
-/// The frames that grow for the receivers of a batch. These are a few neighbours, so a list is the fastest map.
+/// The frames that grow for the receivers of a batch. These are a few neighbours, so a list is the
+/// fastest map.
 #[derive(Debug, Default)]
 pub(super) struct FramesByServer(Vec<(u32, OutgoingFrame)>);
 
 impl FramesByServer {
     /// The frame for a server. It is empty at first.
     pub(super) fn to(&mut self, server: u32) -> &mut OutgoingFrame {
-        let at = self.0.iter().position(|(to, _)| *to == server).unwrap_or(self.0.len());
+        let at = self
+            .0
+            .iter()
+            .position(|(to, _)| *to == server)
+            .unwrap_or(self.0.len());
         if at == self.0.len() {
             self.0.push((server, OutgoingFrame::default()));
         }
@@ -53,14 +58,26 @@ impl OutgoingFrame {
         let mut bytes = Vec::with_capacity(FRAME_OVERHEAD + room);
         begin_frame(&mut bytes);
         envelope.emit(&mut bytes);
-        OutgoingFrame { bytes, ..OutgoingFrame::default() }
+        OutgoingFrame {
+            bytes,
+            ..OutgoingFrame::default()
+        }
     }
 
-    /// Makes a frame with room for the messages of `count` blocks, whose contents are shared, or read from the segment.
-    pub(super) fn for_blocks(envelope: &Envelope, count: usize, refers_to_segment: bool) -> OutgoingFrame {
+    /// Makes a frame with room for the messages of `count` blocks, whose contents are shared, or
+    /// read from the segment.
+    pub(super) fn for_blocks(
+        envelope: &Envelope,
+        count: usize,
+        refers_to_segment: bool,
+    ) -> OutgoingFrame {
         let shared = Vec::with_capacity(if refers_to_segment { 0 } else { count });
         let frame = OutgoingFrame::new(envelope, count * (BlockMessage::MAX - BLOCK_LEN));
-        OutgoingFrame { shared, refers_to_segment, ..frame }
+        OutgoingFrame {
+            shared,
+            refers_to_segment,
+            ..frame
+        }
     }
 
     /// Whether the frame was not begun.
@@ -76,7 +93,8 @@ impl OutgoingFrame {
         self.bytes.len() + self.shared.len() * BLOCK_LEN
     }
 
-    /// Length of the frame with the contents that the receiver reads from the segment. They are work for it as well.
+    /// Length of the frame with the contents that the receiver reads from the segment. They are
+    /// work for it as well.
     pub(super) fn weight(&self) -> usize {
         self.len() + self.referred * BLOCK_LEN
     }
@@ -96,7 +114,8 @@ impl OutgoingFrame {
         }
     }
 
-    /// Adds the header and the MAC. The frame must be the next one that is sent over the connection.
+    /// Adds the header and the MAC. The frame must be the next one that is sent over the
+    /// connection.
     pub(super) fn finish(&mut self, connection: &mut Connection, number: u64) {
         let header = connection.header(Kind::Replicas, number);
         if self.shared.is_empty() {
@@ -128,21 +147,32 @@ fn referring(message: BlockMessage<'_>) -> BlockMessage<'_> {
         ReplicaMessage::Accept(ballot, value) => {
             ReplicaMessage::AcceptFromSegment(ballot, to_step(Ballot::from_bits(ballot), &value))
         }
-        ReplicaMessage::AcceptLazy(ballot, value) => {
-            ReplicaMessage::AcceptFromSegmentLazy(ballot, to_step(Ballot::from_bits(ballot), &value))
-        }
+        ReplicaMessage::AcceptLazy(ballot, value) => ReplicaMessage::AcceptFromSegmentLazy(
+            ballot,
+            to_step(Ballot::from_bits(ballot), &value),
+        ),
         word => word,
     };
     BlockMessage { word, ..message }
 }
 
 /// Calls `send` with the bytes of frames. Usually there is one frame in one piece.
-pub(super) fn with_slices<T>(frames: &[OutgoingFrame], send: impl FnOnce(&mut [IoSlice<'_>]) -> T) -> T {
+pub(super) fn with_slices<T>(
+    frames: &[OutgoingFrame],
+    send: impl FnOnce(&mut [IoSlice<'_>]) -> T,
+) -> T {
     match frames {
-        [OutgoingFrame { bytes, shared, .. }] if shared.is_empty() => send(&mut [IoSlice::new(bytes)]),
+        [OutgoingFrame { bytes, shared, .. }] if shared.is_empty() => {
+            send(&mut [IoSlice::new(bytes)])
+        }
         _ => {
-            let mut slices = Vec::with_capacity(frames.iter().map(|frame| 2 * frame.shared.len() + 1).sum());
-            frames.iter().for_each(|frame| frame.parts().for_each(|part| slices.push(IoSlice::new(part))));
+            let mut slices =
+                Vec::with_capacity(frames.iter().map(|frame| 2 * frame.shared.len() + 1).sum());
+            frames.iter().for_each(|frame| {
+                frame
+                    .parts()
+                    .for_each(|part| slices.push(IoSlice::new(part)))
+            });
             send(&mut slices)
         }
     }
@@ -160,8 +190,14 @@ mod tests {
     #[test]
     fn shared_contents_are_sent_at_their_place() {
         let running = Running::start();
-        let envelope =
-            Envelope { from: 1, epoch: 2, restore_epoch: 3, cut_epoch: 4, is_held: false, reads_yours: false };
+        let envelope = Envelope {
+            from: 1,
+            epoch: 2,
+            restore_epoch: 3,
+            cut_epoch: 4,
+            is_held: false,
+            reads_yours: false,
+        };
         let mut copied = OutgoingFrame::new(&envelope, 0);
         let mut sharing = OutgoingFrame::new(&envelope, 0);
         for block in 0..5 {
@@ -180,11 +216,19 @@ mod tests {
                 results: &[7; 33],
                 page,
             };
-            let message = BlockMessage { block, attempt: 9, word: ReplicaMessage::Accept(5, value) };
+            let message = BlockMessage {
+                block,
+                attempt: 9,
+                word: ReplicaMessage::Accept(5, value),
+            };
             copied.push(&message);
             sharing.push_sharing(&message, &contents);
             if block % 2 == 0 {
-                let message = BlockMessage { block, attempt: 9, word: ReplicaMessage::GetBallot };
+                let message = BlockMessage {
+                    block,
+                    attempt: 9,
+                    word: ReplicaMessage::GetBallot,
+                };
                 copied.push(&message);
                 sharing.push(&message);
             }
@@ -193,7 +237,12 @@ mod tests {
         let mut connection = running.connect_as(Role::Node, Uuid::nil()).unwrap();
         let frames = [copied, sharing].map(|mut frame| {
             frame.finish(&mut connection, 1);
-            with_slices(&[frame], |slices| slices.iter().flat_map(|part| part.to_vec()).collect::<Vec<u8>>())
+            with_slices(&[frame], |slices| {
+                slices
+                    .iter()
+                    .flat_map(|part| part.to_vec())
+                    .collect::<Vec<u8>>()
+            })
         });
         assert_eq!(frames[0], frames[1]);
     }

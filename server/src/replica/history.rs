@@ -1,9 +1,12 @@
-//! Steps of the last operations on all blocks, by which a coordinator recognizes a repeated operation.
+//! Steps of the last operations on all blocks, by which a coordinator recognizes a repeated
+//! operation.
 //!
-//! Each shard fills a page of steps under its own lock. Full pages belong to one queue for the whole server, which drops
-//! the oldest. So the memory is bounded, and one busy block can use all of it. `mcomp_quorum::Steps` has the rules.
+//! Each shard fills a page of steps under its own lock. Full pages belong to one queue for the
+//! whole server, which drops the oldest. So the memory is bounded, and one busy block can use all
+//! of it. `mcomp_quorum::Steps` has the rules.
 //!
-//! A history has gaps, for example from the time of a restart. Shortcuts of other replicas lead across them.
+//! A history has gaps, for example from the time of a restart. Shortcuts of other replicas lead
+//! across them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -17,10 +20,11 @@ use super::block_contents::BlockOpReply;
 pub(super) const PAGE_SIZE: usize = 256;
 /// Number of full pages of a server: 26 MiB, for about 250,000 operations.
 pub(super) const MAX_PAGES: usize = 1024;
-/// Full pages of a shard that are searched for the first attempt of a request. A client with a slow clock would otherwise
-/// cause a long search with each request.
+/// Full pages of a shard that are searched for the first attempt of a request. A client with a slow
+/// clock would otherwise cause a long search with each request.
 pub(super) const RECENT_PAGES: usize = 8;
-/// Maximum number of shortcuts of a shard: about 256 KiB. All are dropped at once, because each is needed only for a moment.
+/// Maximum number of shortcuts of a shard: about 256 KiB. All are dropped at once, because each is
+/// needed only for a moment.
 const MAX_SHORTCUTS: usize = 2048;
 
 pub(super) type Page = Steps<BlockOpReply>;
@@ -41,7 +45,10 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn new(all: &Arc<FullPages>) -> History {
-        History { all: Arc::clone(all), ..History::default() }
+        History {
+            all: Arc::clone(all),
+            ..History::default()
+        }
     }
 
     /// Records the step of a proposal.
@@ -57,10 +64,13 @@ impl History {
         }
     }
 
-    /// Keeps the shortcut of another replica, unless it leads less far than a known one. It must lead to a lower ballot, so
-    /// that each search ends.
+    /// Keeps the shortcut of another replica, unless it leads less far than a known one. It must
+    /// lead to a lower ballot, so that each search ends.
     pub(super) fn add_shortcut(&mut self, block: u64, gap: Gap, shortcut: Shortcut<BlockOpReply>) {
-        let reached = self.shortcuts.get(&(block, gap)).map_or(gap.ballot, |known| known.parent);
+        let reached = self
+            .shortcuts
+            .get(&(block, gap))
+            .map_or(gap.ballot, |known| known.parent);
         if shortcut.parent >= reached {
             return;
         }
@@ -71,15 +81,24 @@ impl History {
     }
 
     /// Searches all pages, and takes the shortcuts across their gaps.
-    pub(super) fn search(&self, block: u64, search: &mut Search<BlockOpReply>) -> Recalled<BlockOpReply> {
+    pub(super) fn search(
+        &self,
+        block: u64,
+        search: &mut Search<BlockOpReply>,
+    ) -> Recalled<BlockOpReply> {
         let mut last_gap = None;
         loop {
             let recalled = self.search_pages(block, search, usize::MAX);
             let gap = search.gap();
             // A forged step may lead back to a gap.
             let is_earlier = last_gap.replace(gap).is_none_or(|last| gap < last);
-            let shortcut = self.shortcuts.get(&(block, gap)).filter(|_| recalled == Recalled::Unknown && is_earlier);
-            let Some(shortcut) = shortcut else { return recalled };
+            let shortcut = self
+                .shortcuts
+                .get(&(block, gap))
+                .filter(|_| recalled == Recalled::Unknown && is_earlier);
+            let Some(shortcut) = shortcut else {
+                return recalled;
+            };
             if let Some(recalled) = search.skip(shortcut) {
                 return recalled;
             }
@@ -99,7 +118,8 @@ impl History {
         found.unwrap_or(Recalled::Unknown)
     }
 
-    /// Adds the open page to the full ones. The next page reuses the memory of the one that is dropped.
+    /// Adds the open page to the full ones. The next page reuses the memory of the one that is
+    /// dropped.
     #[cold]
     pub(super) fn close_page(&mut self) {
         if self.open.size() == 0 {
@@ -110,11 +130,19 @@ impl History {
         let oldest = {
             let mut all = self.all.lock();
             all.push_back(page);
-            if all.len() > MAX_PAGES { all.pop_front() } else { None }
+            if all.len() > MAX_PAGES {
+                all.pop_front()
+            } else {
+                None
+            }
         };
         self.open = oldest.and_then(Arc::into_inner).unwrap_or_default();
         self.open.clear();
-        while self.full.pop_front_if(|page| page.strong_count() == 0).is_some() {}
+        while self
+            .full
+            .pop_front_if(|page| page.strong_count() == 0)
+            .is_some()
+        {}
     }
 }
 
@@ -131,9 +159,20 @@ mod tests {
         for history in &mut shards {
             for _ in 0..2 * MAX_PAGES * PAGE_SIZE {
                 let results = [].into_iter();
-                history.record(0, Proposal { ballot: Ballot::ZERO, origin: Origin::NONE, expired_up_to: 0, results });
+                history.record(
+                    0,
+                    Proposal {
+                        ballot: Ballot::ZERO,
+                        origin: Origin::NONE,
+                        expired_up_to: 0,
+                        results,
+                    },
+                );
             }
-            assert_eq!((history.full.len(), all.lock().len()), (MAX_PAGES, MAX_PAGES));
+            assert_eq!(
+                (history.full.len(), all.lock().len()),
+                (MAX_PAGES, MAX_PAGES)
+            );
         }
         assert!(shards[0].full.iter().all(|page| page.strong_count() == 0));
     }

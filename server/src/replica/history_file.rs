@@ -1,8 +1,9 @@
-//! File that takes the history of the blocks from a stopped server to the next one with the same memory.
+//! File that takes the history of the blocks from a stopped server to the next one with the same
+//! memory.
 //!
-//! Without it, no server would know the last results after a restart of all of them. The file is not synced, because the
-//! memory does not survive a power loss either. A missing or damaged file only shortens the history.
-//! `docs/internals/segment.md` describes the bytes.
+//! Without it, no server would know the last results after a restart of all of them. The file is
+//! not synced, because the memory does not survive a power loss either. A missing or damaged file
+//! only shortens the history. `docs/internals/segment.md` describes the bytes.
 
 use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
@@ -26,7 +27,9 @@ const MAX_BYTES: usize = MAX_PAGES * PAGE_SIZE * (STEP_LEN + OpResult::LEN);
 impl Replicas {
     /// Writes the history to its file. The server must have stopped.
     pub(crate) fn save_history(&self) {
-        self.shards.iter().for_each(|shard| shard.lock().history.close_page());
+        self.shards
+            .iter()
+            .for_each(|shard| shard.lock().history.close_page());
         let pages = Vec::from(std::mem::take(&mut *self.full_pages.lock()));
         let path = &self.history_path;
         if !pages.is_empty()
@@ -45,15 +48,20 @@ impl Replicas {
         match read(path) {
             Ok(bytes) => {
                 // The file of another memory has other ballots.
-                let mut steps = bytes.strip_prefix(&self.head_of_history()[..]).unwrap_or_default();
+                let mut steps = bytes
+                    .strip_prefix(&self.head_of_history()[..])
+                    .unwrap_or_default();
                 while let Some((block, proposal)) = parse_step(&mut steps) {
-                    // The address of a removed server may return, with the same ballots for other values.
+                    // The address of a removed server may return, with the same ballots for other
+                    // values.
                     if self.home(block).is_some() {
                         self.shard(block).lock().history.record(block, proposal);
                     }
                 }
             }
-            Err(error) => tracing::warn!(path = %path.display(), %error, "the results of the last operations are lost"),
+            Err(error) => {
+                tracing::warn!(path = %path.display(), %error, "the results of the last operations are lost")
+            }
         }
         // A file that remains does no harm, because its steps stay true.
         let _ = std::fs::remove_file(path);
@@ -69,7 +77,8 @@ fn write(path: &Path, head: &[u8], pages: &[Arc<Page>]) -> io::Result<()> {
     let mut hasher = crc32fast::Hasher::new();
     let mut bytes = head.to_vec();
     for page in pages {
-        page.proposals().for_each(|(block, proposal)| emit_step(block, &proposal, &mut bytes));
+        page.proposals()
+            .for_each(|(block, proposal)| emit_step(block, &proposal, &mut bytes));
         hasher.update(&bytes);
         file.write_all(&bytes)?;
         bytes.clear();
@@ -81,33 +90,68 @@ fn write(path: &Path, head: &[u8], pages: &[Arc<Page>]) -> io::Result<()> {
 /// Returns the bytes before the checksum.
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    open_own(path, OFlags::empty())?.take(MAX_BYTES as u64).read_to_end(&mut bytes)?;
-    let checked = bytes.split_last_chunk().filter(|(rest, crc)| crc32fast::hash(rest).to_le_bytes() == **crc);
+    open_own(path, OFlags::empty())?
+        .take(MAX_BYTES as u64)
+        .read_to_end(&mut bytes)?;
+    let checked = bytes
+        .split_last_chunk()
+        .filter(|(rest, crc)| crc32fast::hash(rest).to_le_bytes() == **crc);
     let Some(len) = checked.map(|(rest, _)| rest.len()) else {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the file has a wrong checksum"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the file has a wrong checksum",
+        ));
     };
     bytes.truncate(len);
     Ok(bytes)
 }
 
 fn emit_step(block: u64, proposal: &Proposal<&[(OpId, BlockOpReply)]>, out: &mut Vec<u8>) {
-    let Proposal { ballot, origin, expired_up_to, results } = *proposal;
-    for number in [block, ballot.to_bits(), origin.parent.to_bits(), origin.expired_parts, expired_up_to] {
+    let Proposal {
+        ballot,
+        origin,
+        expired_up_to,
+        results,
+    } = *proposal;
+    for number in [
+        block,
+        ballot.to_bits(),
+        origin.parent.to_bits(),
+        origin.expired_parts,
+        expired_up_to,
+    ] {
         out.extend_from_slice(&number.to_le_bytes());
     }
     out.push(origin.added);
-    results.iter().for_each(|(id, reply)| out.extend_from_slice(&packed(*id, *reply)));
+    results
+        .iter()
+        .for_each(|(id, reply)| out.extend_from_slice(&packed(*id, *reply)));
 }
 
 /// Takes the first step from `bytes`. Returns `None` unless there is a valid one.
 fn parse_step<'a>(
     bytes: &mut &'a [u8],
-) -> Option<(u64, Proposal<impl ExactSizeIterator<Item = (OpId, BlockOpReply)> + use<'a>>)> {
+) -> Option<(
+    u64,
+    Proposal<impl ExactSizeIterator<Item = (OpId, BlockOpReply)> + use<'a>>,
+)> {
     let (head, rest) = bytes.split_first_chunk::<STEP_LEN>()?;
     let (numbers, _) = head.as_chunks();
-    let [block, ballot, parent, expired_parts, floor] = std::array::from_fn(|index| u64::from_le_bytes(numbers[index]));
+    let [block, ballot, parent, expired_parts, floor] =
+        std::array::from_fn(|index| u64::from_le_bytes(numbers[index]));
     let added = Some(head[STEP_LEN - 1]).filter(|added| usize::from(*added) <= RESULTS)?;
     let (results, rest) = rest.split_at_checked(usize::from(added) * OpResult::LEN)?;
     *bytes = rest;
-    Some((block, from_step(Ballot::from_bits(ballot), &BlockStep { parent, expired_parts, floor, results })))
+    Some((
+        block,
+        from_step(
+            Ballot::from_bits(ballot),
+            &BlockStep {
+                parent,
+                expired_parts,
+                floor,
+                results,
+            },
+        ),
+    ))
 }

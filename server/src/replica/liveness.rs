@@ -1,7 +1,8 @@
 //! The failure detector of the replicas, and the pace of its heartbeats.
 //!
-//! Two neighbours exchange heartbeats slowly while they are idle, and quickly during rounds. A neighbour is suspected after
-//! a silence of several heartbeats. Suspicion only decides which replicas are asked first, so all accesses are Relaxed.
+//! Two neighbours exchange heartbeats slowly while they are idle, and quickly during rounds. A
+//! neighbour is suspected after a silence of several heartbeats. Suspicion only decides which
+//! replicas are asked first, so all accesses are Relaxed.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -13,8 +14,14 @@ struct Pace {
     suspect_after: Duration,
 }
 
-const IDLE: Pace = Pace { heartbeat: Duration::from_millis(250), suspect_after: Duration::from_secs(1) };
-const IN_ROUNDS: Pace = Pace { heartbeat: Duration::from_millis(50), suspect_after: Duration::from_millis(300) };
+const IDLE: Pace = Pace {
+    heartbeat: Duration::from_millis(250),
+    suspect_after: Duration::from_secs(1),
+};
+const IN_ROUNDS: Pace = Pace {
+    heartbeat: Duration::from_millis(50),
+    suspect_after: Duration::from_millis(300),
+};
 /// Heartbeats without another message after which two neighbours are idle.
 const QUIET_HEARTBEATS: u64 = 10;
 
@@ -33,7 +40,12 @@ impl Liveness {
     /// An idle neighbour that has just been heard.
     pub(super) fn new(now: Instant) -> Liveness {
         let overdue_at_us = AtomicU64::new(IDLE.suspect_after.as_micros() as u64);
-        Liveness { began: now, overdue_at_us, is_in_rounds: false.into(), quiet_heartbeats: 0.into() }
+        Liveness {
+            began: now,
+            overdue_at_us,
+            is_in_rounds: false.into(),
+            quiet_heartbeats: 0.into(),
+        }
     }
 
     /// Whether the neighbour seems to be down.
@@ -48,7 +60,8 @@ impl Liveness {
 
     /// Records a frame of the neighbour.
     pub(super) fn heard(&self, now: Instant) {
-        self.overdue_at_us.store(self.micros(now + self.pace().suspect_after), Relaxed);
+        self.overdue_at_us
+            .store(self.micros(now + self.pace().suspect_after), Relaxed);
     }
 
     /// Records that the connection to the neighbour has failed.
@@ -63,7 +76,8 @@ impl Liveness {
             return false;
         }
         self.is_in_rounds.store(true, Relaxed);
-        self.overdue_at_us.fetch_min(self.micros(now() + IN_ROUNDS.suspect_after), Relaxed);
+        self.overdue_at_us
+            .fetch_min(self.micros(now() + IN_ROUNDS.suspect_after), Relaxed);
         true
     }
 
@@ -75,7 +89,11 @@ impl Liveness {
     }
 
     fn pace(&self) -> &'static Pace {
-        if self.is_in_rounds.load(Relaxed) { &IN_ROUNDS } else { &IDLE }
+        if self.is_in_rounds.load(Relaxed) {
+            &IN_ROUNDS
+        } else {
+            &IDLE
+        }
     }
 
     fn micros(&self, time: Instant) -> u64 {
@@ -103,6 +121,9 @@ mod tests {
         (0..=QUIET_HEARTBEATS).for_each(|_| neighbour.sent_heartbeat());
         assert_eq!(neighbour.heartbeat_interval(), IDLE.heartbeat);
         assert!(neighbour.sent_message(|| at(9000)));
-        assert!(neighbour.is_suspected(at(9000)), "a message to a dead server does not clear it");
+        assert!(
+            neighbour.is_suspected(at(9000)),
+            "a message to a dead server does not clear it"
+        );
     }
 }

@@ -1,8 +1,9 @@
-//! Replicas on the same machine. For large writes they copy the blocks from the segment of the sender.
+//! Replicas on the same machine. For large writes they copy the blocks from the segment of the
+//! sender.
 //!
-//! The message then has only the ballot. No two values of a block have the same ballot, so a block with this ballot has
-//! the right value. If the segment has another value by now, the message counts as lost. When it is sent again, it
-//! contains the value.
+//! The message then has only the ballot. No two values of a block have the same ballot, so a block
+//! with this ballot has the right value. If the segment has another value by now, the message
+//! counts as lost. When it is sent again, it contains the value.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,17 +18,21 @@ use parking_lot::RwLock;
 pub(super) struct LocalPeers {
     /// Mapped segments by server. Taken last.
     segments: RwLock<BTreeMap<u32, Arc<SegmentReader>>>,
-    /// Whether each server reads the segment of this one. Relaxed: a message that the server cannot use is sent again.
+    /// Whether each server reads the segment of this one. Relaxed: a message that the server cannot
+    /// use is sent again.
     readers: Vec<AtomicBool>,
 }
 
 impl LocalPeers {
     pub(super) fn new(servers: u32) -> LocalPeers {
-        LocalPeers { segments: RwLock::default(), readers: (0..servers).map(|_| AtomicBool::new(false)).collect() }
+        LocalPeers {
+            segments: RwLock::default(),
+            readers: (0..servers).map(|_| AtomicBool::new(false)).collect(),
+        }
     }
 
-    /// Maps the segments of the members on this machine for which `is_wanted` holds, and closes all others. A mapped segment
-    /// occupies memory, which a dead server may need for its new one.
+    /// Maps the segments of the members on this machine for which `is_wanted` holds, and closes all
+    /// others. A mapped segment occupies memory, which a dead server may need for its new one.
     pub(super) fn follow(
         &self,
         cluster: &str,
@@ -35,18 +40,28 @@ impl LocalPeers {
         members: &MembersReport,
         is_wanted: impl Fn(u32) -> bool,
     ) {
-        let others = members.members.iter().filter(|(_, member)| member.memory.as_bytes() != &own.segment_id());
-        let opened = others.filter(|(server, _)| is_wanted(**server)).filter_map(|(server, member)| {
-            // The memory of a retired file may continue in a new one.
-            let known = self.segment(*server).filter(|known| known.state() != SegmentState::Retired);
-            if let Some(known) = known.filter(|known| &known.segment_id() == member.memory.as_bytes()) {
-                return Some((*server, known));
-            }
-            let reader = SegmentReader::open(cluster, *server).ok()?;
-            let is_current = member.memory.as_bytes() == &reader.segment_id();
-            let is_compatible = reader.blocks() == own.blocks() && reader.has_registers();
-            (is_current && is_compatible).then(|| (*server, Arc::new(reader)))
-        });
+        let others = members
+            .members
+            .iter()
+            .filter(|(_, member)| member.memory.as_bytes() != &own.segment_id());
+        let opened =
+            others
+                .filter(|(server, _)| is_wanted(**server))
+                .filter_map(|(server, member)| {
+                    // The memory of a retired file may continue in a new one.
+                    let known = self
+                        .segment(*server)
+                        .filter(|known| known.state() != SegmentState::Retired);
+                    if let Some(known) =
+                        known.filter(|known| &known.segment_id() == member.memory.as_bytes())
+                    {
+                        return Some((*server, known));
+                    }
+                    let reader = SegmentReader::open(cluster, *server).ok()?;
+                    let is_current = member.memory.as_bytes() == &reader.segment_id();
+                    let is_compatible = reader.blocks() == own.blocks() && reader.has_registers();
+                    (is_current && is_compatible).then(|| (*server, Arc::new(reader)))
+                });
         let opened = opened.collect();
         let closed_without_the_lock = std::mem::replace(&mut *self.segments.write(), opened);
         drop(closed_without_the_lock);
@@ -65,6 +80,8 @@ impl LocalPeers {
     }
 
     pub(super) fn is_reader(&self, server: u32) -> bool {
-        self.readers.get(server as usize).is_some_and(|reader| reader.load(Ordering::Relaxed))
+        self.readers
+            .get(server as usize)
+            .is_some_and(|reader| reader.load(Ordering::Relaxed))
     }
 }

@@ -29,36 +29,61 @@ pub(super) struct LocalReplica<'a> {
 impl<'a> LocalReplica<'a> {
     /// A replica without a history. `block` is its number in the segment.
     pub(super) fn new(segment: &'a Segment, block: u64, is_member: bool) -> LocalReplica<'a> {
-        LocalReplica { segment, block, is_member, history: None, waiters: None, gaps: Vec::new() }
+        LocalReplica {
+            segment,
+            block,
+            is_member,
+            history: None,
+            waiters: None,
+            gaps: Vec::new(),
+        }
     }
 
     /// The same replica with the history of its shard. `block` is its number in the address space.
     pub(super) fn with_history(self, history: &'a mut History, block: u64) -> LocalReplica<'a> {
-        LocalReplica { history: Some((history, block)), ..self }
+        LocalReplica {
+            history: Some((history, block)),
+            ..self
+        }
     }
 
-    /// The same replica, whose stored values wake connections. `block` is its number in the address space.
+    /// The same replica, whose stored values wake connections. `block` is its number in the address
+    /// space.
     pub(super) fn with_waiters(self, waiters: &'a Waiters, block: u64) -> LocalReplica<'a> {
-        LocalReplica { waiters: Some((waiters, block)), ..self }
+        LocalReplica {
+            waiters: Some((waiters, block)),
+            ..self
+        }
     }
 
     /// Stores a value from a frame: see [`Replica::accept`].
     pub(super) fn store(&mut self, ballot: Ballot, promised: Ballot, value: &BlockValue<'_>) {
         let register = block_contents::to_segment(promised, ballot, value);
-        self.segment.set_register(self.block, value.page.unwrap_or(&[0; BLOCK_LEN]), &register);
+        self.segment
+            .set_register(self.block, value.page.unwrap_or(&[0; BLOCK_LEN]), &register);
         self.wake_waiters();
     }
 
     /// Copies a value from another segment. Returns false if that one has another value by now.
-    pub(super) fn copy_from(&mut self, segment: &SegmentReader, wanted: Accepted, promised: Ballot) -> bool {
-        let is_taken = self.segment.take_register(self.block, segment, wanted, promised.to_bits());
+    pub(super) fn copy_from(
+        &mut self,
+        segment: &SegmentReader,
+        wanted: Accepted,
+        promised: Ballot,
+    ) -> bool {
+        let is_taken = self
+            .segment
+            .take_register(self.block, segment, wanted, promised.to_bits());
         self.wake_waiters();
         is_taken
     }
 
-    /// The value may not be final yet. The read of a woken connection includes this replica, and so completes the round.
+    /// The value may not be final yet. The read of a woken connection includes this replica, and so
+    /// completes the round.
     fn wake_waiters(&self) {
-        let Some((waiters, block)) = self.waiters.filter(|(waiters, _)| waiters.has_any()) else { return };
+        let Some((waiters, block)) = self.waiters.filter(|(waiters, _)| waiters.has_any()) else {
+            return;
+        };
         let peek = |addr| word_of(self.segment, self.block * BLOCK_SIZE + addr % BLOCK_SIZE);
         waiters.wake(block * BLOCK_SIZE..(block + 1) * BLOCK_SIZE, peek);
     }
@@ -86,7 +111,8 @@ impl Replica for LocalReplica<'_> {
 
     fn value(&self) -> Register<BlockContents> {
         let mut register = [0; REGISTER_BYTES];
-        let contents = BlockBuffer::new(|bytes| self.segment.register(self.block, bytes, &mut register));
+        let contents =
+            BlockBuffer::new(|bytes| self.segment.register(self.block, bytes, &mut register));
         block_contents::from_segment(contents, &register)
     }
 
@@ -102,7 +128,12 @@ impl Replica for LocalReplica<'_> {
 
     fn fill(&mut self, promised: Ballot, accepted: Ballot, value: Register<BlockContents>) {
         // The place may still have a block of a server that was removed.
-        if accepted.max(promised).max(self.promised()).max(self.accepted()) > Ballot::ZERO {
+        if accepted
+            .max(promised)
+            .max(self.promised())
+            .max(self.accepted())
+            > Ballot::ZERO
+        {
             self.accept(accepted, promised, &value);
         }
         self.segment.mark_rebuilt(self.block);
@@ -119,7 +150,9 @@ impl Replica for LocalReplica<'_> {
     }
 
     fn search(&mut self, mut search: Search<BlockOpReply>) -> Recalled<BlockOpReply> {
-        let Some((history, block)) = &self.history else { return Recalled::Unknown };
+        let Some((history, block)) = &self.history else {
+            return Recalled::Unknown;
+        };
         let recalled = history.search(*block, &mut search);
         if recalled == Recalled::Unknown {
             self.gaps.push(search.gap());

@@ -1,7 +1,7 @@
 //! The neighbours of a server: those that have a replica of one of its blocks.
 //!
-//! Only neighbours exchange messages about blocks. A server with R replicas has 2(R - 1) of them in a cluster of any size, and
-//! one more at most while a server is added.
+//! Only neighbours exchange messages about blocks. A server with R replicas has 2(R - 1) of them in
+//! a cluster of any size, and one more at most while a server is added.
 
 use std::collections::BTreeSet;
 
@@ -11,16 +11,22 @@ use mcomp_wire::ReplicaPlacement;
 pub(super) fn neighbours(placement: ReplicaPlacement, server: u32) -> BTreeSet<u32> {
     let replicas = || 0..placement.replicas();
     let homes = replicas().filter_map(|replica| placement.home(server, replica));
-    let holders = homes.flat_map(|home| replicas().map(move |replica| placement.server(home, replica)));
+    let holders =
+        homes.flat_map(|home| replicas().map(move |replica| placement.server(home, replica)));
     holders.filter(|holder| *holder != server).collect()
 }
 
-/// The neighbours of `server`, and their neighbours. For the server that receives replicas in a step, they include all
-/// servers with a replica of a block that moves in the next step.
+/// The neighbours of `server`, and their neighbours. For the server that receives replicas in a
+/// step, they include all servers with a replica of a block that moves in the next step.
 pub(super) fn vicinity(placement: ReplicaPlacement, server: u32) -> BTreeSet<u32> {
     let near = neighbours(placement, server);
-    let further = near.iter().flat_map(|neighbour| neighbours(placement, *neighbour));
-    further.chain(near.iter().copied()).filter(|other| *other != server).collect()
+    let further = near
+        .iter()
+        .flat_map(|neighbour| neighbours(placement, *neighbour));
+    further
+        .chain(near.iter().copied())
+        .filter(|other| *other != server)
+        .collect()
 }
 
 #[cfg(test)]
@@ -29,16 +35,24 @@ mod tests {
 
     use super::*;
 
-    /// Placements of a cluster that grows from as many servers as replicas to 24, each with the next one.
+    /// Placements of a cluster that grows from as many servers as replicas to 24, each with the
+    /// next one.
     fn growth(replicas: u32) -> impl Iterator<Item = [ReplicaPlacement; 2]> {
-        let first = ClusterSize { n: replicas, ..ClusterSize::default() };
+        let first = ClusterSize {
+            n: replicas,
+            ..ClusterSize::default()
+        };
         let shapes = std::iter::successors(Some(first), move |shape| Some(shape.next(replicas)));
         let place = move |shape| ReplicaPlacement::new(shape, replicas).unwrap();
-        shapes.take_while(|shape| shape.n < 24).map(move |shape| [place(shape), place(shape.next(replicas))])
+        shapes
+            .take_while(|shape| shape.n < 24)
+            .map(move |shape| [place(shape), place(shape.next(replicas))])
     }
 
     fn holders(placement: ReplicaPlacement, home: u32) -> BTreeSet<u32> {
-        (0..placement.replicas()).map(|replica| placement.server(home, replica)).collect()
+        (0..placement.replicas())
+            .map(|replica| placement.server(home, replica))
+            .collect()
     }
 
     #[test]
@@ -47,8 +61,13 @@ mod tests {
             for home in 0..placement.shape().n {
                 for server in holders(placement, home) {
                     let near = neighbours(placement, server);
-                    assert!(holders(placement, home).iter().all(|other| *other == server || near.contains(other)));
-                    let most = 2 * (placement.replicas() - 1) + u32::from(placement.receiver().is_some());
+                    assert!(
+                        holders(placement, home)
+                            .iter()
+                            .all(|other| *other == server || near.contains(other))
+                    );
+                    let most =
+                        2 * (placement.replicas() - 1) + u32::from(placement.receiver().is_some());
                     assert!(near.len() as u32 <= most, "{placement:?} {server} {near:?}");
                 }
             }
@@ -58,11 +77,20 @@ mod tests {
     #[test]
     fn the_vicinity_has_the_blocks_of_the_next_step() {
         for [now, next] in growth(3).chain(growth(5)) {
-            let Some(receiver) = now.receiver() else { continue };
+            let Some(receiver) = now.receiver() else {
+                continue;
+            };
             let asked = vicinity(now, receiver);
-            for home in (0..now.shape().n).filter(|home| holders(now, *home) != holders(next, *home)) {
+            for home in
+                (0..now.shape().n).filter(|home| holders(now, *home) != holders(next, *home))
+            {
                 let involved = &holders(now, home) | &holders(next, home);
-                assert!(involved.iter().all(|server| *server == receiver || asked.contains(server)), "{now:?} {home}");
+                assert!(
+                    involved
+                        .iter()
+                        .all(|server| *server == receiver || asked.contains(server)),
+                    "{now:?} {home}"
+                );
             }
         }
     }

@@ -14,7 +14,8 @@ use super::{BlockOp, Replicas, Requester};
 
 /// Bytes that are prepared in one step.
 const STEP_BYTES: u64 = 1 << 20;
-const _: () = assert!(STEP_BYTES.is_multiple_of(BLOCK_SIZE) && STEP_BYTES as usize / BLOCK_LEN <= MAX_BLOCKS);
+const _: () =
+    assert!(STEP_BYTES.is_multiple_of(BLOCK_SIZE) && STEP_BYTES as usize / BLOCK_LEN <= MAX_BLOCKS);
 /// Timeout of one step.
 const STEP_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -29,8 +30,12 @@ pub(crate) struct NewOwner {
 }
 
 impl NewOwner {
-    /// Returns the part of an effect's range that lies in `within`, if the effect gives memory to a new owner.
-    pub(crate) fn of((index, effect): (u64, MemoryEffect), within: &Range<u64>) -> Option<NewOwner> {
+    /// Returns the part of an effect's range that lies in `within`, if the effect gives memory to a
+    /// new owner.
+    pub(crate) fn of(
+        (index, effect): (u64, MemoryEffect),
+        within: &Range<u64>,
+    ) -> Option<NewOwner> {
         let (addr, len, keeps_contents) = match effect {
             MemoryEffect::Zero { addr, len } => (addr, len, false),
             MemoryEffect::Seal { addr, len } => (addr, len, true),
@@ -38,20 +43,32 @@ impl NewOwner {
         };
         let from = addr.max(within.start);
         let to = (addr + len).min(within.end);
-        (from < to).then(|| NewOwner { addr: from, len: to - from, index, keeps_contents })
+        (from < to).then(|| NewOwner {
+            addr: from,
+            len: to - from,
+            index,
+            keeps_contents,
+        })
     }
 }
 
 impl Replicas {
-    /// Prepares the last part of a range, unless this was done before. Returns the number of bytes that are left, or
-    /// `None` if the step must be repeated: no majority replied in time, or this server has no replica.
+    /// Prepares the last part of a range, unless this was done before. Returns the number of bytes
+    /// that are left, or `None` if the step must be repeated: no majority replied in time, or this
+    /// server has no replica.
     ///
-    /// The memory of a home server is prepared in log order, one range after the other. Each block stores the entry for
-    /// which this was done last (`BlockContents::generation`), and the first block of a range comes last. So if the first
-    /// block has this entry or a later one, the whole range was prepared, and owners may have written to it since. This
-    /// happens after a restart of the home server, and when it receives a lost log again.
+    /// The memory of a home server is prepared in log order, one range after the other. Each block
+    /// stores the entry for which this was done last (`BlockContents::generation`), and the first
+    /// block of a range comes last. So if the first block has this entry or a later one, the whole
+    /// range was prepared, and owners may have written to it since. This happens after a restart of
+    /// the home server, and when it receives a lost log again.
     pub(crate) fn prepare_step(&self, range: &NewOwner) -> Option<u64> {
-        let NewOwner { addr, len, index, keeps_contents } = *range;
+        let NewOwner {
+            addr,
+            len,
+            index,
+            keeps_contents,
+        } = *range;
         let end = addr + len;
         let first_end = (addr / BLOCK_SIZE + 1) * BLOCK_SIZE;
         let mut from = addr;
@@ -72,15 +89,25 @@ impl Replicas {
         let generation = self.log_number(index);
         let prepare = |part: &BlockPart| {
             let len = if keeps_contents { 0 } else { part.len };
-            (part.block, requester.write(Op::Zero { within: part.within, len, generation }))
+            (
+                part.block,
+                requester.write(Op::Zero {
+                    within: part.within,
+                    len,
+                    generation,
+                }),
+            )
         };
         let parts = self.parts(from, end - from).ok()?;
         let results = self.run(parts.iter().map(prepare), STEP_TIMEOUT);
-        results.iter().all(|result| matches!(result, BlockOpResult::Written(_))).then_some(from - addr)
+        results
+            .iter()
+            .all(|result| matches!(result, BlockOpResult::Written(_)))
+            .then_some(from - addr)
     }
 
-    /// Prepares ranges of one home server, in log order. Those that were prepared before are the first ones. Returns
-    /// false if this must be repeated.
+    /// Prepares ranges of one home server, in log order. Those that were prepared before are the
+    /// first ones. Returns false if this must be repeated.
     pub(crate) fn prepare_in_order(&self, ranges: &[NewOwner]) -> bool {
         let mut done = 0;
         let mut open = ranges.len();
@@ -104,8 +131,14 @@ impl Replicas {
     /// Whether a range was prepared for its entry. Returns `None` if no majority replied in time.
     fn was_prepared(&self, range: &NewOwner) -> Option<bool> {
         let first = *self.parts(range.addr, 1).ok()?.first()?;
-        match self.run([(first.block, BlockOp::Read)], STEP_TIMEOUT).as_slice() {
-            [BlockOpResult::Read(contents)] => Some(has_reached(contents.generation, self.log_number(range.index))),
+        match self
+            .run([(first.block, BlockOp::Read)], STEP_TIMEOUT)
+            .as_slice()
+        {
+            [BlockOpResult::Read(contents)] => Some(has_reached(
+                contents.generation,
+                self.log_number(range.index),
+            )),
             _ => None,
         }
     }

@@ -1,12 +1,14 @@
-//! Operations on single blocks, from their start to the result. Replies of other replicas and the timer drive their
-//! coordinators.
+//! Operations on single blocks, from their start to the result. Replies of other replicas and the
+//! timer drive their coordinators.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use mcomp_quorum::{CancelOutcome, Coordinator, CoordinatorAction, OpOutcome, ReplicaGroup, ReplicaRequest};
+use mcomp_quorum::{
+    CancelOutcome, Coordinator, CoordinatorAction, OpOutcome, ReplicaGroup, ReplicaRequest,
+};
 use mcomp_wire::replica::{BlockMessage, ReplicaMessage};
 use parking_lot::{Condvar, Mutex, RwLockReadGuard};
 
@@ -16,8 +18,8 @@ use super::receive::with_request;
 use super::shard::Shard;
 use super::timer::WakeReason;
 use super::{
-    BACK_OFF_US, BlockOp, HOME_BACK_OFF_US, IDLE_COORDINATORS, Membership, OutgoingBatch, RESEND_AFTER, Replicas,
-    rebuild,
+    BACK_OFF_US, BlockOp, HOME_BACK_OFF_US, IDLE_COORDINATORS, Membership, OutgoingBatch,
+    RESEND_AFTER, Replicas, rebuild,
 };
 
 /// Result of an operation on one block.
@@ -27,12 +29,13 @@ pub(super) enum BlockOpResult {
     Written(BlockOpReply),
     /// The operation had no effect, and will have none.
     NotApplied,
-    /// The operation had no effect, because the memory has an owner that this server does not know yet.
+    /// The operation had no effect, because the memory has an owner that this server does not know
+    /// yet.
     Behind,
     /// The operation may have been applied, or may be applied later.
     Unknown,
-    /// The operation was not applied, because its retry id has expired: an earlier attempt may have been applied. Has
-    /// the clock of the block.
+    /// The operation was not applied, because its retry id has expired: an earlier attempt may have
+    /// been applied. Has the clock of the block.
     RetryExpired(u64),
 }
 
@@ -43,7 +46,8 @@ pub(super) struct PendingRequest {
     state: Mutex<PendingResults>,
     /// Signalled when all operations have ended.
     done: Condvar,
-    /// Time at which the timer cancels the operations. `None` if a thread waits for them and does this itself.
+    /// Time at which the timer cancels the operations. `None` if a thread waits for them and does
+    /// this itself.
     deadline: Option<Instant>,
 }
 
@@ -73,7 +77,8 @@ pub(super) struct PendingOp {
     index: usize,
 }
 
-/// Operations that have begun. [`Replicas::wait`] must follow, because it cancels those that are overdue.
+/// Operations that have begun. [`Replicas::wait`] must follow, because it cancels those that are
+/// overdue.
 #[derive(Debug)]
 #[must_use = "only `Replicas::wait` cancels overdue operations"]
 pub(crate) struct StartedOps {
@@ -86,24 +91,40 @@ pub(crate) struct StartedOps {
 impl PendingRequest {
     /// Operations for whose results a thread waits.
     fn new(count: usize) -> Arc<PendingRequest> {
-        let state = PendingResults { missing: count, results: vec![None; count], then: None };
-        Arc::new(PendingRequest { state: Mutex::new(state), done: Condvar::new(), deadline: None })
+        let state = PendingResults {
+            missing: count,
+            results: vec![None; count],
+            then: None,
+        };
+        Arc::new(PendingRequest {
+            state: Mutex::new(state),
+            done: Condvar::new(),
+            deadline: None,
+        })
     }
 
-    /// At least one operation. The thread that delivers the last result calls `then` with all results, in the order of
-    /// the operations.
+    /// At least one operation. The thread that delivers the last result calls `then` with all
+    /// results, in the order of the operations.
     fn with_completion(
         deadline: Instant,
         count: usize,
         then: impl FnOnce(Vec<BlockOpResult>) + Send + 'static,
     ) -> Arc<PendingRequest> {
         debug_assert!(count > 0, "without operations, no thread would call `then`");
-        let state =
-            PendingResults { missing: count, results: vec![None; count], then: Some(Completion(Box::new(then))) };
-        Arc::new(PendingRequest { state: Mutex::new(state), done: Condvar::new(), deadline: Some(deadline) })
+        let state = PendingResults {
+            missing: count,
+            results: vec![None; count],
+            then: Some(Completion(Box::new(then))),
+        };
+        Arc::new(PendingRequest {
+            state: Mutex::new(state),
+            done: Condvar::new(),
+            deadline: Some(deadline),
+        })
     }
 
-    /// Waits until all operations have ended, or for the deadline. Returns the positions of the missing results.
+    /// Waits until all operations have ended, or for the deadline. Returns the positions of the
+    /// missing results.
     fn wait(&self, deadline: Instant) -> Vec<usize> {
         let mut state = self.state.lock();
         while state.missing > 0 {
@@ -111,12 +132,16 @@ impl PendingRequest {
                 break;
             }
         }
-        let missing = state.results.iter().enumerate().filter(|(_, result)| result.is_none());
+        let missing = state
+            .results
+            .iter()
+            .enumerate()
+            .filter(|(_, result)| result.is_none());
         missing.map(|(index, _)| index).collect()
     }
 
-    /// Returns all results. Overdue operations must have been cancelled. A missing result then belongs to an operation
-    /// that has ended, so its thread is about to deliver it.
+    /// Returns all results. Overdue operations must have been cancelled. A missing result then
+    /// belongs to an operation that has ended, so its thread is about to deliver it.
     fn take(&self) -> Vec<BlockOpResult> {
         let mut state = self.state.lock();
         while state.missing > 0 {
@@ -129,21 +154,32 @@ impl PendingRequest {
 impl PendingResults {
     fn take(&mut self) -> Vec<BlockOpResult> {
         let results = std::mem::take(&mut self.results);
-        results.into_iter().map(|result| result.expect("no result is missing")).collect()
+        results
+            .into_iter()
+            .map(|result| result.expect("no result is missing"))
+            .collect()
     }
 }
 
 impl PendingOp {
     /// Whether the timer must cancel the operation.
     fn is_overdue(&self, now: Instant) -> bool {
-        self.request.deadline.is_some_and(|deadline| now >= deadline)
+        self.request
+            .deadline
+            .is_some_and(|deadline| now >= deadline)
     }
 
-    /// Delivers the result. Has no effect if there is one already. The completion of the last one may send a reply, so
-    /// the caller must hold no lock of a shard.
+    /// Delivers the result. Has no effect if there is one already. The completion of the last one
+    /// may send a reply, so the caller must hold no lock of a shard.
     pub(super) fn end(self, result: BlockOpResult) {
         let mut state = self.request.state.lock();
-        let Some(place) = state.results.get_mut(self.index).filter(|place| place.is_none()) else { return };
+        let Some(place) = state
+            .results
+            .get_mut(self.index)
+            .filter(|place| place.is_none())
+        else {
+            return;
+        };
         *place = Some(result);
         state.missing -= 1;
         if state.missing > 0 {
@@ -161,8 +197,9 @@ impl PendingOp {
 }
 
 impl Replicas {
-    /// Runs operations, one on each block, and waits for them. This server must have a replica of each block. Each
-    /// operation is taken from the iterator just before it begins, so that its bytes are still in the cache.
+    /// Runs operations, one on each block, and waits for them. This server must have a replica of
+    /// each block. Each operation is taken from the iterator just before it begins, so that its
+    /// bytes are still in the cache.
     pub(super) fn run(
         &self,
         ops: impl IntoIterator<Item = (u64, BlockOp), IntoIter: ExactSizeIterator>,
@@ -175,8 +212,8 @@ impl Replicas {
         }
     }
 
-    /// Runs at least one operation like [`Replicas::run`], but does not wait. The thread that learns the last result
-    /// calls `then`, which must not block.
+    /// Runs at least one operation like [`Replicas::run`], but does not wait. The thread that
+    /// learns the last result calls `then`, which must not block.
     pub(super) fn run_then(
         &self,
         ops: Vec<(u64, BlockOp)>,
@@ -205,8 +242,16 @@ impl Replicas {
     }
 
     /// Like [`Replicas::run`], while a cut quiesces this server.
-    pub(super) fn run_quiesced(&self, ops: Vec<(u64, BlockOp)>, timeout: Duration) -> Vec<BlockOpResult> {
-        self.run_in(self.membership.read(), ops.into_iter(), Instant::now() + timeout)
+    pub(super) fn run_quiesced(
+        &self,
+        ops: Vec<(u64, BlockOp)>,
+        timeout: Duration,
+    ) -> Vec<BlockOpResult> {
+        self.run_in(
+            self.membership.read(),
+            ops.into_iter(),
+            Instant::now() + timeout,
+        )
     }
 
     fn run_in(
@@ -228,13 +273,23 @@ impl Replicas {
     ) -> StartedOps {
         let request = PendingRequest::new(ops.len());
         let mut started = Vec::with_capacity(ops.len());
-        self.begin_ops(&membership, ops, &request, |block, id| started.push((block, id)));
-        StartedOps { request, ops: started, deadline }
+        self.begin_ops(&membership, ops, &request, |block, id| {
+            started.push((block, id))
+        });
+        StartedOps {
+            request,
+            ops: started,
+            deadline,
+        }
     }
 
     /// Waits until operations have ended, and cancels those that are overdue.
     pub(super) fn wait(&self, started: StartedOps) -> Vec<BlockOpResult> {
-        let StartedOps { request, ops, deadline } = started;
+        let StartedOps {
+            request,
+            ops,
+            deadline,
+        } = started;
         for index in request.wait(deadline) {
             let (block, id) = ops[index];
             let cancelled = self.shard(block).lock().cancel(id);
@@ -247,7 +302,8 @@ impl Replicas {
         request.take()
     }
 
-    /// Passes operations to the coordinators of their blocks. Calls `note` with the block and the id of each.
+    /// Passes operations to the coordinators of their blocks. Calls `note` with the block and the
+    /// id of each.
     fn begin_ops(
         &self,
         membership: &Membership,
@@ -260,34 +316,48 @@ impl Replicas {
         for (index, (block, op)) in ops.enumerate() {
             // Relaxed: see the field.
             let id = self.next_op.fetch_add(1, Ordering::Relaxed);
-            let pending = PendingOp { block, request: Arc::clone(request), index };
+            let pending = PendingOp {
+                block,
+                request: Arc::clone(request),
+                index,
+            };
             note(block, id);
             let is_allocated = self.is_allocated(block);
             let mut shard = self.shard(block).lock();
-            // `stop` sets the flag before it locks the shards to cancel operations. So it finds this one, or the flag
-            // is seen here.
+            // `stop` sets the flag before it locks the shards to cancel operations. So it finds
+            // this one, or the flag is seen here.
             if membership.own.is_none() || self.is_stopping() {
                 out.results.push((pending, BlockOpResult::NotApplied));
                 continue;
             }
             if let BlockOp::Write(_, op) = &op
-                && self.replica_of(self.id, block).is_some_and(|me| !is_known(op.known, self.generation(me, block)))
+                && self
+                    .replica_of(self.id, block)
+                    .is_some_and(|me| !is_known(op.known, self.generation(me, block)))
             {
                 out.results.push((pending, BlockOpResult::Behind));
                 continue;
             }
             shard.ops.insert(id, pending);
-            self.coordinate(membership, &mut shard, block, &mut out, |coordinator, replica| match op {
-                BlockOp::Read => coordinator.read(replica, id),
-                BlockOp::Write(op_id, op) => coordinator.write(replica, id, op_id, FencedOp { is_allocated, ..op }),
-            });
+            self.coordinate(
+                membership,
+                &mut shard,
+                block,
+                &mut out,
+                |coordinator, replica| match op {
+                    BlockOp::Read => coordinator.read(replica, id),
+                    BlockOp::Write(op_id, op) => {
+                        coordinator.write(replica, id, op_id, FencedOp { is_allocated, ..op })
+                    }
+                },
+            );
             drop(shard);
             out.send_full_frames();
         }
     }
 
-    /// Calls `step` with the coordinator of a block, and then carries out its actions. This server must have a replica
-    /// of the block.
+    /// Calls `step` with the coordinator of a block, and then carries out its actions. This server
+    /// must have a replica of the block.
     pub(super) fn coordinate(
         &self,
         membership: &Membership,
@@ -296,15 +366,32 @@ impl Replicas {
         out: &mut OutgoingBatch<'_>,
         step: impl FnOnce(&mut Coordinator<BlockContents>, &mut LocalReplica<'_>),
     ) {
-        let (Some(home), Some(me)) = (self.home(block), self.replica_of(self.id, block)) else { return };
-        let Shard { coordinators, idle, history, ops, in_flight, .. } = shard;
-        let mut replica = self.local_replica(membership, me, block).with_history(history, block);
+        let (Some(home), Some(me)) = (self.home(block), self.replica_of(self.id, block)) else {
+            return;
+        };
+        let Shard {
+            coordinators,
+            idle,
+            history,
+            ops,
+            in_flight,
+            ..
+        } = shard;
+        let mut replica = self
+            .local_replica(membership, me, block)
+            .with_history(history, block);
         let coordinator = coordinators.entry(block).or_insert_with(|| {
             let incarnation = membership.own.unwrap_or(rebuild::NO_INCARNATION);
-            let group = ReplicaGroup { me, replicas: self.replicas as u8, incarnation };
+            let group = ReplicaGroup {
+                me,
+                replicas: self.replicas as u8,
+                incarnation,
+            };
             // Relaxed: see the field.
             let attempt = self.next_attempt.fetch_add(1 << 32, Ordering::Relaxed);
-            let mut coordinator = idle.pop().unwrap_or_else(|| Box::new(Coordinator::new(group, attempt)));
+            let mut coordinator = idle
+                .pop()
+                .unwrap_or_else(|| Box::new(Coordinator::new(group, attempt)));
             let leads = self.prepared.take(replica.block);
             coordinator.begin(group, attempt, leads);
             coordinator
@@ -312,12 +399,15 @@ impl Replicas {
         let suspected = out.suspected(home, me);
         coordinator.suspect(suspected);
         step(coordinator, &mut replica);
-        replica.gaps.iter().for_each(|gap| self.request_shortcut(home, block, *gap, out));
+        replica
+            .gaps
+            .iter()
+            .for_each(|gap| self.request_shortcut(home, block, *gap, out));
         for action in coordinator.take_effects() {
             match action {
                 CoordinatorAction::Send { to, attempt, ask } => {
-                    // Together with this server, these are a majority. The other replies are not urgent, because each
-                    // one that arrives alone wakes a thread here.
+                    // Together with this server, these are a majority. The other replies are not
+                    // urgent, because each one that arrives alone wakes a thread here.
                     let urgent = to.without(suspected).first(self.replicas / 2);
                     let contents = match &ask {
                         ReplicaRequest::Accept(_, register) => Some(&register.object().bytes),
@@ -331,7 +421,11 @@ impl Replicas {
                                 }
                                 word => word,
                             };
-                            let message = BlockMessage { block, attempt, word };
+                            let message = BlockMessage {
+                                block,
+                                attempt,
+                                word,
+                            };
                             out.push_with_contents(self.server(home, replica), &message, contents);
                         }
                     });
@@ -346,9 +440,13 @@ impl Replicas {
                     }
                 }
                 CoordinatorAction::BackOff => {
-                    let delay =
-                        Duration::from_micros(fastrand::u64(if me == 0 { HOME_BACK_OFF_US } else { BACK_OFF_US }));
-                    self.timer.set(Instant::now() + delay, block, WakeReason::BackOff);
+                    let delay = Duration::from_micros(fastrand::u64(if me == 0 {
+                        HOME_BACK_OFF_US
+                    } else {
+                        BACK_OFF_US
+                    }));
+                    self.timer
+                        .set(Instant::now() + delay, block, WakeReason::BackOff);
                 }
             }
         }
@@ -376,9 +474,15 @@ impl Replicas {
             let mut shard = self.shard(block).lock();
             match reason {
                 WakeReason::BackOff if shard.coordinators.contains_key(&block) => {
-                    self.coordinate(&membership, &mut shard, block, &mut out, |coordinator, replica| {
-                        coordinator.retry(replica);
-                    });
+                    self.coordinate(
+                        &membership,
+                        &mut shard,
+                        block,
+                        &mut out,
+                        |coordinator, replica| {
+                            coordinator.retry(replica);
+                        },
+                    );
                 }
                 WakeReason::BackOff => {}
                 WakeReason::Resend => self.resend(&membership, &mut shard, &mut out),
@@ -386,20 +490,28 @@ impl Replicas {
         }
     }
 
-    /// Cancels overdue operations without a waiting thread, and sends messages again that have no reply in time.
+    /// Cancels overdue operations without a waiting thread, and sends messages again that have no
+    /// reply in time.
     fn resend(&self, membership: &Membership, shard: &mut Shard, out: &mut OutgoingBatch<'_>) {
         let overdue = shard.ops.iter().filter(|(_, op)| op.is_overdue(out.began));
         let overdue: Vec<u64> = overdue.map(|(id, _)| *id).collect();
-        out.results.extend(overdue.into_iter().filter_map(|id| shard.cancel(id)));
-        let count = shard.in_flight.partition_point(|(due, ..)| *due <= out.began);
+        out.results
+            .extend(overdue.into_iter().filter_map(|id| shard.cancel(id)));
+        let count = shard
+            .in_flight
+            .partition_point(|(due, ..)| *due <= out.began);
         let due: Vec<_> = shard.in_flight.drain(..count).collect();
         if let Some((next, block, _)) = shard.in_flight.front() {
             self.timer.set_about(*next, *block, WakeReason::Resend);
         }
         for (_, block, attempt) in due {
-            let Some(coordinator) = shard.coordinators.get(&block) else { continue };
+            let Some(coordinator) = shard.coordinators.get(&block) else {
+                continue;
+            };
             if coordinator.attempt() == attempt && !coordinator.is_idle() {
-                self.coordinate(membership, shard, block, out, |coordinator, replica| coordinator.resend(replica));
+                self.coordinate(membership, shard, block, out, |coordinator, replica| {
+                    coordinator.resend(replica)
+                });
             }
         }
     }
@@ -409,9 +521,19 @@ impl Shard {
     /// Cancels an operation. Returns it with its result, or `None` if it has ended.
     pub(super) fn cancel(&mut self, id: u64) -> Option<(PendingOp, BlockOpResult)> {
         let op = self.ops.remove(&id)?;
-        let outcome = self.coordinators.get_mut(&op.block).map(|coordinator| coordinator.cancel(id));
+        let outcome = self
+            .coordinators
+            .get_mut(&op.block)
+            .map(|coordinator| coordinator.cancel(id));
         let is_unknown = outcome == Some(CancelOutcome::Unknown);
-        Some((op, if is_unknown { BlockOpResult::Unknown } else { BlockOpResult::NotApplied }))
+        Some((
+            op,
+            if is_unknown {
+                BlockOpResult::Unknown
+            } else {
+                BlockOpResult::NotApplied
+            },
+        ))
     }
 }
 
@@ -421,7 +543,12 @@ fn result_of(outcome: OpOutcome<BlockContents>) -> BlockOpResult {
         OpOutcome::Read(contents) => BlockOpResult::Read(contents),
         OpOutcome::NotApplied => BlockOpResult::NotApplied,
         OpOutcome::Rejected => BlockOpResult::Behind,
-        OpOutcome::RetryExpired { was_tried: true, .. } => BlockOpResult::Unknown,
-        OpOutcome::RetryExpired { was_tried: false, clock } => BlockOpResult::RetryExpired(clock),
+        OpOutcome::RetryExpired {
+            was_tried: true, ..
+        } => BlockOpResult::Unknown,
+        OpOutcome::RetryExpired {
+            was_tried: false,
+            clock,
+        } => BlockOpResult::RetryExpired(clock),
     }
 }

@@ -1,15 +1,15 @@
 //! This server's part of a cut of replicated blocks.
 //!
-//! From the switch on, the server begins no operations, and those in progress end. So once all servers have switched,
-//! no operation is in progress anywhere. Servers that cannot be reached have not switched. They are a minority, and
-//! their requests are deferred.
+//! From the switch on, the server begins no operations, and those in progress end. So once all
+//! servers have switched, no operation is in progress anywhere. Servers that cannot be reached have
+//! not switched. They are a minority, and their requests are deferred.
 //!
-//! Then each server that will be copied updates its blocks. It compares ballots with the other replicas, many at a
-//! time, and reads the blocks on which no majority agrees. Such a read writes one value to a majority. The new epoch
-//! begins with the release, and everything continues.
+//! Then each server that will be copied updates its blocks. It compares ballots with the other
+//! replicas, many at a time, and reads the blocks on which no majority agrees. Such a read writes
+//! one value to a majority. The new epoch begins with the release, and everything continues.
 //!
-//! So the copy is the memory at one moment between the last switch and the first release. It contains everything that
-//! was acknowledged before, and nothing that begins afterwards.
+//! So the copy is the memory at one moment between the last switch and the first release. It
+//! contains everything that was acknowledged before, and nothing that begins afterwards.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -25,8 +25,8 @@ use super::operations::BlockOpResult;
 use super::{BlockOp, Membership, Replicas};
 use crate::memory::RequestError;
 
-/// Time to wait for digests of ballots, plus [`RANGE_TIMEOUT`] for each range of blocks. Afterwards the blocks are read
-/// instead.
+/// Time to wait for digests of ballots, plus [`RANGE_TIMEOUT`] for each range of blocks. Afterwards
+/// the blocks are read instead.
 const DIGEST_TIMEOUT: Duration = Duration::from_millis(15);
 const RANGE_TIMEOUT: Duration = Duration::from_micros(20);
 /// Maximum time of the update before a cut. The rest is left to the cut.
@@ -62,7 +62,8 @@ struct Digests {
 }
 
 impl Replicas {
-    /// Stops new operations and waits for those in progress. If they do not end in time, resumes and returns false.
+    /// Stops new operations and waits for those in progress. If they do not end in time, resumes
+    /// and returns false.
     pub(crate) fn quiesce(&self, epoch: u64, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         if mutant::active() == Mutant::ColourOnly {
@@ -79,9 +80,15 @@ impl Replicas {
                 let blocks: Vec<u64> = shard.coordinators.keys().copied().collect();
                 for block in blocks {
                     // Servers that switched earlier have deferred the first message.
-                    self.coordinate(&membership, &mut shard, block, &mut out, |coordinator, replica| {
-                        coordinator.resend(replica);
-                    });
+                    self.coordinate(
+                        &membership,
+                        &mut shard,
+                        block,
+                        &mut out,
+                        |coordinator, replica| {
+                            coordinator.resend(replica);
+                        },
+                    );
                     busy.push(block);
                 }
             }
@@ -93,7 +100,10 @@ impl Replicas {
                 return true;
             }
             if Instant::now() >= deadline {
-                tracing::debug!(blocks = busy.len(), "operations are still in progress: no cut");
+                tracing::debug!(
+                    blocks = busy.len(),
+                    "operations are still in progress: no cut"
+                );
                 self.resume();
                 return false;
             }
@@ -113,12 +123,20 @@ impl Replicas {
         let membership = self.membership.read();
         for body in deferred {
             // The body was valid when it arrived.
-            let Ok((envelope, messages)) = Envelope::parse(&body) else { continue };
-            if envelope.epoch == membership.epoch && membership.own.is_some() && membership.held.is_none() {
+            let Ok((envelope, messages)) = Envelope::parse(&body) else {
+                continue;
+            };
+            if envelope.epoch == membership.epoch
+                && membership.own.is_some()
+                && membership.held.is_none()
+            {
                 let mut out = self.outgoing(&membership);
-                messages.flatten().filter(|message| message.word.changes_replica()).for_each(|message| {
-                    self.handle(&membership, &envelope, &message, &mut out);
-                });
+                messages
+                    .flatten()
+                    .filter(|message| message.word.changes_replica())
+                    .for_each(|message| {
+                        self.handle(&membership, &envelope, &message, &mut out);
+                    });
             }
         }
     }
@@ -126,13 +144,26 @@ impl Replicas {
     /// Waits while a cut quiesces this server, at most until the deadline.
     pub(super) fn wait_for_resume(&self, deadline: Instant) {
         let mut is_closed = self.gate.is_closed.lock();
-        while *is_closed && !self.gate.opened.wait_until(&mut is_closed, deadline).timed_out() {}
+        while *is_closed
+            && !self
+                .gate
+                .opened
+                .wait_until(&mut is_closed, deadline)
+                .timed_out()
+        {}
     }
 
-    /// Defers the messages of a frame that may change this replica, if their sender has not switched. Returns whether
-    /// it did.
-    pub(super) fn defer_message(&self, membership: &Membership, envelope: &Envelope, body: &[u8]) -> bool {
-        let Some(epoch) = membership.held else { return false };
+    /// Defers the messages of a frame that may change this replica, if their sender has not
+    /// switched. Returns whether it did.
+    pub(super) fn defer_message(
+        &self,
+        membership: &Membership,
+        envelope: &Envelope,
+        body: &[u8],
+    ) -> bool {
+        let Some(epoch) = membership.held else {
+            return false;
+        };
         if envelope.is_held && envelope.cut_epoch == epoch {
             return false;
         }
@@ -144,8 +175,9 @@ impl Replicas {
         true
     }
 
-    /// Does most of the work of [`Replicas::sync_for_cut`] before a cut, while requests are served. This server may
-    /// have missed many writes, and a cut must not wait for all of them. Failures are left to the cut.
+    /// Does most of the work of [`Replicas::sync_for_cut`] before a cut, while requests are served.
+    /// This server may have missed many writes, and a cut must not wait for all of them. Failures
+    /// are left to the cut.
     pub(crate) fn sync_before_cut(&self, is_cancelled: impl Fn() -> bool) {
         if mutant::active() == Mutant::Unsettled {
             return;
@@ -158,15 +190,26 @@ impl Replicas {
             if is_cancelled() || Instant::now() >= deadline {
                 return;
             }
-            let reads: Vec<_> = self.digest_range(first).map(|block| (block, BlockOp::Read)).collect();
-            if !self.run(reads, EARLY_RANGE_TIMEOUT).iter().all(|result| matches!(result, BlockOpResult::Read(_))) {
+            let reads: Vec<_> = self
+                .digest_range(first)
+                .map(|block| (block, BlockOp::Read))
+                .collect();
+            if !self
+                .run(reads, EARLY_RANGE_TIMEOUT)
+                .iter()
+                .all(|result| matches!(result, BlockOpResult::Read(_)))
+            {
                 return;
             }
         }
     }
 
     /// Updates this server's replicas of the blocks of `homes`, while all servers are quiesced.
-    pub(crate) fn sync_for_cut(&self, homes: &[u32], timeout: Duration) -> Result<(), RequestError> {
+    pub(crate) fn sync_for_cut(
+        &self,
+        homes: &[u32],
+        timeout: Duration,
+    ) -> Result<(), RequestError> {
         let deadline = Instant::now() + timeout;
         if mutant::active() == Mutant::Unsettled {
             return Ok(());
@@ -174,25 +217,37 @@ impl Replicas {
         let mut firsts = Vec::new();
         for &home in homes {
             if self.placement.replica_of(self.id, home).is_none() {
-                let message = format!("server {} has no replicas of the blocks of server {home}", self.id);
+                let message = format!(
+                    "server {} has no replicas of the blocks of server {home}",
+                    self.id
+                );
                 return Err(RequestError::new(Status::Malformed, message));
             }
             firsts.extend(self.digest_ranges(home));
         }
         let timeout = DIGEST_TIMEOUT + RANGE_TIMEOUT * firsts.len() as u32;
         for first in self.differing(&firsts, deadline.min(Instant::now() + timeout)) {
-            let reads: Vec<_> = self.digest_range(first).map(|block| (block, BlockOp::Read)).collect();
+            let reads: Vec<_> = self
+                .digest_range(first)
+                .map(|block| (block, BlockOp::Read))
+                .collect();
             let left = deadline.saturating_duration_since(Instant::now());
             let results = self.run_quiesced(reads, left);
-            if !results.iter().all(|result| matches!(result, BlockOpResult::Read(_))) {
-                return Err(RequestError::new(Status::CutAborted, "no majority of the replicas replied in time"));
+            if !results
+                .iter()
+                .all(|result| matches!(result, BlockOpResult::Read(_)))
+            {
+                return Err(RequestError::new(
+                    Status::CutAborted,
+                    "no majority of the replicas replied in time",
+                ));
             }
         }
         Ok(())
     }
 
-    /// Compares ballots with the other replicas. Returns those ranges, by their first blocks, for which no majority has
-    /// the same ballots as this server.
+    /// Compares ballots with the other replicas. Returns those ranges, by their first blocks, for
+    /// which no majority has the same ballots as this server.
     fn differing(&self, firsts: &[u64], deadline: Instant) -> Vec<u64> {
         let attempt = {
             let membership = self.membership.read();
@@ -204,9 +259,16 @@ impl Replicas {
             drop(digests);
             let mut out = self.outgoing(&membership);
             for &first in firsts {
-                let (Some(home), Some(me)) = (self.home(first), self.replica_of(self.id, first)) else { continue };
+                let (Some(home), Some(me)) = (self.home(first), self.replica_of(self.id, first))
+                else {
+                    continue;
+                };
                 for replica in (0..self.replicas as u8).filter(|replica| *replica != me) {
-                    let message = BlockMessage { block: first, attempt, word: ReplicaMessage::GetDigest };
+                    let message = BlockMessage {
+                        block: first,
+                        attempt,
+                        word: ReplicaMessage::GetDigest,
+                    };
                     out.push(self.server(home, replica), &message);
                 }
             }
@@ -216,21 +278,34 @@ impl Replicas {
         let needed = self.replicas / 2;
         let own: HashMap<u64, Option<u64>> = {
             let membership = self.membership.read();
-            firsts.iter().map(|first| (*first, self.digest(&membership, *first))).collect()
+            firsts
+                .iter()
+                .map(|first| (*first, self.digest(&membership, *first)))
+                .collect()
         };
         let differs = |digests: &Digests, first: u64| {
-            let received = (0..self.replicas as u8).filter_map(|replica| digests.received.get(&(first, replica)));
+            let received = (0..self.replicas as u8)
+                .filter_map(|replica| digests.received.get(&(first, replica)));
             let own = own.get(&first).copied().flatten();
             let equal = received.filter(|digest| Some(**digest) == own).count() as u32;
             equal < needed
         };
         let mut digests = self.gate.digests.lock();
         while digests.attempt == attempt && firsts.iter().any(|first| differs(&digests, *first)) {
-            if self.gate.digest_received.wait_until(&mut digests, deadline).timed_out() {
+            if self
+                .gate
+                .digest_received
+                .wait_until(&mut digests, deadline)
+                .timed_out()
+            {
                 break;
             }
         }
-        firsts.iter().copied().filter(|first| differs(&digests, *first)).collect()
+        firsts
+            .iter()
+            .copied()
+            .filter(|first| differs(&digests, *first))
+            .collect()
     }
 
     /// First blocks of the ranges in which the blocks of a home server are compared.
@@ -244,7 +319,8 @@ impl Replicas {
         first..part_ends.min(first + DIGEST_BLOCKS)
     }
 
-    /// Returns a digest of the accepted ballots of a range, or `None` if this server has no vote for one of its blocks.
+    /// Returns a digest of the accepted ballots of a range, or `None` if this server has no vote
+    /// for one of its blocks.
     pub(super) fn digest(&self, membership: &Membership, first: u64) -> Option<u64> {
         let me = self.replica_of(self.id, first)?;
         let mut digest = 0xcbf2_9ce4_8422_2325_u64;

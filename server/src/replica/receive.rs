@@ -2,7 +2,9 @@
 
 use mcomp_quorum::{Ballot, Gap, Register, Replica, ReplicaReply, ReplicaRequest, accept, handle};
 use mcomp_shm::{Accepted, SegmentReader};
-use mcomp_wire::replica::{BlockMessage, BlockShortcut, BlockStep, BlockValue, Envelope, ReplicaMessage};
+use mcomp_wire::replica::{
+    BlockMessage, BlockShortcut, BlockStep, BlockValue, Envelope, ReplicaMessage,
+};
 use mcomp_wire::{Malformed, Status};
 
 use super::block_contents::{self, BlockContents};
@@ -14,11 +16,18 @@ use crate::memory::RequestError;
 impl Replicas {
     /// Handles a frame of another server. Replies leave over this server's own connection to it.
     pub(crate) fn receive(&self, body: &[u8]) -> Result<(), RequestError> {
-        let malformed =
-            |error: &Malformed| RequestError::new(Status::Malformed, format!("a message about blocks: {error}"));
+        let malformed = |error: &Malformed| {
+            RequestError::new(
+                Status::Malformed,
+                format!("a message about blocks: {error}"),
+            )
+        };
         let (envelope, messages) = Envelope::parse(body).map_err(|error| malformed(&error))?;
         if envelope.from >= self.servers() {
-            let message = format!("there is no server {} yet: `mcomp member add` adds one", envelope.from);
+            let message = format!(
+                "there is no server {} yet: `mcomp member add` adds one",
+                envelope.from
+            );
             return Err(RequestError::new(Status::Unavailable, message));
         }
         if envelope.from == self.id {
@@ -26,12 +35,14 @@ impl Replicas {
             return Err(RequestError::new(Status::Malformed, message));
         }
         let membership = self.membership.read();
-        // A server with an old epoch soon gets the new one from the log, and messages are sent again.
+        // A server with an old epoch soon gets the new one from the log, and messages are sent
+        // again.
         if envelope.epoch != membership.epoch || membership.own.is_none() {
             return Ok(());
         }
         self.transport.heard_from(envelope.from);
-        self.local_peers.set_reader(envelope.from, envelope.reads_yours);
+        self.local_peers
+            .set_reader(envelope.from, envelope.reads_yours);
         // From a server that has not switched, only replies are handled now.
         let is_deferred = self.defer_message(&membership, &envelope, body);
         let mut out = self.outgoing(&membership);
@@ -54,13 +65,23 @@ impl Replicas {
         out: &mut OutgoingBatch<'_>,
     ) {
         let block = message.block;
-        let replicas = (self.replica_of(self.id, block), self.replica_of(envelope.from, block));
+        let replicas = (
+            self.replica_of(self.id, block),
+            self.replica_of(envelope.from, block),
+        );
         // Servers with different configurations may not agree on the placement.
-        let (Some(me), Some(from)) = replicas else { return };
+        let (Some(me), Some(from)) = replicas else {
+            return;
+        };
         if let Some(ballot) = message.word.highest_ballot().map(Ballot::from_bits)
             && !ballot.is_plausible(|| self.local_replica(membership, me, block).promised())
         {
-            tracing::warn!(from = envelope.from, block, ?ballot, "message ignored: its ballot is too high");
+            tracing::warn!(
+                from = envelope.from,
+                block,
+                ?ballot,
+                "message ignored: its ballot is too high"
+            );
             return;
         }
         match incoming(&message.word) {
@@ -68,37 +89,66 @@ impl Replicas {
                 if let Some(digest) = self.digest(membership, block) {
                     let attempt = message.attempt;
                     let word = ReplicaMessage::DigestValue(digest);
-                    out.push(envelope.from, &BlockMessage { block, attempt, word });
+                    out.push(
+                        envelope.from,
+                        &BlockMessage {
+                            block,
+                            attempt,
+                            word,
+                        },
+                    );
                 }
             }
-            IncomingMessage::Digest(digest) => self.add_digest(from, block, message.attempt, digest),
-            IncomingMessage::GetShortcut(gap) => self.send_shortcut(envelope.from, message, gap, out),
+            IncomingMessage::Digest(digest) => {
+                self.add_digest(from, block, message.attempt, digest)
+            }
+            IncomingMessage::GetShortcut(gap) => {
+                self.send_shortcut(envelope.from, message, gap, out)
+            }
             IncomingMessage::Shortcut(gap, found) => {
-                self.shard(block).lock().history.add_shortcut(block, gap, shortcut::from_frame(found));
+                self.shard(block).lock().history.add_shortcut(
+                    block,
+                    gap,
+                    shortcut::from_frame(found),
+                );
             }
             IncomingMessage::Accept(ballot, value, urgency) => {
                 let mut shard = self.shard(block).lock();
-                shard.history.record(block, block_contents::proposal_of(ballot, value));
+                shard
+                    .history
+                    .record(block, block_contents::proposal_of(ballot, value));
                 let store = |replica: &mut LocalReplica<'_>, promised| {
                     replica.store(ballot, promised, value);
                     true
                 };
-                let reply = accept(&mut self.local_replica(membership, me, block), ballot, store);
+                let reply = accept(
+                    &mut self.local_replica(membership, me, block),
+                    ballot,
+                    store,
+                );
                 out.reply_to_accept(envelope.from, message, reply, urgency);
             }
             IncomingMessage::AcceptFromSegment(ballot, step, urgency) => {
-                let Some(segment) = out.segment_of(envelope.from) else { return };
-                let Some(part) = segment.part_of_replica(from.into(), self.replicas) else { return };
+                let Some(segment) = out.segment_of(envelope.from) else {
+                    return;
+                };
+                let Some(part) = segment.part_of_replica(from.into(), self.replicas) else {
+                    return;
+                };
                 let wanted = Accepted {
                     block: part * self.part + block % self.part,
                     ballot: ballot.to_bits(),
                     epoch: envelope.epoch,
                 };
                 let mut shard = self.shard(block).lock();
-                shard.history.record(block, block_contents::from_step(ballot, step));
-                // If the segment has another value by now, there is no reply, and the coordinator sends the value
-                // again.
-                let copy = |replica: &mut LocalReplica<'_>, promised| replica.copy_from(segment, wanted, promised);
+                shard
+                    .history
+                    .record(block, block_contents::from_step(ballot, step));
+                // If the segment has another value by now, there is no reply, and the coordinator
+                // sends the value again.
+                let copy = |replica: &mut LocalReplica<'_>, promised| {
+                    replica.copy_from(segment, wanted, promised)
+                };
                 let reply = accept(&mut self.local_replica(membership, me, block), ballot, copy);
                 drop(shard);
                 out.reply_to_accept(envelope.from, message, reply, urgency);
@@ -106,12 +156,17 @@ impl Replicas {
             IncomingMessage::Request(ReplicaRequest::GetState) if self.has_given_up() => {
                 let _shard = self.shard(block).lock();
                 let replica = self.local_replica(membership, me, block);
-                let state = ReplicaReply::State(replica.promised(), replica.accepted(), replica.value());
+                let state =
+                    ReplicaReply::State(replica.promised(), replica.accepted(), replica.value());
                 out.reply(envelope.from, message, Some(state));
             }
             IncomingMessage::Request(request) => {
                 let _shard = self.shard(block).lock();
-                out.reply(envelope.from, message, handle(&mut self.local_replica(membership, me, block), request));
+                out.reply(
+                    envelope.from,
+                    message,
+                    handle(&mut self.local_replica(membership, me, block), request),
+                );
             }
             IncomingMessage::Reply(reply @ ReplicaReply::State(..)) => {
                 self.rebuild_block(membership, me, from, block, reply);
@@ -119,9 +174,15 @@ impl Replicas {
             IncomingMessage::Reply(reply) => {
                 let mut shard = self.shard(block).lock();
                 if shard.coordinators.contains_key(&block) {
-                    self.coordinate(membership, &mut shard, block, out, |coordinator, replica| {
-                        coordinator.on_reply(replica, from, message.attempt, reply);
-                    });
+                    self.coordinate(
+                        membership,
+                        &mut shard,
+                        block,
+                        out,
+                        |coordinator, replica| {
+                            coordinator.on_reply(replica, from, message.attempt, reply);
+                        },
+                    );
                 }
             }
         }
@@ -131,10 +192,16 @@ impl Replicas {
 impl OutgoingBatch<'_> {
     /// Returns the segment of a server, if this server has mapped it.
     fn segment_of(&mut self, server: u32) -> Option<&SegmentReader> {
-        if self.local_segment.as_ref().is_none_or(|(known, _)| *known != server) {
+        if self
+            .local_segment
+            .as_ref()
+            .is_none_or(|(known, _)| *known != server)
+        {
             self.local_segment = Some((server, self.replicas.local_peers.segment(server)));
         }
-        self.local_segment.as_ref().and_then(|(_, segment)| segment.as_deref())
+        self.local_segment
+            .as_ref()
+            .and_then(|(_, segment)| segment.as_deref())
     }
 
     fn reply_to_accept(
@@ -145,7 +212,9 @@ impl OutgoingBatch<'_> {
         urgency: ReplyUrgency,
     ) {
         match reply {
-            Some(ReplicaReply::Accepted) if urgency == ReplyUrgency::Lazy => self.push_lazy_accepted(to, request),
+            Some(ReplicaReply::Accepted) if urgency == ReplyUrgency::Lazy => {
+                self.push_lazy_accepted(to, request)
+            }
             reply => self.reply(to, request, reply),
         }
     }
@@ -154,15 +223,28 @@ impl OutgoingBatch<'_> {
     fn push_lazy_accepted(&mut self, to: u32, request: &BlockMessage<'_>) {
         let frame = self.lazy_frames.to(to);
         if frame.is_empty() {
-            *frame = OutgoingFrame::new(&self.replicas.envelope_to(to, self.envelope), BlockMessage::MIN);
+            *frame = OutgoingFrame::new(
+                &self.replicas.envelope_to(to, self.envelope),
+                BlockMessage::MIN,
+            );
         }
-        frame.push(&BlockMessage { word: ReplicaMessage::Accepted, ..*request });
+        frame.push(&BlockMessage {
+            word: ReplicaMessage::Accepted,
+            ..*request
+        });
     }
 
     /// Adds a reply, if there is one.
-    fn reply(&mut self, to: u32, request: &BlockMessage<'_>, reply: Option<ReplicaReply<Register<BlockContents>>>) {
+    fn reply(
+        &mut self,
+        to: u32,
+        request: &BlockMessage<'_>,
+        reply: Option<ReplicaReply<Register<BlockContents>>>,
+    ) {
         if let Some(reply) = reply {
-            with_reply(&reply, |word| self.push(to, &BlockMessage { word, ..*request }));
+            with_reply(&reply, |word| {
+                self.push(to, &BlockMessage { word, ..*request })
+            });
         }
     }
 }
@@ -188,24 +270,33 @@ enum IncomingMessage<'a> {
 }
 
 fn incoming<'a>(word: &'a ReplicaMessage<'a>) -> IncomingMessage<'a> {
-    use IncomingMessage::{Accept, AcceptFromSegment, Digest, GetDigest, GetShortcut, Reply, Request, Shortcut};
+    use IncomingMessage::{
+        Accept, AcceptFromSegment, Digest, GetDigest, GetShortcut, Reply, Request, Shortcut,
+    };
     let ballot = |bits: u64| Ballot::from_bits(bits);
     match word {
         ReplicaMessage::GetBallot => Request(ReplicaRequest::GetBallot),
         ReplicaMessage::Prepare(at) => Request(ReplicaRequest::Prepare(ballot(*at))),
         ReplicaMessage::Accept(at, value) => Accept(ballot(*at), value, ReplyUrgency::Urgent),
         ReplicaMessage::AcceptLazy(at, value) => Accept(ballot(*at), value, ReplyUrgency::Lazy),
-        ReplicaMessage::AcceptFromSegment(at, step) => AcceptFromSegment(ballot(*at), step, ReplyUrgency::Urgent),
-        ReplicaMessage::AcceptFromSegmentLazy(at, step) => AcceptFromSegment(ballot(*at), step, ReplyUrgency::Lazy),
+        ReplicaMessage::AcceptFromSegment(at, step) => {
+            AcceptFromSegment(ballot(*at), step, ReplyUrgency::Urgent)
+        }
+        ReplicaMessage::AcceptFromSegmentLazy(at, step) => {
+            AcceptFromSegment(ballot(*at), step, ReplyUrgency::Lazy)
+        }
         ReplicaMessage::GetState => Request(ReplicaRequest::GetState),
         ReplicaMessage::Ballot(at) => Reply(ReplicaReply::Ballot(ballot(*at))),
-        ReplicaMessage::Promise(at, value) => {
-            Reply(ReplicaReply::Promise(ballot(*at), block_contents::from_value(value)))
-        }
+        ReplicaMessage::Promise(at, value) => Reply(ReplicaReply::Promise(
+            ballot(*at),
+            block_contents::from_value(value),
+        )),
         ReplicaMessage::Accepted => Reply(ReplicaReply::Accepted),
-        ReplicaMessage::State(promised, accepted, value) => {
-            Reply(ReplicaReply::State(ballot(*promised), ballot(*accepted), block_contents::from_value(value)))
-        }
+        ReplicaMessage::State(promised, accepted, value) => Reply(ReplicaReply::State(
+            ballot(*promised),
+            ballot(*accepted),
+            block_contents::from_value(value),
+        )),
         ReplicaMessage::Nack(at) => Reply(ReplicaReply::Nack(ballot(*at))),
         ReplicaMessage::GetDigest => GetDigest,
         ReplicaMessage::DigestValue(digest) => Digest(*digest),
@@ -215,27 +306,43 @@ fn incoming<'a>(word: &'a ReplicaMessage<'a>) -> IncomingMessage<'a> {
 }
 
 /// Calls `visit` with a request in the form of a frame.
-pub(super) fn with_request(request: &ReplicaRequest<Register<BlockContents>>, visit: impl FnOnce(ReplicaMessage<'_>)) {
+pub(super) fn with_request(
+    request: &ReplicaRequest<Register<BlockContents>>,
+    visit: impl FnOnce(ReplicaMessage<'_>),
+) {
     match request {
         ReplicaRequest::GetBallot => visit(ReplicaMessage::GetBallot),
         ReplicaRequest::Prepare(ballot) => visit(ReplicaMessage::Prepare(ballot.to_bits())),
         ReplicaRequest::Accept(ballot, value) => {
-            block_contents::with_value(value, |value| visit(ReplicaMessage::Accept(ballot.to_bits(), value)));
+            block_contents::with_value(value, |value| {
+                visit(ReplicaMessage::Accept(ballot.to_bits(), value))
+            });
         }
         ReplicaRequest::GetState => visit(ReplicaMessage::GetState),
     }
 }
 
-fn with_reply(reply: &ReplicaReply<Register<BlockContents>>, visit: impl FnOnce(ReplicaMessage<'_>)) {
+fn with_reply(
+    reply: &ReplicaReply<Register<BlockContents>>,
+    visit: impl FnOnce(ReplicaMessage<'_>),
+) {
     match reply {
         ReplicaReply::Ballot(ballot) => visit(ReplicaMessage::Ballot(ballot.to_bits())),
         ReplicaReply::Promise(ballot, value) => {
-            block_contents::with_value(value, |value| visit(ReplicaMessage::Promise(ballot.to_bits(), value)));
+            block_contents::with_value(value, |value| {
+                visit(ReplicaMessage::Promise(ballot.to_bits(), value))
+            });
         }
         ReplicaReply::Accepted => visit(ReplicaMessage::Accepted),
-        ReplicaReply::State(promised, accepted, value) => block_contents::with_value(value, |value| {
-            visit(ReplicaMessage::State(promised.to_bits(), accepted.to_bits(), value));
-        }),
+        ReplicaReply::State(promised, accepted, value) => {
+            block_contents::with_value(value, |value| {
+                visit(ReplicaMessage::State(
+                    promised.to_bits(),
+                    accepted.to_bits(),
+                    value,
+                ));
+            })
+        }
         ReplicaReply::Nack(ballot) => visit(ReplicaMessage::Nack(ballot.to_bits())),
     }
 }

@@ -1,8 +1,9 @@
-//! Adapts a segment to a new placement after a server was added or removed. Parts of the segment may then belong to other home
-//! servers.
+//! Adapts a segment to a new placement after a server was added or removed. Parts of the segment
+//! may then belong to other home servers.
 //!
-//! Example: server 3 of four is removed. Server 0 had the blocks of the servers 0, 3 and 2, and now has those of 0, 2 and 1.
-//! The blocks of server 2 stay in their part and keep their vote. Those of server 1 are rebuilt in the part that has become free.
+//! Example: server 3 of four is removed. Server 0 had the blocks of the servers 0, 3 and 2, and now
+//! has those of 0, 2 and 1. The blocks of server 2 stay in their part and keep their vote. Those of
+//! server 1 are rebuilt in the part that has become free.
 
 use std::ops::Range;
 
@@ -23,40 +24,68 @@ struct ChangedPart {
 /// The layout for the size of the cluster in `members`, with these parts.
 pub(super) fn layout_of(members: &MembersReport, parts: [u8; 5]) -> ReplicaLayout {
     let ClusterSize { n, step } = members.shape;
-    ReplicaLayout { removals: members.removals, n, step, parts }
+    ReplicaLayout {
+        removals: members.removals,
+        n,
+        step,
+        parts,
+    }
 }
 
 /// Adapts the segment of server `id` to `members` before it serves clients.
 ///
-/// Blocks with a new home server do not vote until they are rebuilt. Blocks of a new part of the address space are an
-/// exception: no replica has ever voted on them, so they are known to be empty.
+/// Blocks with a new home server do not vote until they are rebuilt. Blocks of a new part of the
+/// address space are an exception: no replica has ever voted on them, so they are known to be
+/// empty.
 ///
-/// The server may be killed at any instruction, and then repeats the work at its next start. If the log no longer has
-/// the change by then, the server takes no part, because its segment has a later epoch than the log.
+/// The server may be killed at any instruction, and then repeats the work at its next start. If the
+/// log no longer has the change by then, the server takes no part, because its segment has a later
+/// epoch than the log.
 pub(super) fn relocate_copies(segment: &Segment, id: u32, replicas: u32, members: &MembersReport) {
     let mut after = layout_of(members, ReplicaLayout::FIRST_PARTS);
-    let Some(before) = segment.arrangement(replicas).filter(|_| segment.life() != ReplicaState::Unknown) else {
+    let Some(before) = segment
+        .arrangement(replicas)
+        .filter(|_| segment.life() != ReplicaState::Unknown)
+    else {
         return segment.set_arrangement(after);
     };
     let age = |layout: ReplicaLayout| (layout.removals, layout.n, layout.step);
-    let placement = |ReplicaLayout { n, step, .. }| ReplicaPlacement::new(ClusterSize { n, step }, replicas);
-    let (Some(old), Some(new), true) = (placement(before), placement(after), age(before) < age(after)) else { return };
-    let kept: Vec<Option<u32>> =
-        (0..replicas).map(|replica| kept_replica(id, replica, [old, new], after.removals - before.removals)).collect();
+    let placement =
+        |ReplicaLayout { n, step, .. }| ReplicaPlacement::new(ClusterSize { n, step }, replicas);
+    let (Some(old), Some(new), true) = (
+        placement(before),
+        placement(after),
+        age(before) < age(after),
+    ) else {
+        return;
+    };
+    let kept: Vec<Option<u32>> = (0..replicas)
+        .map(|replica| kept_replica(id, replica, [old, new], after.removals - before.removals))
+        .collect();
     let mut free = (0..replicas).filter(|replica| !kept.contains(&Some(*replica)));
     let (part_blocks, mut changed) = (segment.blocks() / u64::from(replicas), Vec::new());
     for (replica, kept) in (0..).zip(&kept) {
-        let former = kept.or_else(|| free.next()).expect("there are as many parts as replicas");
+        let former = kept
+            .or_else(|| free.next())
+            .expect("there are as many parts as replicas");
         let part = before.parts[former as usize];
         after.parts[replica as usize] = part;
         if kept.is_none() {
             let blocks = u64::from(part) * part_blocks..u64::from(part + 1) * part_blocks;
-            changed.push(ChangedPart { blocks, was_used: old.home(id, former).is_some(), home: new.home(id, replica) });
+            changed.push(ChangedPart {
+                blocks,
+                was_used: old.home(id, former).is_some(),
+                home: new.home(id, replica),
+            });
         }
     }
     segment.set_replica_epoch(members.epoch);
     // After a removal, the id of a home server says nothing about the age of its blocks.
-    let first_new_home = if before.removals == after.removals { before.n } else { u32::MAX };
+    let first_new_home = if before.removals == after.removals {
+        before.n
+    } else {
+        u32::MAX
+    };
     prepare(segment, &changed, first_new_home);
     tracing::info!(
         parts = changed.len(),
@@ -67,15 +96,26 @@ pub(super) fn relocate_copies(segment: &Segment, id: u32, replicas: u32, members
     segment.set_arrangement(after);
 }
 
-/// The former number of a replica of server `id`, if the server has had its blocks without interruption. `removals` is the
-/// number of removals between the two placements.
-fn kept_replica(id: u32, replica: u32, [old, new]: [ReplicaPlacement; 2], removals: u16) -> Option<u32> {
+/// The former number of a replica of server `id`, if the server has had its blocks without
+/// interruption. `removals` is the number of removals between the two placements.
+fn kept_replica(
+    id: u32,
+    replica: u32,
+    [old, new]: [ReplicaPlacement; 2],
+    removals: u16,
+) -> Option<u32> {
     let home = new.home(id, replica);
-    let is_one_removal = removals == 1 && new.shape() == ClusterSize { n: old.shape().servers() - 1, step: 0 };
+    let is_one_removal = removals == 1
+        && new.shape()
+            == ClusterSize {
+                n: old.shape().servers() - 1,
+                step: 0,
+            };
     if is_one_removal {
         return old.replica_of(id, home?);
     }
-    // The server has missed changes. Only the replicas that wrap around the end of the ring can have left and returned.
+    // The server has missed changes. Only the replicas that wrap around the end of the ring can
+    // have left and returned.
     let may_have_left = removals > 0 && home.is_none_or(|home| home > id);
     (old.home(id, replica) == home && !may_have_left).then_some(replica)
 }
@@ -87,18 +127,24 @@ fn prepare(segment: &Segment, changed: &[ChangedPart], first_new_home: u32) {
         segment.set_life(ReplicaState::Rebuilding);
     }
     for part in changed {
-        part.blocks.clone().for_each(|block| segment.mark_missing(block));
+        part.blocks
+            .clone()
+            .for_each(|block| segment.mark_missing(block));
         if needs_rebuild(part) {
             // The rebuild overwrites the old blocks. Meanwhile the server votes on its other ones.
             continue;
         }
         if part.was_used {
-            // The blocks are zeroed even if they are unused for now. So the last step of the growth, which all servers
-            // make at the same time, only has to mark blocks.
-            part.blocks.clone().for_each(|block| segment.set_register(block, &[0; BLOCK_LEN], &[0; REGISTER_BYTES]));
+            // The blocks are zeroed even if they are unused for now. So the last step of the
+            // growth, which all servers make at the same time, only has to mark blocks.
+            part.blocks.clone().for_each(|block| {
+                segment.set_register(block, &[0; BLOCK_LEN], &[0; REGISTER_BYTES])
+            });
         }
         if part.home.is_some() {
-            part.blocks.clone().for_each(|block| segment.mark_rebuilt(block));
+            part.blocks
+                .clone()
+                .for_each(|block| segment.mark_rebuilt(block));
         }
     }
 }
@@ -117,7 +163,13 @@ mod tests {
     impl Scratch {
         fn new() -> Scratch {
             let cluster = format!("relocate-{}", uuid::Uuid::new_v4().simple());
-            Scratch(SegmentSpec { cluster, id: 0, n: 3, k_bytes: 3 * PART * 4096, registers: true })
+            Scratch(SegmentSpec {
+                cluster,
+                id: 0,
+                n: 3,
+                k_bytes: 3 * PART * 4096,
+                registers: true,
+            })
         }
 
         fn segment(&self) -> Segment {
@@ -136,11 +188,17 @@ mod tests {
     }
 
     fn relocate_after(removals: u16, segment: &Segment, n: u32, step: u32, epoch: u64) {
-        let members = MembersReport { shape: ClusterSize { n, step }, removals, epoch, ..MembersReport::default() };
+        let members = MembersReport {
+            shape: ClusterSize { n, step },
+            removals,
+            epoch,
+            ..MembersReport::default()
+        };
         relocate_copies(segment, 0, 3, &members);
     }
 
-    /// For each part of the segment: whether its blocks vote, and the first byte and the accepted ballot of one block.
+    /// For each part of the segment: whether its blocks vote, and the first byte and the accepted
+    /// ballot of one block.
     fn parts(segment: &Segment) -> [(bool, u8, u64); 3] {
         std::array::from_fn(|replica| {
             let block = replica as u64 * PART + 1;
@@ -176,8 +234,15 @@ mod tests {
         let kept = (true, 1, 1);
         for _ in 0..2 {
             relocate(&segment, 3, 1, 4);
-            assert_eq!(parts(&segment), [kept, (true, 0, 0), (true, 0, 0)], "the unused parts");
-            assert_eq!((segment.life(), segment.replica_epoch()), (ReplicaState::Complete, 4));
+            assert_eq!(
+                parts(&segment),
+                [kept, (true, 0, 0), (true, 0, 0)],
+                "the unused parts"
+            );
+            assert_eq!(
+                (segment.life(), segment.replica_epoch()),
+                (ReplicaState::Complete, 4)
+            );
         }
         relocate(&segment, 3, 2, 6);
         assert_eq!(parts(&segment), [kept, (true, 0, 0), (false, 0, 0)]);
@@ -185,13 +250,24 @@ mod tests {
         fill(&segment, 2, 7);
         segment.set_life(ReplicaState::Complete);
         relocate(&segment, 4, 0, 7);
-        assert_eq!(parts(&segment), [kept, (true, 0, 0), (true, 7, 7)], "no replica has voted on the new part");
-        assert_eq!(segment.life(), ReplicaState::Complete, "nothing must be rebuilt");
+        assert_eq!(
+            parts(&segment),
+            [kept, (true, 0, 0), (true, 7, 7)],
+            "no replica has voted on the new part"
+        );
+        assert_eq!(
+            segment.life(),
+            ReplicaState::Complete,
+            "nothing must be rebuilt"
+        );
         // A repeated step, and steps of an older log, have no effect.
         fill(&segment, 1, 9);
         for (n, step) in [(4, 0), (3, 2), (3, 0)] {
             relocate(&segment, n, step, 4);
-            assert_eq!((parts(&segment)[1], segment.replica_epoch()), ((true, 9, 9), 7));
+            assert_eq!(
+                (parts(&segment)[1], segment.replica_epoch()),
+                ((true, 9, 9), 7)
+            );
         }
     }
 
@@ -205,7 +281,8 @@ mod tests {
         assert_eq!(segment.life(), ReplicaState::Rebuilding);
     }
 
-    /// A complete segment in a cluster of four servers. It has the blocks of the servers 0, 3 and 2.
+    /// A complete segment in a cluster of four servers. It has the blocks of the servers 0, 3
+    /// and 2.
     fn one_of_four(scratch: &Scratch) -> Segment {
         let segment = scratch.segment();
         relocate(&segment, 4, 0, 4);
@@ -220,15 +297,26 @@ mod tests {
         let segment = one_of_four(&scratch);
         for _ in 0..2 {
             relocate_after(1, &segment, 3, 0, 5);
-            assert_eq!(parts(&segment).map(|(votes, ..)| votes), [true, false, true]);
+            assert_eq!(
+                parts(&segment).map(|(votes, ..)| votes),
+                [true, false, true]
+            );
             assert_eq!(segment.arrangement(3).unwrap().parts[..3], [0, 2, 1]);
         }
         relocate(&segment, 4, 0, 4);
-        assert_eq!(segment.arrangement(3).unwrap().n, 3, "an older log has no effect");
+        assert_eq!(
+            segment.arrangement(3).unwrap().n,
+            3,
+            "an older log has no effect"
+        );
         fill(&segment, 1, 7);
         segment.set_life(ReplicaState::Complete);
         relocate_after(1, &segment, 4, 0, 9);
-        assert_eq!(parts(&segment), [(true, 1, 1), (false, 7, 7), (true, 0, 0)], "the new server 3 is empty");
+        assert_eq!(
+            parts(&segment),
+            [(true, 1, 1), (false, 7, 7), (true, 0, 0)],
+            "the new server 3 is empty"
+        );
     }
 
     #[test]
@@ -236,21 +324,36 @@ mod tests {
         let scratch = Scratch::new();
         let segment = one_of_four(&scratch);
         relocate_after(1, &segment, 4, 0, 9);
-        assert_eq!(parts(&segment).map(|(votes, ..)| votes), [true, false, false]);
+        assert_eq!(
+            parts(&segment).map(|(votes, ..)| votes),
+            [true, false, false]
+        );
     }
 
-    /// The replicas that keep their vote are all except that of the removed server, also if its addition was incomplete.
+    /// The replicas that keep their vote are all except that of the removed server, also if its
+    /// addition was incomplete.
     #[test]
     fn a_removal_replaces_one_replica_of_a_block() {
-        for (replicas, n) in [3, 5].into_iter().flat_map(|replicas| (replicas..14).map(move |n| (replicas, n))) {
+        for (replicas, n) in [3, 5]
+            .into_iter()
+            .flat_map(|replicas| (replicas..14).map(move |n| (replicas, n)))
+        {
             let place = |n, step| ReplicaPlacement::new(ClusterSize { n, step }, replicas).unwrap();
-            for old in (1..replicas).map(|step| place(n, step)).chain([place(n + 1, 0)]) {
+            for old in (1..replicas)
+                .map(|step| place(n, step))
+                .chain([place(n + 1, 0)])
+            {
                 let new = place(n, 0);
                 for home in 0..n {
-                    let is_kept =
-                        |replica: &u32| kept_replica(new.server(home, *replica), *replica, [old, new], 1).is_some();
+                    let is_kept = |replica: &u32| {
+                        kept_replica(new.server(home, *replica), *replica, [old, new], 1).is_some()
+                    };
                     let kept = (0..replicas).filter(is_kept).count() as u32;
-                    assert_eq!(kept, replicas - u32::from(old.replica_of(n, home).is_some()), "{old:?}, home {home}");
+                    assert_eq!(
+                        kept,
+                        replicas - u32::from(old.replica_of(n, home).is_some()),
+                        "{old:?}, home {home}"
+                    );
                 }
             }
         }
@@ -262,8 +365,14 @@ mod tests {
         let segment = scratch.segment();
         for (n, step) in [(4, 0), (3, 1)] {
             relocate(&segment, n, step, 4);
-            assert_eq!(segment.arrangement(3).map(|layout| (layout.n, layout.step)), Some((n, step)));
+            assert_eq!(
+                segment.arrangement(3).map(|layout| (layout.n, layout.step)),
+                Some((n, step))
+            );
         }
-        assert_eq!((segment.life(), segment.replica_epoch()), (ReplicaState::Unknown, 0));
+        assert_eq!(
+            (segment.life(), segment.replica_epoch()),
+            (ReplicaState::Unknown, 0)
+        );
     }
 }

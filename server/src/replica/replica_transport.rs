@@ -1,8 +1,8 @@
 //! Sends messages to other replicas. Each neighbour has a connection, and a thread that keeps it.
 //!
-//! Messages may be lost, because a coordinator repeats those without a reply. So no thread waits for a server that does
-//! not accept bytes, and at most [`QUEUE_BYTES`] wait for it. Heartbeats show that a server is alive (`liveness`).
-//! Servers without recent ones are asked last.
+//! Messages may be lost, because a coordinator repeats those without a reply. So no thread waits
+//! for a server that does not accept bytes, and at most [`QUEUE_BYTES`] wait for it. Heartbeats
+//! show that a server is alive (`liveness`). Servers without recent ones are asked last.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -43,9 +43,9 @@ pub(super) struct ReplicaTransport {
 
 /// Sends frames to one other server.
 ///
-/// A thread with a message takes the connection out of the queue, sends without the lock what the socket accepts, and
-/// puts the connection back. It also sends frames that are queued in the meantime. If the socket accepts no more, the
-/// sender's own thread continues.
+/// A thread with a message takes the connection out of the queue, sends without the lock what the
+/// socket accepts, and puts the connection back. It also sends frames that are queued in the
+/// meantime. If the socket accepts no more, the sender's own thread continues.
 #[derive(Debug)]
 struct ReplicaSender {
     peer: u32,
@@ -61,8 +61,8 @@ struct ReplicaSender {
 
 /// Invariants:
 /// - `is_connected` is true from the connect until the connection fails or the server moves.
-/// - The connection of the present `generation` is in `idle`, in `blocked`, or with a thread that sends. One of an
-///   earlier generation is dropped.
+/// - The connection of the present `generation` is in `idle`, in `blocked`, or with a thread that
+///   sends. One of an earlier generation is dropped.
 #[derive(Debug, Default)]
 struct FrameQueue {
     frames: VecDeque<OutgoingFrame>,
@@ -109,13 +109,26 @@ impl ReplicaTransport {
             let queue = Mutex::default();
             let changed = Condvar::new();
             let liveness = Liveness::new(Instant::now());
-            Arc::new(ReplicaSender { peer, listed, connector: connector.clone(), liveness, queue, changed })
+            Arc::new(ReplicaSender {
+                peer,
+                listed,
+                connector: connector.clone(),
+                liveness,
+                queue,
+                changed,
+            })
         };
-        let senders = (0..config.n()).map(|peer| (peer != own).then(|| sender(peer))).collect();
-        ReplicaTransport { senders, neighbours }
+        let senders = (0..config.n())
+            .map(|peer| (peer != own).then(|| sender(peer)))
+            .collect();
+        ReplicaTransport {
+            senders,
+            neighbours,
+        }
     }
 
-    /// Returns the name and the main function of each sender's thread. `heartbeat` makes a heartbeat for a server.
+    /// Returns the name and the main function of each sender's thread. `heartbeat` makes a
+    /// heartbeat for a server.
     pub(super) fn sender_threads(
         &self,
         heartbeat: impl Fn(u32) -> OutgoingFrame + Clone + Send + 'static,
@@ -126,7 +139,9 @@ impl ReplicaTransport {
             let run: Box<dyn FnOnce() + Send> = Box::new(move || sender.run(&heartbeat));
             run
         };
-        self.running().map(|sender| (format!("replica-send-{}", sender.peer), run(sender))).collect()
+        self.running()
+            .map(|sender| (format!("replica-send-{}", sender.peer), run(sender)))
+            .collect()
     }
 
     /// Connects to the present addresses of the servers.
@@ -136,11 +151,15 @@ impl ReplicaTransport {
         }
     }
 
-    /// Returns the newest restore epoch of the neighbours that can be reached and know it, and whether a restore has closed
-    /// the memory of one of them. If none knows it, the first other server that does is asked. The epoch is 0 if all servers
-    /// have lost it with their memory.
+    /// Returns the newest restore epoch of the neighbours that can be reached and know it, and
+    /// whether a restore has closed the memory of one of them. If none knows it, the first other
+    /// server that does is asked. The epoch is 0 if all servers have lost it with their memory.
     pub(super) fn restore_epoch(&self, is_stopping: impl Fn() -> bool) -> Option<(u64, bool)> {
-        let others = self.senders.iter().flatten().filter(|sender| !self.is_neighbour(sender.peer));
+        let others = self
+            .senders
+            .iter()
+            .flatten()
+            .filter(|sender| !self.is_neighbour(sender.peer));
         let mut newest = 0;
         let mut is_restoring = false;
         let mut has_all = true;
@@ -162,9 +181,16 @@ impl ReplicaTransport {
     }
 
     /// Whether all `servers` can be reached and report that they have all of their memory.
-    pub(super) fn all_serve(&self, servers: &BTreeSet<u32>, is_stopping: impl Fn() -> bool) -> bool {
+    pub(super) fn all_serve(
+        &self,
+        servers: &BTreeSet<u32>,
+        is_stopping: impl Fn() -> bool,
+    ) -> bool {
         servers.iter().all(|server| {
-            let reply = self.sender(*server).filter(|_| !is_stopping()).and_then(ReplicaSender::ask_status);
+            let reply = self
+                .sender(*server)
+                .filter(|_| !is_stopping())
+                .and_then(ReplicaSender::ask_status);
             reply.is_some_and(|(_, status)| status.state == ServerStatus::SERVING)
         })
     }
@@ -176,12 +202,15 @@ impl ReplicaTransport {
 
     /// Number of neighbours without a connection.
     pub(super) fn disconnected(&self) -> usize {
-        self.running().filter(|sender| !sender.queue.lock().is_connected).count()
+        self.running()
+            .filter(|sender| !sender.queue.lock().is_connected)
+            .count()
     }
 
     /// Whether the connection to a server uses a Unix socket.
     pub(super) fn is_near(&self, server: u32) -> bool {
-        self.sender(server).is_some_and(|sender| sender.queue.lock().is_near)
+        self.sender(server)
+            .is_some_and(|sender| sender.queue.lock().is_near)
     }
 
     /// Sends a frame or loses it. Never blocks.
@@ -191,7 +220,8 @@ impl ReplicaTransport {
         }
     }
 
-    /// Like [`ReplicaTransport::send`], but always on the sender's thread. For callers that hold the lock of a shard.
+    /// Like [`ReplicaTransport::send`], but always on the sender's thread. For callers that hold
+    /// the lock of a shard.
     pub(super) fn send_by_thread(&self, to: u32, frame: OutgoingFrame) {
         if let Some(sender) = self.sender(to) {
             sender.push_for_thread(frame);
@@ -211,7 +241,9 @@ impl ReplicaTransport {
 
     /// The senders to the neighbours.
     fn running(&self) -> impl Iterator<Item = &Arc<ReplicaSender>> {
-        self.neighbours.iter().filter_map(|server| self.senders.get(*server as usize)?.as_ref())
+        self.neighbours
+            .iter()
+            .filter_map(|server| self.senders.get(*server as usize)?.as_ref())
     }
 
     /// Records a frame of a server.
@@ -223,7 +255,8 @@ impl ReplicaTransport {
 
     /// Whether a neighbour seems to be down.
     pub(super) fn suspects(&self, server: u32, now: Instant) -> bool {
-        self.sender(server).is_some_and(|sender| sender.liveness.is_suspected(now))
+        self.sender(server)
+            .is_some_and(|sender| sender.liveness.is_suspected(now))
     }
 
     pub(super) fn stop(&self) {
@@ -268,8 +301,8 @@ impl ReplicaSender {
         }
     }
 
-    /// Adds a frame to the queue. Returns `None` if the frame is lost, because there is no connection or the queue is
-    /// full.
+    /// Adds a frame to the queue. Returns `None` if the frame is lost, because there is no
+    /// connection or the queue is full.
     fn enqueue(&self, frame: OutgoingFrame) -> Option<MutexGuard<'_, FrameQueue>> {
         let mut queue = self.queue.lock();
         if !queue.is_connected || queue.bytes + frame.len() > QUEUE_BYTES {
@@ -319,7 +352,9 @@ impl ReplicaSender {
                 queue.take_into(&mut state.frames);
             }
             state.finish_frames();
-            let SendState { connection, frames, .. } = &mut *state;
+            let SendState {
+                connection, frames, ..
+            } = &mut *state;
             let sent = with_slices(frames, |slices| {
                 let len: usize = slices.iter().map(|part| part.len()).sum();
                 connection.send_now(slices).map(|sent| (sent, sent == len))
@@ -354,18 +389,30 @@ impl ReplicaSender {
     fn run(&self, heartbeat: &impl Fn(u32) -> OutgoingFrame) {
         while !self.queue.lock().is_stopped {
             let generation = self.queue.lock().generation;
-            match self.connector.open_for_messages(&self.address(), self.peer, TIMEOUT) {
+            match self
+                .connector
+                .open_for_messages(&self.address(), self.peer, TIMEOUT)
+            {
                 Ok((connection, _)) => {
                     let is_near = matches!(connection.stream(), Stream::Unix(_));
-                    // Some systems give less. The rest of a large frame is then sent a little later.
-                    let _ = connection.stream().set_unix_room(2 * (FRAME_BYTES + FRAME_OVERHEAD));
+                    // Some systems give less. The rest of a large frame is then sent a little
+                    // later.
+                    let _ = connection
+                        .stream()
+                        .set_unix_room(2 * (FRAME_BYTES + FRAME_OVERHEAD));
                     {
                         let mut queue = self.queue.lock();
                         if queue.generation != generation {
                             // The server has moved in the meantime.
                             continue;
                         }
-                        let state = SendState { connection, frames: Vec::new(), sent: 0, number: 0, generation };
+                        let state = SendState {
+                            connection,
+                            frames: Vec::new(),
+                            sent: 0,
+                            number: 0,
+                            generation,
+                        };
                         queue.idle = Some(Box::new(state));
                         queue.is_connected = true;
                         queue.is_near = is_near;
@@ -374,7 +421,9 @@ impl ReplicaSender {
                     self.liveness.lost();
                     let _closed_without_the_lock = self.queue.lock().disconnect();
                 }
-                Err(error) => tracing::debug!(peer = self.peer, %error, "cannot connect for blocks"),
+                Err(error) => {
+                    tracing::debug!(peer = self.peer, %error, "cannot connect for blocks")
+                }
             }
             self.wait_for_retry();
         }
@@ -392,19 +441,29 @@ impl ReplicaSender {
     }
 
     fn address(&self) -> String {
-        self.queue.lock().moved_to.clone().unwrap_or_else(|| self.listed.clone())
+        self.queue
+            .lock()
+            .moved_to
+            .clone()
+            .unwrap_or_else(|| self.listed.clone())
     }
 
-    /// Sends heartbeats, lazy frames, and everything that a full socket did not accept, until the connection breaks.
+    /// Sends heartbeats, lazy frames, and everything that a full socket did not accept, until the
+    /// connection breaks.
     fn serve(&self, heartbeat: &impl Fn(u32) -> OutgoingFrame) {
         let mut last_heartbeat = self.send_heartbeat(heartbeat);
         loop {
             let mut queue = self.queue.lock();
             let next_heartbeat = last_heartbeat + self.liveness.heartbeat_interval();
-            let has_work = queue.blocked.is_some() || queue.idle.is_some() && !queue.frames.is_empty();
+            let has_work =
+                queue.blocked.is_some() || queue.idle.is_some() && !queue.frames.is_empty();
             if queue.is_connected && !has_work && !queue.is_stopped {
                 let lazy_until = Instant::now() + LAZY_DELAY;
-                let wake_at = if queue.lazy_is_timed { next_heartbeat.min(lazy_until) } else { next_heartbeat };
+                let wake_at = if queue.lazy_is_timed {
+                    next_heartbeat.min(lazy_until)
+                } else {
+                    next_heartbeat
+                };
                 self.changed.wait_until(&mut queue, wake_at);
             }
             if queue.is_stopped || !queue.is_connected {
@@ -412,7 +471,12 @@ impl ReplicaSender {
             }
             if let Some(mut state) = queue.blocked.take() {
                 drop(queue);
-                let SendState { connection, frames, sent, .. } = &mut *state;
+                let SendState {
+                    connection,
+                    frames,
+                    sent,
+                    ..
+                } = &mut *state;
                 match with_slices(frames, |slices| connection.send_rest(slices, *sent)) {
                     Ok(()) => {
                         state.frames.clear();
@@ -467,7 +531,10 @@ impl FrameQueue {
     /// Takes the next frame, and further ones if all are small.
     fn take_into(&mut self, frames: &mut Vec<OutgoingFrame>) {
         let mut taken = 0;
-        while let Some(frame) = self.frames.pop_front_if(|frame| taken == 0 || taken + frame.len() <= GROUP_BYTES) {
+        while let Some(frame) = self
+            .frames
+            .pop_front_if(|frame| taken == 0 || taken + frame.len() <= GROUP_BYTES)
+        {
             taken += frame.len();
             self.bytes -= frame.len();
             frames.push(frame);
@@ -499,15 +566,44 @@ mod tests {
     fn lazy_frames_are_sent_with_the_next_one() {
         let running = Running::start();
         let connection = running.connect_as(Role::Node, Uuid::nil()).unwrap();
-        let state = SendState { connection, frames: Vec::new(), sent: 0, number: 0, generation: 0 };
-        let queue = FrameQueue { is_connected: true, idle: Some(Box::new(state)), ..FrameQueue::default() };
-        let connector = PeerConnector::new(&running.config, 1, None, None, Arc::clone(&running.server.context.segment));
+        let state = SendState {
+            connection,
+            frames: Vec::new(),
+            sent: 0,
+            number: 0,
+            generation: 0,
+        };
+        let queue = FrameQueue {
+            is_connected: true,
+            idle: Some(Box::new(state)),
+            ..FrameQueue::default()
+        };
+        let connector = PeerConnector::new(
+            &running.config,
+            1,
+            None,
+            None,
+            Arc::clone(&running.server.context.segment),
+        );
         let queue = Mutex::new(queue);
         let changed = Condvar::new();
         let liveness = Liveness::new(Instant::now());
-        let sender = ReplicaSender { peer: 0, listed: String::new(), connector, liveness, queue, changed };
-        let envelope =
-            Envelope { from: 1, epoch: 0, restore_epoch: 0, cut_epoch: 0, is_held: false, reads_yours: false };
+        let sender = ReplicaSender {
+            peer: 0,
+            listed: String::new(),
+            connector,
+            liveness,
+            queue,
+            changed,
+        };
+        let envelope = Envelope {
+            from: 1,
+            epoch: 0,
+            restore_epoch: 0,
+            cut_epoch: 0,
+            is_held: false,
+            reads_yours: false,
+        };
         let frame = || OutgoingFrame::new(&envelope, 0);
         let sent = || sender.queue.lock().idle.as_ref().map(|state| state.number);
         (0..3).for_each(|_| sender.push_lazy(frame()));
@@ -519,6 +615,10 @@ mod tests {
         sender.begin_send(sender.queue.lock());
         assert_eq!((sent(), sender.queue.lock().bytes), (Some(5), 0));
         sender.push_for_thread(frame());
-        assert_eq!((sent(), sender.queue.lock().frames.len()), (Some(5), 1), "the sender's thread sends it");
+        assert_eq!(
+            (sent(), sender.queue.lock().frames.len()),
+            (Some(5), 1),
+            "the sender's thread sends it"
+        );
     }
 }

@@ -22,29 +22,35 @@ pub(super) struct Shard {
     pub(super) history: History,
     /// Operations by their id.
     pub(super) ops: IdMap<PendingOp>,
-    /// Messages without a reply, in the order of their deadlines: the deadline, the block and the attempt.
+    /// Messages without a reply, in the order of their deadlines: the deadline, the block and the
+    /// attempt.
     pub(super) in_flight: VecDeque<(Instant, u64, u64)>,
     /// Blocks that this server is rebuilding from other replicas.
     pub(super) rebuilds: HashMap<u64, Rebuild<Register<BlockContents>>>,
 }
 
-/// Blocks whose next write can skip the prepare phase: a majority of the replicas has accepted the value of this
-/// server, and has promised its next ballot ([`Coordinator::can_skip_prepare`]).
+/// Blocks whose next write can skip the prepare phase: a majority of the replicas has accepted the
+/// value of this server, and has promised its next ballot ([`Coordinator::can_skip_prepare`]).
 ///
-/// A bit for each block of the segment, guarded by the lock of the block's shard. Relaxed: that lock orders accesses to
-/// one bit. They are atomic because blocks of several shards share a word.
+/// A bit for each block of the segment, guarded by the lock of the block's shard. Relaxed: that
+/// lock orders accesses to one bit. They are atomic because blocks of several shards share a word.
 #[derive(Debug)]
 pub(super) struct PreparedBlocks(Vec<AtomicU64>);
 
 impl PreparedBlocks {
     pub(super) fn new(blocks: u64) -> PreparedBlocks {
-        PreparedBlocks((0..blocks.div_ceil(64)).map(|_| AtomicU64::new(0)).collect())
+        PreparedBlocks(
+            (0..blocks.div_ceil(64))
+                .map(|_| AtomicU64::new(0))
+                .collect(),
+        )
     }
 
     /// Removes a block. Returns whether it was in the set.
     pub(super) fn take(&self, block: u64) -> bool {
         let (word, bit) = self.bit(block);
-        word.load(Ordering::Relaxed) & bit != 0 && word.fetch_and(!bit, Ordering::Relaxed) & bit != 0
+        word.load(Ordering::Relaxed) & bit != 0
+            && word.fetch_and(!bit, Ordering::Relaxed) & bit != 0
     }
 
     pub(super) fn insert(&self, block: u64) {
@@ -52,9 +58,12 @@ impl PreparedBlocks {
         word.fetch_or(bit, Ordering::Relaxed);
     }
 
-    /// Removes all blocks. The caller must have exclusive access to the membership, so that no shard is in use.
+    /// Removes all blocks. The caller must have exclusive access to the membership, so that no
+    /// shard is in use.
     pub(super) fn clear(&self) {
-        self.0.iter().for_each(|word| word.store(0, Ordering::Relaxed));
+        self.0
+            .iter()
+            .for_each(|word| word.store(0, Ordering::Relaxed));
     }
 
     fn bit(&self, block: u64) -> (&AtomicU64, u64) {
@@ -62,8 +71,9 @@ impl PreparedBlocks {
     }
 }
 
-/// Map with a fast hash, for keys that this server chooses itself or that are bounded. The keyed hash of the standard
-/// library would cost more than the rest of an access, and protects only against chosen keys.
+/// Map with a fast hash, for keys that this server chooses itself or that are bounded. The keyed
+/// hash of the standard library would cost more than the rest of an access, and protects only
+/// against chosen keys.
 pub(super) type IdMap<T> = HashMap<u64, T, BuildHasherDefault<IdHasher>>;
 
 /// Hash of one number.
@@ -71,15 +81,17 @@ pub(super) type IdMap<T> = HashMap<u64, T, BuildHasherDefault<IdHasher>>;
 pub(super) struct IdHasher(u64);
 
 impl Hasher for IdHasher {
-    /// Combines both halves of a product: the lower half does not depend on the upper bits of the number, the upper
-    /// half depends on all of them.
+    /// Combines both halves of a product: the lower half does not depend on the upper bits of the
+    /// number, the upper half depends on all of them.
     fn write_u64(&mut self, number: u64) {
         let product = u128::from(number ^ self.0) * 0x9e37_79b9_7f4a_7c15;
         self.0 = (product >> 64) as u64 ^ product as u64;
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
+        bytes
+            .iter()
+            .for_each(|byte| self.write_u64(u64::from(*byte)));
     }
 
     fn finish(&self) -> u64 {
@@ -94,8 +106,13 @@ mod tests {
     #[test]
     fn a_prepared_block_is_taken_once() {
         let prepared = PreparedBlocks::new(130);
-        [0, 63, 64, 129].into_iter().for_each(|block| prepared.insert(block));
-        assert_eq!([0, 1, 129, 129].map(|block| prepared.take(block)), [true, false, true, false]);
+        [0, 63, 64, 129]
+            .into_iter()
+            .for_each(|block| prepared.insert(block));
+        assert_eq!(
+            [0, 1, 129, 129].map(|block| prepared.take(block)),
+            [true, false, true, false]
+        );
         prepared.clear();
         assert_eq!([63, 64].map(|block| prepared.take(block)), [false, false]);
     }

@@ -1,16 +1,19 @@
 //! Limit for the blocks that scattered requests work on at the same time.
 //!
-//! A short list of ranges or items may touch a thousand blocks, and each changed one is sent whole to the other replicas. With
-//! many such requests, replies would take longer than `RESEND_AFTER`. The repeated messages would then displace all useful ones.
-//! So these requests wait here, where waiting costs nothing. Small and contiguous requests never wait.
+//! A short list of ranges or items may touch a thousand blocks, and each changed one is sent whole
+//! to the other replicas. With many such requests, replies would take longer than `RESEND_AFTER`.
+//! The repeated messages would then displace all useful ones. So these requests wait here, where
+//! waiting costs nothing. Small and contiguous requests never wait.
 
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 
-/// A request begins while fewer blocks are in progress. Its own size does not count, so small requests displace no large one.
+/// A request begins while fewer blocks are in progress. Its own size does not count, so small
+/// requests displace no large one.
 const MAX_BLOCKS: usize = 256;
-/// A request is scattered if it has more ranges or items than this, in more blocks than this. Clients rely on the number.
+/// A request is scattered if it has more ranges or items than this, in more blocks than this.
+/// Clients rely on the number.
 pub(super) const FEW: usize = 8;
 
 #[derive(Debug, Default)]
@@ -27,13 +30,23 @@ pub(super) struct Admitted<'a> {
 }
 
 impl Throttle {
-    /// Waits until a request with so many ranges and blocks may begin. Returns `None` at the deadline.
-    pub(super) fn admit(&self, ranges: usize, blocks: usize, deadline: Instant) -> Option<Admitted<'_>> {
+    /// Waits until a request with so many ranges and blocks may begin. Returns `None` at the
+    /// deadline.
+    pub(super) fn admit(
+        &self,
+        ranges: usize,
+        blocks: usize,
+        deadline: Instant,
+    ) -> Option<Admitted<'_>> {
         if ranges.min(blocks) <= FEW {
-            return Some(Admitted { throttle: self, blocks: 0 });
+            return Some(Admitted {
+                throttle: self,
+                blocks: 0,
+            });
         }
         let mut in_progress = self.blocks.lock();
-        self.has_room.wait_while_until(&mut in_progress, |blocks| *blocks >= MAX_BLOCKS, deadline);
+        self.has_room
+            .wait_while_until(&mut in_progress, |blocks| *blocks >= MAX_BLOCKS, deadline);
         if *in_progress >= MAX_BLOCKS {
             return None;
         }
@@ -41,7 +54,10 @@ impl Throttle {
         if *in_progress < MAX_BLOCKS {
             self.has_room.notify_one();
         }
-        Some(Admitted { throttle: self, blocks })
+        Some(Admitted {
+            throttle: self,
+            blocks,
+        })
     }
 }
 

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-/// Deadlines that need not be exact are multiples of this. So the thread wakes rarely, and for many blocks at once.
+/// Deadlines that need not be exact are multiples of this. So the thread wakes rarely, and for many
+/// blocks at once.
 const TICK: Duration = Duration::from_millis(10);
 
 /// Reason for a deadline.
@@ -35,7 +36,11 @@ struct TimerState {
 
 impl Default for Timer {
     fn default() -> Timer {
-        Timer { began: Instant::now(), state: Mutex::default(), changed: Condvar::new() }
+        Timer {
+            began: Instant::now(),
+            state: Mutex::default(),
+            changed: Condvar::new(),
+        }
     }
 }
 
@@ -43,13 +48,20 @@ impl Timer {
     /// Sets a deadline at the first tick from `at` on.
     pub(super) fn set_about(&self, at: Instant, block: u64, reason: WakeReason) {
         let past = at.saturating_duration_since(self.began).as_nanos() % TICK.as_nanos();
-        let wait = if past == 0 { Duration::ZERO } else { TICK - Duration::from_nanos(past as u64) };
+        let wait = if past == 0 {
+            Duration::ZERO
+        } else {
+            TICK - Duration::from_nanos(past as u64)
+        };
         self.set(at + wait, block, reason);
     }
 
     pub(super) fn set(&self, at: Instant, block: u64, reason: WakeReason) {
         let mut state = self.state.lock();
-        let is_first = state.heap.peek().is_none_or(|Reverse((first, ..))| at < *first);
+        let is_first = state
+            .heap
+            .peek()
+            .is_none_or(|Reverse((first, ..))| at < *first);
         state.heap.push(Reverse((at, block, reason)));
         drop(state);
         if is_first {
@@ -68,7 +80,12 @@ impl Timer {
             match state.heap.peek().map(|Reverse((at, ..))| *at) {
                 None => self.changed.wait(&mut state),
                 Some(at) if at > now => drop(self.changed.wait_until(&mut state, at)),
-                Some(_) => return state.heap.pop().map(|Reverse((_, block, reason))| (block, reason)),
+                Some(_) => {
+                    return state
+                        .heap
+                        .pop()
+                        .map(|Reverse((_, block, reason))| (block, reason));
+                }
             }
         }
     }
@@ -92,7 +109,20 @@ mod tests {
         }
         timer.set(at(3), 3, WakeReason::BackOff);
         let heap = std::mem::take(&mut timer.state.lock().heap).into_sorted_vec();
-        let due: Vec<_> = heap.into_iter().rev().map(|Reverse((due, block, _))| (block, due)).collect();
-        assert_eq!(due, [(3, at(3)), (1, at(10)), (9, at(10)), (10, at(10)), (11, at(20))]);
+        let due: Vec<_> = heap
+            .into_iter()
+            .rev()
+            .map(|Reverse((due, block, _))| (block, due))
+            .collect();
+        assert_eq!(
+            due,
+            [
+                (3, at(3)),
+                (1, at(10)),
+                (9, at(10)),
+                (10, at(10)),
+                (11, at(20))
+            ]
+        );
     }
 }

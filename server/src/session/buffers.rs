@@ -1,19 +1,21 @@
 //! Send buffers of connections, and the budget for all large buffers of a server.
 //!
-//! Each connection may have small buffers without asking: 16 KiB to receive and [`SMALL`] to send. The connection limit
-//! bounds these, and also the replies that a session stores (64 KiB of large ones and 128 small ones). Sessions without
-//! a connection have a limit of their own (`reply_cache`). What a connection needs beyond that, for large frames, it
-//! reserves in the budget before it allocates. If the budget is used up, the server rejects the request, and the client
-//! tries again.
+//! Each connection may have small buffers without asking: 16 KiB to receive and [`SMALL`] to send.
+//! The connection limit bounds these, and also the replies that a session stores (64 KiB of large
+//! ones and 128 small ones). Sessions without a connection have a limit of their own
+//! (`reply_cache`). What a connection needs beyond that, for large frames, it reserves in the
+//! budget before it allocates. If the budget is used up, the server rejects the request, and the
+//! client tries again.
 //!
-//! Each of the two buffers has a share of its own. A connection reserves at most one frame for each buffer. In addition
-//! it may temporarily have four frames for replicated writes in progress, or one for a staging buffer. Once half of the
-//! budget is reserved, connections return what they do not need after every reply, and get no staging buffers. So idle
-//! connections keep at most that half.
+//! Each of the two buffers has a share of its own. A connection reserves at most one frame for each
+//! buffer. In addition it may temporarily have four frames for replicated writes in progress, or
+//! one for a staging buffer. Once half of the budget is reserved, connections return what they do
+//! not need after every reply, and get no staging buffers. So idle connections keep at most that
+//! half.
 //!
-//! The connections of one origin can only reserve [`GREED`] times as much as they leave free (Choudhury and Hahne,
-//! *Dynamic queue length thresholds*, 1998). So there is always room for another origin, and many greedy ones get equal
-//! parts.
+//! The connections of one origin can only reserve [`GREED`] times as much as they leave free
+//! (Choudhury and Hahne, *Dynamic queue length thresholds*, 1998). So there is always room for
+//! another origin, and many greedy ones get equal parts.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicIsize, Ordering};
@@ -27,7 +29,8 @@ use parking_lot::Mutex;
 /// Replies are sent once this many bytes have gathered, even if more requests wait.
 pub(crate) const FLUSH_BYTES: usize = 64 << 10;
 
-/// Send buffer that every connection may have outside the budget: gathered replies, and one more reply of that length.
+/// Send buffer that every connection may have outside the budget: gathered replies, and one more
+/// reply of that length.
 pub(crate) const SMALL: usize = 2 * FLUSH_BYTES;
 
 /// Smallest send buffer.
@@ -39,8 +42,8 @@ const MAX: usize = FLUSH_BYTES + HEADER_LEN + limits::MAX_BODY + MAC_LEN;
 /// Bytes in a page of the processor.
 const PAGE: usize = 4 << 10;
 
-/// Replies that wait to be sent. A frame is appended after [`SendBuffer::make_room`], so the buffer never grows by
-/// itself.
+/// Replies that wait to be sent. A frame is appended after [`SendBuffer::make_room`], so the buffer
+/// never grows by itself.
 ///
 /// Invariant: `share` has reserved the capacity above [`SMALL`].
 #[derive(Debug)]
@@ -51,7 +54,10 @@ pub(crate) struct SendBuffer {
 
 impl SendBuffer {
     pub(crate) fn new(share: BudgetShare) -> SendBuffer {
-        SendBuffer { bytes: Vec::new(), share }
+        SendBuffer {
+            bytes: Vec::new(),
+            share,
+        }
     }
 
     /// Makes room for a frame with a body of `body` bytes. Returns false if the budget is used up.
@@ -68,7 +74,8 @@ impl SendBuffer {
         let has_budget = self.share.grow_to(planned.saturating_sub(SMALL));
         if has_budget {
             self.bytes.reserve_exact(planned - self.bytes.len());
-            // Rejected buffers are freed only at the end, so that the allocator returns another address each time.
+            // Rejected buffers are freed only at the end, so that the allocator returns another
+            // address each time.
             let mut rejected = Vec::new();
             while begins_badly(&self.bytes) {
                 let mut other = Vec::with_capacity(planned);
@@ -88,9 +95,9 @@ impl SendBuffer {
     }
 }
 
-/// Whether a buffer begins in the last 31 bytes of a page. The kernel usually copies sent bytes to the beginning of a
-/// page. From such an address, some processors (AMD Zen 3 among them) take several times as long: 87 µs instead of 46
-/// µs for 64 KiB.
+/// Whether a buffer begins in the last 31 bytes of a page. The kernel usually copies sent bytes to
+/// the beginning of a page. From such an address, some processors (AMD Zen 3 among them) take
+/// several times as long: 87 µs instead of 46 µs for 64 KiB.
 fn begins_badly(bytes: &[u8]) -> bool {
     bytes.as_ptr().addr() % PAGE > PAGE - 32
 }
@@ -102,10 +109,11 @@ const GREED: isize = 7;
 #[derive(Debug)]
 pub(crate) struct Budget {
     total: isize,
-    /// Bytes that are not reserved. Negative if messages of other servers need more than there is. Relaxed everywhere:
-    /// the count guards no other memory.
+    /// Bytes that are not reserved. Negative if messages of other servers need more than there is.
+    /// Relaxed everywhere: the count guards no other memory.
     left: AtomicIsize,
-    /// Bytes that the connections of each origin have reserved. Taken alone, when a connection begins.
+    /// Bytes that the connections of each origin have reserved. Taken alone, when a connection
+    /// begins.
     origins: Mutex<HashMap<PeerOrigin, Weak<AtomicIsize>>>,
 }
 
@@ -121,15 +129,21 @@ pub(crate) struct BudgetShare {
 impl Budget {
     pub(crate) fn new(total: usize) -> Arc<Budget> {
         let total = isize::try_from(total).unwrap_or(isize::MAX);
-        Arc::new(Budget { total, left: AtomicIsize::new(total), origins: Mutex::default() })
+        Arc::new(Budget {
+            total,
+            left: AtomicIsize::new(total),
+            origins: Mutex::default(),
+        })
     }
 
-    /// Whether more than half of the budget is reserved. Connections then free unneeded buffers at once.
+    /// Whether more than half of the budget is reserved. Connections then free unneeded buffers at
+    /// once.
     pub(crate) fn is_pressed(&self) -> bool {
         !self.has_spare(0)
     }
 
-    /// Whether half of the budget remains free after `bytes` more are reserved. Idle connections may keep these.
+    /// Whether half of the budget remains free after `bytes` more are reserved. Idle connections
+    /// may keep these.
     pub(crate) fn has_spare(&self, bytes: usize) -> bool {
         self.left.load(Ordering::Relaxed) - bytes as isize >= self.total / 2
     }
@@ -151,26 +165,39 @@ impl Budget {
             origins.insert(origin, Arc::downgrade(&bytes));
             bytes
         });
-        BudgetShare { budget: Arc::clone(self), of_origin, bytes: 0 }
+        BudgetShare {
+            budget: Arc::clone(self),
+            of_origin,
+            bytes: 0,
+        }
     }
 }
 
 impl BudgetShare {
     /// Makes an empty share for another buffer of the same connection.
     pub(crate) fn another(&self) -> BudgetShare {
-        BudgetShare { budget: Arc::clone(&self.budget), of_origin: Arc::clone(&self.of_origin), bytes: 0 }
+        BudgetShare {
+            budget: Arc::clone(&self.budget),
+            of_origin: Arc::clone(&self.of_origin),
+            bytes: 0,
+        }
     }
 
-    /// Grows the share to at least `bytes`. Returns false and reserves nothing if the budget has too little left for
-    /// this origin.
+    /// Grows the share to at least `bytes`. Returns false and reserves nothing if the budget has
+    /// too little left for this origin.
     pub(crate) fn grow_to(&mut self, bytes: usize) -> bool {
         let more = bytes as isize - self.bytes;
         if more <= 0 {
             return true;
         }
         let of_origin = self.of_origin.fetch_add(more, Ordering::Relaxed) + more;
-        let after = |left: isize| Some(left - more).filter(|left| of_origin <= left.saturating_mul(GREED));
-        let taken = self.budget.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, after).is_ok();
+        let after =
+            |left: isize| Some(left - more).filter(|left| of_origin <= left.saturating_mul(GREED));
+        let taken = self
+            .budget
+            .left
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, after)
+            .is_ok();
         if taken {
             self.bytes += more;
         } else {
@@ -179,8 +206,8 @@ impl BudgetShare {
         taken
     }
 
-    /// Grows the share to at least `bytes`, even if the budget has too little left. So messages of other servers arrive
-    /// whatever clients do.
+    /// Grows the share to at least `bytes`, even if the budget has too little left. So messages of
+    /// other servers arrive whatever clients do.
     pub(crate) fn force_to(&mut self, bytes: usize) {
         let more = (bytes as isize - self.bytes).max(0);
         self.of_origin.fetch_add(more, Ordering::Relaxed);
@@ -217,7 +244,15 @@ mod tests {
     fn growth_is_planned_and_reserved() {
         let budget = Budget::new(4 << 20);
         let mut out = SendBuffer::new(budget.share(ORIGIN));
-        for body in [0, 5_000, 60_000, 3, limits::MAX_PAYLOAD, limits::MAX_BODY, 70_000] {
+        for body in [
+            0,
+            5_000,
+            60_000,
+            3,
+            limits::MAX_PAYLOAD,
+            limits::MAX_BODY,
+            70_000,
+        ] {
             assert!(out.make_room(body));
             let room = out.bytes.capacity();
             out.bytes.resize(out.bytes.len() + HEADER_LEN + body, 0);
@@ -243,7 +278,13 @@ mod tests {
                 (out, Vec::<u8>::with_capacity(8), begins_badly)
             })
             .collect();
-        assert_eq!(buffers.iter().filter(|(.., begins_badly)| *begins_badly).count(), 0);
+        assert_eq!(
+            buffers
+                .iter()
+                .filter(|(.., begins_badly)| *begins_badly)
+                .count(),
+            0
+        );
     }
 
     #[test]
@@ -261,7 +302,10 @@ mod tests {
         let mut one = budget.share(ORIGIN);
         let mut two = one.another();
         assert!(one.grow_to(60) && budget.is_pressed() && !budget.has_spare(0));
-        assert!(!two.grow_to(28) && two.grow_to(27), "one eighth remains for others");
+        assert!(
+            !two.grow_to(28) && two.grow_to(27),
+            "one eighth remains for others"
+        );
         one.shrink_to(10);
         assert!(!budget.is_pressed() && budget.has_spare(13) && !budget.has_spare(14));
         two.force_to(200);
@@ -275,9 +319,12 @@ mod tests {
     fn a_greedy_origin_leaves_room_for_others() {
         let budget = Budget::new(256 << 20);
         let mut shares = [1, 2, 3].map(|user| budget.share(PeerOrigin::User(user)));
-        let reserved = shares
-            .each_mut()
-            .map(|share| (1..).take_while(|count| share.grow_to(count << 20)).last().expect("room for a large buffer"));
+        let reserved = shares.each_mut().map(|share| {
+            (1..)
+                .take_while(|count| share.grow_to(count << 20))
+                .last()
+                .expect("room for a large buffer")
+        });
         assert_eq!(reserved, [224, 28, 3]);
     }
 }

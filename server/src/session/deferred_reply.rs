@@ -1,11 +1,12 @@
 //! Replies that are sent by the thread that learns the result, and not by the connection's thread.
 //!
-//! Some requests need other servers. Waking the connection's thread only to send a few bytes would cost more than
-//! sending them. So it lends its frame encoder to the deferred reply and waits for the next request. It takes the
-//! encoder back before it sends anything else, so replies leave in the order of the requests.
+//! Some requests need other servers. Waking the connection's thread only to send a few bytes would
+//! cost more than sending them. So it lends its frame encoder to the deferred reply and waits for
+//! the next request. It takes the encoder back before it sends anything else, so replies leave in
+//! the order of the requests.
 //!
-//! Leaves out TLS connections, and replies that a cut may withhold: the connection's thread sends those. A cut of
-//! replicated memory withholds no replies, because it quiesces the servers.
+//! Leaves out TLS connections, and replies that a cut may withhold: the connection's thread sends
+//! those. A cut of replicated memory withholds no replies, because it quiesces the servers.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -39,15 +40,17 @@ pub(crate) const METADATA_TIMEOUT: TimeoutReply = TimeoutReply {
     timeout: TIMEOUT,
 };
 
-/// For a change of replicated memory. Its result always arrives: it has a deadline of its own. Until then the change is
-/// in progress, and the connection must not begin another one, so there is no timeout here.
+/// For a change of replicated memory. Its result always arrives: it has a deadline of its own.
+/// Until then the change is in progress, and the connection must not begin another one, so there is
+/// no timeout here.
 pub(crate) const WRITE_UNKNOWN: TimeoutReply = TimeoutReply {
     status: Status::Unknown,
     message: "no reply yet: the write may or may not have happened",
     timeout: Duration::MAX,
 };
 
-/// Sends the reply to one request, once. If it is dropped without a result, it sends the [`TimeoutReply`].
+/// Sends the reply to one request, once. If it is dropped without a result, it sends the
+/// [`TimeoutReply`].
 #[derive(Debug)]
 pub(crate) struct DeferredReply {
     lent: Arc<LentEncoder>,
@@ -78,7 +81,8 @@ enum ReplyState {
 }
 
 impl DeferredReply {
-    /// Makes a reply that is sent over `stream` with `header`. The connection keeps the second value.
+    /// Makes a reply that is sent over `stream` with `header`. The connection keeps the second
+    /// value.
     pub(crate) fn new(
         stream: Stream,
         header: Header,
@@ -87,8 +91,20 @@ impl DeferredReply {
         counters: Arc<LiveCounters>,
     ) -> (DeferredReply, Arc<LentEncoder>) {
         let state = Mutex::new(ReplyState::Lent(encoder));
-        let lent = Arc::new(LentEncoder { on_timeout, state, returned: Condvar::new() });
-        (DeferredReply { lent: Arc::clone(&lent), stream, header, counters }, lent)
+        let lent = Arc::new(LentEncoder {
+            on_timeout,
+            state,
+            returned: Condvar::new(),
+        });
+        (
+            DeferredReply {
+                lent: Arc::clone(&lent),
+                stream,
+                header,
+                counters,
+            },
+            lent,
+        )
     }
 
     /// Sends the result of a command.
@@ -115,7 +131,14 @@ impl DeferredReply {
                     error.reply(out, &self.counters)
                 }
             };
-            encoder.frame(out, at, Header { status: status as u16, ..self.header });
+            encoder.frame(
+                out,
+                at,
+                Header {
+                    status: status as u16,
+                    ..self.header
+                },
+            );
         });
     }
 
@@ -128,12 +151,19 @@ impl DeferredReply {
 
     /// Sends a frame, unless the connection's thread has taken its encoder back after the timeout.
     fn send(&self, write: impl FnOnce(&mut FrameEncoder, &mut Vec<u8>)) {
-        let Some(mut encoder) = self.lent.take() else { return };
+        let Some(mut encoder) = self.lent.take() else {
+            return;
+        };
         let mut out = Vec::with_capacity(256);
         write(&mut encoder, &mut out);
-        // The socket had room when the encoder was lent, and nothing was sent since. In any case this thread must not
-        // wait for the peer. An error of the socket is left to the connection's thread, which also gets it.
-        if self.stream.write_now(&[IoSlice::new(&out)]).is_ok_and(|sent| sent < out.len()) {
+        // The socket had room when the encoder was lent, and nothing was sent since. In any case
+        // this thread must not wait for the peer. An error of the socket is left to the
+        // connection's thread, which also gets it.
+        if self
+            .stream
+            .write_now(&[IoSlice::new(&out)])
+            .is_ok_and(|sent| sent < out.len())
+        {
             self.counters.count_cause(RejectionCause::WriteTimeout);
             self.stream.shutdown();
         }
@@ -143,19 +173,26 @@ impl DeferredReply {
 
 impl Drop for DeferredReply {
     fn drop(&mut self) {
-        let TimeoutReply { status, message, .. } = self.lent.on_timeout;
+        let TimeoutReply {
+            status, message, ..
+        } = self.lent.on_timeout;
         self.reject(status, message);
     }
 }
 
 impl LentEncoder {
-    /// Waits until the reply was sent, or for the timeout. The second value is false if no reply was sent. None is sent
-    /// later, so the caller must send one.
+    /// Waits until the reply was sent, or for the timeout. The second value is false if no reply
+    /// was sent. None is sent later, so the caller must send one.
     pub(crate) fn wait(&self) -> (FrameEncoder, bool) {
         let mut state = self.state.lock();
-        self.returned.wait_while_for(&mut state, |state| matches!(state, ReplyState::Lent(_)), self.on_timeout.timeout);
+        self.returned.wait_while_for(
+            &mut state,
+            |state| matches!(state, ReplyState::Lent(_)),
+            self.on_timeout.timeout,
+        );
         // The thread that sends makes one system call, which does not block.
-        self.returned.wait_while(&mut state, |state| matches!(state, ReplyState::Taken));
+        self.returned
+            .wait_while(&mut state, |state| matches!(state, ReplyState::Taken));
         match std::mem::replace(&mut *state, ReplyState::Taken) {
             ReplyState::Lent(encoder) => (encoder, false),
             ReplyState::Returned(encoder) => (encoder, true),
@@ -194,12 +231,27 @@ mod tests {
         lend_with(METADATA_TIMEOUT)
     }
 
-    fn lend_with(on_timeout: TimeoutReply) -> (DeferredReply, Arc<LentEncoder>, Stream, Arc<LiveCounters>) {
+    fn lend_with(
+        on_timeout: TimeoutReply,
+    ) -> (DeferredReply, Arc<LentEncoder>, Stream, Arc<LiveCounters>) {
         let (near, far) = UnixStream::pair().unwrap();
-        let header = Header { kind: Kind::Command as u8, request_id: 7, ..Header::default() };
+        let header = Header {
+            kind: Kind::Command as u8,
+            request_id: 7,
+            ..Header::default()
+        };
         let counters = Arc::default();
-        let encoder = FrameEncoder { checksum: true, signer: None };
-        let (reply, lent) = DeferredReply::new(Stream::from(near), header, encoder, on_timeout, Arc::clone(&counters));
+        let encoder = FrameEncoder {
+            checksum: true,
+            signer: None,
+        };
+        let (reply, lent) = DeferredReply::new(
+            Stream::from(near),
+            header,
+            encoder,
+            on_timeout,
+            Arc::clone(&counters),
+        );
         (reply, lent, Stream::from(far), counters)
     }
 
@@ -209,7 +261,11 @@ mod tests {
         buffer.fill(far).unwrap();
         let frame = buffer.take().unwrap().expect("a whole frame");
         assert!(buffer.take().unwrap().is_none(), "one reply");
-        (Status::from_wire(frame.header.status), frame.header.request_id, buffer.body(&frame).to_vec())
+        (
+            Status::from_wire(frame.header.status),
+            frame.header.request_id,
+            buffer.body(&frame).to_vec(),
+        )
     }
 
     #[test]
@@ -225,15 +281,28 @@ mod tests {
     fn a_dropped_reply_sends_the_timeout_reply() {
         let (reply, lent, mut far, counters) = lend();
         drop(reply);
-        assert_eq!(received(&mut far), (METADATA_TIMEOUT.status, 7, METADATA_TIMEOUT.message.as_bytes().to_vec()));
+        assert_eq!(
+            received(&mut far),
+            (
+                METADATA_TIMEOUT.status,
+                7,
+                METADATA_TIMEOUT.message.as_bytes().to_vec()
+            )
+        );
         assert!(lent.wait().1);
         assert_eq!(counters.report().rejected.values().sum::<u64>(), 1);
     }
 
     #[test]
     fn a_late_reply_is_not_sent() {
-        let (reply, lent, mut far, _) = lend_with(TimeoutReply { timeout: Duration::ZERO, ..METADATA_TIMEOUT });
-        assert!(!lent.wait().1, "the connection's thread sends the reply itself");
+        let (reply, lent, mut far, _) = lend_with(TimeoutReply {
+            timeout: Duration::ZERO,
+            ..METADATA_TIMEOUT
+        });
+        assert!(
+            !lent.wait().1,
+            "the connection's thread sends the reply itself"
+        );
         reply.send_result(Ok(5u64));
         drop(lent);
         assert_eq!(far.read(&mut [0]).unwrap(), 0);

@@ -1,12 +1,15 @@
-//! The progress records of sessions, by which an ACCUMULATE is executed once even if the server is killed.
+//! The progress records of sessions, by which an ACCUMULATE is executed once even if the server is
+//! killed.
 //!
-//! The records are in the segment, so they outlive the process. This table knows which session has which record.
+//! The records are in the segment, so they outlive the process. This table knows which session has
+//! which record.
 //!
-//! - Only the first handshake of a session makes a record. So a record has seen all requests of its session, and a client
-//!   that finds none knows that the outcome is unknown.
+//! - Only the first handshake of a session makes a record. So a record has seen all requests of its
+//!   session, and a client that finds none knows that the outcome is unknown.
 //! - A session keeps its record until it says goodbye, or until a new session needs the space.
-//! - An origin has at most half of the records. At that limit it loses its own record that has been unused longest. In a full
-//!   table, the origin with most records loses one. A record in use is never lost: the new session gets none instead.
+//! - An origin has at most half of the records. At that limit it loses its own record that has been
+//!   unused longest. In a full table, the origin with most records loses one. A record in use is
+//!   never lost: the new session gets none instead.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -25,7 +28,8 @@ pub(crate) struct ProgressRecords {
     table: Mutex<Table>,
 }
 
-/// Invariant: each record is either in `free` or has one session, and `counts` counts the sessions of each origin.
+/// Invariant: each record is either in `free` or has one session, and `counts` counts the sessions
+/// of each origin.
 #[derive(Debug, Default)]
 struct Table {
     sessions: HashMap<Uuid, Entry>,
@@ -49,17 +53,24 @@ pub(crate) struct InUse;
 
 impl ProgressRecords {
     pub(crate) fn load(segment: Arc<Segment>) -> ProgressRecords {
-        ProgressRecords { table: Mutex::new(Table::read(&segment)), segment }
+        ProgressRecords {
+            table: Mutex::new(Table::read(&segment)),
+            segment,
+        }
     }
 
-    /// Reads the records again, after a move has replaced them. The local users of a `source` on another machine connect
-    /// from its address now.
+    /// Reads the records again, after a move has replaced them. The local users of a `source` on
+    /// another machine connect from its address now.
     pub(crate) fn reload(&self, source: Option<IpAddr>) {
         let mut table = self.table.lock();
         for record in 0..self.segment.progress_records() {
-            let origin = self.segment.progress_owner(record).map(|owner| decode(owner.origin));
+            let origin = self
+                .segment
+                .progress_owner(record)
+                .map(|owner| decode(owner.origin));
             if let (Some(PeerOrigin::User(_)), Some(ip)) = (origin, source) {
-                self.segment.set_progress_origin(record, encode(PeerOrigin::address(ip)));
+                self.segment
+                    .set_progress_origin(record, encode(PeerOrigin::address(ip)));
             }
         }
         *table = Table::read(&self.segment);
@@ -67,7 +78,11 @@ impl ProgressRecords {
 
     /// Whether a connection has a record.
     pub(crate) fn has_users(&self) -> bool {
-        self.table.lock().sessions.values().any(|entry| entry.left_at.is_none())
+        self.table
+            .lock()
+            .sessions
+            .values()
+            .any(|entry| entry.left_at.is_none())
     }
 
     /// Calls `read` while no record changes its owner.
@@ -76,10 +91,19 @@ impl ProgressRecords {
         read()
     }
 
-    /// Takes the record of a session for a connection, and returns its number. Makes one if the session `is_new`.
-    pub(crate) fn take(&self, session: Uuid, origin: PeerOrigin, is_new: bool) -> Result<Option<u32>, InUse> {
+    /// Takes the record of a session for a connection, and returns its number. Makes one if the
+    /// session `is_new`.
+    pub(crate) fn take(
+        &self,
+        session: Uuid,
+        origin: PeerOrigin,
+        is_new: bool,
+    ) -> Result<Option<u32>, InUse> {
         let mut table = self.table.lock();
-        if matches!(self.segment.move_gate().stage, MoveStage::Incoming | MoveStage::Complete) {
+        if matches!(
+            self.segment.move_gate().stage,
+            MoveStage::Incoming | MoveStage::Complete
+        ) {
             return Err(InUse);
         }
         match table.sessions.get_mut(&session) {
@@ -89,16 +113,27 @@ impl ProgressRecords {
                 Ok(Some(entry.record))
             }
             None if is_new => {
-                let Some(record) = table.vacate(origin, self.segment.progress_records() / 2) else { return Ok(None) };
-                self.segment.assign_progress(record, session.as_u128(), encode(origin));
-                table.insert(session, Entry { record, origin, left_at: None });
+                let Some(record) = table.vacate(origin, self.segment.progress_records() / 2) else {
+                    return Ok(None);
+                };
+                self.segment
+                    .assign_progress(record, session.as_u128(), encode(origin));
+                table.insert(
+                    session,
+                    Entry {
+                        record,
+                        origin,
+                        left_at: None,
+                    },
+                );
                 Ok(Some(record))
             }
             _ => Ok(None),
         }
     }
 
-    /// Returns a record that [`ProgressRecords::take`] has given out. It becomes free if the client has `finished` its session.
+    /// Returns a record that [`ProgressRecords::take`] has given out. It becomes free if the client
+    /// has `finished` its session.
     pub(crate) fn give_back(&self, session: Uuid, finished: bool) {
         let mut table = self.table.lock();
         if finished {
@@ -109,26 +144,47 @@ impl ProgressRecords {
         }
         let left_at = table.clock.saturating_add(1);
         table.clock = left_at;
-        let entry = table.sessions.get_mut(&session).expect("a record in use is never lost");
+        let entry = table
+            .sessions
+            .get_mut(&session)
+            .expect("a record in use is never lost");
         entry.left_at = Some(left_at);
         self.segment.set_progress_left_at(entry.record, left_at);
     }
 }
 
 impl Table {
-    /// Reads the records of earlier servers. The sessions that still had a connection are the last ones to have left.
+    /// Reads the records of earlier servers. The sessions that still had a connection are the last
+    /// ones to have left.
     fn read(segment: &Segment) -> Table {
-        let owners: Vec<_> = (0..segment.progress_records()).map(|at| (at, segment.progress_owner(at))).collect();
-        let last = owners.iter().filter_map(|(_, owner)| *owner).map(|owner| owner.left_at).max();
-        let mut table = Table { clock: last.unwrap_or_default().saturating_add(1), ..Table::default() };
+        let owners: Vec<_> = (0..segment.progress_records())
+            .map(|at| (at, segment.progress_owner(at)))
+            .collect();
+        let last = owners
+            .iter()
+            .filter_map(|(_, owner)| *owner)
+            .map(|owner| owner.left_at)
+            .max();
+        let mut table = Table {
+            clock: last.unwrap_or_default().saturating_add(1),
+            ..Table::default()
+        };
         for (record, owner) in owners.into_iter().rev() {
             let Some(owner) = owner else {
                 table.free.push(record);
                 continue;
             };
-            let left_at = if owner.left_at == 0 { table.clock } else { owner.left_at };
+            let left_at = if owner.left_at == 0 {
+                table.clock
+            } else {
+                owner.left_at
+            };
             segment.set_progress_left_at(record, left_at);
-            let entry = Entry { record, origin: decode(owner.origin), left_at: Some(left_at) };
+            let entry = Entry {
+                record,
+                origin: decode(owner.origin),
+                left_at: Some(left_at),
+            };
             table.insert(Uuid::from_u128(owner.session), entry);
         }
         table
@@ -140,11 +196,18 @@ impl Table {
         if !is_at_limit && let Some(record) = self.free.pop() {
             return Some(record);
         }
-        let unused = self.sessions.iter().filter(|(_, entry)| entry.left_at.is_some());
+        let unused = self
+            .sessions
+            .iter()
+            .filter(|(_, entry)| entry.left_at.is_some());
         let oldest = if is_at_limit {
-            unused.filter(|(_, entry)| entry.origin == origin).min_by_key(|(_, entry)| entry.left_at)
+            unused
+                .filter(|(_, entry)| entry.origin == origin)
+                .min_by_key(|(_, entry)| entry.left_at)
         } else {
-            unused.min_by_key(|(_, entry)| (std::cmp::Reverse(self.count(entry.origin)), entry.left_at))
+            unused.min_by_key(|(_, entry)| {
+                (std::cmp::Reverse(self.count(entry.origin)), entry.left_at)
+            })
         };
         let session = *oldest?.0;
         Some(self.remove(session))
@@ -161,7 +224,10 @@ impl Table {
 
     /// Removes a session, and returns its record.
     fn remove(&mut self, session: Uuid) -> u32 {
-        let Entry { record, origin, .. } = self.sessions.remove(&session).expect("a session of the table");
+        let Entry { record, origin, .. } = self
+            .sessions
+            .remove(&session)
+            .expect("a session of the table");
         match self.count(origin) {
             1 => self.counts.remove(&origin),
             count => self.counts.insert(origin, count - 1),
@@ -170,18 +236,19 @@ impl Table {
     }
 }
 
-/// Whether a session may move between two origins. A copy of a virtual machine has the same session, and must not get its
-/// record. But a client on this machine uses TCP instead of the Unix socket, if it connects just while the server starts.
+/// Whether a session may move between two origins. A copy of a virtual machine has the same
+/// session, and must not get its record. But a client on this machine uses TCP instead of the Unix
+/// socket, if it connects just while the server starts.
 fn is_same_client(known: PeerOrigin, new: PeerOrigin) -> bool {
     match (known, new) {
-        (PeerOrigin::User(_), PeerOrigin::Address(ip)) | (PeerOrigin::Address(ip), PeerOrigin::User(_)) => {
-            is_local((ip, 0).into())
-        }
+        (PeerOrigin::User(_), PeerOrigin::Address(ip))
+        | (PeerOrigin::Address(ip), PeerOrigin::User(_)) => is_local((ip, 0).into()),
         _ => known == new,
     }
 }
 
-/// An origin as an IPv6 address. A user is its id behind this prefix, which belongs to multicast and so to no peer.
+/// An origin as an IPv6 address. A user is its id behind this prefix, which belongs to multicast
+/// and so to no peer.
 const USER_PREFIX: u128 = 0xff << 120;
 
 fn encode(origin: PeerOrigin) -> u128 {
@@ -215,7 +282,9 @@ mod tests {
     fn leave(records: &ProgressRecords, session: u32, origin: PeerOrigin, is_new: bool) -> bool {
         let session = Uuid::from_u128(session.into());
         let record = records.take(session, origin, is_new).unwrap();
-        record.inspect(|_| records.give_back(session, false)).is_some()
+        record
+            .inspect(|_| records.give_back(session, false))
+            .is_some()
     }
 
     #[test]
@@ -223,16 +292,27 @@ mod tests {
         let scratch = Scratch::new();
         for origin in [ORIGIN, address("198.51.100.1"), address("2001:db8::1")] {
             let first = ProgressRecords::load(Arc::clone(&scratch.segment));
-            assert_eq!(first.take(SESSION, origin, false), Ok(None), "only a new session gets a record");
+            assert_eq!(
+                first.take(SESSION, origin, false),
+                Ok(None),
+                "only a new session gets a record"
+            );
             let record = first.take(SESSION, origin, true).unwrap().unwrap();
             assert_eq!(first.take(SESSION, origin, false), Err(InUse));
             let progress = Progress { record, request: 2 };
             assert_eq!(scratch.segment.finished_parts(progress), Some(0));
             let span = scratch.segment.span(4095, 2).unwrap();
-            scratch.segment.accumulate(&[span], &[0; 2], Some(progress), |_, _| {}).unwrap();
+            scratch
+                .segment
+                .accumulate(&[span], &[0; 2], Some(progress), |_, _| {})
+                .unwrap();
 
             let next = ProgressRecords::load(Arc::clone(&scratch.segment));
-            assert_eq!(next.take(SESSION, address("192.0.2.1"), true), Ok(None), "a copy is another client");
+            assert_eq!(
+                next.take(SESSION, address("192.0.2.1"), true),
+                Ok(None),
+                "a copy is another client"
+            );
             assert_eq!(next.take(SESSION, origin, false), Ok(Some(record)));
             assert_eq!(scratch.segment.finished_parts(progress), Some(2));
             next.give_back(SESSION, true);
@@ -243,7 +323,9 @@ mod tests {
     fn a_local_client_may_change_its_socket() {
         let scratch = Scratch::new();
         let records = ProgressRecords::load(Arc::clone(&scratch.segment));
-        assert!(leave(&records, 1, ORIGIN, true) && leave(&records, 1, address("127.0.0.1"), false));
+        assert!(
+            leave(&records, 1, ORIGIN, true) && leave(&records, 1, address("127.0.0.1"), false)
+        );
         assert!(!leave(&records, 1, PeerOrigin::User(2), false));
     }
 
@@ -255,13 +337,27 @@ mod tests {
         let [second, third] = [2, 3].map(PeerOrigin::User);
         assert!(leave(&records, 1, ORIGIN, true));
         assert!((10_000..=10_000 + share).all(|session| leave(&records, session, second, true)));
-        assert!(!leave(&records, 10_000, second, false), "the origin had half of all records");
+        assert!(
+            !leave(&records, 10_000, second, false),
+            "the origin had half of all records"
+        );
 
         let records = ProgressRecords::load(Arc::clone(&scratch.segment));
-        let connect = |session: u32| records.take(Uuid::from_u128(session.into()), third, true).unwrap();
+        let connect = |session: u32| {
+            records
+                .take(Uuid::from_u128(session.into()), third, true)
+                .unwrap()
+        };
         assert!((20_000..20_000 + share).all(|session| connect(session).is_some()));
-        assert!(!leave(&records, 10_001, second, false), "the table was full");
-        assert_eq!(connect(30_000), None, "all records of the origin are in use");
+        assert!(
+            !leave(&records, 10_001, second, false),
+            "the table was full"
+        );
+        assert_eq!(
+            connect(30_000),
+            None,
+            "all records of the origin are in use"
+        );
         assert!(leave(&records, 10_002, second, false) && leave(&records, 1, ORIGIN, false));
     }
 }

@@ -1,18 +1,20 @@
 //! Stored replies of a client's session, so that a repeated request is executed once.
 //!
-//! A client names its session in the handshake, and numbers its requests upward. The connection of a session stores the
-//! replies to its last modifying requests. If the connection breaks, the table keeps them until the client connects
-//! again with the same session. A request with a number up to the highest received one gets its stored reply, unless it
-//! was rejected before it was executed. Then it is executed now.
+//! A client names its session in the handshake, and numbers its requests upward. The connection of
+//! a session stores the replies to its last modifying requests. If the connection breaks, the table
+//! keeps them until the client connects again with the same session. A request with a number up to
+//! the highest received one gets its stored reply, unless it was rejected before it was executed.
+//! Then it is executed now.
 //!
-//! A session belongs to one origin. A copy of the client's virtual machine has the same session and the same numbers for other
-//! requests, and must not get these replies.
+//! A session belongs to one origin. A copy of the client's virtual machine has the same session and
+//! the same numbers for other requests, and must not get these replies.
 //!
-//! The sessions without a connection are limited. The origin that has most of them loses its oldest one first, so a client
-//! cannot displace the replies of others.
+//! The sessions without a connection are limited. The origin that has most of them loses its oldest
+//! one first, so a client cannot displace the replies of others.
 //!
-//! Leaves out sessions that outlive the server, and clients without a session. After a restart the server knows no
-//! sessions, and says so in the handshake. Only their [progress records](crate::session::progress_records) remain.
+//! Leaves out sessions that outlive the server, and clients without a session. After a restart the
+//! server knows no sessions, and says so in the handshake. Only their [progress
+//! records](crate::session::progress_records) remain.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -90,8 +92,8 @@ impl CachedBody {
 }
 
 impl ReplyCache {
-    /// Returns `None` if request `id` is new. Otherwise it was executed before, and the inner option has its reply if
-    /// that is still stored.
+    /// Returns `None` if request `id` is new. Otherwise it was executed before, and the inner
+    /// option has its reply if that is still stored.
     pub(crate) fn find(&self, id: u64) -> Option<Option<&CachedReply>> {
         if id > self.highest {
             return None;
@@ -115,7 +117,11 @@ impl ReplyCache {
         }
         self.large_bytes += body.large_len();
         // `add` has put most requests at the end.
-        let at = if id == self.highest { Some(self.kept.len() - 1) } else { self.position(id) };
+        let at = if id == self.highest {
+            Some(self.kept.len() - 1)
+        } else {
+            self.position(id)
+        };
         self.kept[at.expect("added above")].1 = Some(CachedReply { status, body });
     }
 
@@ -175,12 +181,21 @@ enum SessionSlot {
 
 impl ReplyCaches {
     pub(crate) fn new(keep: Duration) -> ReplyCaches {
-        ReplyCaches { keep, table: Mutex::default(), returned: Condvar::new() }
+        ReplyCaches {
+            keep,
+            table: Mutex::default(),
+            returned: Condvar::new(),
+        }
     }
 
-    /// Takes session `id` for the connection `stream`. The second value is true if the session was known. Returns
-    /// `None` if another connection does not return the session in time.
-    pub(crate) fn take(&self, id: Uuid, origin: PeerOrigin, stream: Stream) -> Option<(ReplyCache, bool)> {
+    /// Takes session `id` for the connection `stream`. The second value is true if the session was
+    /// known. Returns `None` if another connection does not return the session in time.
+    pub(crate) fn take(
+        &self,
+        id: Uuid,
+        origin: PeerOrigin,
+        stream: Stream,
+    ) -> Option<(ReplyCache, bool)> {
         let deadline = Instant::now() + TAKE_TIMEOUT;
         let mut table = self.table.lock();
         self.sweep(&mut table);
@@ -197,34 +212,57 @@ impl ReplyCaches {
     }
 
     /// Returns a session. It is dropped if the client has `finished` it with a goodbye.
-    pub(crate) fn give_back(&self, id: Uuid, replies: ReplyCache, origin: PeerOrigin, finished: bool) {
+    pub(crate) fn give_back(
+        &self,
+        id: Uuid,
+        replies: ReplyCache,
+        origin: PeerOrigin,
+        finished: bool,
+    ) {
         let mut table = self.table.lock();
         if finished {
             table.remove(&(origin, id));
         } else {
-            table.insert((origin, id), SessionSlot::Waiting { replies, since: Instant::now() });
+            table.insert(
+                (origin, id),
+                SessionSlot::Waiting {
+                    replies,
+                    since: Instant::now(),
+                },
+            );
         }
         drop(table);
         self.returned.notify_all();
     }
 
-    /// Drops sessions that have waited too long. If there are too many, also drops the oldest one of the origin that has
-    /// most.
+    /// Drops sessions that have waited too long. If there are too many, also drops the oldest one
+    /// of the origin that has most.
     fn sweep(&self, table: &mut HashMap<(PeerOrigin, Uuid), SessionSlot>) {
         let now = Instant::now();
         let keep = self.keep;
-        table.retain(|_, slot| !matches!(slot, SessionSlot::Waiting { since, .. } if now - *since > keep));
+        table.retain(
+            |_, slot| !matches!(slot, SessionSlot::Waiting { since, .. } if now - *since > keep),
+        );
         let waiting = |((origin, id), slot): (&(PeerOrigin, Uuid), &SessionSlot)| match slot {
             SessionSlot::Waiting { since, .. } => Some((*origin, *since, *id)),
             SessionSlot::Served(_) => None,
         };
         let mut by_origin: HashMap<PeerOrigin, usize> = HashMap::new();
-        table.iter().filter_map(waiting).for_each(|(origin, ..)| *by_origin.entry(origin).or_default() += 1);
+        table
+            .iter()
+            .filter_map(waiting)
+            .for_each(|(origin, ..)| *by_origin.entry(origin).or_default() += 1);
         if by_origin.values().sum::<usize>() < MAX_WAITING {
             return;
         }
-        let largest = by_origin.into_iter().max_by_key(|(_, count)| *count).map(|(origin, _)| origin);
-        let of_largest = table.iter().filter_map(waiting).filter(|(origin, ..)| Some(*origin) == largest);
+        let largest = by_origin
+            .into_iter()
+            .max_by_key(|(_, count)| *count)
+            .map(|(origin, _)| origin);
+        let of_largest = table
+            .iter()
+            .filter_map(waiting)
+            .filter(|(origin, ..)| Some(*origin) == largest);
         if let Some((origin, _, id)) = of_largest.min_by_key(|(_, since, id)| (*since, *id)) {
             table.remove(&(origin, id));
         }
@@ -250,10 +288,17 @@ mod tests {
         replies.remember(9, Status::Torn, &[0; 100]);
         replies.remember(10, Status::Ok, &[0; limits::MAX_REMEMBERED_BYTES + 1]);
         assert_eq!(replies.find(11), None);
-        assert_eq!(replies.find(3).unwrap().unwrap().body.bytes(), Some(&b"first"[..]));
+        assert_eq!(
+            replies.find(3).unwrap().unwrap().body.bytes(),
+            Some(&b"first"[..])
+        );
         assert_eq!(replies.find(9).unwrap().unwrap().status, Status::Torn);
         assert_eq!(replies.find(10).unwrap().unwrap().body.bytes(), None);
-        assert_eq!(replies.find(4), Some(None), "never received, but below the highest: it must not be executed now");
+        assert_eq!(
+            replies.find(4),
+            Some(None),
+            "never received, but below the highest: it must not be executed now"
+        );
     }
 
     #[test]
@@ -271,7 +316,10 @@ mod tests {
         let half = vec![7; limits::MAX_REMEMBERED_BYTES / 2];
         (1..=3).for_each(|id| replies.remember(id, Status::Ok, &half));
         let bytes = |id| replies.find(id).unwrap().unwrap().body.bytes();
-        assert_eq!((bytes(1), bytes(2), bytes(3)), (None, Some(&half[..]), Some(&half[..])));
+        assert_eq!(
+            (bytes(1), bytes(2), bytes(3)),
+            (None, Some(&half[..]), Some(&half[..]))
+        );
         (4..=200).for_each(|id| replies.remember(id, Status::Ok, b""));
         assert_eq!(replies.large_bytes, 0, "they left with the window");
     }
@@ -285,7 +333,10 @@ mod tests {
         replies.remember(1, Status::Ok, b"x");
         reply_caches.give_back(id, replies, ORIGIN, false);
         assert!(
-            !reply_caches.take(id, PeerOrigin::User(2), stream()).unwrap().1,
+            !reply_caches
+                .take(id, PeerOrigin::User(2), stream())
+                .unwrap()
+                .1,
             "a copy of the client is another one"
         );
         let (replies, resumed) = reply_caches.take(id, ORIGIN, stream()).unwrap();
@@ -297,10 +348,17 @@ mod tests {
     #[test]
     fn an_old_session_is_dropped() {
         let reply_caches = ReplyCaches::new(Duration::ZERO);
-        let (mut replies, _) = reply_caches.take(Uuid::from_u128(1), ORIGIN, stream()).unwrap();
+        let (mut replies, _) = reply_caches
+            .take(Uuid::from_u128(1), ORIGIN, stream())
+            .unwrap();
         replies.remember(1, Status::Ok, b"x");
         reply_caches.give_back(Uuid::from_u128(1), replies, ORIGIN, false);
-        assert!(!reply_caches.take(Uuid::from_u128(1), ORIGIN, stream()).unwrap().1);
+        assert!(
+            !reply_caches
+                .take(Uuid::from_u128(1), ORIGIN, stream())
+                .unwrap()
+                .1
+        );
     }
 
     #[test]
@@ -318,7 +376,9 @@ mod tests {
     fn an_origin_displaces_its_own_sessions_first() {
         let reply_caches = ReplyCaches::new(Duration::from_secs(60));
         let leave = |id: usize, origin| {
-            let (replies, was_known) = reply_caches.take(Uuid::from_u128(id as u128), origin, stream()).unwrap();
+            let (replies, was_known) = reply_caches
+                .take(Uuid::from_u128(id as u128), origin, stream())
+                .unwrap();
             reply_caches.give_back(Uuid::from_u128(id as u128), replies, origin, false);
             was_known
         };

@@ -1,13 +1,13 @@
 //! Connections that sleep until a word meets their condition.
 //!
-//! A change wakes only the connections whose condition it meets, so a barrier of n parties costs n wakes. A wake is only a
-//! hint: the connection then reads the word as a client would.
+//! A change wakes only the connections whose condition it meets, so a barrier of n parties costs n
+//! wakes. A wake is only a hint: the connection then reads the word as a client would.
 //!
-//! No wake is lost. A waiter registers and then reads, and a writer writes and then looks for waiters. Both have a fence between
-//! their steps, so at least one sees the other.
+//! No wake is lost. A waiter registers and then reads, and a writer writes and then looks for
+//! waiters. Both have a fence between their steps, so at least one sees the other.
 //!
-//! A connection waits for one address at a time. So the limits of connections, in total and for each origin, also bound this
-//! table.
+//! A connection waits for one address at a time. So the limits of connections, in total and for
+//! each origin, also bound this table.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -50,7 +50,11 @@ pub(crate) struct Waiter<'a> {
 impl Default for Waiters {
     fn default() -> Waiters {
         let buckets = (0..BUCKETS).map(|_| AtomicU32::new(0)).collect();
-        Waiters { sleeping: Mutex::default(), total: AtomicU32::new(0), buckets }
+        Waiters {
+            sleeping: Mutex::default(),
+            total: AtomicU32::new(0),
+            buckets,
+        }
     }
 }
 
@@ -63,7 +67,11 @@ impl Waiters {
         self.total.fetch_add(1, Relaxed);
         self.bucket(addr).fetch_add(1, Relaxed);
         fence(SeqCst);
-        Waiter { waiters: self, key, notified }
+        Waiter {
+            waiters: self,
+            key,
+            notified,
+        }
     }
 
     /// Whether a connection may have missed the changes that this thread has made.
@@ -73,8 +81,9 @@ impl Waiters {
         self.total.load(Relaxed) > 0
     }
 
-    /// Wakes the connections whose words are among the `changed` addresses and meet their conditions. It follows
-    /// [`Waiters::has_any`]. A word that `peek` cannot read wakes all its connections.
+    /// Wakes the connections whose words are among the `changed` addresses and meet their
+    /// conditions. It follows [`Waiters::has_any`]. A word that `peek` cannot read wakes all its
+    /// connections.
     pub(crate) fn wake(&self, changed: Range<u64>, peek: impl Fn(u64) -> Option<u64>) {
         let mut from = changed.start & !7;
         if !self.may_wait_in(from..changed.end) {
@@ -82,7 +91,9 @@ impl Waiters {
         }
         while let Some(addr) = self.first_in(from..changed.end) {
             let value = peek(addr);
-            self.wake_if(addr, |until| value.is_none_or(|value| until.is_met_by(value)));
+            self.wake_if(addr, |until| {
+                value.is_none_or(|value| until.is_met_by(value))
+            });
             from = addr.saturating_add(8);
         }
     }
@@ -100,19 +111,31 @@ impl Waiters {
     fn wake_if(&self, addr: u64, is_due: impl Fn(Until) -> bool) -> bool {
         let keys = (addr, 0)..=(addr, u64::MAX);
         // The senders are dropped without the lock, because the woken threads take it.
-        let woken: Vec<_> = self.sleeping.lock().extract_if(keys, |_, (until, _)| is_due(*until)).collect();
+        let woken: Vec<_> = self
+            .sleeping
+            .lock()
+            .extract_if(keys, |_, (until, _)| is_due(*until))
+            .collect();
         !woken.is_empty()
     }
 
     /// The lowest of these addresses for which a connection waits.
     fn first_in(&self, addrs: Range<u64>) -> Option<u64> {
-        let first = self.sleeping.lock().range((addrs.start, 0)..).next().map(|((addr, _), _)| *addr);
+        let first = self
+            .sleeping
+            .lock()
+            .range((addrs.start, 0)..)
+            .next()
+            .map(|((addr, _), _)| *addr);
         first.filter(|addr| *addr < addrs.end)
     }
 
     fn may_wait_in(&self, addrs: Range<u64>) -> bool {
-        let blocks = (addrs.start - addrs.start % BLOCK_SIZE..addrs.end).step_by(BLOCK_SIZE as usize);
-        blocks.take(BUCKETS).any(|addr| self.bucket(addr).load(Relaxed) > 0)
+        let blocks =
+            (addrs.start - addrs.start % BLOCK_SIZE..addrs.end).step_by(BLOCK_SIZE as usize);
+        blocks
+            .take(BUCKETS)
+            .any(|addr| self.bucket(addr).load(Relaxed) > 0)
     }
 
     fn bucket(&self, addr: u64) -> &AtomicU32 {
@@ -144,9 +167,18 @@ mod tests {
     #[test]
     fn a_change_wakes_the_waiters_whose_condition_it_meets() {
         let waiters = Waiters::default();
-        let waits = [(4096, Until::Differs(0)), (4096, Until::AtLeast(2)), (4104, Until::Differs(0))];
-        let all: Vec<_> = waits.iter().zip(0..).map(|(&(addr, until), id)| waiters.register(addr, until, id)).collect();
-        let is_woken = |waiter: &Waiter<'_>| waiter.notified.try_recv() == Err(TryRecvError::Disconnected);
+        let waits = [
+            (4096, Until::Differs(0)),
+            (4096, Until::AtLeast(2)),
+            (4104, Until::Differs(0)),
+        ];
+        let all: Vec<_> = waits
+            .iter()
+            .zip(0..)
+            .map(|(&(addr, until), id)| waiters.register(addr, until, id))
+            .collect();
+        let is_woken =
+            |waiter: &Waiter<'_>| waiter.notified.try_recv() == Err(TryRecvError::Disconnected);
         for (changed, value, woken) in [
             (0..4096, Some(9), [false, false, false]),
             (4103..4104, Some(1), [true, false, false]),

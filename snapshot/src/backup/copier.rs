@@ -1,11 +1,12 @@
 //! The thread that copies snapshots to the backup, in rounds.
 //!
-//! A round lists the backup, and copies each snapshot of the folder that has no receipt. It begins after a new snapshot,
-//! with a back-off after a failure, and otherwise once a minute. Manual snapshots come first, because a person waits for
-//! them or keeps them. Then comes the newest scheduled one. A snapshot whose copy has failed comes last, so it blocks
-//! no other.
+//! A round lists the backup, and copies each snapshot of the folder that has no receipt. It begins
+//! after a new snapshot, with a back-off after a failure, and otherwise once a minute. Manual
+//! snapshots come first, because a person waits for them or keeps them. Then comes the newest
+//! scheduled one. A snapshot whose copy has failed comes last, so it blocks no other.
 //!
-//! Several snapshot processes may share a folder. A lock on it keeps them from making up the same copy.
+//! Several snapshot processes may share a folder. A lock on it keeps them from making up the same
+//! copy.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -17,7 +18,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{BackupState, Backups};
-use crate::file::{Chain, CopyObserver, Dir, FileError, Folder, Meta, RECEIPTS_FILE, Receipts, SnapshotState};
+use crate::file::{
+    Chain, CopyObserver, Dir, FileError, Folder, Meta, RECEIPTS_FILE, Receipts, SnapshotState,
+};
 use crate::s3::{Backoff, is_in_object_store, is_outage};
 
 /// Time between rounds without a failure.
@@ -26,7 +29,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const REREAD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Longest delay after a failure that needs an operator.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Time between attempts to prune a backup that denies removals, perhaps on purpose. Each attempt opens all copies.
+/// Time between attempts to prune a backup that denies removals, perhaps on purpose. Each attempt
+/// opens all copies.
 const DENIED_INTERVAL: Duration = Duration::from_secs(3600);
 /// Reason for copies that were missed earlier, while no attempt fails.
 const CATCHING_UP: &str = "missed copies are being made";
@@ -38,7 +42,8 @@ pub(super) struct Copier {
     is_master: bool,
     /// Whether the receipts in memory are newer than their file, which could not be written.
     is_unsaved: Cell<bool>,
-    /// Names of the copies that need not be read back, with the time at which this process has read them.
+    /// Names of the copies that need not be read back, with the time at which this process has read
+    /// them.
     compared: RefCell<HashMap<String, Instant>>,
     /// Number of failed attempts for each missing copy.
     failures: HashMap<String, u32>,
@@ -58,10 +63,20 @@ impl Copier {
     /// Finds the missing copies, so that the first status of the process reports them.
     pub(super) fn new(shared: Arc<Backups>, backup: PathBuf, is_master: bool) -> Copier {
         let (is_unsaved, compared, failures) = Default::default();
-        let copier = Copier { shared, backup, is_master, is_unsaved, compared, failures, removal_denied: None };
+        let copier = Copier {
+            shared,
+            backup,
+            is_master,
+            is_unsaved,
+            compared,
+            failures,
+            removal_denied: None,
+        };
         // The first round reports a folder that cannot be read.
         let _ = copier.scan();
-        copier.with_state(|state| state.error = state.missing.first().map(|_| CATCHING_UP.to_owned()));
+        copier.with_state(|state| {
+            state.error = state.missing.first().map(|_| CATCHING_UP.to_owned())
+        });
         copier
     }
 
@@ -69,17 +84,28 @@ impl Copier {
         let mut backoff = Backoff::default();
         loop {
             let delay = match self.round() {
-                // Another process with the same folder was copying, so the last failure may be over.
-                Ok(()) if self.with_state(|state| state.error.is_some()) => backoff.next_delay(MAX_RETRY_DELAY),
+                // Another process with the same folder was copying, so the last failure may be
+                // over.
+                Ok(()) if self.with_state(|state| state.error.is_some()) => {
+                    backoff.next_delay(MAX_RETRY_DELAY)
+                }
                 Ok(()) => {
                     backoff = Backoff::default();
                     CHECK_INTERVAL
                 }
-                Err(error) => backoff.next_delay(if is_in_outage(&error) { Backoff::OUTAGE } else { MAX_RETRY_DELAY }),
+                Err(error) => backoff.next_delay(if is_in_outage(&error) {
+                    Backoff::OUTAGE
+                } else {
+                    MAX_RETRY_DELAY
+                }),
             };
             let mut state = self.shared.state.lock();
             state.busy_since = None;
-            self.shared.changed.wait_while_for(&mut state, |state| !state.has_work && !state.is_stopped, delay);
+            self.shared.changed.wait_while_for(
+                &mut state,
+                |state| !state.has_work && !state.is_stopped,
+                delay,
+            );
             if state.is_stopped {
                 state.has_thread = false;
                 self.shared.changed.notify_all();
@@ -90,11 +116,15 @@ impl Copier {
 
     fn round(&mut self) -> Result<(), FileError> {
         let has_work = self.with_state(|state| std::mem::take(&mut state.has_work));
-        let requested: Vec<String> = self.with_state(|state| state.requests.keys().cloned().collect());
-        let originals = self.scan().inspect_err(|error| self.report(error, &requested))?;
+        let requested: Vec<String> =
+            self.with_state(|state| state.requests.keys().cloned().collect());
+        let originals = self
+            .scan()
+            .inspect_err(|error| self.report(error, &requested))?;
         let has_missing = self.with_state(|state| !state.missing.is_empty());
         let has_unreadable = self.with_state(|state| state.unreadable.is_some());
-        if !has_unreadable && (originals.is_empty() || !(has_work || has_missing || self.is_master)) {
+        if !has_unreadable && (originals.is_empty() || !(has_work || has_missing || self.is_master))
+        {
             self.report_success(&requested);
             return Ok(());
         }
@@ -122,7 +152,8 @@ impl Copier {
         copied.inspect(|()| self.report_success(&requested))
     }
 
-    /// The complete snapshots of the cluster in the folder, the oldest first. Records the ones without a receipt.
+    /// The complete snapshots of the cluster in the folder, the oldest first. Records the ones
+    /// without a receipt.
     fn scan(&self) -> Result<Vec<Original>, FileError> {
         let config = &self.shared.config;
         let entries = match Folder::open(&config.snapshot().dir) {
@@ -131,14 +162,25 @@ impl Copier {
             opened => opened?.list()?,
         };
         let mut originals = Vec::new();
-        for entry in entries.into_iter().filter(|entry| entry.state == SnapshotState::Complete) {
+        for entry in entries
+            .into_iter()
+            .filter(|entry| entry.state == SnapshotState::Complete)
+        {
             let meta = entry.meta.filter(|meta| meta.cluster == config.name());
-            originals.extend(meta.map(|meta| Original { name: meta.name().to_string(), path: entry.path, meta }));
+            originals.extend(meta.map(|meta| Original {
+                name: meta.name().to_string(),
+                path: entry.path,
+                meta,
+            }));
         }
         self.reload_receipts();
         self.with_state(|state| {
-            let missing = originals.iter().filter(|original| !state.receipts.verified.contains_key(&original.name));
-            state.missing = missing.map(|original| (original.name.clone(), original.path.clone())).collect();
+            let missing = originals
+                .iter()
+                .filter(|original| !state.receipts.verified.contains_key(&original.name));
+            state.missing = missing
+                .map(|original| (original.name.clone(), original.path.clone()))
+                .collect();
         });
         Ok(originals)
     }
@@ -157,34 +199,62 @@ impl Copier {
             reconcile(receipts, originals, &listed);
             receipts.mount = mount.or(receipts.mount.take());
         });
-        self.compared.borrow_mut().retain(|name, at| listed.contains(name) && at.elapsed() < REREAD_INTERVAL);
+        self.compared
+            .borrow_mut()
+            .retain(|name, at| listed.contains(name) && at.elapsed() < REREAD_INTERVAL);
         Ok(folder)
     }
 
-    /// Fails if the backup, which is now below the mount point `present`, was on a disk that is no longer mounted. New
-    /// copies would fill the disk underneath, and would disappear at the next mount.
+    /// Fails if the backup, which is now below the mount point `present`, was on a disk that is no
+    /// longer mounted. New copies would fill the disk underneath, and would disappear at the next
+    /// mount.
     fn check_disk(&self, present: Option<&Path>) -> Result<(), FileError> {
-        let is_gone = |mount: &PathBuf| present.is_some_and(|present| mount != present && mount.starts_with(present));
-        let Some(mount) = self.with_state(|state| state.receipts.mount.clone()).filter(is_gone) else { return Ok(()) };
+        let is_gone = |mount: &PathBuf| {
+            present.is_some_and(|present| mount != present && mount.starts_with(present))
+        };
+        let Some(mount) = self
+            .with_state(|state| state.receipts.mount.clone())
+            .filter(is_gone)
+        else {
+            return Ok(());
+        };
         let why = format!(
-            "its disk is no longer mounted at {}: mount it, or remove {} and restart the snapshot process",
+            "its disk is no longer mounted at {}: mount it, or remove {} and restart the snapshot \
+             process",
             mount.display(),
-            self.shared.config.snapshot().dir.join(RECEIPTS_FILE).display()
+            self.shared
+                .config
+                .snapshot()
+                .dir
+                .join(RECEIPTS_FILE)
+                .display()
         );
-        Err(FileError::Io { doing: "use", path: self.backup.clone(), source: io::Error::other(why) })
+        Err(FileError::Io {
+            doing: "use",
+            path: self.backup.clone(),
+            source: io::Error::other(why),
+        })
     }
 
-    /// Fails if a folder that had copies is gone. It may be on its way back, and a new one would hide them from a restore.
+    /// Fails if a folder that had copies is gone. It may be on its way back, and a new one would
+    /// hide them from a restore.
     fn check_folder(&self) -> Result<(), FileError> {
-        let is_gone = !is_in_object_store(&self.backup) && self.backup.try_exists().is_ok_and(|exists| !exists);
+        let is_gone = !is_in_object_store(&self.backup)
+            && self.backup.try_exists().is_ok_and(|exists| !exists);
         if !is_gone || self.with_state(|state| state.receipts.verified.is_empty()) {
             return Ok(());
         }
-        let why = "the folder had copies, and is gone: mount its disk, or create the folder for new copies";
-        Err(FileError::Io { doing: "use", path: self.backup.clone(), source: io::Error::other(why) })
+        let why = "the folder had copies, and is gone: mount its disk, or create the folder for \
+                   new copies";
+        Err(FileError::Io {
+            doing: "use",
+            path: self.backup.clone(),
+            source: io::Error::other(why),
+        })
     }
 
-    /// Copies until no copy is missing, or the remaining ones would probably fail. The error is the last one.
+    /// Copies until no copy is missing, or the remaining ones would probably fail. The error is the
+    /// last one.
     fn copy_missing(&mut self, backup: &Folder) -> Result<(), FileError> {
         let mut result = Ok(());
         let mut tried = HashSet::new();
@@ -193,7 +263,9 @@ impl Copier {
             let exists = |name: &String| originals.iter().any(|original| original.name == *name);
             self.failures.retain(|name, _| exists(name));
             tried.retain(exists);
-            let Some(next) = self.choose(&originals, &tried, backup.dir()) else { return result };
+            let Some(next) = self.choose(&originals, &tried, backup.dir()) else {
+                return result;
+            };
             if result.is_err() && self.failures.contains_key(&next.name) {
                 return result;
             }
@@ -202,7 +274,11 @@ impl Copier {
                 Ok(is_new) => {
                     self.failures.remove(&next.name);
                     self.report_copy(&next.name);
-                    if is_new && originals.last().is_some_and(|newest| newest.name == next.name) {
+                    if is_new
+                        && originals
+                            .last()
+                            .is_some_and(|newest| newest.name == next.name)
+                    {
                         self.prune(backup, &next.meta);
                     }
                 }
@@ -220,32 +296,61 @@ impl Copier {
         }
     }
 
-    /// The next snapshot to copy. The master also checks the chain of its newest one, unless the backup has pruned it.
-    fn choose<'a>(&self, originals: &'a [Original], tried: &HashSet<String>, backup: &Dir) -> Option<&'a Original> {
+    /// The next snapshot to copy. The master also checks the chain of its newest one, unless the
+    /// backup has pruned it.
+    fn choose<'a>(
+        &self,
+        originals: &'a [Original],
+        tried: &HashSet<String>,
+        backup: &Dir,
+    ) -> Option<&'a Original> {
         let is_wanted = |state: &BackupState, name: &String| {
-            !state.receipts.verified.contains_key(name) || state.requests.get(name).is_some_and(Option::is_none)
+            !state.receipts.verified.contains_key(name)
+                || state.requests.get(name).is_some_and(Option::is_none)
         };
-        let untried = originals.iter().enumerate().filter(|(_, original)| !tried.contains(&original.name));
+        let untried = originals
+            .iter()
+            .enumerate()
+            .filter(|(_, original)| !tried.contains(&original.name));
         let rank = |(age, original): &(usize, &Original)| {
-            (self.failures.get(&original.name).copied(), original.meta.is_scheduled, Reverse(*age))
+            (
+                self.failures.get(&original.name).copied(),
+                original.meta.is_scheduled,
+                Reverse(*age),
+            )
         };
-        let wanted = self.with_state(|state| untried.filter(|(_, one)| is_wanted(state, &one.name)).min_by_key(rank));
+        let wanted = self.with_state(|state| {
+            untried
+                .filter(|(_, one)| is_wanted(state, &one.name))
+                .min_by_key(rank)
+        });
         let is_listed = |newest: &&Original| backup.has(&newest.name).unwrap_or(false);
-        let to_check = || originals.last().filter(|_| self.is_master && tried.is_empty()).filter(is_listed);
+        let to_check = || {
+            originals
+                .last()
+                .filter(|_| self.is_master && tried.is_empty())
+                .filter(is_listed)
+        };
         wanted.map(|(_, original)| original).or_else(to_check)
     }
 
-    /// Verifies or makes the copies of a snapshot and its ancestors. Parents come first, so that each copy can be restored
-    /// at once. Returns whether the snapshot had no receipt before.
+    /// Verifies or makes the copies of a snapshot and its ancestors. Parents come first, so that
+    /// each copy can be restored at once. Returns whether the snapshot had no receipt before.
     fn copy_chain(&self, original: &Original, backup: &Dir) -> Result<bool, FileError> {
         // Open files stay readable if the master removes them meanwhile.
         let chain = Chain::open(&original.path)?;
         let is_new = self.with_state(|state| !state.receipts.verified.contains_key(&original.name));
-        let observer = ChainCopy { copier: self, chain: &chain };
-        // A person gets a proof of the whole chain. The schedule cannot afford that for each small snapshot.
+        let observer = ChainCopy {
+            copier: self,
+            chain: &chain,
+        };
+        // A person gets a proof of the whole chain. The schedule cannot afford that for each small
+        // snapshot.
         if is_new && !original.meta.is_scheduled && !self.failures.contains_key(&original.name) {
             for file in chain.files() {
-                self.compared.borrow_mut().remove(file.meta().name().as_str());
+                self.compared
+                    .borrow_mut()
+                    .remove(file.meta().name().as_str());
             }
         }
         for file in chain.files().iter().rev() {
@@ -254,7 +359,9 @@ impl Copier {
             if !was_compared || file.open_copy(backup)?.is_none() {
                 file.copy_to(backup, &observer)?;
                 tracing::info!(name, backup = %self.backup.display(), "a copy is verified");
-                self.compared.borrow_mut().insert(name.clone(), Instant::now());
+                self.compared
+                    .borrow_mut()
+                    .insert(name.clone(), Instant::now());
             }
             self.update_receipts(|receipts| {
                 receipts.verified.insert(name, file.meta().created_us);
@@ -263,13 +370,19 @@ impl Copier {
         Ok(is_new)
     }
 
-    /// Removes old copies after that of `newest` was verified. A process that only makes up old copies removes none.
+    /// Removes old copies after that of `newest` was verified. A process that only makes up old
+    /// copies removes none.
     fn prune(&mut self, backup: &Folder, newest: &Meta) {
-        let was_denied = self.removal_denied.is_some_and(|at| at.elapsed() < DENIED_INTERVAL);
+        let was_denied = self
+            .removal_denied
+            .is_some_and(|at| at.elapsed() < DENIED_INTERVAL);
         if was_denied || !self.with_state(|state| state.has_made) {
             return;
         }
-        let Err(error) = backup.prune_shared(newest, self.shared.config.snapshot().keep as usize) else { return };
+        let Err(error) = backup.prune_shared(newest, self.shared.config.snapshot().keep as usize)
+        else {
+            return;
+        };
         tracing::warn!(%error, "old backups could not be removed");
         let has_unreadable = !is_in_outage(&error) && self.find_unreadable(backup);
         if error.is_denied() && !has_unreadable {
@@ -279,8 +392,12 @@ impl Copier {
 
     /// Records a file of the backup that cannot be read, and returns whether there is one.
     fn find_unreadable(&self, backup: &Folder) -> bool {
-        let Ok((_, unread)) = backup.scan() else { return false };
-        let unreadable = unread.filter(|error| !is_in_outage(error)).map(|error| error.to_string());
+        let Ok((_, unread)) = backup.scan() else {
+            return false;
+        };
+        let unreadable = unread
+            .filter(|error| !is_in_outage(error))
+            .map(|error| error.to_string());
         self.with_state(|state| state.unreadable.clone_from(&unreadable));
         unreadable.is_some()
     }
@@ -291,7 +408,9 @@ impl Copier {
             match backup.abort_upload(&name, &id) {
                 Err(error) if is_in_outage(&error) || self.go_on().is_err() => return,
                 Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {}
-                Err(error) => tracing::warn!(%error, "the parts of an upload stay until the bucket removes them"),
+                Err(error) => {
+                    tracing::warn!(%error, "the parts of an upload stay until the bucket removes them")
+                }
                 Ok(()) => {}
             }
             self.update_receipts(|receipts| drop(receipts.uploads.remove(&name)));
@@ -309,9 +428,13 @@ impl Copier {
     /// Records a failure. Unless it is an outage, it ends the requests for these snapshots.
     fn report(&self, error: &FileError, names: &[String]) {
         let text = error.to_string();
-        if self
-            .with_state(|state| state.error.replace(text.clone()).is_none_or(|last| last != text) && !state.is_stopped)
-        {
+        if self.with_state(|state| {
+            state
+                .error
+                .replace(text.clone())
+                .is_none_or(|last| last != text)
+                && !state.is_stopped
+        }) {
             tracing::warn!(%error, "a copy to the backup has failed, and will be repeated");
         }
         if !is_in_outage(error) {
@@ -322,7 +445,9 @@ impl Copier {
     fn report_copy(&self, name: &str) {
         self.with_state(|state| {
             state.busy_since = Some(Instant::now());
-            state.missing.retain(|(missing, _)| !state.receipts.verified.contains_key(missing));
+            state
+                .missing
+                .retain(|(missing, _)| !state.receipts.verified.contains_key(missing));
             if state.missing.is_empty() {
                 state.error = None;
             } else if state.error.is_some() && self.failures.is_empty() {
@@ -332,22 +457,31 @@ impl Copier {
         self.reply(&[name.to_owned()], &Ok(()));
     }
 
-    /// Ends a round without a failure. A request from before it that is still open has lost its snapshot.
+    /// Ends a round without a failure. A request from before it that is still open has lost its
+    /// snapshot.
     fn report_success(&self, requested: &[String]) {
         self.with_state(|state| (state.error, state.is_unusable) = (None, false));
-        self.reply(requested, &Err("the snapshot was removed or damaged before its copy".to_owned()));
+        self.reply(
+            requested,
+            &Err("the snapshot was removed or damaged before its copy".to_owned()),
+        );
     }
 
     fn reply(&self, names: &[String], result: &Result<(), String>) {
         self.with_state(|state| {
-            for (_, open) in state.requests.iter_mut().filter(|(name, _)| names.contains(name)) {
+            for (_, open) in state
+                .requests
+                .iter_mut()
+                .filter(|(name, _)| names.contains(name))
+            {
                 open.get_or_insert_with(|| result.clone());
             }
         });
         self.shared.changed.notify_all();
     }
 
-    /// Takes the receipts from their file, which another process with the same folder may have changed.
+    /// Takes the receipts from their file, which another process with the same folder may have
+    /// changed.
     fn reload_receipts(&self) {
         if !self.is_unsaved.get()
             && let Ok(receipts) = self.shared.load_receipts()
@@ -363,7 +497,9 @@ impl Copier {
         if self.is_unsaved.get() || self.with_state(|state| state.receipts != receipts) {
             let dir = Dir::open(&self.shared.config.snapshot().dir);
             let saved = dir.and_then(|dir| receipts.save(&dir, &self.shared.place()));
-            let saved = saved.inspect_err(|error| tracing::warn!(%error, "the record of the copies cannot be saved"));
+            let saved = saved.inspect_err(
+                |error| tracing::warn!(%error, "the record of the copies cannot be saved"),
+            );
             self.is_unsaved.set(saved.is_err());
             self.with_state(|state| state.receipts = receipts);
         }
@@ -383,17 +519,24 @@ struct ChainCopy<'a> {
 
 impl CopyObserver for ChainCopy<'_> {
     fn go_on(&self) -> io::Result<()> {
-        self.copier.with_state(|state| state.stepped = Some(Instant::now()));
+        self.copier
+            .with_state(|state| state.stepped = Some(Instant::now()));
         self.copier.go_on()
     }
 
     /// The snapshots that build on the file lose their receipts too.
     fn lacks(&self, name: &str) {
-        let names = self.chain.files().iter().map(|file| file.meta().name().to_string());
+        let names = self
+            .chain
+            .files()
+            .iter()
+            .map(|file| file.meta().name().to_string());
         let children: Vec<String> = names.take_while(|child| child != name).collect();
         self.copier.compared.borrow_mut().remove(name);
         self.copier.update_receipts(|receipts| {
-            receipts.verified.retain(|verified, _| verified != name && !children.contains(verified));
+            receipts
+                .verified
+                .retain(|verified, _| verified != name && !children.contains(verified));
         });
         // A failure of the scan is reported by the next one.
         let _ = self.copier.scan();
@@ -409,28 +552,47 @@ impl CopyObserver for ChainCopy<'_> {
 
 /// Drops the receipts of copies that the backup has lost, and of snapshots that exist nowhere.
 ///
-/// A copy that was pruned keeps its receipt, because it must not be made again. Pruning leaves the newest copy, or a later
-/// one. Without either, the backup was emptied or replaced.
+/// A copy that was pruned keeps its receipt, because it must not be made again. Pruning leaves the
+/// newest copy, or a later one. Without either, the backup was emptied or replaced.
 fn reconcile(receipts: &mut Receipts, originals: &[Original], listed: &HashSet<String>) {
-    let newest = originals.iter().rev().find(|original| receipts.verified.contains_key(&original.name));
+    let newest = originals
+        .iter()
+        .rev()
+        .find(|original| receipts.verified.contains_key(&original.name));
     let is_intact = newest.is_some_and(|newest| {
         let prefix = format!("{}-", newest.meta.cluster);
-        listed.iter().any(|name| name.starts_with(&prefix) && *name >= newest.name)
+        listed
+            .iter()
+            .any(|name| name.starts_with(&prefix) && *name >= newest.name)
     });
     let local: HashSet<&String> = originals.iter().map(|original| &original.name).collect();
-    receipts.verified.retain(|name, _| listed.contains(name) || is_intact && local.contains(name));
+    receipts
+        .verified
+        .retain(|name, _| listed.contains(name) || is_intact && local.contains(name));
 }
 
-/// Mount point of the file system on which a folder is, or would be created. None in an object store.
+/// Mount point of the file system on which a folder is, or would be created. None in an object
+/// store.
 fn mount_point(folder: &Path) -> Option<PathBuf> {
     if is_in_object_store(folder) {
         return None;
     }
     // The folder is read, because that makes an automounter mount it.
-    let is_missing = |path: &&Path| path.read_dir().is_err_and(|error| error.kind() == ErrorKind::NotFound);
-    let existing = folder.ancestors().find(|path| !is_missing(path))?.canonicalize().ok()?;
+    let is_missing = |path: &&Path| {
+        path.read_dir()
+            .is_err_and(|error| error.kind() == ErrorKind::NotFound)
+    };
+    let existing = folder
+        .ancestors()
+        .find(|path| !is_missing(path))?
+        .canonicalize()
+        .ok()?;
     let device = |path: &Path| path.metadata().map(|facts| facts.dev()).ok();
-    existing.ancestors().take_while(|path| device(path) == device(&existing)).last().map(Path::to_owned)
+    existing
+        .ancestors()
+        .take_while(|path| device(path) == device(&existing))
+        .last()
+        .map(Path::to_owned)
 }
 
 fn is_in_outage(error: &FileError) -> bool {

@@ -1,11 +1,12 @@
 //! The allocation table of a cut: the allocated ranges, with their names and labels.
 //!
-//! The table has a count, one record for each allocation in address order, the missing allocations, and a CRC-32. The
-//! length of a record depends on its name, labels and extents. The table is read in parts, and each record is checked before the
-//! next one. So a wrong length or count cannot allocate much memory. The hash in the trailer covers the table.
+//! The table has a count, one record for each allocation in address order, the missing allocations,
+//! and a CRC-32. The length of a record depends on its name, labels and extents. The table is read
+//! in parts, and each record is checked before the next one. So a wrong length or count cannot
+//! allocate much memory. The hash in the trailer covers the table.
 //!
-//! Leaves out: owners, leases and generations, because they end with a restore. Only one fact about them is saved:
-//! whether the allocation is an orphan then.
+//! Leaves out: owners, leases and generations, because they end with a restore. Only one fact about
+//! them is saved: whether the allocation is an orphan then.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -67,13 +68,17 @@ impl MissingAllocation {
     fn to_bytes(&self) -> Vec<u8> {
         match self {
             MissingAllocation::At(addr) => [&0u16.to_le_bytes()[..], &addr.to_le_bytes()].concat(),
-            MissingAllocation::Named(name) => [&(name.len() as u16).to_le_bytes(), name.as_bytes()].concat(),
+            MissingAllocation::Named(name) => {
+                [&(name.len() as u16).to_le_bytes(), name.as_bytes()].concat()
+            }
         }
     }
 
     fn check(&self) -> Result<(), FormatError> {
         let is_valid = self.name().is_none_or(is_name);
-        ensure(is_valid, FilePart::Allocations, || "the name of a missing allocation is invalid".into())
+        ensure(is_valid, FilePart::Allocations, || {
+            "the name of a missing allocation is invalid".into()
+        })
     }
 }
 
@@ -127,16 +132,47 @@ pub(super) struct AllocationTable {
 impl From<Allocation> for SavedAllocation {
     fn from(allocation: Allocation) -> SavedAllocation {
         let is_orphan = allocation.owner_after_restore() == Owner::Orphaned;
-        let Allocation { addr, size, capacity, created_ms, name, labels, extents, .. } = allocation;
-        SavedAllocation { addr, size, capacity, created_ms, name, labels, is_orphan, extents }
+        let Allocation {
+            addr,
+            size,
+            capacity,
+            created_ms,
+            name,
+            labels,
+            extents,
+            ..
+        } = allocation;
+        SavedAllocation {
+            addr,
+            size,
+            capacity,
+            created_ms,
+            name,
+            labels,
+            is_orphan,
+            extents,
+        }
     }
 }
 
 impl From<SavedAllocation> for Allocation {
     /// The allocation belongs to the whole cluster, or is an orphan.
     fn from(saved: SavedAllocation) -> Allocation {
-        let SavedAllocation { addr, size, capacity, created_ms, name, labels, is_orphan, extents } = saved;
-        let owner = if is_orphan { Owner::Orphaned } else { Owner::Cluster };
+        let SavedAllocation {
+            addr,
+            size,
+            capacity,
+            created_ms,
+            name,
+            labels,
+            is_orphan,
+            extents,
+        } = saved;
+        let owner = if is_orphan {
+            Owner::Orphaned
+        } else {
+            Owner::Cluster
+        };
         Allocation {
             addr,
             size,
@@ -155,7 +191,10 @@ impl From<SavedAllocation> for Allocation {
 
 /// Checks the allocations for a memory of `space_bytes`, and returns the size of their table.
 pub(super) fn check(table: &SavedTable, space_bytes: u64) -> Result<u64, FormatError> {
-    let SavedTable { allocations, missing } = table;
+    let SavedTable {
+        allocations,
+        missing,
+    } = table;
     let mut table_check = TableCheck::new(allocations.len() as u64, space_bytes)?;
     let mut bytes = (COUNT_BYTES + CRC_BYTES) as u64;
     for allocation in allocations {
@@ -172,7 +211,10 @@ pub(super) fn check(table: &SavedTable, space_bytes: u64) -> Result<u64, FormatE
 
 /// Writes the table of allocations that were checked.
 pub(super) fn write(
-    SavedTable { allocations, missing }: &SavedTable,
+    SavedTable {
+        allocations,
+        missing,
+    }: &SavedTable,
     mut put: impl FnMut(&[u8]) -> Result<(), FileError>,
 ) -> Result<(), FileError> {
     let mut crc = crc32fast::Hasher::new();
@@ -191,7 +233,8 @@ pub(super) fn write(
     put(&part)
 }
 
-/// Reads and checks the table of `bytes` at offset `at`. Passes its bytes to `hash`, and its allocations to `take`.
+/// Reads and checks the table of `bytes` at offset `at`. Passes its bytes to `hash`, and its
+/// allocations to `take`.
 pub(super) fn read(
     source: &SnapshotSource,
     at: u64,
@@ -202,7 +245,16 @@ pub(super) fn read(
 ) -> Result<AllocationTable, FileError> {
     let hasher = blake3::Hasher::new();
     let crc = crc32fast::Hasher::new();
-    let mut reader = TableReader { source, at, left: bytes, part: Vec::new(), processed: 0, hash, hasher, crc };
+    let mut reader = TableReader {
+        source,
+        at,
+        left: bytes,
+        part: Vec::new(),
+        processed: 0,
+        hash,
+        hasher,
+        crc,
+    };
     let in_file = |fault: FormatError| fault.read_from(&source.path);
     let count = u64::from_le_bytes(reader.next_array()?);
     let mut table_check = TableCheck::new(count, space_bytes).map_err(in_file)?;
@@ -222,7 +274,14 @@ pub(super) fn read(
         format!("its CRC is {found:02x?}, its bytes have {expected:02x?}")
     })
     .map_err(in_file)?;
-    Ok(AllocationTable { at, bytes, count, end, missing, hash: reader.hasher.finalize() })
+    Ok(AllocationTable {
+        at,
+        bytes,
+        count,
+        end,
+        missing,
+        hash: reader.hasher.finalize(),
+    })
 }
 
 /// Checks the allocations of one table, one after another.
@@ -230,35 +289,75 @@ struct TableCheck {
     space_bytes: u64,
     /// Address after the first range of the previous allocation.
     end: u64,
-    /// Start and end of all ranges so far. Extents are in any order, so they are compared at the end.
+    /// Start and end of all ranges so far. Extents are in any order, so they are compared at the
+    /// end.
     ranges: Vec<(u64, u64)>,
     names: HashSet<String>,
 }
 
 impl TableCheck {
     fn new(count: u64, space_bytes: u64) -> Result<TableCheck, FormatError> {
-        ensure(count <= limits::MAX_ALLOCATIONS as u64, FilePart::Allocations, || {
-            format!("{count} allocations, but the maximum is {}", limits::MAX_ALLOCATIONS)
-        })?;
-        Ok(TableCheck { space_bytes, end: 0, ranges: Vec::new(), names: HashSet::new() })
+        ensure(
+            count <= limits::MAX_ALLOCATIONS as u64,
+            FilePart::Allocations,
+            || {
+                format!(
+                    "{count} allocations, but the maximum is {}",
+                    limits::MAX_ALLOCATIONS
+                )
+            },
+        )?;
+        Ok(TableCheck {
+            space_bytes,
+            end: 0,
+            ranges: Vec::new(),
+            names: HashSet::new(),
+        })
     }
 
     fn take(&mut self, allocation: &SavedAllocation) -> Result<(), FormatError> {
-        let SavedAllocation { addr, size, capacity, name, extents, .. } = allocation;
+        let SavedAllocation {
+            addr,
+            size,
+            capacity,
+            name,
+            extents,
+            ..
+        } = allocation;
         let is = |holds: bool, what: &str| {
-            ensure(holds, FilePart::Allocations, || format!("the allocation of {size} bytes at {addr} {what}"))
+            ensure(holds, FilePart::Allocations, || {
+                format!("the allocation of {size} bytes at {addr} {what}")
+            })
         };
-        is((1..=*capacity).contains(size), "has the size 0, or more than its capacity")?;
+        is(
+            (1..=*capacity).contains(size),
+            "has the size 0, or more than its capacity",
+        )?;
         is(*addr >= self.end, "begins before its predecessor ends")?;
-        is(are_extents(extents, *addr, *size, *capacity), "has invalid extents")?;
+        is(
+            are_extents(extents, *addr, *size, *capacity),
+            "has invalid extents",
+        )?;
         let first = self.ranges.len();
         for (start, len) in reserved_ranges(*addr, *capacity, extents) {
-            is(start.checked_add(len).is_some_and(|end| end <= self.space_bytes), "exceeds the memory")?;
+            is(
+                start
+                    .checked_add(len)
+                    .is_some_and(|end| end <= self.space_bytes),
+                "exceeds the memory",
+            )?;
             self.ranges.push((start, start + len));
         }
         (_, self.end) = self.ranges[first];
-        is(name.as_ref().is_none_or(|name| is_name(name)), "has an invalid name")?;
-        is(name.as_ref().is_none_or(|name| self.names.insert(name.clone())), "has the same name as another one")?;
+        is(
+            name.as_ref().is_none_or(|name| is_name(name)),
+            "has an invalid name",
+        )?;
+        is(
+            name.as_ref()
+                .is_none_or(|name| self.names.insert(name.clone())),
+            "has the same name as another one",
+        )?;
         is(limits::are_labels(&allocation.labels), "has invalid labels")
     }
 
@@ -267,7 +366,9 @@ impl TableCheck {
         self.ranges.sort_unstable();
         let mut end = 0;
         for (start, next_end) in self.ranges {
-            ensure(start >= end, FilePart::Allocations, || format!("two ranges overlap at {start}"))?;
+            ensure(start >= end, FilePart::Allocations, || {
+                format!("two ranges overlap at {start}")
+            })?;
             end = next_end;
         }
         Ok(end)
@@ -276,7 +377,8 @@ impl TableCheck {
 
 impl SavedAllocation {
     fn rest_bytes(&self) -> usize {
-        let label_bytes = |(key, value): &(String, String)| LABEL_HEAD_BYTES + key.len() + value.len();
+        let label_bytes =
+            |(key, value): &(String, String)| LABEL_HEAD_BYTES + key.len() + value.len();
         self.name.as_ref().map_or(0, String::len)
             + self.labels.iter().map(label_bytes).sum::<usize>()
             + EXTENT_BYTES * self.extents.len()
@@ -318,7 +420,9 @@ impl SavedAllocation {
         let name = string(text(head.name_bytes.get().into())?)?;
         let mut labels = Vec::new();
         for _ in 0..head.labels {
-            let &[k0, k1, v0, v1] = text(LABEL_HEAD_BYTES)? else { return None };
+            let &[k0, k1, v0, v1] = text(LABEL_HEAD_BYTES)? else {
+                return None;
+            };
             let key = string(text(u16::from_le_bytes([k0, k1]).into())?)?;
             labels.push((key, string(text(u16::from_le_bytes([v0, v1]).into())?)?));
         }
@@ -331,7 +435,13 @@ impl SavedAllocation {
             name: (!name.is_empty()).then_some(name),
             labels,
             is_orphan: head.is_orphan == 1,
-            extents: extents.iter().map(|[addr, size]| Extent { addr: addr.get(), size: size.get() }).collect(),
+            extents: extents
+                .iter()
+                .map(|[addr, size]| Extent {
+                    addr: addr.get(),
+                    size: size.get(),
+                })
+                .collect(),
         })
     }
 }
@@ -362,8 +472,10 @@ impl<H: FnMut(&[u8])> TableReader<'_, H> {
             self.refill()?;
         }
         let from = self.processed;
-        let short =
-            || FormatError::new(FilePart::Allocations, "it ends inside an allocation").read_from(&self.source.path);
+        let short = || {
+            FormatError::new(FilePart::Allocations, "it ends inside an allocation")
+                .read_from(&self.source.path)
+        };
         let bytes = self.part.get(from..from + len).ok_or_else(short)?;
         self.processed += len;
         self.crc.update(bytes);
@@ -371,7 +483,10 @@ impl<H: FnMut(&[u8])> TableReader<'_, H> {
     }
 
     fn next_array<const LEN: usize>(&mut self) -> Result<[u8; LEN], FileError> {
-        Ok(self.next(LEN)?.try_into().expect("`next` returns as many bytes as requested"))
+        Ok(self
+            .next(LEN)?
+            .try_into()
+            .expect("`next` returns as many bytes as requested"))
     }
 
     fn next_allocation(&mut self) -> Result<SavedAllocation, FileError> {
@@ -395,7 +510,9 @@ impl<H: FnMut(&[u8])> TableReader<'_, H> {
             // Bytes that are not UTF-8 become the empty name, which is invalid.
             len => MissingAllocation::Named(string(self.next(len.into())?).unwrap_or_default()),
         };
-        missing.check().map_err(|fault| fault.read_from(&self.source.path))?;
+        missing
+            .check()
+            .map_err(|fault| fault.read_from(&self.source.path))?;
         Ok(missing)
     }
 

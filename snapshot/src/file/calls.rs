@@ -1,10 +1,11 @@
 //! Every system call of the snapshot file that reads or changes a disk, one function each.
 //!
-//! They are in one module so that a test can make each of them fail, write less, or kill the process: see
-//! [`fault`](super::fault). Without the feature `faults`, these functions only make the system call.
+//! They are in one module so that a test can make each of them fail, write less, or kill the
+//! process: see [`fault`](super::fault). Without the feature `faults`, these functions only make
+//! the system call.
 //!
-//! Leaves out: looking up a path from the command line, because that changes nothing, and the file is checked after it
-//! was opened. Also streams, which belong to the caller.
+//! Leaves out: looking up a path from the command line, because that changes nothing, and the file
+//! is checked after it was opened. Also streams, which belong to the caller.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write};
@@ -20,9 +21,15 @@ use rustix::path::Arg;
 use super::fault::{self, Call};
 
 /// Opens `path` relative to `dir`. New files are accessible to their owner only.
-pub(super) fn open(dir: BorrowedFd<'_>, path: impl Arg + Copy, flags: OFlags) -> Result<OwnedFd, Errno> {
+pub(super) fn open(
+    dir: BorrowedFd<'_>,
+    path: impl Arg + Copy,
+    flags: OFlags,
+) -> Result<OwnedFd, Errno> {
     fault::check(Call::Open)?;
-    retry_on_intr(|| rustix::fs::openat(dir, path, flags | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR))
+    retry_on_intr(|| {
+        rustix::fs::openat(dir, path, flags | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)
+    })
 }
 
 /// Creates a folder and its missing parents, accessible to their owner only.
@@ -42,14 +49,19 @@ pub(super) fn read_exact_at(file: &File, buffer: &mut [u8], offset: u64) -> io::
     file.read_exact_at(buffer, offset)
 }
 
-/// Writes all bytes at the current position, in steps that are short enough for other threads on the same core.
+/// Writes all bytes at the current position, in steps that are short enough for other threads on
+/// the same core.
 pub(super) fn write_all(mut file: &File, bytes: &[u8]) -> io::Result<()> {
-    write_in_pieces(bytes, |rest, _| file.write(&rest[..rest.len().min(STEP_BYTES)]))
+    write_in_pieces(bytes, |rest, _| {
+        file.write(&rest[..rest.len().min(STEP_BYTES)])
+    })
 }
 
 /// Writes all bytes at `offset`.
 pub(super) fn write_all_at(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
-    write_in_pieces(bytes, |rest, done| file.write_at(rest, offset + done as u64))
+    write_in_pieces(bytes, |rest, done| {
+        file.write_at(rest, offset + done as u64)
+    })
 }
 
 /// Sets the length of a file, with a hole after its old end.
@@ -114,7 +126,10 @@ pub(super) fn lock_as(file: impl AsFd, how: FlockOperation) -> Result<(), Errno>
 }
 
 /// Calls `write` with the remaining bytes and the number of written ones, until all are written.
-fn write_in_pieces(bytes: &[u8], mut write: impl FnMut(&[u8], usize) -> io::Result<usize>) -> io::Result<()> {
+fn write_in_pieces(
+    bytes: &[u8],
+    mut write: impl FnMut(&[u8], usize) -> io::Result<usize>,
+) -> io::Result<()> {
     let mut done = 0;
     while done < bytes.len() {
         let max = fault::check_write(bytes.len() - done)?;

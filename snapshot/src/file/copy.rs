@@ -1,7 +1,8 @@
 //! Copies of snapshots in another folder. A copy has the same bytes, so its signature stays valid.
 //!
-//! A copy is *verified* when the original has passed all its checksums, and each byte of the copy was read back and found
-//! equal. An upload that fails this check is removed, because its header and footer may look complete.
+//! A copy is *verified* when the original has passed all its checksums, and each byte of the copy
+//! was read back and found equal. An upload that fails this check is removed, because its header
+//! and footer may look complete.
 
 use std::io::{self, ErrorKind};
 
@@ -27,7 +28,8 @@ pub(crate) trait CopyObserver {
     /// The folder has no valid copy with this name, so one will be written.
     fn lacks(&self, name: &str);
 
-    /// The upload with this id has begun, or none is unfinished. After a failure, parts stay until [`Dir::abort_upload`].
+    /// The upload with this id has begun, or none is unfinished. After a failure, parts stay until
+    /// [`Dir::abort_upload`].
     fn uploads(&self, name: &str, id: Option<&str>);
 }
 
@@ -38,7 +40,9 @@ impl SnapshotFile {
         let name = name.as_str();
         if let Err(damage) = self.verify(&mut |_, _| drop(observer.go_on())) {
             // A damaged original must not replace a good copy.
-            let verified = self.open_copy(dir)?.map(|copy| copy.verify(&mut |_, _| drop(observer.go_on())));
+            let verified = self
+                .open_copy(dir)?
+                .map(|copy| copy.verify(&mut |_, _| drop(observer.go_on())));
             if verified.map(unless_absent).transpose()?.flatten().is_some() {
                 return Ok(());
             }
@@ -56,9 +60,13 @@ impl SnapshotFile {
         for _ in 0..MAX_WRITES {
             let read = |buffer: &mut [u8], offset| {
                 observer.go_on()?;
-                self.source.read(FilePart::File, offset, buffer).map_err(io::Error::other)
+                self.source
+                    .read(FilePart::File, offset, buffer)
+                    .map_err(io::Error::other)
             };
-            dir.write(name, self.file_bytes(), read, |id| observer.uploads(name, Some(id)))?;
+            dir.write(name, self.file_bytes(), read, |id| {
+                observer.uploads(name, Some(id))
+            })?;
             observer.uploads(name, None);
             if self.equals(dir, name, observer)? {
                 return Ok(());
@@ -72,11 +80,22 @@ impl SnapshotFile {
     /// The copy in `dir`, if it is valid outside its chunks.
     pub(crate) fn open_copy(&self, dir: &Dir) -> Result<Option<SnapshotFile>, FileError> {
         let copy = unless_absent(SnapshotFile::open_in(dir, self.meta().name().as_str()))?;
-        Ok(copy.filter(|copy| copy.meta() == self.meta() && copy.file_bytes() == self.file_bytes()))
+        Ok(
+            copy.filter(|copy| {
+                copy.meta() == self.meta() && copy.file_bytes() == self.file_bytes()
+            }),
+        )
     }
 
-    fn equals(&self, dir: &Dir, name: &str, observer: &dyn CopyObserver) -> Result<bool, FileError> {
-        let Some(copy) = unless_absent(SnapshotSource::open_in(dir, name))? else { return Ok(false) };
+    fn equals(
+        &self,
+        dir: &Dir,
+        name: &str,
+        observer: &dyn CopyObserver,
+    ) -> Result<bool, FileError> {
+        let Some(copy) = unless_absent(SnapshotSource::open_in(dir, name))? else {
+            return Ok(false);
+        };
         if copy.file_bytes != self.file_bytes() {
             return Ok(false);
         }
@@ -103,11 +122,13 @@ impl Dir {
     /// Removes the parts of an unfinished upload to an object store.
     pub(crate) fn abort_upload(&self, name: &str, id: &str) -> Result<(), FileError> {
         let path = self.path_of(name);
-        Location::of(&path).and_then(|object| object.abort(id)).map_err(io_error("abort the upload of", &path))
+        Location::of(&path)
+            .and_then(|object| object.abort(id))
+            .map_err(io_error("abort the upload of", &path))
     }
 
-    /// Lists the folder, writes a small file, reads it, finds it in a listing, and removes it. The inner result is that of
-    /// the removal, without which a backup still works.
+    /// Lists the folder, writes a small file, reads it, finds it in a listing, and removes it. The
+    /// inner result is that of the removal, without which a backup still works.
     pub(crate) fn probe(&self) -> Result<Result<(), FileError>, FileError> {
         self.names()?;
         let name = format!(".mcomp-probe-{}", Uuid::new_v4().simple());
@@ -122,7 +143,9 @@ impl Dir {
             return Err(differs(self, name));
         }
         if !self.has(name)? {
-            return Err(io_error("list", self.path())(io::Error::other("a new file is missing in the listing")));
+            return Err(io_error("list", self.path())(io::Error::other(
+                "a new file is missing in the listing",
+            )));
         }
         Ok(())
     }
@@ -158,14 +181,16 @@ impl Dir {
     ) -> Result<(), FileError> {
         let path = self.path_of(name);
         if self.is_remote() {
-            let stored = Location::of(&path).and_then(|object| object.put(size, read_at, on_upload));
+            let stored =
+                Location::of(&path).and_then(|object| object.put(size, read_at, on_upload));
             return stored.map_err(io_error("write", &path));
         }
         let temp = TempFile::create(self)?;
         let mut buffer = Vec::new();
         for (offset, len) in steps(size) {
             buffer.resize(len, 0);
-            let copied = read_at(&mut buffer, offset).and_then(|()| calls::write_all(temp.file(), &buffer));
+            let copied =
+                read_at(&mut buffer, offset).and_then(|()| calls::write_all(temp.file(), &buffer));
             copied.map_err(io_error("write", &path))?;
         }
         temp.publish(name, Publish::Replace)
@@ -174,7 +199,9 @@ impl Dir {
 
 /// Offsets and lengths of the steps through a file.
 fn steps(size: u64) -> impl Iterator<Item = (u64, usize)> {
-    (0..size).step_by(STEP_BYTES as usize).map(move |offset| (offset, STEP_BYTES.min(size - offset) as usize))
+    (0..size)
+        .step_by(STEP_BYTES as usize)
+        .map(move |offset| (offset, STEP_BYTES.min(size - offset) as usize))
 }
 
 /// None if the file is missing or damaged. An error if that is unknown.
@@ -187,6 +214,7 @@ fn unless_absent<T>(opened: Result<T, FileError>) -> Result<Option<T>, FileError
 }
 
 fn differs(dir: &Dir, name: &str) -> FileError {
-    let why = "it was accepted, but a read does not return its bytes: check the disk or the object store";
+    let why =
+        "it was accepted, but a read does not return its bytes: check the disk or the object store";
     io_error("verify", &dir.path_of(name))(io::Error::other(why))
 }

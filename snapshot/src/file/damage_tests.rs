@@ -1,5 +1,5 @@
-//! Golden bytes, and all kinds of damage to a small file: flipped, missing and additional bytes, exchanged chunks and
-//! forged counts. Each of them must be rejected.
+//! Golden bytes, and all kinds of damage to a small file: flipped, missing and additional bytes,
+//! exchanged chunks and forged counts. Each of them must be rejected.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -7,12 +7,16 @@ use std::os::unix::fs::FileExt;
 use super::fixture::{InvalidChange, cut, full, incremental, noise, verify, write_chunks};
 use super::*;
 
-/// A file with each codec. The chunks are not in address order. It is incremental, so that all fields of the header are
-/// used.
+/// A file with each codec. The chunks are not in address order. It is incremental, so that all
+/// fields of the header are used.
 fn small(dir: &Dir) -> FinishedSnapshot {
     let meta = incremental(2, &full(1, 8));
     let (text, random) = (vec![b'm'; 8192], noise(1, 4096));
-    write_chunks(dir, &meta, &[(40960, &text), (0, &random), (16384, &[0; 4096])])
+    write_chunks(
+        dir,
+        &meta,
+        &[(40960, &text), (0, &random), (16384, &[0; 4096])],
+    )
 }
 
 #[test]
@@ -26,7 +30,10 @@ fn every_flipped_byte_is_detected() {
         for flip in [0x01, 0x80, 0xff] {
             file.write_all_at(&[byte ^ flip], at as u64).unwrap();
             let result = verify(&path);
-            assert!(matches!(result, Err(FileError::Bad { .. })), "byte {at} xor {flip:#x}: {result:?}");
+            assert!(
+                matches!(result, Err(FileError::Bad { .. })),
+                "byte {at} xor {flip:#x}: {result:?}"
+            );
         }
         file.write_all_at(&[*byte], at as u64).unwrap();
     }
@@ -38,14 +45,22 @@ fn every_flipped_byte_is_detected() {
 fn the_first_damaged_chunk_in_the_file_is_named() {
     let folder = tempfile::tempdir().unwrap();
     let memory = noise(1, 4096);
-    let chunks: Vec<(u64, &[u8])> = (0..60).rev().map(|number| (number * 8192, memory.as_slice())).collect();
+    let chunks: Vec<(u64, &[u8])> = (0..60)
+        .rev()
+        .map(|number| (number * 8192, memory.as_slice()))
+        .collect();
     let path = write_chunks(&Dir::open(folder.path()).unwrap(), &full(1, 64), &chunks).path;
     let snapshot = SnapshotFile::open(&path).unwrap();
     let file = File::options().write(true).open(&path).unwrap();
     for first in (0..60).rev() {
         let address = chunks[first].0;
-        let entry = snapshot.chunks().iter().find(|entry| entry.address == address).unwrap();
-        file.write_all_at(b"other bytes", entry.offset + 1000).unwrap();
+        let entry = snapshot
+            .chunks()
+            .iter()
+            .find(|entry| entry.address == address)
+            .unwrap();
+        file.write_all_at(b"other bytes", entry.offset + 1000)
+            .unwrap();
         let error = snapshot.verify(&mut |_, _| ()).unwrap_err().to_string();
         assert!(error.contains(&format!("address {address:#x}:")), "{error}");
     }
@@ -59,7 +74,10 @@ fn every_truncation_is_detected() {
     for len in (0..finished.file_bytes).rev() {
         file.set_len(len).unwrap();
         let result = verify(&finished.path);
-        assert!(matches!(result, Err(FileError::Bad { .. })), "cut to {len} bytes: {result:?}");
+        assert!(
+            matches!(result, Err(FileError::Bad { .. })),
+            "cut to {len} bytes: {result:?}"
+        );
     }
 }
 
@@ -73,7 +91,10 @@ fn every_extension_is_detected() {
         for tail in [vec![0; extra], original[original.len() - extra..].to_vec()] {
             std::fs::write(&path, [original.as_slice(), &tail].concat()).unwrap();
             let result = verify(&path);
-            assert!(matches!(result, Err(FileError::Bad { .. })), "{extra} bytes more: {result:?}");
+            assert!(
+                matches!(result, Err(FileError::Bad { .. })),
+                "{extra} bytes more: {result:?}"
+            );
         }
     }
 }
@@ -85,12 +106,22 @@ fn bytes_between_the_chunks_and_the_footer_are_detected() {
     let mut bytes = std::fs::read(&finished.path).unwrap();
     let trailer = bytes.len() - 56;
     let footer = u64::from_le_bytes(bytes[trailer + 8..trailer + 16].try_into().unwrap());
-    // The footer moves by eight bytes, and the trailer says so. The hash is still correct, but there is a gap.
+    // The footer moves by eight bytes, and the trailer says so. The hash is still correct, but
+    // there is a gap.
     bytes[trailer + 8..trailer + 16].copy_from_slice(&(footer + 8).to_le_bytes());
     bytes.splice(footer as usize..footer as usize, *b"stowaway");
     std::fs::write(&finished.path, bytes).unwrap();
     let error = SnapshotFile::open(&finished.path).unwrap_err();
-    assert!(matches!(error, FileError::Bad { part: FilePart::Table, .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            FileError::Bad {
+                part: FilePart::Table,
+                ..
+            }
+        ),
+        "{error}"
+    );
 }
 
 #[test]
@@ -102,10 +133,20 @@ fn a_chunk_of_another_snapshot_is_rejected() {
     let other = std::fs::read(write_chunks(&dir, &full(2, 8), &[(0, &foreign)]).path).unwrap();
     let start = 512 + 2 * 32 + 4;
     let file = File::options().write(true).open(&path).unwrap();
-    file.write_all_at(&other[start..start + 28 + 4096], start as u64).unwrap();
+    file.write_all_at(&other[start..start + 28 + 4096], start as u64)
+        .unwrap();
     SnapshotFile::open(&path).unwrap();
     let error = verify(&path).unwrap_err();
-    assert!(matches!(error, FileError::Bad { part: FilePart::Chunk(0), .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            FileError::Bad {
+                part: FilePart::Chunk(0),
+                ..
+            }
+        ),
+        "{error}"
+    );
 }
 
 #[test]
@@ -121,10 +162,24 @@ fn a_forged_count_in_a_sparse_file_allocates_little() {
     file.set_len(end).unwrap();
     file.write_all_at(&bytes[..head], 0).unwrap();
     file.write_all_at(&count.to_le_bytes(), end - 112).unwrap();
-    let trailer = [*b"MCOMPEND", (head as u64).to_le_bytes(), footer_bytes.to_le_bytes()].concat();
+    let trailer = [
+        *b"MCOMPEND",
+        (head as u64).to_le_bytes(),
+        footer_bytes.to_le_bytes(),
+    ]
+    .concat();
     file.write_all_at(&trailer, end - 56).unwrap();
     let error = SnapshotFile::open(&path).unwrap_err();
-    assert!(matches!(error, FileError::Bad { part: FilePart::Chunk(0), .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            FileError::Bad {
+                part: FilePart::Chunk(0),
+                ..
+            }
+        ),
+        "{error}"
+    );
 }
 
 #[test]
@@ -133,8 +188,19 @@ fn a_file_that_is_no_snapshot_is_rejected() {
     let path = folder.path().join("notes.mcs");
     std::fs::write(&path, [b'x'; 1000]).unwrap();
     let text = SnapshotFile::open(&path).unwrap_err().to_string();
-    assert!(text.contains("notes.mcs") && text.contains("xxxxxxxx"), "{text}");
-    let is_bad = |result| matches!(result, Err(FileError::Bad { part: FilePart::File, .. }));
+    assert!(
+        text.contains("notes.mcs") && text.contains("xxxxxxxx"),
+        "{text}"
+    );
+    let is_bad = |result| {
+        matches!(
+            result,
+            Err(FileError::Bad {
+                part: FilePart::File,
+                ..
+            })
+        )
+    };
     assert!(is_bad(SnapshotFile::open(folder.path()).map(drop)));
     assert!(is_bad(SnapshotFile::open("/dev/null").map(drop)));
     let missing = SnapshotFile::open(folder.path().join("missing"));
@@ -152,7 +218,12 @@ fn invalid_facts_are_rejected() {
         ("servers", |m| m.servers = vec![m.servers[0]; 257]),
         ("created", |m| m.created_us = -1),
         ("zero", |m| m.cut = uuid::Uuid::nil()),
-        ("epoch", |m| m.parent = Some(Parent { cut: cut(9), epoch: m.cut_epoch })),
+        ("epoch", |m| {
+            m.parent = Some(Parent {
+                cut: cut(9),
+                epoch: m.cut_epoch,
+            })
+        }),
     ];
     full(1, 8).check().unwrap();
     for (word, change) in wrong {
@@ -163,8 +234,8 @@ fn invalid_facts_are_rejected() {
     }
 }
 
-/// The parts of a file without a MAC that are not zero, with their offsets. They were also computed by an independent
-/// program, from the document alone.
+/// The parts of a file without a MAC that are not zero, with their offsets. They were also computed
+/// by an independent program, from the document alone.
 const GOLDEN: &[(usize, &str)] = &[
     (0, "4d434f4d50534e5004000000000200000010000004000000"),
     (24, "00800000000000000200000020000000"),
@@ -175,14 +246,29 @@ const GOLDEN: &[(usize, &str)] = &[
     (104, "0464656d6f"),
     (177, "0200000000000000"),
     (508, "8c0e19a7"),
-    (512, "a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a001000000000000000200000000000000"),
-    (544, "a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a101000000000000000200000000000000"),
+    (
+        512,
+        "a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a001000000000000000200000000000000",
+    ),
+    (
+        544,
+        "a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a101000000000000000200000000000000",
+    ),
     (576, "c52b2f84"),
-    (580, "43484e4b020000000010000000000000002000000000000077f9c38b"),
-    (608, "0010000000000000002000000000000044020000000000000200000077f9c38b"),
+    (
+        580,
+        "43484e4b020000000010000000000000002000000000000077f9c38b",
+    ),
+    (
+        608,
+        "0010000000000000002000000000000044020000000000000200000077f9c38b",
+    ),
     (640, "010000000000000000200000000000000000000000000000"),
     (696, "4d434f4d50454e4460020000000000005800000000000000"),
-    (720, "5b7386e089276c0b11c861884baafd4d4e96343b3e6fa003fb278057f1929156"),
+    (
+        720,
+        "5b7386e089276c0b11c861884baafd4d4e96343b3e6fa003fb278057f1929156",
+    ),
 ];
 
 #[test]
@@ -199,5 +285,8 @@ fn the_bytes_of_a_file_do_not_change() {
         }
     }
     assert_eq!(bytes, golden);
-    assert_eq!(finished.name.as_str(), "demo-20260102T030407.678Z-incr-02020202.mcs");
+    assert_eq!(
+        finished.name.as_str(),
+        "demo-20260102T030407.678Z-incr-02020202.mcs"
+    );
 }

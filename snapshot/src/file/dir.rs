@@ -1,9 +1,11 @@
 //! An open folder, whose files are accessed by name and never by path.
 //!
-//! The folder is opened once. Every file is opened, renamed and removed relative to it, without following links. So a
-//! write cannot be redirected by renaming the folder or replacing a part of its path.
+//! The folder is opened once. Every file is opened, renamed and removed relative to it, without
+//! following links. So a write cannot be redirected by renaming the folder or replacing a part of
+//! its path.
 //!
-//! A folder `s3://BUCKET/PREFIX` is in an object store. Its files can be listed, read and removed, and arrive as copies.
+//! A folder `s3://BUCKET/PREFIX` is in an object store. Its files can be listed, read and removed,
+//! and arrive as copies.
 
 use std::fs::File;
 use std::io;
@@ -37,11 +39,19 @@ impl Dir {
     pub fn open(path: impl AsRef<Path>) -> Result<Dir, FileError> {
         let path = path.as_ref();
         if is_in_object_store(path) {
-            return Ok(Dir { fd: None, peer: None, path: path.to_owned() });
+            return Ok(Dir {
+                fd: None,
+                peer: None,
+                path: path.to_owned(),
+            });
         }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY;
         let fd = calls::open(CWD, path, flags).map_err(io_error("open the folder", path))?;
-        Ok(Dir { fd: Some(Arc::new(fd)), peer: None, path: path.to_owned() })
+        Ok(Dir {
+            fd: Some(Arc::new(fd)),
+            peer: None,
+            path: path.to_owned(),
+        })
     }
 
     /// Opens a folder. If it is missing, creates it with access for its owner only.
@@ -60,7 +70,11 @@ impl Dir {
 
     /// The folder of another process. `path` names it in messages.
     pub(crate) fn of_peer(peer: Arc<dyn PeerFolder>, path: PathBuf) -> Dir {
-        Dir { fd: None, peer: Some(peer), path }
+        Dir {
+            fd: None,
+            peer: Some(peer),
+            path,
+        }
     }
 
     pub(super) fn peer(&self) -> Option<&Arc<dyn PeerFolder>> {
@@ -77,7 +91,8 @@ impl Dir {
         self.path.join(name)
     }
 
-    /// Opens a file for reading. This does not block if the file is a pipe, which the reader then rejects.
+    /// Opens a file for reading. This does not block if the file is a pipe, which the reader then
+    /// rejects.
     pub(super) fn open_file(&self, name: &str) -> Result<File, FileError> {
         self.open_with(name, OFlags::RDONLY | OFlags::NONBLOCK, "open")
     }
@@ -91,7 +106,9 @@ impl Dir {
         let path = self.path_of(name);
         match &self.fd {
             Some(fd) => calls::remove(fd.as_fd(), name).map_err(io_error("remove", &path)),
-            None => Location::of(&path).and_then(|object| object.remove()).map_err(io_error("remove", &path)),
+            None => Location::of(&path)
+                .and_then(|object| object.remove())
+                .map_err(io_error("remove", &path)),
         }
     }
 
@@ -109,16 +126,22 @@ impl Dir {
 
     /// Makes created, renamed and removed names survive a power failure.
     pub(super) fn sync(&self) -> Result<(), FileError> {
-        self.fd.iter().try_for_each(calls::sync).map_err(io_error("sync the folder", &self.path))
+        self.fd
+            .iter()
+            .try_for_each(calls::sync)
+            .map_err(io_error("sync the folder", &self.path))
     }
 
-    /// The names in the folder, sorted. Names that are not UTF-8 do not belong to mcomp, and are left out.
+    /// The names in the folder, sorted. Names that are not UTF-8 do not belong to mcomp, and are
+    /// left out.
     pub(crate) fn names(&self) -> Result<Vec<String>, FileError> {
         if let Some(peer) = &self.peer {
             return peer.names().map_err(io_error("list", &self.path));
         }
         if self.is_remote() {
-            return Location::of(&self.path).and_then(|prefix| prefix.list()).map_err(io_error("list", &self.path));
+            return Location::of(&self.path)
+                .and_then(|prefix| prefix.list())
+                .map_err(io_error("list", &self.path));
         }
         let entries = calls::list(self.fd()?).map_err(io_error("list", &self.path))?;
         let mut names = Vec::new();
@@ -152,7 +175,9 @@ impl Dir {
     fn open_with(&self, name: &str, flags: OFlags, doing: &'static str) -> Result<File, FileError> {
         let path = self.path_of(name);
         if name.contains('/') || matches!(name, "" | "." | "..") {
-            return Err(io_error(doing, &path)(io::Error::from(io::ErrorKind::InvalidFilename)));
+            return Err(io_error(doing, &path)(io::Error::from(
+                io::ErrorKind::InvalidFilename,
+            )));
         }
         match calls::open(self.fd()?, name, flags | OFlags::NOFOLLOW) {
             Ok(fd) => Ok(File::from(fd)),
@@ -164,14 +189,19 @@ impl Dir {
 }
 
 /// Reason why a link in a folder is no snapshot.
-pub(super) const A_LINK: &str = "it is a link, and links are not followed here: use the path of its target";
+pub(super) const A_LINK: &str =
+    "it is a link, and links are not followed here: use the path of its target";
 
 /// Reason why a file that cannot be opened is no snapshot.
 pub(super) const NO_FILE: &str = "it is a socket or a device";
 
 /// Error for a path that cannot be a snapshot, independent of its contents.
 pub(super) fn not_a_file(path: &Path, why: &str) -> FileError {
-    FileError::Bad { path: path.to_owned(), part: FilePart::File, why: why.to_owned() }
+    FileError::Bad {
+        path: path.to_owned(),
+        part: FilePart::File,
+        why: why.to_owned(),
+    }
 }
 
 /// The folder of a path.

@@ -14,7 +14,8 @@ pub struct SnapshotEntry {
     pub name: String,
     /// Path of the file.
     pub path: PathBuf,
-    /// The facts in its header. None if even those cannot be read. The servers of a broken file are blank.
+    /// The facts in its header. None if even those cannot be read. The servers of a broken file are
+    /// blank.
     pub meta: Option<Meta>,
     /// Size of the file.
     pub size_bytes: u64,
@@ -52,18 +53,30 @@ impl SnapshotEntry {
     }
 }
 
-/// Completes the entries of one folder with the facts of their chains, and sorts them, the oldest cut first.
+/// Completes the entries of one folder with the facts of their chains, and sorts them, the oldest
+/// cut first.
 ///
-/// The numbers order the files that one machine has made. A backup has those of several machines, so it is ordered by
-/// cluster and position.
+/// The numbers order the files that one machine has made. A backup has those of several machines,
+/// so it is ordered by cluster and position.
 pub(crate) fn arrange(entries: &mut [SnapshotEntry], is_backup: bool) {
-    let order = |meta: &Meta| (if is_backup { meta.cluster_id } else { meta.number }, meta.order());
+    let order = |meta: &Meta| {
+        (
+            if is_backup {
+                meta.cluster_id
+            } else {
+                meta.number
+            },
+            meta.order(),
+        )
+    };
     entries.sort_by_cached_key(|entry| (entry.meta.as_ref().map(order), entry.name.clone()));
     mark_without_ancestors(entries);
     let mut with_memory = HashSet::new();
     for entry in entries {
         let Some(meta) = &entry.meta else { continue };
-        entry.has_memory |= meta.parent.is_some_and(|parent| with_memory.contains(&parent.cut));
+        entry.has_memory |= meta
+            .parent
+            .is_some_and(|parent| with_memory.contains(&parent.cut));
         with_memory.extend(entry.has_memory.then_some(meta.cut));
     }
 }
@@ -71,8 +84,15 @@ pub(crate) fn arrange(entries: &mut [SnapshotEntry], is_backup: bool) {
 /// Marks snapshots as broken if an ancestor is missing, broken, or does not fit.
 pub(super) fn mark_without_ancestors(entries: &mut [SnapshotEntry]) {
     let valid = by_cut(entries);
-    let reasons: Vec<Option<String>> =
-        entries.iter().map(|entry| entry.meta.as_ref().and_then(|meta| missing_ancestor(meta, &valid))).collect();
+    let reasons: Vec<Option<String>> = entries
+        .iter()
+        .map(|entry| {
+            entry
+                .meta
+                .as_ref()
+                .and_then(|meta| missing_ancestor(meta, &valid))
+        })
+        .collect();
     for (entry, reason) in entries.iter_mut().zip(reasons) {
         if let (SnapshotState::Complete, Some(why)) = (&entry.state, reason) {
             entry.state = SnapshotState::Broken(why);
@@ -83,11 +103,15 @@ pub(super) fn mark_without_ancestors(entries: &mut [SnapshotEntry]) {
 /// Reason why the chain of a snapshot does not reach a full one. None if it does.
 fn missing_ancestor(meta: &Meta, valid: &HashMap<Uuid, Meta>) -> Option<String> {
     let mut child = meta;
-    // Epochs decrease along a chain, so this loop ends. The limit is the same as for opening a chain.
+    // Epochs decrease along a chain, so this loop ends. The limit is the same as for opening a
+    // chain.
     for _ in 0..MAX_CHAIN_FILES {
         let parent = child.parent?;
         let Some(found) = valid.get(&parent.cut) else {
-            return Some(format!("it builds on cut {}, but this folder has no valid file of that cut", parent.cut));
+            return Some(format!(
+                "it builds on cut {}, but this folder has no valid file of that cut",
+                parent.cut
+            ));
         };
         if let Err(why) = child.check_parent(found) {
             return Some(why);
@@ -99,5 +123,9 @@ fn missing_ancestor(meta: &Meta, valid: &HashMap<Uuid, Meta>) -> Option<String> 
 
 /// The facts of the complete files, by cut.
 pub(super) fn by_cut(entries: &[SnapshotEntry]) -> HashMap<Uuid, Meta> {
-    entries.iter().filter_map(SnapshotEntry::complete_meta).map(|meta| (meta.cut, meta.clone())).collect()
+    entries
+        .iter()
+        .filter_map(SnapshotEntry::complete_meta)
+        .map(|meta| (meta.cut, meta.clone()))
+        .collect()
 }

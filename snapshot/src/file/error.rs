@@ -54,10 +54,12 @@ pub enum FileError {
         /// Description of what is missing.
         why: String,
     },
-    /// The snapshot has poisoned blocks, and the target cannot show that their bytes are stale. Nothing was written.
+    /// The snapshot has poisoned blocks, and the target cannot show that their bytes are stale.
+    /// Nothing was written.
     #[error(
-        "{path} has poisoned blocks, which were torn or lost ({blocks}, the first at {first:#x}), and {target} cannot mark \
-         them: use a snapshot without marks (`mcomp snapshot ls`), or accept their older bytes with --accept-loss"
+        "{path} has poisoned blocks, which were torn or lost ({blocks}, the first at {first:#x}), \
+         and {target} cannot mark them: use a snapshot without marks (`mcomp snapshot ls`), or \
+         accept their older bytes with --accept-loss"
     )]
     Poisoned {
         /// The file.
@@ -143,27 +145,52 @@ pub(crate) struct FormatError {
 
 impl FormatError {
     pub(super) fn new(part: FilePart, why: impl Into<String>) -> FormatError {
-        FormatError { part, why: why.into() }
+        FormatError {
+            part,
+            why: why.into(),
+        }
     }
 
     /// Adds the path from which the bytes were read.
     pub(super) fn read_from(self, path: &Path) -> FileError {
-        FileError::Bad { path: path.to_owned(), part: self.part, why: self.why }
+        FileError::Bad {
+            path: path.to_owned(),
+            part: self.part,
+            why: self.why,
+        }
     }
 
     /// Declares that the bytes, or their source data, came from the caller.
     pub(super) fn given(self) -> FileError {
-        FileError::Rejected { part: self.part, why: self.why }
+        FileError::Rejected {
+            part: self.part,
+            why: self.why,
+        }
     }
 }
 
 /// Converts the error of a system call into one that names its path.
-pub(super) fn io_error<E: Into<io::Error>>(doing: &'static str, path: &Path) -> impl FnOnce(E) -> FileError {
+pub(super) fn io_error<E: Into<io::Error>>(
+    doing: &'static str,
+    path: &Path,
+) -> impl FnOnce(E) -> FileError {
     let path = path.to_owned();
-    move |source| FileError::Io { doing, path, source: source.into() }
+    move |source| FileError::Io {
+        doing,
+        path,
+        source: source.into(),
+    }
 }
 
 /// `Ok` if `condition` holds. Otherwise the error, whose text is only built then.
-pub(super) fn ensure(condition: bool, part: FilePart, why: impl FnOnce() -> String) -> Result<(), FormatError> {
-    if condition { Ok(()) } else { Err(FormatError::new(part, why())) }
+pub(super) fn ensure(
+    condition: bool,
+    part: FilePart,
+    why: impl FnOnce() -> String,
+) -> Result<(), FormatError> {
+    if condition {
+        Ok(())
+    } else {
+        Err(FormatError::new(part, why()))
+    }
 }

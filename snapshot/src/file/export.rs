@@ -1,8 +1,9 @@
 //! Export of a chain as a flat image of the memory, which has N times k bytes.
 //!
-//! Zeros become holes if the target supports them. An image gets its final name when it is complete, or never, like a
-//! snapshot. Unlike a snapshot, it replaces a file of the same name, as users expect of `-o`, and keeps its owner and mode.
-//! An image has no place for marks, so a chain with marks needs [`Chain::accept_loss`] first.
+//! Zeros become holes if the target supports them. An image gets its final name when it is
+//! complete, or never, like a snapshot. Unlike a snapshot, it replaces a file of the same name, as
+//! users expect of `-o`, and keeps its owner and mode. An image has no place for marks, so a chain
+//! with marks needs [`Chain::accept_loss`] first.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -22,15 +23,21 @@ use super::{BLOCK_BYTES, Chain, Dir, FileError, ProgressFn, calls};
 const IMAGE: &str = "an image";
 
 impl Chain {
-    /// Writes the memory to a sparse file at `path`, and replaces an existing file when the image is complete. If
-    /// `path` is a pipe or a device, the memory is written to it. Progress is in bytes of memory.
+    /// Writes the memory to a sparse file at `path`, and replaces an existing file when the image
+    /// is complete. If `path` is a pipe or a device, the memory is written to it. Progress is in
+    /// bytes of memory.
     ///
     /// # Errors
     ///
-    /// [`FileError::Poisoned`] when blocks are poisoned, [`FileError::Bad`] when a chunk is damaged, [`FileError::Io`] when
-    /// the image cannot be written. Then there is no new file at `path`, with one exception. If only the sync of the
-    /// folder fails, the image exists, but may be lost in a power failure.
-    pub fn export(&self, path: impl AsRef<Path>, progress: ProgressFn<'_>) -> Result<(), FileError> {
+    /// [`FileError::Poisoned`] when blocks are poisoned, [`FileError::Bad`] when a chunk is
+    /// damaged, [`FileError::Io`] when the image cannot be written. Then there is no new file at
+    /// `path`, with one exception. If only the sync of the folder fails, the image exists, but may
+    /// be lost in a power failure.
+    pub fn export(
+        &self,
+        path: impl AsRef<Path>,
+        progress: ProgressFn<'_>,
+    ) -> Result<(), FileError> {
         self.reject_poisoned(IMAGE)?;
         let path = path.as_ref();
         check_not_planted(path).map_err(io_error("export to", path))?;
@@ -40,18 +47,26 @@ impl Chain {
                 self.export_stream(&mut File::from(out), path, progress)
             }
             // The target of a link is replaced, and the link stays.
-            Ok(_) => self.export_to(&path.canonicalize().map_err(io_error("resolve", path))?, progress),
+            Ok(_) => self.export_to(
+                &path.canonicalize().map_err(io_error("resolve", path))?,
+                progress,
+            ),
             Err(_) => self.export_to(path, progress),
         }
     }
 
-    /// Writes the memory to a stream such as a pipe, zeros included. `path` names the stream in errors. Progress is in
-    /// bytes of memory.
+    /// Writes the memory to a stream such as a pipe, zeros included. `path` names the stream in
+    /// errors. Progress is in bytes of memory.
     ///
     /// # Errors
     ///
     /// The errors of [`Chain::export`]. Bytes written before the error stay written.
-    pub fn export_stream(&self, out: &mut dyn Write, path: &Path, progress: ProgressFn<'_>) -> Result<(), FileError> {
+    pub fn export_stream(
+        &self,
+        out: &mut dyn Write,
+        path: &Path,
+        progress: ProgressFn<'_>,
+    ) -> Result<(), FileError> {
         self.reject_poisoned(IMAGE)?;
         let total = self.meta().space_bytes();
         let mut at = 0;
@@ -60,7 +75,9 @@ impl Chain {
             write_zeros(out, run.address - at, path)?;
             at = run.end();
             match run.contents {
-                RunContents::Data(bytes) => out.write_all(&bytes).map_err(io_error("write", path))?,
+                RunContents::Data(bytes) => {
+                    out.write_all(&bytes).map_err(io_error("write", path))?
+                }
                 RunContents::Zero(bytes) => write_zeros(out, bytes, path)?,
             }
             progress(at, total);
@@ -73,7 +90,8 @@ impl Chain {
 
     fn export_to(&self, path: &Path, progress: ProgressFn<'_>) -> Result<(), FileError> {
         let name = path.file_name().and_then(|name| name.to_str());
-        let no_name = || io_error("export to", path)(io::Error::from(io::ErrorKind::InvalidFilename));
+        let no_name =
+            || io_error("export to", path)(io::Error::from(io::ErrorKind::InvalidFilename));
         let name = name.ok_or_else(no_name)?;
         let temp = TempFile::create(&Dir::open(parent_of(path))?)?;
         inherit_access(temp.file(), path).map_err(io_error("replace", path))?;
@@ -82,7 +100,12 @@ impl Chain {
     }
 
     /// Writes the memory into an empty file, with holes for zeros.
-    fn export_into(&self, file: &File, path: &Path, progress: ProgressFn<'_>) -> Result<(), FileError> {
+    fn export_into(
+        &self,
+        file: &File,
+        path: &Path,
+        progress: ProgressFn<'_>,
+    ) -> Result<(), FileError> {
         let total = self.meta().space_bytes();
         calls::set_len(file, total).map_err(io_error("extend", path))?;
         let mut runs = self.runs();
@@ -100,7 +123,11 @@ impl Chain {
 /// Writes the blocks that are not zero.
 fn write_non_zero(file: &File, address: u64, bytes: &[u8]) -> io::Result<()> {
     let mut at = 0;
-    for blocks in bytes.chunks(BLOCK_BYTES as usize).collect::<Vec<_>>().chunk_by(|a, b| is_zero(a) == is_zero(b)) {
+    for blocks in bytes
+        .chunks(BLOCK_BYTES as usize)
+        .collect::<Vec<_>>()
+        .chunk_by(|a, b| is_zero(a) == is_zero(b))
+    {
         let end = at + blocks.iter().map(|block| block.len()).sum::<usize>();
         if !is_zero(blocks[0]) {
             calls::write_all_at(file, &bytes[at..end], address + at as u64)?;
@@ -112,5 +139,7 @@ fn write_non_zero(file: &File, address: u64, bytes: &[u8]) -> io::Result<()> {
 
 fn write_zeros(out: &mut dyn Write, bytes: u64, path: &Path) -> Result<(), FileError> {
     let mut zeros = io::Read::take(io::repeat(0), bytes);
-    io::copy(&mut zeros, out).map(drop).map_err(io_error("write", path))
+    io::copy(&mut zeros, out)
+        .map(drop)
+        .map_err(io_error("write", path))
 }

@@ -1,13 +1,14 @@
 //! Simulated disk errors, so that tests can cause one at every system call of the snapshot file.
 //!
-//! `MCOMP_TEST_FAULT` is a list of faults, separated by commas. For example, `write:3:eio` makes the third write of
-//! this process fail. The calls are those of [`Call`] in lower case, or `any`. The effects are:
+//! `MCOMP_TEST_FAULT` is a list of faults, separated by commas. For example, `write:3:eio` makes
+//! the third write of this process fail. The calls are those of [`Call`] in lower case, or `any`.
+//! The effects are:
 //! - `kill`: the process kills itself before the call;
 //! - `eio`, `enospc`: the call fails with this error;
 //! - `short`: a write takes only half of the bytes.
 //!
-//! Each fault is logged when it happens, and at the level `trace` every call. `MCOMP_TEST_SHRINK` divides the sizes of
-//! buffers, so that small files use the same code paths as large ones.
+//! Each fault is logged when it happens, and at the level `trace` every call. `MCOMP_TEST_SHRINK`
+//! divides the sizes of buffers, so that small files use the same code paths as large ones.
 //!
 //! Without the feature `faults`, these functions are constant, and both variables are ignored.
 
@@ -15,7 +16,13 @@ use rustix::io::Errno;
 
 /// A kind of system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(not(feature = "faults"), expect(dead_code, reason = "writes use `check_write`, which needs no kind then"))]
+#[cfg_attr(
+    not(feature = "faults"),
+    expect(
+        dead_code,
+        reason = "writes use `check_write`, which needs no kind then"
+    )
+)]
 pub(super) enum Call {
     Open,
     Mkdir,
@@ -79,13 +86,18 @@ mod enabled {
         let value = std::env::var("MCOMP_TEST_FAULT").unwrap_or_default();
         let faults = value.split(',').filter(|text| !text.is_empty());
         faults
-            .map(|text| Fault::parse(text).unwrap_or_else(|| panic!("MCOMP_TEST_FAULT: invalid fault {text:?}")))
+            .map(|text| {
+                Fault::parse(text)
+                    .unwrap_or_else(|| panic!("MCOMP_TEST_FAULT: invalid fault {text:?}"))
+            })
             .collect()
     });
 
     static SHRINK: LazyLock<u64> = LazyLock::new(|| {
         let value = std::env::var("MCOMP_TEST_SHRINK").ok();
-        value.map_or(1, |text| text.parse().expect("MCOMP_TEST_SHRINK is a number"))
+        value.map_or(1, |text| {
+            text.parse().expect("MCOMP_TEST_SHRINK is a number")
+        })
     });
 
     /// Succeeds, or fails if a fault is due.
@@ -95,7 +107,11 @@ mod enabled {
 
     /// Number of `bytes` that a write may take.
     pub(in crate::file) fn check_write(bytes: usize) -> Result<usize, Errno> {
-        Ok(if effect(Call::Write)?.is_some() { bytes.div_ceil(2) } else { bytes })
+        Ok(if effect(Call::Write)?.is_some() {
+            bytes.div_ceil(2)
+        } else {
+            bytes
+        })
     }
 
     /// Size of a buffer.
@@ -107,9 +123,16 @@ mod enabled {
     fn effect(call: Call) -> Result<Option<Effect>, Errno> {
         tracing::trace!(?call, "disk");
         let mut due = None;
-        for fault in FAULTS.iter().filter(|fault| fault.call.is_none_or(|kind| kind == call)) {
+        for fault in FAULTS
+            .iter()
+            .filter(|fault| fault.call.is_none_or(|kind| kind == call))
+        {
             // Relaxed: an independent count. It never drops below zero.
-            let taken = fault.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+            let taken = fault
+                .left
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+                    left.checked_sub(1)
+                });
             if taken == Ok(1) {
                 tracing::warn!(?call, effect = ?fault.effect, "simulated fault");
                 due = Some(fault.effect);
@@ -155,7 +178,10 @@ mod enabled {
                 "short" => Effect::Short,
                 _ => return None,
             };
-            parts.next().is_none().then_some(Fault { call, left, effect })
+            parts
+                .next()
+                .is_none()
+                .then_some(Fault { call, left, effect })
         }
     }
 }

@@ -14,7 +14,11 @@ pub(super) fn cut(byte: u8) -> Uuid {
 
 /// A full snapshot of cluster "demo" with two servers, with `number` as cut id and epoch.
 pub(crate) fn full(number: u8, k_blocks: u64) -> Meta {
-    let server = |id| ServerRecord { segment: cut(id), change_from_epoch: 0, cut_epoch: u64::from(number) };
+    let server = |id| ServerRecord {
+        segment: cut(id),
+        change_from_epoch: 0,
+        cut_epoch: u64::from(number),
+    };
     Meta {
         cluster: "demo".into(),
         k_bytes: k_blocks * BLOCK_BYTES,
@@ -35,7 +39,10 @@ pub(crate) fn full(number: u8, k_blocks: u64) -> Meta {
 /// An incremental snapshot with this parent.
 pub(super) fn incremental(number: u8, parent: &Meta) -> Meta {
     let mut meta = full(number, parent.k_bytes / BLOCK_BYTES);
-    meta.parent = Some(Parent { cut: parent.cut, epoch: parent.cut_epoch });
+    meta.parent = Some(Parent {
+        cut: parent.cut,
+        epoch: parent.cut_epoch,
+    });
     for (server, parent) in meta.servers.iter_mut().zip(&parent.servers) {
         server.change_from_epoch = parent.cut_epoch;
     }
@@ -45,12 +52,20 @@ pub(super) fn incremental(number: u8, parent: &Meta) -> Meta {
 /// Bytes that cannot be compressed, the same for the same seed.
 pub(super) fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     let mut out = vec![0; bytes];
-    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut out);
+    blake3::Hasher::new()
+        .update(&seed.to_le_bytes())
+        .finalize_xof()
+        .fill(&mut out);
     out
 }
 
 /// Writes a snapshot of `memory`. The blocks for which `wanted` returns true must be recorded.
-pub(super) fn write(dir: &Dir, meta: &Meta, memory: &[u8], wanted: impl Fn(u64) -> bool) -> FinishedSnapshot {
+pub(super) fn write(
+    dir: &Dir,
+    meta: &Meta,
+    memory: &[u8],
+    wanted: impl Fn(u64) -> bool,
+) -> FinishedSnapshot {
     let mut writer = SnapshotWriter::create(dir, meta.clone()).unwrap();
     let blocks = 0..memory.len() as u64 / BLOCK_BYTES;
     let mut ranges: Vec<BlockRange> = chunk_runs(blocks.filter(|block| wanted(*block))).collect();
@@ -60,7 +75,9 @@ pub(super) fn write(dir: &Dir, meta: &Meta, memory: &[u8], wanted: impl Fn(u64) 
         let at = range.first * BLOCK_BYTES;
         let len = range.blocks * BLOCK_BYTES;
         let bytes = &memory[at as usize..(at + len) as usize];
-        writer.append(&EncodedChunk::encode(meta.cut, at, bytes, 1).unwrap()).unwrap();
+        writer
+            .append(&EncodedChunk::encode(meta.cut, at, bytes, 1).unwrap())
+            .unwrap();
     }
     writer.finish().unwrap()
 }
@@ -69,7 +86,9 @@ pub(super) fn write(dir: &Dir, meta: &Meta, memory: &[u8], wanted: impl Fn(u64) 
 pub(super) fn write_chunks(dir: &Dir, meta: &Meta, chunks: &[(u64, &[u8])]) -> FinishedSnapshot {
     let mut writer = SnapshotWriter::create(dir, meta.clone()).unwrap();
     for (address, memory) in chunks {
-        writer.append(&EncodedChunk::encode(meta.cut, *address, memory, 1).unwrap()).unwrap();
+        writer
+            .append(&EncodedChunk::encode(meta.cut, *address, memory, 1).unwrap())
+            .unwrap();
     }
     writer.finish().unwrap()
 }

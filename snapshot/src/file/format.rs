@@ -7,7 +7,7 @@ pub(super) mod chunker;
 pub(super) mod footer;
 pub(super) mod header;
 pub(super) mod mac;
-pub(super) mod poison;
 pub(super) mod meta;
 pub(super) mod name;
 pub(super) mod order;
+pub(super) mod poison;

@@ -21,7 +21,9 @@ fn keys(nodes: &[&str]) -> FileKeys {
 fn signed(dir: &Dir, meta: &Meta, keys: &FileKeys, chunks: &[(u64, &[u8])]) -> FinishedSnapshot {
     let mut writer = SnapshotWriter::create_signed(dir, meta.clone(), keys).unwrap();
     for (address, memory) in chunks {
-        writer.append(&EncodedChunk::encode(meta.cut, *address, memory, 1).unwrap()).unwrap();
+        writer
+            .append(&EncodedChunk::encode(meta.cut, *address, memory, 1).unwrap())
+            .unwrap();
     }
     writer.finish().unwrap()
 }
@@ -29,7 +31,12 @@ fn signed(dir: &Dir, meta: &Meta, keys: &FileKeys, chunks: &[(u64, &[u8])]) -> F
 /// A file with each codec, signed with the old key.
 fn small(dir: &Dir) -> FinishedSnapshot {
     let (text, random) = (vec![b'm'; 8192], noise(1, 4096));
-    signed(dir, &full(2, 8), &keys(&[OLD_KEY]), &[(40960, &text), (0, &random), (16384, &[0; 4096])])
+    signed(
+        dir,
+        &full(2, 8),
+        &keys(&[OLD_KEY]),
+        &[(40960, &text), (0, &random), (16384, &[0; 4096])],
+    )
 }
 
 /// Verifies a file with the key, and returns the result of the MAC check.
@@ -47,8 +54,8 @@ fn put(file: &mut [u8], at: usize, bytes: &[u8]) {
     file[at..at + bytes.len()].copy_from_slice(bytes);
 }
 
-/// Corrects everything that needs no key: the CRCs, the hashes of the chunks, and the hash in the trailer. It follows
-/// the document.
+/// Corrects everything that needs no key: the CRCs, the hashes of the chunks, and the hash in the
+/// trailer. It follows the document.
 fn fix_checksums(file: &mut [u8]) {
     for (from, to) in [(0, 508), (512, HEAD - 4)] {
         let crc = crc32fast::hash(&file[from..to]);
@@ -58,12 +65,20 @@ fn fix_checksums(file: &mut [u8]) {
     let table = tail - 3 * ENTRY;
     for entry in (table..tail).step_by(ENTRY) {
         let stored = u64_at(file, entry + 8) >> 32;
-        let (from, end) = (u64_at(file, entry + 16), u64_at(file, entry + 16).saturating_add(28 + stored));
+        let (from, end) = (
+            u64_at(file, entry + 16),
+            u64_at(file, entry + 16).saturating_add(28 + stored),
+        );
         if from < HEAD as u64 || end > table as u64 {
             continue;
         }
         let (from, end) = (from as usize, end as usize);
-        let covered = [&file[40..56], &file[entry..entry + 12], &file[entry + 24..entry + 25], &file[from + 28..end]];
+        let covered = [
+            &file[40..56],
+            &file[entry..entry + 12],
+            &file[entry + 24..entry + 25],
+            &file[from + 28..end],
+        ];
         let crc = crc32fast::hash(&covered.concat()).to_le_bytes();
         put(file, entry + 28, &crc);
         put(file, from + 24, &crc);
@@ -82,7 +97,10 @@ fn no_byte_can_be_changed_without_the_key() {
     let original = std::fs::read(&path).unwrap();
     let mut unchanged = original.clone();
     fix_checksums(&mut unchanged);
-    assert_eq!(unchanged, original, "the checksums of an intact file are correct already");
+    assert_eq!(
+        unchanged, original,
+        "the checksums of an intact file are correct already"
+    );
     let (mut wrong, mut unknown) = (0, 0);
     for at in 0..original.len() {
         for has_checksums in [false, true] {
@@ -105,26 +123,42 @@ fn no_byte_can_be_changed_without_the_key() {
         }
     }
     assert!(wrong > 4096, "only the MAC was wrong in {wrong} forgeries");
-    assert_eq!(unknown, 16 + 16, "one for each byte of the key id, and of the cut id, from which it is derived");
+    assert_eq!(
+        unknown,
+        16 + 16,
+        "one for each byte of the key id, and of the cut id, from which it is derived"
+    );
 }
 
-/// The MAC is checked before a chunk is read. A chunk that is replaced later does not match the hash in the table.
+/// The MAC is checked before a chunk is read. A chunk that is replaced later does not match the
+/// hash in the table.
 #[test]
 fn a_chunk_replaced_after_the_mac_check_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let path = small(&Dir::open(folder.path()).unwrap()).path;
     let snapshot = SnapshotFile::open(&path).unwrap();
     assert_eq!(snapshot.mac(Some(&keys(&[OLD_KEY]))), Mac::Fits);
-    let i = snapshot.chunks().iter().position(|chunk| chunk.address == 0).unwrap();
+    let i = snapshot
+        .chunks()
+        .iter()
+        .position(|chunk| chunk.address == 0)
+        .unwrap();
     let entry = snapshot.chunks()[i];
     assert_eq!(entry.codec, Codec::Raw);
     let mut bytes = std::fs::read(&path).unwrap();
     let data = entry.offset as usize + 28..entry.offset as usize + 28 + 4096;
-    // Change the bytes without changing their CRC. A CRC is linear, so a multiple of its polynomial can be added.
+    // Change the bytes without changing their CRC. A CRC is linear, so a multiple of its polynomial
+    // can be added.
     let polynomial: [u8; 5] = [0x41, 0x06, 0x71, 0xdb, 0x01];
-    bytes[data.start..data.start + 5].iter_mut().zip(polynomial).for_each(|(byte, bits)| *byte ^= bits);
+    bytes[data.start..data.start + 5]
+        .iter_mut()
+        .zip(polynomial)
+        .for_each(|(byte, bits)| *byte ^= bits);
     std::fs::write(&path, &bytes).unwrap();
-    let error = snapshot.read_chunk(i, &mut Decoded::default()).unwrap_err().to_string();
+    let error = snapshot
+        .read_chunk(i, &mut Decoded::default())
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("hash in the chunk table"), "{error}");
 }
 
@@ -133,14 +167,22 @@ fn a_key_is_accepted_while_it_is_in_the_secret() {
     let folder = tempfile::tempdir().unwrap();
     let dir = Dir::open(folder.path()).unwrap();
     let old = SnapshotFile::open(signed(&dir, &full(1, 8), &keys(&[OLD_KEY]), &[]).path).unwrap();
-    let new = SnapshotFile::open(signed(&dir, &full(2, 8), &keys(&[NEW_KEY, OLD_KEY]), &[]).path).unwrap();
+    let new = SnapshotFile::open(signed(&dir, &full(2, 8), &keys(&[NEW_KEY, OLD_KEY]), &[]).path)
+        .unwrap();
     let plain = SnapshotFile::open(fixture::write_chunks(&dir, &full(3, 8), &[]).path).unwrap();
-    let results = |nodes: &[&str]| [&old, &new, &plain].map(|snapshot| snapshot.mac(Some(&keys(nodes))));
+    let results =
+        |nodes: &[&str]| [&old, &new, &plain].map(|snapshot| snapshot.mac(Some(&keys(nodes))));
     assert_eq!(results(&[OLD_KEY]), [Mac::Fits, Mac::UnknownKey, Mac::None]);
-    assert_eq!(results(&[NEW_KEY, OLD_KEY]), [Mac::Fits, Mac::Fits, Mac::None]);
+    assert_eq!(
+        results(&[NEW_KEY, OLD_KEY]),
+        [Mac::Fits, Mac::Fits, Mac::None]
+    );
     assert_eq!(results(&[NEW_KEY]), [Mac::UnknownKey, Mac::Fits, Mac::None]);
     assert_eq!(results(&[]), [Mac::UnknownKey, Mac::UnknownKey, Mac::None]);
-    assert_eq!([&old, &new, &plain].map(|snapshot| snapshot.mac(None)), [Mac::NotChecked, Mac::NotChecked, Mac::None]);
+    assert_eq!(
+        [&old, &new, &plain].map(|snapshot| snapshot.mac(None)),
+        [Mac::NotChecked, Mac::NotChecked, Mac::None]
+    );
     let unsigned = SnapshotWriter::create_signed(&dir, full(4, 8), &keys(&[])).unwrap_err();
     assert!(unsigned.to_string().contains("no node key"), "{unsigned}");
 }
@@ -164,11 +206,22 @@ fn a_chain_is_accepted_only_if_all_its_files_are() {
     let (parent, known) = (full(1, 8), keys(&[OLD_KEY]));
     fixture::write_chunks(&dir, &parent, &[]);
     let chain = Chain::open(signed(&dir, &incremental(2, &parent), &known, &[]).path).unwrap();
-    let error = chain.authenticate(Some(&known), Unsigned::Reject).unwrap_err();
-    assert!(matches!(&error, FileError::Unproved { path, .. } if path == chain.files()[1].path()), "{error}");
+    let error = chain
+        .authenticate(Some(&known), Unsigned::Reject)
+        .unwrap_err();
+    assert!(
+        matches!(&error, FileError::Unproved { path, .. } if path == chain.files()[1].path()),
+        "{error}"
+    );
     assert!(error.to_string().contains("--unsigned"), "{error}");
-    assert_eq!(chain.authenticate(Some(&known), Unsigned::Accept).unwrap(), [Mac::Fits, Mac::None]);
-    assert_eq!(chain.authenticate(None, Unsigned::Reject).unwrap(), [Mac::NotChecked, Mac::None]);
+    assert_eq!(
+        chain.authenticate(Some(&known), Unsigned::Accept).unwrap(),
+        [Mac::Fits, Mac::None]
+    );
+    assert_eq!(
+        chain.authenticate(None, Unsigned::Reject).unwrap(),
+        [Mac::NotChecked, Mac::None]
+    );
 }
 
 /// `--unsigned` does not accept a wrong MAC, because the file was certainly changed.
@@ -182,8 +235,13 @@ fn a_wrong_mac_is_always_rejected() {
     std::fs::write(&path, bytes).unwrap();
     let chain = Chain::open(&path).unwrap();
     for unsigned in [Unsigned::Reject, Unsigned::Accept] {
-        let error = chain.authenticate(Some(&keys(&[OLD_KEY])), unsigned).unwrap_err();
-        assert!(matches!(&error, FileError::Bad { path: named, .. } if *named == path), "{error}");
+        let error = chain
+            .authenticate(Some(&keys(&[OLD_KEY])), unsigned)
+            .unwrap_err();
+        assert!(
+            matches!(&error, FileError::Bad { path: named, .. } if *named == path),
+            "{error}"
+        );
     }
 }
 
@@ -191,8 +249,14 @@ fn a_wrong_mac_is_always_rejected() {
 const GOLDEN: &[(usize, &str)] = &[
     (0, "4d434f4d50534e5004000000000200000010000005000000"),
     (153, "7864945fab5b42a70085f8306f83791b"),
-    (640, "ea6b08197f945f5f3f94ef452a526d55ba11e18f1336e809fbcadca6de9acfe5"),
-    (696, "fb976f2f40a19e410413092cd340da912d565368ce4522496d4eabd93ad5564d"),
+    (
+        640,
+        "ea6b08197f945f5f3f94ef452a526d55ba11e18f1336e809fbcadca6de9acfe5",
+    ),
+    (
+        696,
+        "fb976f2f40a19e410413092cd340da912d565368ce4522496d4eabd93ad5564d",
+    ),
 ];
 
 #[test]
@@ -204,19 +268,31 @@ fn the_bytes_of_a_signed_file_do_not_change() {
     let bytes = std::fs::read(path).unwrap();
     assert_eq!(bytes.len(), 752 + 32);
     for (at, hex) in GOLDEN {
-        let found: String = bytes[*at..*at + hex.len() / 2].iter().map(|byte| format!("{byte:02x}")).collect();
+        let found: String = bytes[*at..*at + hex.len() / 2]
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
         assert_eq!(found, *hex, "at {at}");
     }
     // Compute the same values from the document alone.
     let key = blake3::Hash::from_hex(OLD_KEY).unwrap();
     let derived = |purpose: &str, context: &[u8]| {
         let length = (purpose.len() as u64).to_le_bytes();
-        blake3::keyed_hash(key.as_bytes(), &[&length, purpose.as_bytes(), context].concat())
+        blake3::keyed_hash(
+            key.as_bytes(),
+            &[&length, purpose.as_bytes(), context].concat(),
+        )
     };
-    assert_eq!(bytes[153..169], derived("mcomp snapshot key id", cut(2).as_bytes()).as_bytes()[..16]);
+    assert_eq!(
+        bytes[153..169],
+        derived("mcomp snapshot key id", cut(2).as_bytes()).as_bytes()[..16]
+    );
     assert_eq!(bytes[640..672], *blake3::hash(&bytes[580..608]).as_bytes());
     let hash = blake3::hash(&[&bytes[..580], &bytes[608..672 + 24]].concat());
     assert_eq!(bytes[752..784], *hash.as_bytes());
     let mac_key = derived("mcomp snapshot file", b"demo");
-    assert_eq!(bytes[696..728], *blake3::keyed_hash(mac_key.as_bytes(), hash.as_bytes()).as_bytes());
+    assert_eq!(
+        bytes[696..728],
+        *blake3::keyed_hash(mac_key.as_bytes(), hash.as_bytes()).as_bytes()
+    );
 }

@@ -1,5 +1,5 @@
-//! Random memories and changes, compared with a plain `Vec<u8>`: a chain of snapshots must return exactly the saved
-//! memory. Proptest prints the seed of a failure, and repeats it.
+//! Random memories and changes, compared with a plain `Vec<u8>`: a chain of snapshots must return
+//! exactly the saved memory. Proptest prints the seed of a failure, and repeats it.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +51,9 @@ fn apply(memory: &mut [u8], changed: &mut BTreeSet<u64>, (first, blocks, edit): 
 fn check(path: &std::path::Path, memory: &[u8], out: &std::path::Path) {
     let chain = Chain::open(path).unwrap();
     let mut last = (0, 0);
-    chain.verify(&mut |done, total| last = (done, total)).unwrap();
+    chain
+        .verify(&mut |done, total| last = (done, total))
+        .unwrap();
     assert_eq!(last, (chain.file_bytes(), chain.file_bytes()));
 
     let mut rebuilt = vec![0; memory.len()];
@@ -72,16 +74,28 @@ fn check(path: &std::path::Path, memory: &[u8], out: &std::path::Path) {
         let expected = &memory[start..memory.len().min(start + random.usize(..=longest))];
         let mut found = vec![0xee; expected.len()];
         chain.read_at(start as u64, &mut found).unwrap();
-        assert!(found == expected, "{} bytes at {start} are not the memory", found.len());
+        assert!(
+            found == expected,
+            "{} bytes at {start} are not the memory",
+            found.len()
+        );
     }
 
     chain.export(out, &mut |_, _| ()).unwrap();
-    assert!(std::fs::read(out).unwrap() == memory, "the image is not the memory");
+    assert!(
+        std::fs::read(out).unwrap() == memory,
+        "the image is not the memory"
+    );
     let mut stream = Vec::new();
-    chain.export_stream(&mut stream, out, &mut |_, _| ()).unwrap();
+    chain
+        .export_stream(&mut stream, out, &mut |_, _| ())
+        .unwrap();
     assert!(stream == memory, "the stream is not the memory");
 
-    let end = memory.iter().rposition(|b| *b != 0).map_or(0, |last| last as u64 + 1);
+    let end = memory
+        .iter()
+        .rposition(|b| *b != 0)
+        .map_or(0, |last| last as u64 + 1);
     assert_eq!(chain.non_zero_end().unwrap(), end);
 }
 
@@ -122,12 +136,24 @@ fn an_image_is_sparse_where_the_memory_is_zero() {
     let mut memory = vec![0; (SPACE_BLOCKS * BLOCK_BYTES) as usize];
     memory[5] = 1;
     let meta = full(1, K_BLOCKS);
-    let finished = write(&Dir::open(folder.path()).unwrap(), &meta, &memory, |block| block < 200);
+    let finished = write(
+        &Dir::open(folder.path()).unwrap(),
+        &meta,
+        &memory,
+        |block| block < 200,
+    );
     let image = folder.path().join("image");
-    Chain::open(&finished.path).unwrap().export(&image, &mut |_, _| ()).unwrap();
+    Chain::open(&finished.path)
+        .unwrap()
+        .export(&image, &mut |_, _| ())
+        .unwrap();
     let facts = image.metadata().unwrap();
     assert_eq!(facts.len(), meta.space_bytes());
-    assert!(facts.blocks() * 512 <= 64 << 10, "{} bytes are allocated", facts.blocks() * 512);
+    assert!(
+        facts.blocks() * 512 <= 64 << 10,
+        "{} bytes are allocated",
+        facts.blocks() * 512
+    );
     assert_eq!(facts.mode() & 0o777, 0o600);
 }
 
@@ -135,12 +161,20 @@ fn an_image_is_sparse_where_the_memory_is_zero() {
 fn an_export_writes_to_devices_and_replaces_files() {
     let folder = tempfile::tempdir().unwrap();
     let memory = vec![7; (SPACE_BLOCKS * BLOCK_BYTES) as usize];
-    let finished = write(&Dir::open(folder.path()).unwrap(), &full(1, K_BLOCKS), &memory, |_| true);
+    let finished = write(
+        &Dir::open(folder.path()).unwrap(),
+        &full(1, K_BLOCKS),
+        &memory,
+        |_| true,
+    );
     let chain = Chain::open(&finished.path).unwrap();
     chain.export("/dev/null", &mut |_, _| ()).unwrap();
     assert!(!std::fs::metadata("/dev/null").unwrap().is_file());
     let full_disk = chain.export("/dev/full", &mut |_, _| ());
-    assert!(matches!(full_disk, Err(FileError::Io { .. })), "{full_disk:?}");
+    assert!(
+        matches!(full_disk, Err(FileError::Io { .. })),
+        "{full_disk:?}"
+    );
     let (image, link) = (folder.path().join("image"), folder.path().join("link"));
     std::fs::write(&image, "old").unwrap();
     std::os::unix::fs::symlink("image", &link).unwrap();

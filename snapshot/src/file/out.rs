@@ -1,7 +1,8 @@
 //! Buffered output to the temporary file of a snapshot.
 //!
-//! Unlike a `BufWriter`, this writes nothing when it is dropped, because the file is removed then. While the writer
-//! continues, a thread syncs the written bytes in windows. So the final sync is short.
+//! Unlike a `BufWriter`, this writes nothing when it is dropped, because the file is removed then.
+//! While the writer continues, a thread syncs the written bytes in windows. So the final sync is
+//! short.
 
 use std::io;
 use std::thread::{Builder, JoinHandle};
@@ -18,10 +19,12 @@ const WINDOW_BYTES: u64 = 32 << 20;
 
 /// A file that is being written.
 ///
-/// Invariant: all bytes before `synced_bytes` are on the disk when `background_sync` has ended without an error.
+/// Invariant: all bytes before `synced_bytes` are on the disk when `background_sync` has ended
+/// without an error.
 #[derive(Debug)]
 pub(super) struct SnapshotOutput {
-    /// Dropped before the file. The lock of the file ends with its last handle, which must not be that of the thread.
+    /// Dropped before the file. The lock of the file ends with its last handle, which must not be
+    /// that of the thread.
     background_sync: BackgroundSync,
     temp: TempFile,
     buffer: Vec<u8>,
@@ -52,7 +55,11 @@ impl SnapshotOutput {
 
     pub(super) fn put(&mut self, bytes: &[u8]) -> Result<(), FileError> {
         self.buffer.extend_from_slice(bytes);
-        if self.buffer.len() as u64 >= fault::shrunk(BUFFER_BYTES) { self.flush() } else { Ok(()) }
+        if self.buffer.len() as u64 >= fault::shrunk(BUFFER_BYTES) {
+            self.flush()
+        } else {
+            Ok(())
+        }
     }
 
     /// Makes the file durable, and gives it its final name.
@@ -63,10 +70,15 @@ impl SnapshotOutput {
     }
 
     fn flush(&mut self) -> Result<(), FileError> {
-        calls::write_all(self.temp.file(), &self.buffer).map_err(io_error("write", &self.temp.path()))?;
+        calls::write_all(self.temp.file(), &self.buffer)
+            .map_err(io_error("write", &self.temp.path()))?;
         self.written_bytes += self.buffer.len() as u64;
         self.buffer.clear();
-        if self.written_bytes - self.synced_bytes >= fault::shrunk(WINDOW_BYTES) { self.start_sync() } else { Ok(()) }
+        if self.written_bytes - self.synced_bytes >= fault::shrunk(WINDOW_BYTES) {
+            self.start_sync()
+        } else {
+            Ok(())
+        }
     }
 
     /// Starts to sync the current window, when the previous one is on the disk.
@@ -75,19 +87,27 @@ impl SnapshotOutput {
         let failed = |error| io_error("sync", &self.temp.path())(error);
         let file = self.temp.file().try_clone().map_err(failed)?;
         let thread = Builder::new().name("sync".into()).stack_size(128 << 10);
-        self.background_sync.0 = Some(thread.spawn(move || calls::sync_data(&file)).map_err(failed)?);
+        self.background_sync.0 = Some(
+            thread
+                .spawn(move || calls::sync_data(&file))
+                .map_err(failed)?,
+        );
         self.synced_bytes = self.written_bytes;
         Ok(())
     }
 
     fn wait_for_sync(&mut self) -> Result<(), FileError> {
-        self.background_sync.end().map_err(io_error("sync", &self.temp.path()))
+        self.background_sync
+            .end()
+            .map_err(io_error("sync", &self.temp.path()))
     }
 }
 
 impl BackgroundSync {
     fn end(&mut self) -> io::Result<()> {
-        self.0.take().map_or(Ok(()), |thread| thread.join().expect("syncing does not panic"))
+        self.0.take().map_or(Ok(()), |thread| {
+            thread.join().expect("syncing does not panic")
+        })
     }
 }
 

@@ -2,9 +2,10 @@
 //!
 //! A read decodes only the chunks that provide its bytes. Each byte is checked all the same:
 //!
-//! - The chunk tables say which file provides a byte, or that it is zero. The hash in the trailer covers them, and the MAC
-//!   covers that hash. Both are checked without a chunk.
-//! - A chunk is checked as a whole against its entry in the table, each time it comes from the disk.
+//! - The chunk tables say which file provides a byte, or that it is zero. The hash in the trailer
+//!   covers them, and the MAC covers that hash. Both are checked without a chunk.
+//! - A chunk is checked as a whole against its entry in the table, each time it comes from the
+//!   disk.
 //! - A poisoned block has no value, so a read of it fails.
 //!
 //! Leaves out: damage in other chunks, which [`Chain::verify`] finds.
@@ -32,14 +33,19 @@ impl Chain {
     ///
     /// # Errors
     ///
-    /// [`FileError::Rejected`] when the range exceeds the memory, and [`FileError::Poisoned`] when it touches a poisoned block.
-    /// Otherwise those of [`SnapshotFile::read_chunk`].
+    /// [`FileError::Rejected`] when the range exceeds the memory, and [`FileError::Poisoned`] when
+    /// it touches a poisoned block. Otherwise those of [`SnapshotFile::read_chunk`].
     pub fn read_at(&self, address: u64, into: &mut [u8]) -> Result<(), FileError> {
         self.read_cached(address, into, &mut ChunkCache::default())
     }
 
     /// Like [`Chain::read_at`]. Reads in ascending order with one `cache` decode each chunk once.
-    pub(crate) fn read_cached(&self, address: u64, into: &mut [u8], cache: &mut ChunkCache) -> Result<(), FileError> {
+    pub(crate) fn read_cached(
+        &self,
+        address: u64,
+        into: &mut [u8],
+        cache: &mut ChunkCache,
+    ) -> Result<(), FileError> {
         let Range { start, end } = self.check_readable(address, into.len() as u64)?;
         let in_buffer = |address: u64| (address - start) as usize;
         let mut done = 0;
@@ -64,7 +70,8 @@ impl Chain {
     pub(crate) fn check_readable(&self, address: u64, len: u64) -> Result<Range<u64>, FileError> {
         let end = address.saturating_add(len);
         let space_bytes = self.meta().space_bytes();
-        let exceeds = || format!("{len} bytes at {address:#x} exceed its memory of {space_bytes} bytes");
+        let exceeds =
+            || format!("{len} bytes at {address:#x} exceed its memory of {space_bytes} bytes");
         ensure(end <= space_bytes, FilePart::File, exceeds).map_err(|fault| fault.given())?;
         self.reject_poisoned_in(address..end, "a copy of these bytes")?;
         Ok(address..end)
@@ -101,9 +108,16 @@ mod tests {
     use crate::file::fixture::{full, incremental, noise, write_chunks};
     use crate::file::{Dir, SnapshotWriter};
 
-    fn read(chain: &Chain, address: u64, len: usize, cache: &mut ChunkCache) -> Result<Vec<u8>, FileError> {
+    fn read(
+        chain: &Chain,
+        address: u64,
+        len: usize,
+        cache: &mut ChunkCache,
+    ) -> Result<Vec<u8>, FileError> {
         let mut bytes = vec![0xee; len];
-        chain.read_cached(address, &mut bytes, cache).map(|()| bytes)
+        chain
+            .read_cached(address, &mut bytes, cache)
+            .map(|()| bytes)
     }
 
     #[test]
@@ -112,8 +126,11 @@ mod tests {
         let dir = Dir::open(folder.path()).unwrap();
         let parent = full(1, 8);
         let old = noise(1, 4096);
-        let damaged = write_chunks(&dir, &parent, &[(0, &old), (0x1000, &old), (0x2000, &old)]).path;
-        let chain = Chain::open(write_chunks(&dir, &incremental(2, &parent), &[(0x2000, &[7; 4096])]).path).unwrap();
+        let damaged =
+            write_chunks(&dir, &parent, &[(0, &old), (0x1000, &old), (0x2000, &old)]).path;
+        let chain =
+            Chain::open(write_chunks(&dir, &incremental(2, &parent), &[(0x2000, &[7; 4096])]).path)
+                .unwrap();
         let file = OpenOptions::new().write(true).open(&damaged).unwrap();
         for entry in &chain.files()[1].chunks()[1..] {
             file.write_all_at(b"damage", entry.offset + 3000).unwrap();
@@ -123,24 +140,48 @@ mod tests {
         let cache = &mut ChunkCache::default();
         for _ in 0..2 {
             assert_eq!(read(&chain, 0, 4096, cache).unwrap(), old);
-            assert!(matches!(read(&chain, 0x1000, 1, cache), Err(FileError::Bad { .. })));
-            assert!(matches!(read(&chain, 0x1000, 1, cache), Err(FileError::Bad { .. })));
+            assert!(matches!(
+                read(&chain, 0x1000, 1, cache),
+                Err(FileError::Bad { .. })
+            ));
+            assert!(matches!(
+                read(&chain, 0x1000, 1, cache),
+                Err(FileError::Bad { .. })
+            ));
             assert_eq!(read(&chain, 0x2ffe, 4, cache).unwrap(), [7, 7, 0, 0]);
         }
         file.set_len(700).unwrap();
-        assert!(matches!(read(&chain, 0, 1, cache), Err(FileError::Bad { .. })));
+        assert!(matches!(
+            read(&chain, 0, 1, cache),
+            Err(FileError::Bad { .. })
+        ));
     }
 
     #[test]
     fn poisoned_blocks_and_addresses_outside_the_memory_are_rejected() {
         let folder = tempfile::tempdir().unwrap();
-        let mut writer = SnapshotWriter::create(&Dir::open(folder.path()).unwrap(), full(1, 8)).unwrap();
+        let mut writer =
+            SnapshotWriter::create(&Dir::open(folder.path()).unwrap(), full(1, 8)).unwrap();
         writer.mark(&[0x1000..0x4000, 0x8000..0x9000]);
         let chain = Chain::open(writer.finish().unwrap().path).unwrap();
         let read = |address, len| read(&chain, address, len, &mut ChunkCache::default());
         assert!(read(0, 0x1000).is_ok() && read(0x4000, 0x4000).is_ok() && read(0x2001, 0).is_ok());
-        assert!(matches!(read(0xfff, 2), Err(FileError::Poisoned { blocks: 1, first: 0x1000, .. })));
-        assert!(matches!(read(0x3fff, 0x4002), Err(FileError::Poisoned { blocks: 2, first: 0x3000, .. })));
+        assert!(matches!(
+            read(0xfff, 2),
+            Err(FileError::Poisoned {
+                blocks: 1,
+                first: 0x1000,
+                ..
+            })
+        ));
+        assert!(matches!(
+            read(0x3fff, 0x4002),
+            Err(FileError::Poisoned {
+                blocks: 2,
+                first: 0x3000,
+                ..
+            })
+        ));
         for address in [0xffff, u64::MAX] {
             assert!(matches!(read(address, 2), Err(FileError::Rejected { .. })));
         }

@@ -1,7 +1,7 @@
 //! The rules for removing old snapshots. They read no file and no clock.
 //!
-//! The *head* is the newest snapshot of a cluster in a folder that is verified to its last byte, with its whole chain.
-//! A file may be removed only if all of this is true:
+//! The *head* is the newest snapshot of a cluster in a folder that is verified to its last byte,
+//! with its whole chain. A file may be removed only if all of this is true:
 //! - the head descends from it, so no rollback has passed it over, and it is of the same cluster;
 //! - it is complete, and has the name that follows from its header;
 //! - the schedule made it, or snapshots of persons are removed as well;
@@ -14,7 +14,8 @@ use uuid::Uuid;
 use super::entry::{by_cut, mark_without_ancestors};
 use super::{FileError, Meta, SnapshotEntry, SnapshotState};
 
-/// Time for which the last snapshot of lost memory stays beside later ones. A restore ends it earlier.
+/// Time for which the last snapshot of lost memory stays beside later ones. A restore ends it
+/// earlier.
 const LOST_MEMORY_US: i64 = 7 * 24 * 3600 * 1_000_000;
 
 /// The snapshots that pruning may remove.
@@ -24,7 +25,8 @@ pub enum PruneScope {
     Scheduled,
     /// Also those that a person made.
     All,
-    /// Also those from which the head does not descend: passed over by a rollback, or of another cluster.
+    /// Also those from which the head does not descend: passed over by a rollback, or of another
+    /// cluster.
     Unreplaced,
 }
 
@@ -36,17 +38,17 @@ pub(crate) struct Retention {
     pub(crate) scope: PruneScope,
     /// Id of the cluster. Without it, the cluster is that of the last complete entry.
     pub(crate) owner: Option<u64>,
-    /// The cut that must be the head; the caller has verified its file. A listing with another head may be incomplete,
-    /// so nothing is removed then.
+    /// The cut that must be the head; the caller has verified its file. A listing with another head
+    /// may be incomplete, so nothing is removed then.
     pub(crate) head: Option<Uuid>,
     /// Whether all files that stay are verified, and not only the chain of the head.
     pub(crate) verifies_all: bool,
 }
 
 impl Retention {
-    /// Chooses the files to remove from `entries`, which have one cluster name and come oldest first. Children come
-    /// before their parents in the result. Files are verified only if there is something to remove. A damaged one
-    /// becomes broken, with everything that builds on it.
+    /// Chooses the files to remove from `entries`, which have one cluster name and come oldest
+    /// first. Children come before their parents in the result. Files are verified only if there is
+    /// something to remove. A damaged one becomes broken, with everything that builds on it.
     ///
     /// # Errors
     ///
@@ -58,16 +60,28 @@ impl Retention {
     ) -> Result<Vec<SnapshotEntry>, FileError> {
         let mut verified = HashSet::new();
         loop {
-            let Some(head) = self.head(entries) else { return Ok(Vec::new()) };
+            let Some(head) = self.head(entries) else {
+                return Ok(Vec::new());
+            };
             let metas = by_cut(entries);
             let kept = with_ancestors(self.tips(entries, head), &metas);
-            let is_spent = |entry: &&SnapshotEntry| is_named_by_header(entry) && is_among(entry, &kept) == Some(false);
-            let spent: Vec<SnapshotEntry> = entries.iter().rev().filter(is_spent).cloned().collect();
-            let needed = if self.verifies_all { kept } else { with_ancestors(vec![head.cut], &metas) };
-            let is_next =
-                |entry: &&mut SnapshotEntry| is_among(entry, &needed) == Some(true) && !verified.contains(&entry.name);
+            let is_spent = |entry: &&SnapshotEntry| {
+                is_named_by_header(entry) && is_among(entry, &kept) == Some(false)
+            };
+            let spent: Vec<SnapshotEntry> =
+                entries.iter().rev().filter(is_spent).cloned().collect();
+            let needed = if self.verifies_all {
+                kept
+            } else {
+                with_ancestors(vec![head.cut], &metas)
+            };
+            let is_next = |entry: &&mut SnapshotEntry| {
+                is_among(entry, &needed) == Some(true) && !verified.contains(&entry.name)
+            };
             let next = entries.iter_mut().rev().find(is_next);
-            let Some(next) = next.filter(|_| !spent.is_empty()) else { return Ok(spent) };
+            let Some(next) = next.filter(|_| !spent.is_empty()) else {
+                return Ok(spent);
+            };
             match verify(&next.name) {
                 Ok(()) => {
                     verified.insert(next.name.clone());
@@ -82,8 +96,12 @@ impl Retention {
     }
 
     fn head<'a>(&self, entries: &'a [SnapshotEntry]) -> Option<&'a Meta> {
-        let mut newest_first = entries.iter().rev().filter_map(SnapshotEntry::complete_meta);
-        let head = newest_first.find(|meta| self.owner.is_none_or(|owner| meta.belongs_to(owner)))?;
+        let mut newest_first = entries
+            .iter()
+            .rev()
+            .filter_map(SnapshotEntry::complete_meta);
+        let head =
+            newest_first.find(|meta| self.owner.is_none_or(|owner| meta.belongs_to(owner)))?;
         self.head.is_none_or(|cut| cut == head.cut).then_some(head)
     }
 
@@ -92,10 +110,16 @@ impl Retention {
         let mut line = Vec::<&SnapshotEntry>::new();
         let mut others = Vec::new();
         for entry in entries.iter().rev() {
-            let Some(meta) = entry.complete_meta() else { continue };
+            let Some(meta) = entry.complete_meta() else {
+                continue;
+            };
             // A file remembers only the last restores, so the descent may lead through other files.
-            let mut later = line.iter().filter_map(|later| later.meta.as_ref()).chain(Some(head));
-            let is_replaced = meta.belongs_to(head.cluster_id) && later.any(|later| later.descends_from(meta));
+            let mut later = line
+                .iter()
+                .filter_map(|later| later.meta.as_ref())
+                .chain(Some(head));
+            let is_replaced =
+                meta.belongs_to(head.cluster_id) && later.any(|later| later.descends_from(meta));
             if is_replaced || self.scope == PruneScope::Unreplaced {
                 line.push(entry);
             } else {
@@ -118,9 +142,11 @@ impl Retention {
 fn tips(newest_first: &[&SnapshotEntry], keep: usize, scope: PruneScope) -> Vec<Uuid> {
     let is_managed = |entry: &&SnapshotEntry| {
         is_named_by_header(entry)
-            && (scope != PruneScope::Scheduled || entry.meta.as_ref().is_some_and(|meta| meta.is_scheduled))
+            && (scope != PruneScope::Scheduled
+                || entry.meta.as_ref().is_some_and(|meta| meta.is_scheduled))
     };
-    let (managed, of_persons): (Vec<_>, Vec<_>) = newest_first.iter().copied().partition(is_managed);
+    let (managed, of_persons): (Vec<_>, Vec<_>) =
+        newest_first.iter().copied().partition(is_managed);
     let mut tips: Vec<Uuid> = Vec::new();
     for cut in cuts_of(&managed) {
         if !tips.contains(&cut) && tips.len() < keep {
@@ -128,11 +154,16 @@ fn tips(newest_first: &[&SnapshotEntry], keep: usize, scope: PruneScope) -> Vec<
         }
     }
     let newest = |is_wanted: fn(&SnapshotEntry) -> bool| {
-        newest_first.iter().find(|entry| is_wanted(entry)).and_then(|entry| Some(entry.meta.as_ref()?.cut))
+        newest_first
+            .iter()
+            .find(|entry| is_wanted(entry))
+            .and_then(|entry| Some(entry.meta.as_ref()?.cut))
     };
     tips.extend(newest(|entry| entry.allocations.is_some()));
     tips.extend(newest(SnapshotEntry::is_unpoisoned));
-    tips.extend(newest(|entry| entry.is_unpoisoned() && entry.allocations.is_some()));
+    tips.extend(newest(|entry| {
+        entry.is_unpoisoned() && entry.allocations.is_some()
+    }));
     tips.extend(last_of_lost_memory(newest_first, keep));
     tips.extend(cuts_of(&of_persons));
     tips
@@ -142,22 +173,28 @@ fn with_ancestors(tips: Vec<Uuid>, metas: &HashMap<Uuid, Meta>) -> HashSet<Uuid>
     let mut cuts = HashSet::new();
     for tip in tips {
         let mut next = Some(tip);
-        while let Some(meta) = next.filter(|cut| cuts.insert(*cut)).and_then(|cut| metas.get(&cut)) {
+        while let Some(meta) = next
+            .filter(|cut| cuts.insert(*cut))
+            .and_then(|cut| metas.get(&cut))
+        {
             next = meta.parent.map(|parent| parent.cut);
         }
     }
     cuts
 }
 
-/// The last cut of each memory that no later cut replaces: at most `max`, the newest ones and the first.
+/// The last cut of each memory that no later cut replaces: at most `max`, the newest ones and the
+/// first.
 ///
-/// After a power failure the memory is empty, and so are its snapshots, until a good one is restored. Empty snapshots
-/// do not count. Lost memory no longer matters when the newest `max` snapshots contain memory and are a week younger.
+/// After a power failure the memory is empty, and so are its snapshots, until a good one is
+/// restored. Empty snapshots do not count. Lost memory no longer matters when the newest `max`
+/// snapshots contain memory and are a week younger.
 fn last_of_lost_memory(newest_first: &[&SnapshotEntry], max: usize) -> Vec<Uuid> {
     let created_us = |entry: &SnapshotEntry| entry.meta.as_ref().map_or(0, |meta| meta.created_us);
     let is_replaced = |lost: &SnapshotEntry| {
-        let is_later =
-            |entry: &&SnapshotEntry| entry.has_memory && created_us(entry) - created_us(lost) >= LOST_MEMORY_US;
+        let is_later = |entry: &&SnapshotEntry| {
+            entry.has_memory && created_us(entry) - created_us(lost) >= LOST_MEMORY_US
+        };
         newest_first.iter().take(max).all(is_later)
     };
     let lost = last_of_each_memory(None, newest_first).into_iter().skip(1);
@@ -170,20 +207,41 @@ fn last_of_lost_memory(newest_first: &[&SnapshotEntry], max: usize) -> Vec<Uuid>
     lost
 }
 
-/// The newest snapshot whose memory no longer exists at the snapshot `now`. Empty snapshots do not count.
+/// The newest snapshot whose memory no longer exists at the snapshot `now`. Empty snapshots do not
+/// count.
 pub fn newest_lost<'a>(entries: &'a [SnapshotEntry], now: &Meta) -> Option<&'a SnapshotEntry> {
-    let is_ours = |entry: &&SnapshotEntry| entry.meta.as_ref().is_some_and(|meta| meta.cluster == now.cluster);
-    let newest_first: Vec<&SnapshotEntry> =
-        entries.iter().rev().filter(|entry| entry.is_complete()).filter(is_ours).collect();
-    last_of_each_memory(Some(now), &newest_first).into_iter().find(|entry| entry.has_memory)
+    let is_ours = |entry: &&SnapshotEntry| {
+        entry
+            .meta
+            .as_ref()
+            .is_some_and(|meta| meta.cluster == now.cluster)
+    };
+    let newest_first: Vec<&SnapshotEntry> = entries
+        .iter()
+        .rev()
+        .filter(|entry| entry.is_complete())
+        .filter(is_ours)
+        .collect();
+    last_of_each_memory(Some(now), &newest_first)
+        .into_iter()
+        .find(|entry| entry.has_memory)
 }
 
 /// The snapshots that neither a later one nor `now` replaces.
-fn last_of_each_memory<'a>(now: Option<&Meta>, newest_first: &[&'a SnapshotEntry]) -> Vec<&'a SnapshotEntry> {
+fn last_of_each_memory<'a>(
+    now: Option<&Meta>,
+    newest_first: &[&'a SnapshotEntry],
+) -> Vec<&'a SnapshotEntry> {
     let mut last: Vec<&SnapshotEntry> = Vec::new();
     for entry in newest_first {
-        let mut later = now.into_iter().chain(last.iter().filter_map(|later| later.meta.as_ref()));
-        if entry.meta.as_ref().is_some_and(|meta| !later.any(|later| later.replaces(meta))) {
+        let mut later = now
+            .into_iter()
+            .chain(last.iter().filter_map(|later| later.meta.as_ref()));
+        if entry
+            .meta
+            .as_ref()
+            .is_some_and(|meta| !later.any(|later| later.replaces(meta)))
+        {
             last.push(entry);
         }
     }
@@ -191,7 +249,9 @@ fn last_of_each_memory<'a>(now: Option<&Meta>, newest_first: &[&'a SnapshotEntry
 }
 
 fn cuts_of(entries: &[&SnapshotEntry]) -> impl Iterator<Item = Uuid> {
-    entries.iter().filter_map(|entry| entry.meta.as_ref().map(|meta| meta.cut))
+    entries
+        .iter()
+        .filter_map(|entry| entry.meta.as_ref().map(|meta| meta.cut))
 }
 
 /// Whether the cut of a complete entry is one of `cuts`. None for a broken entry.
@@ -200,5 +260,8 @@ fn is_among(entry: &SnapshotEntry, cuts: &HashSet<Uuid>) -> Option<bool> {
 }
 
 fn is_named_by_header(entry: &SnapshotEntry) -> bool {
-    entry.meta.as_ref().is_some_and(|meta| meta.name().as_str() == entry.name)
+    entry
+        .meta
+        .as_ref()
+        .is_some_and(|meta| meta.name().as_str() == entry.name)
 }

@@ -1,8 +1,8 @@
 //! The memory of a chain, merged from its files.
 //!
-//! `MergePlan` uses only the chunk tables to decide which file provides each byte. [`Runs`] decodes each chunk once, in
-//! address order. So it holds one decoded chunk of at most 1 MiB for each file, and those that the caller still uses.
-//! Memory that no file contains is zero, and is skipped.
+//! `MergePlan` uses only the chunk tables to decide which file provides each byte. [`Runs`] decodes
+//! each chunk once, in address order. So it holds one decoded chunk of at most 1 MiB for each file,
+//! and those that the caller still uses. Memory that no file contains is zero, and is skipped.
 
 use std::fmt;
 use std::ops::{Deref, Range};
@@ -85,7 +85,12 @@ pub struct Runs<'a> {
 impl<'a> Runs<'a> {
     /// The memory of `files`, the newest first.
     pub(super) fn of(files: &'a [SnapshotFile]) -> Runs<'a> {
-        Runs { files, plan: MergePlan::of(files), decoded: files.iter().map(|_| None).collect(), spare: Vec::new() }
+        Runs {
+            files,
+            plan: MergePlan::of(files),
+            decoded: files.iter().map(|_| None).collect(),
+            spare: Vec::new(),
+        }
     }
 
     /// The next range, or none at the end.
@@ -94,17 +99,26 @@ impl<'a> Runs<'a> {
     ///
     /// [`FileError::Bad`] when a chunk is damaged, [`FileError::Io`] when it cannot be read.
     pub fn next_run(&mut self) -> Result<Option<MemoryRun>, FileError> {
-        let Some(part) = self.plan.next() else { return Ok(None) };
+        let Some(part) = self.plan.next() else {
+            return Ok(None);
+        };
         let entry = &self.files[part.file].chunks()[part.chunk];
         if entry.codec == Codec::Zero {
             let contents = RunContents::Zero(part.end - part.address);
-            return Ok(Some(MemoryRun { address: part.address, contents }));
+            return Ok(Some(MemoryRun {
+                address: part.address,
+                contents,
+            }));
         }
         let known = self.decoded[part.file].take();
         let chunk = match known {
             Some((number, chunk)) if number == part.chunk => chunk,
             known => {
-                self.spare.extend(known.map(|(_, chunk)| chunk).filter(|_| self.spare.len() < MAX_SPARE));
+                self.spare.extend(
+                    known
+                        .map(|(_, chunk)| chunk)
+                        .filter(|_| self.spare.len() < MAX_SPARE),
+                );
                 let mut chunk = self.free_chunk();
                 let decoded = Arc::get_mut(&mut chunk).expect("the chunk is unused");
                 self.files[part.file].read_chunk(part.chunk, decoded)?;
@@ -114,20 +128,29 @@ impl<'a> Runs<'a> {
         self.decoded[part.file] = Some((part.chunk, Arc::clone(&chunk)));
         Ok(Some(MemoryRun {
             address: part.address,
-            contents: RunContents::Data(ChunkSlice { chunk, range: part.within(entry) }),
+            contents: RunContents::Data(ChunkSlice {
+                chunk,
+                range: part.within(entry),
+            }),
         }))
     }
 
     fn free_chunk(&mut self) -> Arc<Decoded> {
-        let free = self.spare.iter_mut().position(|chunk| Arc::get_mut(chunk).is_some());
-        free.map(|at| self.spare.swap_remove(at)).unwrap_or_default()
+        let free = self
+            .spare
+            .iter_mut()
+            .position(|chunk| Arc::get_mut(chunk).is_some());
+        free.map(|at| self.spare.swap_remove(at))
+            .unwrap_or_default()
     }
 }
 
-/// Address after the last byte that is not zero, or 0. Decodes from the end of the memory, and only as far as needed.
+/// Address after the last byte that is not zero, or 0. Decodes from the end of the memory, and only
+/// as far as needed.
 pub(super) fn non_zero_end(files: &[SnapshotFile]) -> Result<u64, FileError> {
-    let data: Vec<ChunkPart> =
-        MergePlan::of(files).filter(|p| files[p.file].chunks()[p.chunk].codec != Codec::Zero).collect();
+    let data: Vec<ChunkPart> = MergePlan::of(files)
+        .filter(|p| files[p.file].chunks()[p.chunk].codec != Codec::Zero)
+        .collect();
     let mut decoded = None;
     let mut chunk = Decoded::default();
     for part in data.iter().rev() {
@@ -179,16 +202,30 @@ impl<'a> MergePlan<'a> {
     }
 
     /// The parts of a range of the memory.
-    pub(super) fn within(files: &'a [SnapshotFile], Range { start, end }: Range<u64>) -> MergePlan<'a> {
+    pub(super) fn within(
+        files: &'a [SnapshotFile],
+        Range { start, end }: Range<u64>,
+    ) -> MergePlan<'a> {
         let tables: Vec<_> = files.iter().map(SnapshotFile::chunks).collect();
-        let cursors = tables.iter().map(|table| table.partition_point(|entry| entry.end() <= start)).collect();
-        MergePlan { tables, cursors, at: start, end }
+        let cursors = tables
+            .iter()
+            .map(|table| table.partition_point(|entry| entry.end() <= start))
+            .collect();
+        MergePlan {
+            tables,
+            cursors,
+            at: start,
+            end,
+        }
     }
 
     /// The chunk at the cursor of a file, after skipping chunks that are done.
     fn current(&mut self, file: usize) -> Option<&'a ChunkEntry> {
         let rest = &self.tables[file][self.cursors[file]..];
-        self.cursors[file] += rest.iter().take_while(|entry| entry.end() <= self.at).count();
+        self.cursors[file] += rest
+            .iter()
+            .take_while(|entry| entry.end() <= self.at)
+            .count();
         self.tables[file].get(self.cursors[file])
     }
 }
@@ -197,17 +234,34 @@ impl Iterator for MergePlan<'_> {
     type Item = ChunkPart;
 
     fn next(&mut self) -> Option<ChunkPart> {
-        let heads: Vec<_> = (0..self.tables.len()).map(|file| self.current(file)).collect();
-        let address = heads.iter().flatten().map(|entry| entry.address.max(self.at)).min()?;
+        let heads: Vec<_> = (0..self.tables.len())
+            .map(|file| self.current(file))
+            .collect();
+        let address = heads
+            .iter()
+            .flatten()
+            .map(|entry| entry.address.max(self.at))
+            .min()?;
         if address >= self.end {
             return None;
         }
-        let file = heads.iter().position(|head| head.is_some_and(|entry| entry.address <= address))?;
+        let file = heads
+            .iter()
+            .position(|head| head.is_some_and(|entry| entry.address <= address))?;
         let own_end = heads[file]?.end().min(self.end);
         // A newer file takes over where its next chunk begins.
-        let newer = heads[..file].iter().flatten().map(|entry| entry.address).min();
+        let newer = heads[..file]
+            .iter()
+            .flatten()
+            .map(|entry| entry.address)
+            .min();
         let end = newer.map_or(own_end, |newer| newer.min(own_end));
         self.at = end;
-        Some(ChunkPart { address, end, file, chunk: self.cursors[file] })
+        Some(ChunkPart {
+            address,
+            end,
+            file,
+            chunk: self.cursors[file],
+        })
     }
 }

@@ -22,8 +22,9 @@ pub(crate) trait PeerFolder: std::fmt::Debug + Send + Sync {
     /// The names of its snapshots.
     fn names(&self) -> io::Result<Vec<String>>;
 
-    /// Fills the whole buffer from `offset` of a file, and returns the size of the file. The error has the kind
-    /// `InvalidData` if the file is no regular one, and `UnexpectedEof` if it is too short.
+    /// Fills the whole buffer from `offset` of a file, and returns the size of the file. The error
+    /// has the kind `InvalidData` if the file is no regular one, and `UnexpectedEof` if it is too
+    /// short.
     fn read(&self, name: &str, buffer: &mut [u8], offset: u64) -> io::Result<u64>;
 }
 
@@ -45,8 +46,14 @@ pub(super) struct SnapshotSource {
 impl SnapshotSource {
     pub(super) fn open(path: &Path) -> Result<SnapshotSource, FileError> {
         if is_in_object_store(path) {
-            let (object, file_bytes) = Location::of(path).and_then(Location::open).map_err(io_error("open", path))?;
-            return Ok(SnapshotSource { contents: Contents::Object(object.into()), path: path.to_owned(), file_bytes });
+            let (object, file_bytes) = Location::of(path)
+                .and_then(Location::open)
+                .map_err(io_error("open", path))?;
+            return Ok(SnapshotSource {
+                contents: Contents::Object(object.into()),
+                path: path.to_owned(),
+                file_bytes,
+            });
         }
         match calls::open(CWD, path, OFlags::RDONLY | OFlags::NONBLOCK) {
             Ok(file) => SnapshotSource::of(File::from(file), path.to_owned()),
@@ -65,26 +72,47 @@ impl SnapshotSource {
         SnapshotSource::of(dir.open_file(name)?, dir.path_of(name))
     }
 
-    fn at_peer(peer: &Arc<dyn PeerFolder>, name: &str, path: PathBuf) -> Result<SnapshotSource, FileError> {
+    fn at_peer(
+        peer: &Arc<dyn PeerFolder>,
+        name: &str,
+        path: PathBuf,
+    ) -> Result<SnapshotSource, FileError> {
         let contents = Contents::Peer(Arc::clone(peer), name.to_owned());
         match peer.read(name, &mut [], 0) {
-            Ok(file_bytes) => Ok(SnapshotSource { contents, path, file_bytes }),
-            Err(error) if error.kind() == ErrorKind::InvalidData => Err(not_a_file(&path, NOT_REGULAR)),
+            Ok(file_bytes) => Ok(SnapshotSource {
+                contents,
+                path,
+                file_bytes,
+            }),
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                Err(not_a_file(&path, NOT_REGULAR))
+            }
             Err(error) => Err(io_error("open", &path)(error)),
         }
     }
 
     fn of(file: File, path: PathBuf) -> Result<SnapshotSource, FileError> {
         let facts = file.metadata().map_err(io_error("look at", &path))?;
-        ensure(facts.is_file(), FilePart::File, || NOT_REGULAR.into()).map_err(|f| f.read_from(&path))?;
-        Ok(SnapshotSource { contents: Contents::File(file.into()), path, file_bytes: facts.len() })
+        ensure(facts.is_file(), FilePart::File, || NOT_REGULAR.into())
+            .map_err(|f| f.read_from(&path))?;
+        Ok(SnapshotSource {
+            contents: Contents::File(file.into()),
+            path,
+            file_bytes: facts.len(),
+        })
     }
 
-    pub(super) fn read(&self, part: FilePart, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
+    pub(super) fn read(
+        &self,
+        part: FilePart,
+        offset: u64,
+        buffer: &mut [u8],
+    ) -> Result<(), FileError> {
         let read = match &self.contents {
             Contents::File(file) => match file.shared() {
                 Some(file) => calls::read_exact_at(file, buffer, offset),
-                // The child of a fork has closed its descriptors. Another file at the path fails the checks of the caller.
+                // The child of a fork has closed its descriptors. Another file at the path fails
+                // the checks of the caller.
                 None => return SnapshotSource::open(&self.path)?.read(part, offset, buffer),
             },
             Contents::Peer(peer, name) => peer.read(name, buffer, offset).map(drop),
@@ -92,7 +120,10 @@ impl SnapshotSource {
         };
         match read {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
-                let why = format!("the file ends before the {} bytes at offset {offset} do", buffer.len());
+                let why = format!(
+                    "the file ends before the {} bytes at offset {offset} do",
+                    buffer.len()
+                );
                 Err(FormatError::new(part, why).read_from(&self.path))
             }
             result => result.map_err(io_error("read", &self.path)),

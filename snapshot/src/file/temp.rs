@@ -1,10 +1,12 @@
 //! A file that is being written, and gets its final name only when it is complete.
 //!
-//! Until then it has a temporary name in the same folder, and is locked by its writer. Dropping it removes it. To
-//! publish it, this module syncs the file, renames it, and syncs the folder. If a step fails, the file is removed and
-//! never synced again: after a failed `fsync`, the kernel marks its pages as clean although their bytes are lost.
+//! Until then it has a temporary name in the same folder, and is locked by its writer. Dropping it
+//! removes it. To publish it, this module syncs the file, renames it, and syncs the folder. If a
+//! step fails, the file is removed and never synced again: after a failed `fsync`, the kernel marks
+//! its pages as clean although their bytes are lost.
 //!
-//! A killed writer leaves its file behind, but not the lock. So [`sweep`] removes temporary files that are not locked.
+//! A killed writer leaves its file behind, but not the lock. So [`sweep`] removes temporary files
+//! that are not locked.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -16,7 +18,8 @@ use uuid::Uuid;
 use super::error::io_error;
 use super::{Dir, FileError, calls};
 
-/// Maximum number of attempts to create a file. An attempt fails if a sweep removes the file before it is locked.
+/// Maximum number of attempts to create a file. An attempt fails if a sweep removes the file before
+/// it is locked.
 const CREATE_TRIES: usize = 16;
 
 /// Action if there is already a file with the final name.
@@ -46,12 +49,18 @@ impl TempFile {
             let random = Uuid::new_v4().simple().to_string();
             let name = format!(".mcs-{}-{}.tmp", std::process::id(), &random[..16]);
             let file = dir.create_file(&name)?;
-            let temp = TempFile { dir: dir.clone(), name: Some(name), file };
+            let temp = TempFile {
+                dir: dir.clone(),
+                name: Some(name),
+                file,
+            };
             if temp.lock()? {
                 return Ok(temp);
             }
         }
-        Err(io_error("lock a temporary file in", dir.path())(Errno::BUSY))
+        Err(io_error("lock a temporary file in", dir.path())(
+            Errno::BUSY,
+        ))
     }
 
     pub(super) fn file(&self) -> &File {
@@ -75,8 +84,8 @@ impl TempFile {
             }
             Publish::Replace => {
                 self.dir.rename_over(temporary, name)?;
-                // The old file is gone. So the new one stays, because it is complete, and otherwise there would be
-                // neither.
+                // The old file is gone. So the new one stays, because it is complete, and otherwise
+                // there would be neither.
                 self.name = None;
             }
         }
@@ -85,7 +94,8 @@ impl TempFile {
         Ok(())
     }
 
-    /// Locks the file. Returns whether it still has its name, because a sweep may have removed it before.
+    /// Locks the file. Returns whether it still has its name, because a sweep may have removed it
+    /// before.
     fn lock(&self) -> Result<bool, FileError> {
         match calls::lock(&self.file) {
             Err(Errno::WOULDBLOCK) => return Ok(false),
@@ -93,7 +103,8 @@ impl TempFile {
             Err(Errno::NOLCK | Errno::OPNOTSUPP | Errno::NOSYS) => return Ok(true),
             result => result.map_err(io_error("lock", &self.path()))?,
         }
-        let stat = rustix::fs::fstat(self.file.as_fd()).map_err(io_error("look at", &self.path()))?;
+        let stat =
+            rustix::fs::fstat(self.file.as_fd()).map_err(io_error("look at", &self.path()))?;
         Ok(stat.st_nlink > 0)
     }
 }
@@ -110,26 +121,38 @@ impl Drop for TempFile {
 /// Removes the temporary files of dead writers, and returns their names.
 pub(super) fn sweep(dir: &Dir) -> Result<Vec<String>, FileError> {
     let unlocked_files = unlocked_files(dir, FlockOperation::NonBlockingLockExclusive)?;
-    // If the writer has published the file meanwhile, the temporary name is gone, and nothing is removed.
-    Ok(unlocked_files.filter(|(name, _locked)| dir.remove(name).is_ok()).map(|(name, _)| name).collect())
+    // If the writer has published the file meanwhile, the temporary name is gone, and nothing is
+    // removed.
+    Ok(unlocked_files
+        .filter(|(name, _locked)| dir.remove(name).is_ok())
+        .map(|(name, _)| name)
+        .collect())
 }
 
 /// Removes the temporary files of all writers in this process.
 pub(super) fn abandon(dir: &Dir) -> Result<(), FileError> {
     let own = format!(".mcs-{}-", std::process::id());
-    let names = dir.names()?.into_iter().filter(|name| name.starts_with(&own) && is_temporary(name));
+    let names = dir
+        .names()?
+        .into_iter()
+        .filter(|name| name.starts_with(&own) && is_temporary(name));
     names.for_each(|name| drop(dir.remove(&name)));
     Ok(())
 }
 
-/// Names of the temporary files of dead writers, which a sweep would remove. This locks each file in shared mode for a
-/// moment. A writer that meets this lock chooses another name.
+/// Names of the temporary files of dead writers, which a sweep would remove. This locks each file
+/// in shared mode for a moment. A writer that meets this lock chooses another name.
 pub(super) fn leftovers(dir: &Dir) -> Result<Vec<String>, FileError> {
-    Ok(unlocked_files(dir, FlockOperation::NonBlockingLockShared)?.map(|(name, _)| name).collect())
+    Ok(unlocked_files(dir, FlockOperation::NonBlockingLockShared)?
+        .map(|(name, _)| name)
+        .collect())
 }
 
 /// The temporary files that can be locked, each with its open file, which holds the lock.
-fn unlocked_files(dir: &Dir, lock: FlockOperation) -> Result<impl Iterator<Item = (String, File)>, FileError> {
+fn unlocked_files(
+    dir: &Dir,
+    lock: FlockOperation,
+) -> Result<impl Iterator<Item = (String, File)>, FileError> {
     let names = dir.names()?.into_iter().filter(|name| is_temporary(name));
     // Files that cannot be opened belong to another user, or are gone.
     let opened = names.filter_map(|name| dir.open_file(&name).ok().map(|file| (name, file)));
@@ -137,8 +160,15 @@ fn unlocked_files(dir: &Dir, lock: FlockOperation) -> Result<impl Iterator<Item 
 }
 
 fn is_temporary(name: &str) -> bool {
-    let inner = name.strip_prefix(".mcs-").and_then(|rest| rest.strip_suffix(".tmp"));
-    let Some((pid, random)) = inner.and_then(|inner| inner.split_once('-')) else { return false };
+    let inner = name
+        .strip_prefix(".mcs-")
+        .and_then(|rest| rest.strip_suffix(".tmp"));
+    let Some((pid, random)) = inner.and_then(|inner| inner.split_once('-')) else {
+        return false;
+    };
     let hex = |b: u8| matches!(b, b'0'..=b'9' | b'a'..=b'f');
-    !pid.is_empty() && pid.bytes().all(|b| b.is_ascii_digit()) && random.len() == 16 && random.bytes().all(hex)
+    !pid.is_empty()
+        && pid.bytes().all(|b| b.is_ascii_digit())
+        && random.len() == 16
+        && random.bytes().all(hex)
 }

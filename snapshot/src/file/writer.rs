@@ -1,8 +1,8 @@
 //! Writing one snapshot file.
 //!
-//! Compressed chunks arrive in any order, and are written at once. Only their table entries stay in memory. At the end,
-//! the table is sorted, and checked for overlaps. Any error ends the writer and removes the file, because an incomplete
-//! snapshot is useless.
+//! Compressed chunks arrive in any order, and are written at once. Only their table entries stay in
+//! memory. At the end, the table is sorted, and checked for overlaps. Any error ends the writer and
+//! removes the file, because an incomplete snapshot is useless.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -15,7 +15,10 @@ use super::format::footer::{self, ChunkEntry, ChunkTable};
 use super::format::header::encode_head;
 use super::format::mac::Signer;
 use super::out::SnapshotOutput;
-use super::{Dir, EncodedChunk, FileError, FileKeys, PoisonedBlocks, Meta, SavedTable, SnapshotName, allocation_table};
+use super::{
+    Dir, EncodedChunk, FileError, FileKeys, Meta, PoisonedBlocks, SavedTable, SnapshotName,
+    allocation_table,
+};
 
 /// A snapshot file that is being written.
 ///
@@ -60,7 +63,8 @@ impl SnapshotWriter {
     ///
     /// # Errors
     ///
-    /// [`FileError::Rejected`] when the facts are invalid, [`FileError::Io`] when the folder cannot be written.
+    /// [`FileError::Rejected`] when the facts are invalid, [`FileError::Io`] when the folder cannot
+    /// be written.
     pub fn create(dir: &Dir, meta: Meta) -> Result<SnapshotWriter, FileError> {
         SnapshotWriter::begin(dir, meta, None, None)
     }
@@ -70,16 +74,21 @@ impl SnapshotWriter {
     /// # Errors
     ///
     /// The errors of [`SnapshotWriter::create`], and [`FileError::Rejected`] when there is no key.
-    pub fn create_signed(dir: &Dir, meta: Meta, keys: &FileKeys) -> Result<SnapshotWriter, FileError> {
+    pub fn create_signed(
+        dir: &Dir,
+        meta: Meta,
+        keys: &FileKeys,
+    ) -> Result<SnapshotWriter, FileError> {
         SnapshotWriter::begin(dir, meta, Some(keys), None)
     }
 
-    /// Starts a file in `dir`. It is signed with the first of `keys`, if there are any. It contains an allocation
-    /// table, if there is one, which must be in address order.
+    /// Starts a file in `dir`. It is signed with the first of `keys`, if there are any. It contains
+    /// an allocation table, if there is one, which must be in address order.
     ///
     /// # Errors
     ///
-    /// The errors of [`SnapshotWriter::create_signed`], and [`FileError::Rejected`] when the allocation table is invalid.
+    /// The errors of [`SnapshotWriter::create_signed`], and [`FileError::Rejected`] when the
+    /// allocation table is invalid.
     pub fn begin(
         dir: &Dir,
         meta: Meta,
@@ -90,12 +99,16 @@ impl SnapshotWriter {
         let no_key = || {
             FormatError::new(
                 FilePart::File,
-                "it cannot be signed, because the secret has no node key: use the secret of the servers",
+                "it cannot be signed, because the secret has no node key: use the secret of the \
+                 servers",
             )
             .given()
         };
-        let signer = keys.map(|keys| keys.signer(&meta).ok_or_else(no_key)).transpose()?;
-        let allocations_bytes = allocations.map(|allocations| allocation_table::check(allocations, meta.space_bytes()));
+        let signer = keys
+            .map(|keys| keys.signer(&meta).ok_or_else(no_key))
+            .transpose()?;
+        let allocations_bytes =
+            allocations.map(|allocations| allocation_table::check(allocations, meta.space_bytes()));
         let allocations_bytes = allocations_bytes.transpose().map_err(FormatError::given)?;
         let mut out = SnapshotOutput::create(dir)?;
         let mut hasher = blake3::Hasher::new();
@@ -103,8 +116,14 @@ impl SnapshotWriter {
             hasher.update(bytes);
             out.put(bytes)
         };
-        put(&encode_head(&meta, signer.as_ref().map(Signer::id), allocations_bytes))?;
-        allocations.map_or(Ok(()), |allocations| allocation_table::write(allocations, put))?;
+        put(&encode_head(
+            &meta,
+            signer.as_ref().map(Signer::id),
+            allocations_bytes,
+        ))?;
+        allocations.map_or(Ok(()), |allocations| {
+            allocation_table::write(allocations, put)
+        })?;
         Ok(SnapshotWriter {
             meta,
             dir: dir.clone(),
@@ -125,15 +144,24 @@ impl SnapshotWriter {
     ///
     /// # Errors
     ///
-    /// [`FileError::Rejected`] when the chunk is damaged, outside the memory, or belongs to another cut.
-    /// [`FileError::Io`] when it cannot be written. Both end the writer.
+    /// [`FileError::Rejected`] when the chunk is damaged, outside the memory, or belongs to another
+    /// cut. [`FileError::Io`] when it cannot be written. Both end the writer.
     pub fn append(&mut self, chunk: &EncodedChunk) -> Result<(), FileError> {
         let mut out = self.take_out()?;
         let address = chunk.address();
-        footer::check_space(address, chunk.length(), self.meta.space_bytes()).map_err(FormatError::given)?;
-        ensure(chunk.belongs_to(self.meta.cut), FilePart::Chunk(address), || {
-            format!("its CRC {:#010x} does not belong to a chunk of cut {}", chunk.crc(), self.meta.cut)
-        })
+        footer::check_space(address, chunk.length(), self.meta.space_bytes())
+            .map_err(FormatError::given)?;
+        ensure(
+            chunk.belongs_to(self.meta.cut),
+            FilePart::Chunk(address),
+            || {
+                format!(
+                    "its CRC {:#010x} does not belong to a chunk of cut {}",
+                    chunk.crc(),
+                    self.meta.cut
+                )
+            },
+        )
         .map_err(FormatError::given)?;
         let length = chunk.length();
         let stored = chunk.stored();
@@ -147,7 +175,10 @@ impl SnapshotWriter {
             offset: out.position(),
             codec,
             crc,
-            digest: self.signer.as_ref().map(|_| digest(header.as_bytes(), stored)),
+            digest: self
+                .signer
+                .as_ref()
+                .map(|_| digest(header.as_bytes(), stored)),
         };
         out.put(header.as_bytes())?;
         out.put(stored)?;
@@ -156,8 +187,8 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Marks blocks as torn or lost. `runs` are addresses of whole blocks. They can come in any order, and are checked at
-    /// the end.
+    /// Marks blocks as torn or lost. `runs` are addresses of whole blocks. They can come in any
+    /// order, and are checked at the end.
     pub fn mark(&mut self, runs: &[Range<u64>]) {
         self.poisoned.extend_from_slice(runs);
     }
@@ -166,15 +197,23 @@ impl SnapshotWriter {
     ///
     /// # Errors
     ///
-    /// [`FileError::Rejected`] when chunks overlap, or marks are invalid. [`FileError::Io`] when the file cannot be made
-    /// durable, or its name exists. Both remove the file.
+    /// [`FileError::Rejected`] when chunks overlap, or marks are invalid. [`FileError::Io`] when
+    /// the file cannot be made durable, or its name exists. Both remove the file.
     pub fn finish(mut self) -> Result<FinishedSnapshot, FileError> {
         let mut out = self.take_out()?;
         let entries = std::mem::take(&mut self.entries);
-        let table = ChunkTable::from_unsorted(entries, self.meta.space_bytes()).map_err(FormatError::given)?;
+        let table = ChunkTable::from_unsorted(entries, self.meta.space_bytes())
+            .map_err(FormatError::given)?;
         let poisoned = std::mem::take(&mut self.poisoned);
-        let poison = PoisonedBlocks::from_unsorted(poisoned, self.meta.space_bytes()).map_err(FormatError::given)?;
-        put_footer(&mut out, &mut self.hasher, &table, &poison, self.signer.as_ref())?;
+        let poison = PoisonedBlocks::from_unsorted(poisoned, self.meta.space_bytes())
+            .map_err(FormatError::given)?;
+        put_footer(
+            &mut out,
+            &mut self.hasher,
+            &table,
+            &poison,
+            self.signer.as_ref(),
+        )?;
         let file_bytes = out.position();
         let name = self.meta.name();
         out.publish(name.as_str())?;
@@ -190,10 +229,16 @@ impl SnapshotWriter {
         })
     }
 
-    /// Takes the output. The caller puts it back on success, so an error drops it and removes the file.
+    /// Takes the output. The caller puts it back on success, so an error drops it and removes the
+    /// file.
     fn take_out(&mut self) -> Result<SnapshotOutput, FileError> {
-        let ended =
-            || FormatError::new(FilePart::File, "an earlier error has ended its writer: start a new snapshot").given();
+        let ended = || {
+            FormatError::new(
+                FilePart::File,
+                "an earlier error has ended its writer: start a new snapshot",
+            )
+            .given()
+        };
         self.out.take().ok_or_else(ended)
     }
 }

@@ -1,10 +1,12 @@
-//! Random histories of power losses, absent masters, outages and lies of the store, lost disks and wrong clocks.
+//! Random histories of power losses, absent masters, outages and lies of the store, lost disks and
+//! wrong clocks.
 //!
-//! The choice, the patience, the records and the retention are those of the product. Files are entries in lists. The
-//! oracle knows the true order of all snapshots, and checks after each step:
+//! The choice, the patience, the records and the retention are those of the product. Files are
+//! entries in lists. The oracle knows the true order of all snapshots, and checks after each step:
 //! - the memory comes back from the newest complete snapshot that exists anywhere;
 //! - it stays closed only with a reason, and no longer than the faults and the doubt last;
-//! - pruning never takes that snapshot, and removes only true ancestors of a valid file in the same place.
+//! - pruning never takes that snapshot, and removes only true ancestors of a valid file in the same
+//!   place.
 
 use std::io;
 
@@ -13,14 +15,17 @@ use mcomp_test_support::scale::scaled;
 use mcomp_wire::lineage::{SnapshotEvent, SnapshotRecords};
 
 use super::*;
-use crate::file::{FilePart, Lineage, Parent, PruneScope, Retention, ServerRecord, SnapshotState, arrange};
+use crate::file::{
+    FilePart, Lineage, Parent, PruneScope, Retention, ServerRecord, SnapshotState, arrange,
+};
 
 const HISTORIES: u64 = 1000;
 const STEPS: usize = 24;
 const CLUSTER_ID: u64 = 7;
 /// Places 0 to 2 are the folders of the snapshot processes.
 const STORE: usize = 3;
-/// Time between two attempts of a recovery. A lie is shorter than [`DOUBT_TIME`], and an outage may be longer.
+/// Time between two attempts of a recovery. A lie is shorter than [`DOUBT_TIME`], and an outage may
+/// be longer.
 const POLL: Duration = Duration::from_secs(15);
 const MAX_LIE_POLLS: u32 = 4;
 const MAX_OUTAGE_POLLS: u32 = 8;
@@ -136,11 +141,28 @@ impl World<'_> {
     /// A fault is followed by at least one poll without it, so no lie lasts for [`DOUBT_TIME`].
     fn change_faults(&mut self, may_begin: bool) {
         for place in 0..=STORE {
-            let files = if self.random.bool() { u64::MAX } else { self.random.u64(..) };
-            let of_store = [Fault::Silent, Fault::Omits(files), Fault::Garbles(files), Fault::GarblesHeaders(files)];
-            let new = if place == STORE { of_store[self.random.usize(0..4)] } else { Fault::Silent };
+            let files = if self.random.bool() {
+                u64::MAX
+            } else {
+                self.random.u64(..)
+            };
+            let of_store = [
+                Fault::Silent,
+                Fault::Omits(files),
+                Fault::Garbles(files),
+                Fault::GarblesHeaders(files),
+            ];
+            let new = if place == STORE {
+                of_store[self.random.usize(0..4)]
+            } else {
+                Fault::Silent
+            };
             let begins = may_begin && self.random.u32(0..if place == STORE { 3 } else { 10 }) == 0;
-            let max_polls = if new == Fault::Silent { MAX_OUTAGE_POLLS } else { MAX_LIE_POLLS };
+            let max_polls = if new == Fault::Silent {
+                MAX_OUTAGE_POLLS
+            } else {
+                MAX_LIE_POLLS
+            };
             self.faults[place] = match self.faults[place] {
                 Some((fault, left)) => (left > 1).then(|| (fault, left - 1)),
                 None => begins.then(|| (new, self.random.u32(1..=max_polls))),
@@ -149,14 +171,22 @@ impl World<'_> {
     }
 
     fn make_snapshot(&mut self) -> Verdict {
-        let Some(process) = (0..STORE).find(|process| self.faults[*process].is_none()) else { return Ok(()) };
+        let Some(process) = (0..STORE).find(|process| self.faults[*process].is_none()) else {
+            return Ok(());
+        };
         let serial = self.snapshots.len();
         let snapshot = self.cut(process);
-        let made = MadeSnapshot { name: snapshot.entry.name.clone(), position: snapshot.meta.position() };
+        let made = MadeSnapshot {
+            name: snapshot.entry.name.clone(),
+            position: snapshot.meta.position(),
+        };
         self.record(SnapshotEvent::Made(made));
         self.snapshots.push(snapshot);
         self.previous = Some(serial);
-        self.places[process].push(File { serial, is_damaged: false });
+        self.places[process].push(File {
+            serial,
+            is_damaged: false,
+        });
         self.prune(process, None)?;
         self.copy(process, serial)
     }
@@ -164,27 +194,53 @@ impl World<'_> {
     fn cut(&mut self, process: usize) -> Snapshot {
         let serial = self.snapshots.len();
         // As in the master, a chain continues only if no other process has made a snapshot since.
-        let is_parent =
-            |last: &usize| last + 1 == serial && self.snapshots[*last].meta.servers[0].segment == self.segment;
-        let parent = self.places[process].last().map(|file| file.serial).filter(is_parent);
+        let is_parent = |last: &usize| {
+            last + 1 == serial && self.snapshots[*last].meta.servers[0].segment == self.segment
+        };
+        let parent = self.places[process]
+            .last()
+            .map(|file| file.serial)
+            .filter(is_parent);
         let parent = parent.filter(|_| self.random.bool());
         let parent_meta = parent.map(|parent| &self.snapshots[parent].meta);
         self.cut_epoch += 1;
         let created_us = 50 * YEAR_US + serial as i64 * 1_000_000 + self.clock_errors_us[process];
-        let SnapshotRecords { timeline, ancestors, .. } = self.records.clone();
+        let SnapshotRecords {
+            timeline,
+            ancestors,
+            ..
+        } = self.records.clone();
         let lineage = match self.mutant {
-            Some(Mutant::OrderByClock) => Lineage { log_index: created_us as u64, timeline, ancestors },
-            Some(Mutant::NoTimelines) => Lineage { log_index: self.log_index, ..Lineage::default() },
-            _ => Lineage { log_index: self.log_index, timeline, ancestors },
+            Some(Mutant::OrderByClock) => Lineage {
+                log_index: created_us as u64,
+                timeline,
+                ancestors,
+            },
+            Some(Mutant::NoTimelines) => Lineage {
+                log_index: self.log_index,
+                ..Lineage::default()
+            },
+            _ => Lineage {
+                log_index: self.log_index,
+                timeline,
+                ancestors,
+            },
         };
         let change_from_epoch = parent_meta.map_or(0, |parent| parent.cut_epoch);
         let meta = Meta {
             cluster: "demo".to_owned(),
             cluster_id: CLUSTER_ID,
             k_bytes: 4096,
-            servers: vec![ServerRecord { segment: self.segment, change_from_epoch, cut_epoch: self.cut_epoch }],
+            servers: vec![ServerRecord {
+                segment: self.segment,
+                change_from_epoch,
+                cut_epoch: self.cut_epoch,
+            }],
             cut: Uuid::from_u128((serial as u128 + 1) << 96),
-            parent: parent_meta.map(|parent| Parent { cut: parent.cut, epoch: parent.cut_epoch }),
+            parent: parent_meta.map(|parent| Parent {
+                cut: parent.cut,
+                epoch: parent.cut_epoch,
+            }),
             cut_epoch: self.cut_epoch,
             restore_epoch: self.restore_epoch,
             created_us,
@@ -202,7 +258,12 @@ impl World<'_> {
             has_memory: true,
             poisoned_blocks: Some(u64::from(self.random.u32(0..5) == 0)),
         };
-        Snapshot { entry, meta, parent, previous: self.previous }
+        Snapshot {
+            entry,
+            meta,
+            parent,
+            previous: self.previous,
+        }
     }
 
     fn make_up_copy(&mut self, process: usize) -> Verdict {
@@ -213,12 +274,17 @@ impl World<'_> {
     /// Copies a chain, unless the store is down or a file is damaged.
     fn copy(&mut self, process: usize, newest: usize) -> Verdict {
         let chain: Vec<usize> = self.chain(newest).collect();
-        if self.fault(STORE) == Some(Fault::Silent) || !chain.iter().all(|serial| self.has_valid(process, *serial)) {
+        if self.fault(STORE) == Some(Fault::Silent)
+            || !chain.iter().all(|serial| self.has_valid(process, *serial))
+        {
             return Ok(());
         }
         for serial in chain {
             if self.places[STORE].iter().all(|file| file.serial != serial) {
-                self.places[STORE].push(File { serial, is_damaged: false });
+                self.places[STORE].push(File {
+                    serial,
+                    is_damaged: false,
+                });
             }
         }
         self.prune(STORE, Some(self.snapshots[newest].meta.cut))
@@ -227,22 +293,44 @@ impl World<'_> {
     fn prune(&mut self, place: usize, head: Option<Uuid>) -> Verdict {
         let keep = self.keep;
         let scope = PruneScope::Scheduled;
-        let rules = Retention { keep, scope, owner: head.map(|_| CLUSTER_ID), head, verifies_all: false };
+        let rules = Retention {
+            keep,
+            scope,
+            owner: head.map(|_| CLUSTER_ID),
+            head,
+            verifies_all: false,
+        };
         let verify = |name: &str| match self.mutant {
             Some(Mutant::PruneWithoutVerifying) => Ok(()),
             _ => self.verify(place, name).map(drop),
         };
-        let spent = rules.choose_spent(&mut self.list(place), verify).unwrap_or_default();
-        let spent: Vec<usize> = spent.iter().map(|entry| self.serial_of(&entry.name)).collect();
+        let spent = rules
+            .choose_spent(&mut self.list(place), verify)
+            .unwrap_or_default();
+        let spent: Vec<usize> = spent
+            .iter()
+            .map(|entry| self.serial_of(&entry.name))
+            .collect();
         let newest = self.newest_complete();
-        let complete: Vec<usize> = spent.iter().copied().filter(|serial| self.is_complete(*serial)).collect();
+        let complete: Vec<usize> = spent
+            .iter()
+            .copied()
+            .filter(|serial| self.is_complete(*serial))
+            .collect();
         self.places[place].retain(|file| !spent.contains(&file.serial));
         self.tally.removals += spent.len() as u64;
         if self.newest_complete() != newest {
-            return Err(format!("pruning place {place} has taken the newest snapshot, {newest:?}"));
+            return Err(format!(
+                "pruning place {place} has taken the newest snapshot, {newest:?}"
+            ));
         }
-        match complete.iter().find(|serial| !self.is_replaced(place, **serial)) {
-            Some(serial) => Err(format!("place {place} has nothing that replaces the removed snapshot {serial}")),
+        match complete
+            .iter()
+            .find(|serial| !self.is_replaced(place, **serial))
+        {
+            Some(serial) => Err(format!(
+                "place {place} has nothing that replaces the removed snapshot {serial}"
+            )),
             None => Ok(()),
         }
     }
@@ -250,11 +338,18 @@ impl World<'_> {
     fn damage_a_file(&mut self) {
         let files = &mut self.places[self.random.usize(0..=STORE)];
         let age = self.random.usize(0..2);
-        files.iter_mut().rev().skip(age).take(1).for_each(|file| file.is_damaged = true);
+        files
+            .iter_mut()
+            .rev()
+            .skip(age)
+            .take(1)
+            .for_each(|file| file.is_damaged = true);
     }
 
     fn roll_back_by_hand(&mut self) {
-        let complete: Vec<usize> = (0..self.snapshots.len()).filter(|serial| self.is_complete(*serial)).collect();
+        let complete: Vec<usize> = (0..self.snapshots.len())
+            .filter(|serial| self.is_complete(*serial))
+            .collect();
         if let Some(serial) = self.random.choice(complete) {
             self.restore(serial);
         }
@@ -271,7 +366,9 @@ impl World<'_> {
         let doubt_polls = DOUBT_TIME.div_duration_f64(POLL) as u32;
         for poll in 0..=FAULTY_POLLS + MAX_OUTAGE_POLLS + doubt_polls {
             self.change_faults(poll < FAULTY_POLLS);
-            let chosen = self.survey().choose(|place, entry| self.verify(place, &entry.name));
+            let chosen = self
+                .survey()
+                .choose(|place, entry| self.verify(place, &entry.name));
             let is_accepted = patience.accepts(&chosen, POLL * poll);
             let is_quiet = self.faults.iter().all(Option::is_none);
             match chosen {
@@ -280,12 +377,18 @@ impl World<'_> {
                     self.restore(choice.files[0]);
                     return Ok(());
                 }
-                Ok(choice) if is_accepted => return Err(format!("{} is restored, not {newest:?}", choice.files[0])),
+                Ok(choice) if is_accepted => {
+                    return Err(format!("{} is restored, not {newest:?}", choice.files[0]));
+                }
                 Ok(Choice { doubt: Some(_), .. }) => self.tally.doubts += 1,
                 // The operator accepts the loss.
                 Err(NoChoice::Nothing) if newest.is_none() => return Ok(()),
                 Err(_) if !is_quiet => self.tally.waits += 1,
-                other => return Err(format!("the memory stays closed without a reason: {other:?}")),
+                other => {
+                    return Err(format!(
+                        "the memory stays closed without a reason: {other:?}"
+                    ));
+                }
             }
         }
         Err("the memory stays closed although all places reply".to_owned())
@@ -294,7 +397,11 @@ impl World<'_> {
     fn restore(&mut self, serial: usize) {
         let ancestors: Vec<Position> = self.snapshots[serial].meta.ancestors_after_restore();
         self.log_index += 1;
-        self.record(SnapshotEvent::Restored { timeline: self.log_index, ancestors, rollback: None });
+        self.record(SnapshotEvent::Restored {
+            timeline: self.log_index,
+            ancestors,
+            rollback: None,
+        });
         self.restore_epoch = self.log_index;
         self.previous = Some(serial);
     }
@@ -312,16 +419,31 @@ impl World<'_> {
             let is_silent = self.fault(place) == Some(Fault::Silent);
             Place {
                 name: format!("place {place}"),
-                listing: if is_silent { Vec::new() } else { self.list(place) },
-                silence: (is_silent && self.mutant != Some(Mutant::SilenceIsEmptiness)).then(|| "down".to_owned()),
+                listing: if is_silent {
+                    Vec::new()
+                } else {
+                    self.list(place)
+                },
+                silence: (is_silent && self.mutant != Some(Mutant::SilenceIsEmptiness))
+                    .then(|| "down".to_owned()),
                 may_omit: place == STORE,
                 may_lie: place == STORE && self.mutant != Some(Mutant::StoreNeverLies),
             }
         };
-        let recorded = self.records.newest.clone().filter(|_| self.mutant != Some(Mutant::NoRecordOfTheNewest));
+        let recorded = self
+            .records
+            .newest
+            .clone()
+            .filter(|_| self.mutant != Some(Mutant::NoRecordOfTheNewest));
         let restored = self.records.ancestors.first().copied();
         let places = (0..=STORE).map(place).collect();
-        Survey { cluster_id: CLUSTER_ID, recorded, restored, places, trigger: RestoreTrigger::Automatic }
+        Survey {
+            cluster_id: CLUSTER_ID,
+            recorded,
+            restored,
+            places,
+            trigger: RestoreTrigger::Automatic,
+        }
     }
 
     fn list(&self, place: usize) -> Vec<SnapshotEntry> {
@@ -330,7 +452,11 @@ impl World<'_> {
             match self.fault(place) {
                 Some(Fault::Omits(files)) if files >> file.serial & 1 == 1 => None,
                 Some(Fault::GarblesHeaders(files)) if files >> file.serial & 1 == 1 => {
-                    Some(SnapshotEntry { meta: None, state: SnapshotState::Broken(String::new()), ..entry })
+                    Some(SnapshotEntry {
+                        meta: None,
+                        state: SnapshotState::Broken(String::new()),
+                        ..entry
+                    })
                 }
                 _ => Some(entry),
             }
@@ -342,13 +468,22 @@ impl World<'_> {
 
     fn verify(&self, place: usize, name: &str) -> Result<usize, FileError> {
         let serial = self.serial_of(name);
-        let bad = || FileError::Bad { path: name.into(), part: FilePart::Chunk(0), why: String::new() };
+        let bad = || FileError::Bad {
+            path: name.into(),
+            part: FilePart::Chunk(0),
+            why: String::new(),
+        };
         match self.fault(place) {
-            Some(Fault::Silent) if place == STORE => {
-                Err(FileError::Io { doing: "read", path: name.into(), source: io::ErrorKind::TimedOut.into() })
-            }
+            Some(Fault::Silent) if place == STORE => Err(FileError::Io {
+                doing: "read",
+                path: name.into(),
+                source: io::ErrorKind::TimedOut.into(),
+            }),
             Some(Fault::Garbles(files)) if files >> serial & 1 == 1 => Err(bad()),
-            _ => self.has_valid(place, serial).then_some(serial).ok_or_else(bad),
+            _ => self
+                .has_valid(place, serial)
+                .then_some(serial)
+                .ok_or_else(bad),
         }
     }
 
@@ -360,24 +495,36 @@ impl World<'_> {
 /// The oracle.
 impl World<'_> {
     fn newest_complete(&self) -> Option<usize> {
-        (0..self.snapshots.len()).rev().find(|serial| self.is_complete(*serial))
+        (0..self.snapshots.len())
+            .rev()
+            .find(|serial| self.is_complete(*serial))
     }
 
     fn is_complete(&self, serial: usize) -> bool {
-        self.chain(serial).all(|serial| (0..=STORE).any(|place| self.has_valid(place, serial)))
+        self.chain(serial)
+            .all(|serial| (0..=STORE).any(|place| self.has_valid(place, serial)))
     }
 
     /// Whether the place has a valid chain whose memory went through this snapshot.
     fn is_replaced(&self, place: usize, older: usize) -> bool {
-        let descent = |serial| std::iter::successors(Some(serial), |serial: &usize| self.snapshots[*serial].previous);
-        let is_valid = |serial| self.chain(serial).all(|serial| self.has_valid(place, serial));
+        let descent = |serial| {
+            std::iter::successors(Some(serial), |serial: &usize| {
+                self.snapshots[*serial].previous
+            })
+        };
+        let is_valid = |serial| {
+            self.chain(serial)
+                .all(|serial| self.has_valid(place, serial))
+        };
         self.places[place]
             .iter()
             .any(|file| is_valid(file.serial) && descent(file.serial).any(|serial| serial == older))
     }
 
     fn has_valid(&self, place: usize, serial: usize) -> bool {
-        self.places[place].iter().any(|file| file.serial == serial && !file.is_damaged)
+        self.places[place]
+            .iter()
+            .any(|file| file.serial == serial && !file.is_damaged)
     }
 
     fn chain(&self, serial: usize) -> impl Iterator<Item = usize> {
@@ -385,7 +532,10 @@ impl World<'_> {
     }
 
     fn serial_of(&self, name: &str) -> usize {
-        self.snapshots.iter().position(|snapshot| snapshot.entry.name == name).expect("a listed name")
+        self.snapshots
+            .iter()
+            .position(|snapshot| snapshot.entry.name == name)
+            .expect("a listed name")
     }
 }
 
@@ -402,17 +552,33 @@ fn the_memory_comes_back_from_the_newest_snapshot() {
             panic!("{violation}; repeat with MCOMP_TEST_SEED={seed}");
         }
     }
-    let Tally { restores, waits, doubts, removals } = tally;
-    assert!([restores, waits, doubts, removals].iter().all(|count| *count > histories / 20), "{tally:?}");
+    let Tally {
+        restores,
+        waits,
+        doubts,
+        removals,
+    } = tally;
+    assert!(
+        [restores, waits, doubts, removals]
+            .iter()
+            .all(|count| *count > histories / 20),
+        "{tally:?}"
+    );
 }
 
 #[test]
 fn wrong_versions_are_detected() {
     use Mutant::*;
-    for mutant in
-        [SilenceIsEmptiness, OrderByClock, NoRecordOfTheNewest, StoreNeverLies, NoTimelines, PruneWithoutVerifying]
-    {
-        let is_detected = (0..HISTORIES).any(|seed| run(seed, Some(mutant), &mut Tally::default()).is_err());
+    for mutant in [
+        SilenceIsEmptiness,
+        OrderByClock,
+        NoRecordOfTheNewest,
+        StoreNeverLies,
+        NoTimelines,
+        PruneWithoutVerifying,
+    ] {
+        let is_detected =
+            (0..HISTORIES).any(|seed| run(seed, Some(mutant), &mut Tally::default()).is_err());
         assert!(is_detected, "{mutant:?}");
     }
 }

@@ -38,15 +38,21 @@ pub(super) enum Cause {
     Rejected,
 }
 
-/// Whether an error comes from a store that is throttled or down, and will probably work again by itself.
+/// Whether an error comes from a store that is throttled or down, and will probably work again by
+/// itself.
 pub(crate) fn is_outage(error: &io::Error) -> bool {
-    let error = error.get_ref().and_then(|error| error.downcast_ref::<StoreError>());
+    let error = error
+        .get_ref()
+        .and_then(|error| error.downcast_ref::<StoreError>());
     error.is_some_and(|error| matches!(error.cause, Cause::Throttled | Cause::Outage))
 }
 
 impl StoreError {
     pub(super) fn invalid_reply(why: &str) -> StoreError {
-        StoreError { cause: Cause::Garbled, text: format!("the object store sent an invalid reply: {why}") }
+        StoreError {
+            cause: Cause::Garbled,
+            text: format!("the object store sent an invalid reply: {why}"),
+        }
     }
 }
 
@@ -61,7 +67,8 @@ impl From<StoreError> for io::Error {
     }
 }
 
-/// Fails if the status or the body is an error. A store may send the status 200 before it knows the result.
+/// Fails if the status or the body is an error. A store may send the status 200 before it knows the
+/// result.
 pub(super) fn reject_error(reply: &Reply, has_range: bool) -> Result<(), StoreError> {
     let status = reply.status().as_u16();
     if has_range && matches!(status, 206 | 416) {
@@ -72,29 +79,45 @@ pub(super) fn reject_error(reply: &Reply, has_range: bool) -> Result<(), StoreEr
         return Ok(());
     }
     // The rest of the reply may repeat the signature.
-    let code: String = code.unwrap_or_default().chars().take_while(char::is_ascii_alphanumeric).take(64).collect();
+    let code: String = code
+        .unwrap_or_default()
+        .chars()
+        .take_while(char::is_ascii_alphanumeric)
+        .take(64)
+        .collect();
     let (cause, advice) = classify(status, &code);
     let what = format!("{status} {code}");
-    Err(StoreError { cause, text: format!("the object store replied {}{advice}", what.trim_end()) })
+    Err(StoreError {
+        cause,
+        text: format!("the object store replied {}{advice}", what.trim_end()),
+    })
 }
 
 fn classify(status: u16, code: &str) -> (Cause, &'static str) {
     match (status, code) {
         (404, "NoSuchKey" | "NoSuchUpload") => (Cause::Missing, ""),
         (_, "NoSuchBucket") => (Cause::Rejected, ": create the bucket"),
-        (429, _) | (_, "SlowDown" | "Throttling" | "RequestLimitExceeded") => (Cause::Throttled, ""),
+        (429, _) | (_, "SlowDown" | "Throttling" | "RequestLimitExceeded") => {
+            (Cause::Throttled, "")
+        }
         (501 | 507, _) => (Cause::Rejected, ""),
-        (408 | 500.., _) | (_, "RequestTimeout" | "InternalError" | "ServiceUnavailable" | "OperationAborted") => {
+        (408 | 500.., _)
+        | (_, "RequestTimeout" | "InternalError" | "ServiceUnavailable" | "OperationAborted") => {
             (Cause::Outage, "")
         }
-        (200..300, _) | (_, "BadDigest" | "InvalidDigest" | "XAmzContentSHA256Mismatch" | "IncompleteBody") => {
+        (200..300, _)
+        | (_, "BadDigest" | "InvalidDigest" | "XAmzContentSHA256Mismatch" | "IncompleteBody") => {
             (Cause::Garbled, "")
         }
         (_, "RequestTimeTooSkewed") => (Cause::Rejected, ": set the clock of this machine"),
-        (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken") => {
-            (Cause::Denied, ": check $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY, and their permissions")
-        }
-        _ => (Cause::Rejected, ": check snapshot.s3_endpoint and snapshot.s3_region"),
+        (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken") => (
+            Cause::Denied,
+            ": check $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY, and their permissions",
+        ),
+        _ => (
+            Cause::Rejected,
+            ": check snapshot.s3_endpoint and snapshot.s3_region",
+        ),
     }
 }
 
@@ -130,9 +153,15 @@ impl ListPage {
             None => !is_truncated,
         };
         if !can_continue {
-            return Err(StoreError::invalid_reply("the listing is truncated, and has no new token for the rest"));
+            return Err(StoreError::invalid_reply(
+                "the listing is truncated, and has no new token for the rest",
+            ));
         }
-        Ok(ListPage { keys, next_token, bytes: reply.body().len() })
+        Ok(ListPage {
+            keys,
+            next_token,
+            bytes: reply.body().len(),
+        })
     }
 }
 
@@ -144,12 +173,23 @@ pub(super) struct ObjectPart {
 }
 
 impl ObjectPart {
-    /// Parses the reply to a request for `range`. `size` is the size of the object in an earlier reply.
-    pub(super) fn parse(reply: Reply, range: &Range<u64>, size: Option<u64>) -> Result<ObjectPart, StoreError> {
+    /// Parses the reply to a request for `range`. `size` is the size of the object in an earlier
+    /// reply.
+    pub(super) fn parse(
+        reply: Reply,
+        range: &Range<u64>,
+        size: Option<u64>,
+    ) -> Result<ObjectPart, StoreError> {
         let invalid = || StoreError::invalid_reply("it does not have the requested bytes");
         let (start, object_bytes) = match reply.status() {
             StatusCode::RANGE_NOT_SATISFIABLE if range.start == 0 => {
-                return size.is_none().then_some(ObjectPart { bytes: Vec::new(), object_bytes: 0 }).ok_or_else(invalid);
+                return size
+                    .is_none()
+                    .then_some(ObjectPart {
+                        bytes: Vec::new(),
+                        object_bytes: 0,
+                    })
+                    .ok_or_else(invalid);
             }
             StatusCode::PARTIAL_CONTENT => content_range(&reply).ok_or_else(invalid)?,
             StatusCode::OK if is_whole_object(&reply) => (0, reply.body().len() as u64),
@@ -157,13 +197,17 @@ impl ObjectPart {
         };
         let mut bytes = reply.into_body();
         let end = range.end.min(object_bytes);
-        let is_covered = start <= range.start && range.start <= end && end - start <= bytes.len() as u64;
+        let is_covered =
+            start <= range.start && range.start <= end && end - start <= bytes.len() as u64;
         if !is_covered || size.is_some_and(|size| size != object_bytes) {
             return Err(invalid());
         }
         bytes.truncate((end - start) as usize);
         bytes.drain(..(range.start - start) as usize);
-        Ok(ObjectPart { bytes, object_bytes })
+        Ok(ObjectPart {
+            bytes,
+            object_bytes,
+        })
     }
 }
 
@@ -173,12 +217,14 @@ pub(super) fn header<'a>(reply: &'a Reply, name: &str) -> Option<&'a str> {
 
 /// Offset of the body, and size of the object.
 fn content_range(reply: &Reply) -> Option<(u64, u64)> {
-    let (range, size) = header(reply, "content-range")?.strip_prefix("bytes ")?.split_once('/')?;
+    let (range, size) = header(reply, "content-range")?
+        .strip_prefix("bytes ")?
+        .split_once('/')?;
     Some((range.split_once('-')?.0.parse().ok()?, size.parse().ok()?))
 }
 
-/// Whether a reply that ignores the range is an object. A page of a proxy, or a broken connection, must not look like a
-/// damaged snapshot.
+/// Whether a reply that ignores the range is an object. A page of a proxy, or a broken connection,
+/// must not look like a damaged snapshot.
 fn is_whole_object(reply: &Reply) -> bool {
     let is_text = matches!(reply.body().trim_ascii_start().first(), None | Some(b'<'));
     header(reply, "content-length").is_some() && (!is_text || header(reply, "etag").is_some())
@@ -190,50 +236,99 @@ mod tests {
 
     fn reply(status: u16, headers: &[(&str, &str)], body: &str) -> Reply {
         let head = Response::builder().status(status);
-        headers.iter().fold(head, |head, (name, value)| head.header(*name, *value)).body(body.into()).unwrap()
+        headers
+            .iter()
+            .fold(head, |head, (name, value)| head.header(*name, *value))
+            .body(body.into())
+            .unwrap()
     }
 
     #[test]
     fn only_no_such_key_is_a_missing_object() {
         let cause = |status, code: &str| {
-            let body = format!("<Error><Code>{code}</Code><SignatureProvided>secret</SignatureProvided></Error>");
-            let error = reject_error(&reply(status, &[], if code.is_empty() { "" } else { &body }), true).unwrap_err();
+            let body = format!(
+                "<Error><Code>{code}</Code><SignatureProvided>secret</SignatureProvided></Error>"
+            );
+            let error = reject_error(
+                &reply(status, &[], if code.is_empty() { "" } else { &body }),
+                true,
+            )
+            .unwrap_err();
             assert!(!error.text.contains("secret"), "{error}");
             error.cause
         };
         assert_eq!(cause(404, "NoSuchKey"), Cause::Missing);
-        assert_eq!([cause(404, "NoSuchBucket"), cause(404, ""), cause(307, "")], [Cause::Rejected; 3]);
-        assert_eq!([cause(200, "InternalError"), cause(502, ""), cause(400, "RequestTimeout")], [Cause::Outage; 3]);
-        assert_eq!([cause(200, "NoSuchKey"), cause(400, "BadDigest"), cause(202, "")], [Cause::Garbled; 3]);
-        assert_eq!([cause(503, "SlowDown"), cause(429, "")], [Cause::Throttled; 2]);
+        assert_eq!(
+            [cause(404, "NoSuchBucket"), cause(404, ""), cause(307, "")],
+            [Cause::Rejected; 3]
+        );
+        assert_eq!(
+            [
+                cause(200, "InternalError"),
+                cause(502, ""),
+                cause(400, "RequestTimeout")
+            ],
+            [Cause::Outage; 3]
+        );
+        assert_eq!(
+            [
+                cause(200, "NoSuchKey"),
+                cause(400, "BadDigest"),
+                cause(202, "")
+            ],
+            [Cause::Garbled; 3]
+        );
+        assert_eq!(
+            [cause(503, "SlowDown"), cause(429, "")],
+            [Cause::Throttled; 2]
+        );
     }
 
     #[test]
     fn an_incomplete_listing_is_an_error() {
         let parse = |body: &str| ListPage::parse(&reply(200, &[], body), Some("old"));
-        let page =
-            |inner: &str| format!("<ListBucketResult><Contents><Key>a</Key></Contents>{inner}</ListBucketResult>");
+        let page = |inner: &str| {
+            format!("<ListBucketResult><Contents><Key>a</Key></Contents>{inner}</ListBucketResult>")
+        };
         let token = |token: &str| {
-            format!("<IsTruncated>true</IsTruncated><NextContinuationToken>{token}</NextContinuationToken>")
+            format!(
+                "<IsTruncated>true</IsTruncated><NextContinuationToken>{token}</\
+                 NextContinuationToken>"
+            )
         };
         let first = parse(&page(&token("new"))).unwrap();
-        assert_eq!((first.keys, first.next_token), (vec!["a".to_owned()], Some("new".to_owned())));
+        assert_eq!(
+            (first.keys, first.next_token),
+            (vec!["a".to_owned()], Some("new".to_owned()))
+        );
         let whole = page("");
         assert_eq!(parse(&whole).unwrap().next_token, None);
         for cut in 0..whole.len() {
             assert!(parse(&whole[..cut]).is_err(), "{cut}");
         }
-        for bad in [page(&token("")), page(&token("old")), page("<Contents/>"), "<html></html>".to_owned()] {
+        for bad in [
+            page(&token("")),
+            page(&token("old")),
+            page("<Contents/>"),
+            "<html></html>".to_owned(),
+        ] {
             assert!(parse(&bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn a_read_has_the_requested_bytes_or_fails() {
-        let read = |reply| ObjectPart::parse(reply, &(2..5), Some(6)).map(|part| part.bytes).ok();
+        let read = |reply| {
+            ObjectPart::parse(reply, &(2..5), Some(6))
+                .map(|part| part.bytes)
+                .ok()
+        };
         let partial = |range, body| reply(206, &[("content-range", range)], body);
         assert_eq!(read(partial("bytes 2-4/6", "cde")), Some(b"cde".to_vec()));
-        assert_eq!(read(reply(200, &[("content-length", "6")], "abcdef")), Some(b"cde".to_vec()));
+        assert_eq!(
+            read(reply(200, &[("content-length", "6")], "abcdef")),
+            Some(b"cde".to_vec())
+        );
         for bad in [
             partial("bytes 2-4/6", "cd"),
             partial("bytes 3-5/6", "def"),

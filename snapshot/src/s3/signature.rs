@@ -1,6 +1,8 @@
-//! Signature Version 4 of AWS, in the header `authorization`. A URL would carry it into the logs of proxies.
+//! Signature Version 4 of AWS, in the header `authorization`. A URL would carry it into the logs of
+//! proxies.
 //!
-//! The credentials come from `$AWS_ACCESS_KEY_ID`, `$AWS_SECRET_ACCESS_KEY` and `$AWS_SESSION_TOKEN`.
+//! The credentials come from `$AWS_ACCESS_KEY_ID`, `$AWS_SECRET_ACCESS_KEY` and
+//! `$AWS_SESSION_TOKEN`.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +13,15 @@ use sha2::{Digest, Sha256};
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 /// The characters that are encoded in a query, and in a path.
-const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~');
 const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
 
-/// Whether this process has credentials for an object store. Without them, its requests are anonymous.
+/// Whether this process has credentials for an object store. Without them, its requests are
+/// anonymous.
 pub fn has_store_credentials() -> bool {
     Credentials::of_process().is_some()
 }
@@ -38,15 +45,27 @@ pub(super) struct RequestHead {
 
 impl RequestHead {
     /// The hash of `body` becomes a header, so the signature covers the body.
-    pub(super) fn new(method: &str, host: &str, path: &str, query: &[(&str, &str)], body: &[u8]) -> RequestHead {
-        let encode = |(name, value): &(&str, &str)| format!("{name}={}", utf8_percent_encode(value, IN_QUERY));
+    pub(super) fn new(
+        method: &str,
+        host: &str,
+        path: &str,
+        query: &[(&str, &str)],
+        body: &[u8],
+    ) -> RequestHead {
+        let encode = |(name, value): &(&str, &str)| {
+            format!("{name}={}", utf8_percent_encode(value, IN_QUERY))
+        };
         let mut query = query.to_vec();
         query.sort_unstable();
         RequestHead {
             method: method.to_owned(),
             path: utf8_percent_encode(path, IN_PATH).to_string(),
             query: query.iter().map(encode).collect::<Vec<_>>().join("&"),
-            headers: [("host", host.to_owned()), ("x-amz-content-sha256", hex(&Sha256::digest(body)))].into(),
+            headers: [
+                ("host", host.to_owned()),
+                ("x-amz-content-sha256", hex(&Sha256::digest(body))),
+            ]
+            .into(),
         }
     }
 }
@@ -55,33 +74,65 @@ impl Credentials {
     pub(super) fn of_process() -> Option<Credentials> {
         let id = variable("AWS_ACCESS_KEY_ID")?;
         let secret = variable("AWS_SECRET_ACCESS_KEY")?;
-        Some(Credentials { id, secret, token: variable("AWS_SESSION_TOKEN") })
+        Some(Credentials {
+            id,
+            secret,
+            token: variable("AWS_SESSION_TOKEN"),
+        })
     }
 
     /// Adds the time, the token and the signature to the headers.
     pub(super) fn sign(&self, head: &mut RequestHead, region: &str, now: Timestamp) {
         let time = now.strftime("%Y%m%dT%H%M%SZ").to_string();
         head.headers.insert("x-amz-date", time.clone());
-        head.headers.extend(self.token.clone().map(|token| ("x-amz-security-token", token)));
+        head.headers.extend(
+            self.token
+                .clone()
+                .map(|token| ("x-amz-security-token", token)),
+        );
 
-        let RequestHead { method, path, query, headers } = head;
+        let RequestHead {
+            method,
+            path,
+            query,
+            headers,
+        } = head;
         let names = headers.keys().copied().collect::<Vec<_>>().join(";");
-        let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
-        let request = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{}", headers["x-amz-content-sha256"]);
+        let lines: String = headers
+            .iter()
+            .map(|(name, value)| format!("{name}:{value}\n"))
+            .collect();
+        let request = format!(
+            "{method}\n{path}\n{query}\n{lines}\n{names}\n{}",
+            headers["x-amz-content-sha256"]
+        );
 
         let scope = [&time[..8], region, "s3", "aws4_request"];
-        let key = scope.iter().fold(format!("AWS4{}", self.secret).into_bytes(), |key, part| hmac(&key, part));
+        let key = scope
+            .iter()
+            .fold(format!("AWS4{}", self.secret).into_bytes(), |key, part| {
+                hmac(&key, part)
+            });
         let scope = scope.join("/");
-        let signed = format!("{ALGORITHM}\n{time}\n{scope}\n{}", hex(&Sha256::digest(request)));
+        let signed = format!(
+            "{ALGORITHM}\n{time}\n{scope}\n{}",
+            hex(&Sha256::digest(request))
+        );
         let signature = hex(&hmac(&key, &signed));
-        let value = format!("{ALGORITHM} Credential={}/{scope}, SignedHeaders={names}, Signature={signature}", self.id);
+        let value = format!(
+            "{ALGORITHM} Credential={}/{scope}, SignedHeaders={names}, Signature={signature}",
+            self.id
+        );
         headers.insert("authorization", value);
     }
 }
 
 /// Value of an environment variable, unless it is blank.
 pub(super) fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+    std::env::var(name)
+        .ok()
+        .map(|value| value.trim().to_owned())
+        .filter(|value| !value.is_empty())
 }
 
 fn hmac(key: &[u8], text: &str) -> Vec<u8> {
@@ -101,17 +152,34 @@ mod tests {
     #[test]
     fn signatures_are_those_of_the_reference() {
         let secret = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".to_owned();
-        let credentials = Credentials { id: "id".to_owned(), secret, token: None };
+        let credentials = Credentials {
+            id: "id".to_owned(),
+            secret,
+            token: None,
+        };
         let host = "examplebucket.s3.amazonaws.com";
         let mut get = RequestHead::new("GET", host, "/test.txt", &[], b"");
         get.headers.insert("range", "bytes=0-9".to_owned());
         let list = RequestHead::new("GET", host, "/", &[("prefix", "J"), ("max-keys", "2")], b"");
         for (mut head, signature) in [
-            (get, "f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41"),
-            (list, "34b48302e7b5fa45bde8084f4b7868a86f0a534bc59db6670ed5711ef69dc6f7"),
+            (
+                get,
+                "f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41",
+            ),
+            (
+                list,
+                "34b48302e7b5fa45bde8084f4b7868a86f0a534bc59db6670ed5711ef69dc6f7",
+            ),
         ] {
-            credentials.sign(&mut head, "us-east-1", "2013-05-24T00:00:00Z".parse().unwrap());
-            assert_eq!(head.headers["authorization"].rsplit('=').next(), Some(signature));
+            credentials.sign(
+                &mut head,
+                "us-east-1",
+                "2013-05-24T00:00:00Z".parse().unwrap(),
+            );
+            assert_eq!(
+                head.headers["authorization"].rsplit('=').next(),
+                Some(signature)
+            );
         }
     }
 }

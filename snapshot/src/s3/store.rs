@@ -1,7 +1,8 @@
 //! The object store of this process: its address, its connections, and the repetition of requests.
 //!
-//! A process has one store, as it has one set of credentials. So a path `s3://…` can be opened wherever a file can.
-//! mcomp.cfg names the store; otherwise `$AWS_ENDPOINT_URL` and `$AWS_REGION` do, as for other tools.
+//! A process has one store, as it has one set of credentials. So a path `s3://…` can be opened
+//! wherever a file can. mcomp.cfg names the store; otherwise `$AWS_ENDPOINT_URL` and `$AWS_REGION`
+//! do, as for other tools.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -101,7 +102,8 @@ impl Patience {
     }
 }
 
-/// Makes this process wait for minutes if the store is throttled or down, also at its first request.
+/// Makes this process wait for minutes if the store is throttled or down, also at its first
+/// request.
 pub fn wait_for_object_store() {
     IS_PATIENT.store(true, Ordering::Relaxed);
 }
@@ -119,18 +121,30 @@ impl Store {
     }
 
     fn new(endpoint: Option<StoreEndpoint>, region: Option<String>) -> Arc<Store> {
-        let region = region.or_else(|| variable("AWS_REGION")).unwrap_or_else(|| "us-east-1".to_owned());
+        let region = region
+            .or_else(|| variable("AWS_REGION"))
+            .unwrap_or_else(|| "us-east-1".to_owned());
         let of_variables = || {
-            let url = variable("AWS_ENDPOINT_URL").unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-            url.parse().map_err(|error| format!("$AWS_ENDPOINT_URL {error}"))
+            let url = variable("AWS_ENDPOINT_URL")
+                .unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
+            url.parse()
+                .map_err(|error| format!("$AWS_ENDPOINT_URL {error}"))
         };
         let endpoint = endpoint.map_or_else(of_variables, Ok);
-        Arc::new(Store { endpoint, region, retries: Mutex::default(), stopped: Condvar::new() })
+        Arc::new(Store {
+            endpoint,
+            region,
+            retries: Mutex::default(),
+            stopped: Condvar::new(),
+        })
     }
 
     /// URL of the store; empty if it is invalid.
     pub(crate) fn url(&self) -> String {
-        self.endpoint.as_ref().map(ToString::to_string).unwrap_or_default()
+        self.endpoint
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default()
     }
 
     /// Ends all repetitions of requests, now and later.
@@ -151,9 +165,15 @@ impl Store {
         patience: Patience,
         parse: impl Fn(Reply) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let endpoint =
-            self.endpoint.as_ref().map_err(|text| StoreError { cause: Cause::Rejected, text: text.clone() })?;
-        let patience = if IS_PATIENT.load(Ordering::Relaxed) { Patience::Transfer } else { patience };
+        let endpoint = self.endpoint.as_ref().map_err(|text| StoreError {
+            cause: Cause::Rejected,
+            text: text.clone(),
+        })?;
+        let patience = if IS_PATIENT.load(Ordering::Relaxed) {
+            Patience::Transfer
+        } else {
+            patience
+        };
         let head = head_of(call, endpoint);
         let attempt = || {
             let reply = self.exchange(endpoint, head.clone(), &call.body)?;
@@ -173,10 +193,13 @@ impl Store {
             }
             let mut retries = self.retries.lock();
             match result {
-                Err(error) if began.elapsed() < patience.limit(error.cause) && !retries.is_stopped => {
+                Err(error)
+                    if began.elapsed() < patience.limit(error.cause) && !retries.is_stopped =>
+                {
                     retries.trouble = (began.elapsed() >= BRIEF).then_some(error.text);
                     let delay = backoff.next_delay(Backoff::OUTAGE);
-                    self.stopped.wait_while_for(&mut retries, |retries| !retries.is_stopped, delay);
+                    self.stopped
+                        .wait_while_for(&mut retries, |retries| !retries.is_stopped, delay);
                 }
                 result => {
                     retries.trouble = None;
@@ -186,7 +209,8 @@ impl Store {
         }
     }
 
-    /// Sends a request once. Another thread waits for the socket, because a stop cannot interrupt that wait.
+    /// Sends a request once. Another thread waits for the socket, because a stop cannot interrupt
+    /// that wait.
     fn exchange(
         &self,
         endpoint: &StoreEndpoint,
@@ -196,18 +220,30 @@ impl Store {
         if let Some(credentials) = Credentials::of_process() {
             credentials.sign(&mut head, &self.region, Timestamp::now());
         }
-        let no_reply = |cause, why: String| StoreError { cause, text: format!("no reply from {endpoint}: {why}") };
+        let no_reply = |cause, why: String| StoreError {
+            cause,
+            text: format!("no reply from {endpoint}: {why}"),
+        };
         let origin = endpoint.origin();
         let body = Arc::clone(body);
         let (sender, receiver) = channel();
         let work = move || drop(sender.send(run(&origin, &head, &body)));
-        let spawned = std::thread::Builder::new().name("s3".to_owned()).spawn(work);
+        let spawned = std::thread::Builder::new()
+            .name("s3".to_owned())
+            .spawn(work);
         spawned.map_err(|error| no_reply(Cause::Outage, error.to_string()))?;
         loop {
             match receiver.recv_timeout(STOPPED_TIMEOUT) {
-                Ok(reply) => return reply.map_err(|error| no_reply(cause_of(&error), error.to_string())),
+                Ok(reply) => {
+                    return reply.map_err(|error| no_reply(cause_of(&error), error.to_string()));
+                }
                 Err(RecvTimeoutError::Timeout) if !self.retries.lock().is_stopped => {}
-                Err(_) => return Err(no_reply(Cause::Rejected, "the request was given up".to_owned())),
+                Err(_) => {
+                    return Err(no_reply(
+                        Cause::Rejected,
+                        "the request was given up".to_owned(),
+                    ));
+                }
             }
         }
     }
@@ -232,37 +268,65 @@ impl Backoff {
 
 fn head_of(call: &Call<'_>, endpoint: &StoreEndpoint) -> RequestHead {
     let path = format!("{}/{}/{}", endpoint.path(), call.bucket, call.key);
-    let mut head = RequestHead::new(call.method.as_str(), endpoint.host(), &path, call.query, &call.body);
+    let mut head = RequestHead::new(
+        call.method.as_str(),
+        endpoint.host(),
+        &path,
+        call.query,
+        &call.body,
+    );
     if let Some(range) = &call.range {
-        head.headers.insert("range", format!("bytes={}-{}", range.start, range.end - 1));
+        head.headers
+            .insert("range", format!("bytes={}-{}", range.start, range.end - 1));
     }
-    // Object Lock demands a checksum. Unlike `x-amz-checksum-*`, this one works in all stores, also for parts.
+    // Object Lock demands a checksum. Unlike `x-amz-checksum-*`, this one works in all stores, also
+    // for parts.
     if call.method == Method::PUT {
-        head.headers.insert("content-md5", STANDARD.encode(Md5::digest(&**call.body)));
+        head.headers
+            .insert("content-md5", STANDARD.encode(Md5::digest(&**call.body)));
     }
     head
 }
 
 fn run(origin: &str, head: &RequestHead, body: &[u8]) -> Result<Reply, ureq::Error> {
-    let RequestHead { method, path, query, headers } = head;
+    let RequestHead {
+        method,
+        path,
+        query,
+        headers,
+    } = head;
     let separator = if query.is_empty() { "" } else { "?" };
-    let request = Request::builder().method(method.as_str()).uri(format!("{origin}{path}{separator}{query}"));
-    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
+    let request = Request::builder()
+        .method(method.as_str())
+        .uri(format!("{origin}{path}{separator}{query}"));
+    let request = headers.iter().fold(request, |request, (name, value)| {
+        request.header(*name, value)
+    });
     let reply = match method.as_str() {
         "PUT" | "POST" => AGENT.run(request.body(body)?),
         _ => AGENT.run(request.body(())?),
     };
     let (head, mut body) = reply?.into_parts();
-    Ok(Response::from_parts(head, body.with_config().limit(MAX_REPLY_BYTES).read_to_vec()?))
+    Ok(Response::from_parts(
+        head,
+        body.with_config().limit(MAX_REPLY_BYTES).read_to_vec()?,
+    ))
 }
 
 fn cause_of(error: &ureq::Error) -> Cause {
-    use ureq::Error::{BodyStalled, ConnectProxyFailed, ConnectionFailed, HostNotFound, Io, Protocol, Timeout};
+    use ureq::Error::{
+        BodyStalled, ConnectProxyFailed, ConnectionFailed, HostNotFound, Io, Protocol, Timeout,
+    };
     match error {
         // TLS reports a certificate that is not trusted in this way.
         Io(error) if error.kind() == ErrorKind::InvalidData => Cause::Garbled,
         Protocol(_) => Cause::Garbled,
-        Io(_) | Timeout(_) | HostNotFound | ConnectionFailed | ConnectProxyFailed(_) | BodyStalled => Cause::Outage,
+        Io(_)
+        | Timeout(_)
+        | HostNotFound
+        | ConnectionFailed
+        | ConnectProxyFailed(_)
+        | BodyStalled => Cause::Outage,
         _ => Cause::Rejected,
     }
 }
@@ -272,7 +336,10 @@ fn cause_of(error: &ureq::Error) -> Cause {
 fn tls_config() -> ureq::tls::TlsConfig {
     use ureq::tls::{Certificate, RootCerts, TlsConfig};
     let roots = rustls_native_certs::load_native_certs().certs;
-    let roots: Vec<_> = roots.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
+    let roots: Vec<_> = roots
+        .iter()
+        .map(|root| Certificate::from_der(root).to_owned())
+        .collect();
     TlsConfig::builder()
         .root_certs(RootCerts::Specific(roots.into()))
         .unversioned_rustls_crypto_provider(mcomp_net::tls::crypto_provider())

@@ -7,8 +7,9 @@ use xmlparser::{ElementEnd, Reference, Stream, Token, Tokenizer};
 /// Maximum nesting of elements. A listing has four levels.
 const MAX_DEPTH: usize = 8;
 
-/// Calls `take` at the end of each element, with the names from the root to the element, and its text. Returns the name of
-/// the root. None if the document is malformed or incomplete: then the caller must discard what it took.
+/// Calls `take` at the end of each element, with the names from the root to the element, and its
+/// text. Returns the name of the root. None if the document is malformed or incomplete: then the
+/// caller must discard what it took.
 pub(super) fn visit(body: &[u8], mut take: impl FnMut(&[&str], String)) -> Option<&str> {
     // A store may send blanks while it works.
     let document = str::from_utf8(body).ok()?.trim_start();
@@ -21,8 +22,14 @@ pub(super) fn visit(body: &[u8], mut take: impl FnMut(&[&str], String)) -> Optio
                 path.push(local.as_str());
                 text.clear();
             }
-            Token::ElementEnd { end: ElementEnd::Open, .. } => {}
-            Token::ElementEnd { end: ElementEnd::Close(_, name), .. } if path.last() != Some(&name.as_str()) => {
+            Token::ElementEnd {
+                end: ElementEnd::Open,
+                ..
+            } => {}
+            Token::ElementEnd {
+                end: ElementEnd::Close(_, name),
+                ..
+            } if path.last() != Some(&name.as_str()) => {
                 return None;
             }
             Token::ElementEnd { .. } => {
@@ -38,7 +45,8 @@ pub(super) fn visit(body: &[u8], mut take: impl FnMut(&[&str], String)) -> Optio
     root.filter(|_| path.is_empty())
 }
 
-/// The text of the element `name` directly below the root, or an empty text. None unless the document has this root.
+/// The text of the element `name` directly below the root, or an empty text. None unless the
+/// document has this root.
 pub(super) fn field(body: &[u8], root: &str, name: &str) -> Option<String> {
     let mut found = String::new();
     let take = |path: &[&str], text| {
@@ -50,14 +58,18 @@ pub(super) fn field(body: &[u8], root: &str, name: &str) -> Option<String> {
 }
 
 pub(super) fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
 }
 
 fn unescape(mut escaped: &str, text: &mut String) -> Option<()> {
     while let Some(at) = escaped.find('&') {
         text.push_str(&escaped[..at]);
         let mut rest = Stream::from(&escaped[at..]);
-        let Reference::Char(character) = rest.try_consume_reference()? else { return None };
+        let Reference::Char(character) = rest.try_consume_reference()? else {
+            return None;
+        };
         text.push(character);
         escaped = &escaped[at + rest.pos()..];
     }
@@ -80,7 +92,17 @@ mod tests {
     fn a_malformed_document_has_no_root() {
         let deep = "<a>".repeat(100_000) + &"</a>".repeat(100_000);
         let with_type = "<!DOCTYPE a [<!ENTITY e 'x'>]><a>&e;</a>";
-        for bad in ["", " \n", "<a>", "<a><b></b>", "<a><b></a></b>", "<a/><a/>", "<a>&e;</a>", with_type, &deep] {
+        for bad in [
+            "",
+            " \n",
+            "<a>",
+            "<a><b></b>",
+            "<a><b></a></b>",
+            "<a/><a/>",
+            "<a>&e;</a>",
+            with_type,
+            &deep,
+        ] {
             assert_eq!(visit(bad.as_bytes(), |_, _| ()), None, "{bad:.50}");
         }
     }

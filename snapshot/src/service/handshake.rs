@@ -1,5 +1,5 @@
-//! Handshake of a connection to a snapshot process. [`Admission`] authenticates the peer; then its HELLO is compared with
-//! mcomp.cfg.
+//! Handshake of a connection to a snapshot process. [`Admission`] authenticates the peer; then its
+//! HELLO is compared with mcomp.cfg.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +14,9 @@ use super::PeerConnection;
 impl PeerConnection {
     /// Performs the TLS handshake if the connection uses TLS.
     pub(super) fn secure(&mut self) -> io::Result<()> {
-        let Err(error) = self.stream.shake_hands() else { return Ok(()) };
+        let Err(error) = self.stream.shake_hands() else {
+            return Ok(());
+        };
         tracing::debug!(peer = self.stream.peer(), %error, "the TLS handshake failed");
         Err(error)
     }
@@ -27,7 +29,11 @@ impl PeerConnection {
                 self.role = hello.role;
                 self.n = hello.n;
                 let kind = Kind::from_wire(last.kind).unwrap_or(Kind::Hello);
-                let welcome = Welcome { server: self.service.id, block_size: BLOCK_SIZE as u32, ..Welcome::default() };
+                let welcome = Welcome {
+                    server: self.service.id,
+                    block_size: BLOCK_SIZE as u32,
+                    ..Welcome::default()
+                };
                 self.reply(last, kind, 0, &welcome)
             }
             Err(rejection) => {
@@ -38,14 +44,20 @@ impl PeerConnection {
         }
     }
 
-    /// Receives frames until the peer may have its role, or is rejected. Also returns the header of the frame that gets the
-    /// reply.
+    /// Receives frames until the peer may have its role, or is rejected. Also returns the header of
+    /// the frame that gets the reply.
     fn authenticate(&mut self) -> io::Result<(Header, Result<Hello, Rejection>)> {
         let service = Arc::clone(&self.service);
         let mut admission = Admission::new(service.keyring.as_ref());
         loop {
-            let frame = self.next_frame(false).inspect_err(|error| self.count_leaving(&admission, error))?;
-            let reply = Header { request_id: frame.header.request_id, flags: flags::REPLY, ..Header::default() };
+            let frame = self
+                .next_frame(false)
+                .inspect_err(|error| self.count_leaving(&admission, error))?;
+            let reply = Header {
+                request_id: frame.header.request_id,
+                flags: flags::REPLY,
+                ..Header::default()
+            };
             let hello = match admission.step(&frame.header, self.input.body(&frame), reply) {
                 Ok(AdmissionStep::Challenge(challenge)) => {
                     // The time limit covers the whole handshake.
@@ -56,7 +68,9 @@ impl PeerConnection {
                     keys.install(&mut self.input, &mut self.encoder, &mut self.unproven_bytes);
                     Ok(hello)
                 }
-                Ok(AdmissionStep::NoSecret(hello)) => self.check_without_secret(&hello).map(|()| hello),
+                Ok(AdmissionStep::NoSecret(hello)) => {
+                    self.check_without_secret(&hello).map(|()| hello)
+                }
                 Err(rejection) => Err(rejection),
             };
             return Ok((frame.header, hello));
@@ -65,7 +79,8 @@ impl PeerConnection {
 
     /// Counts a peer that has closed the connection. A timeout is counted elsewhere.
     fn count_leaving(&self, admission: &Admission<'_>, error: &io::Error) {
-        let has_left = error.kind() == io::ErrorKind::UnexpectedEof && self.watch.overdue().is_none();
+        let has_left =
+            error.kind() == io::ErrorKind::UnexpectedEof && self.watch.overdue().is_none();
         if has_left && let Some(cause) = admission.cause_of_leaving() {
             self.service.rejections.count_cause(cause);
         }
@@ -73,7 +88,8 @@ impl PeerConnection {
 
     fn check_without_secret(&self, hello: &Hello) -> Result<(), Rejection> {
         if !hello.auth.is_empty() {
-            let message = "this process has no secret, but the peer has one: set security.secret_file here too";
+            let message = "this process has no secret, but the peer has one: set \
+                           security.secret_file here too";
             return Err(Rejection::new(Status::Denied, message));
         }
         admit_without_secret(&self.stream, hello.role)
@@ -81,12 +97,24 @@ impl PeerConnection {
 
     fn check(&self, hello: &Hello) -> Result<(), Rejection> {
         let config = &self.service.config;
-        let id = Sides { process: self.service.id, client: hello.server };
-        let cluster = Sides { process: config.name().to_owned(), client: hello.cluster.clone() };
-        let k = Sides { process: config.k(), client: hello.k };
+        let id = Sides {
+            process: self.service.id,
+            client: hello.server,
+        };
+        let cluster = Sides {
+            process: config.name().to_owned(),
+            client: hello.cluster.clone(),
+        };
+        let k = Sides {
+            process: config.k(),
+            client: hello.k,
+        };
         // The number of servers may have grown since this process or the peer started.
         if id.differ() || cluster.differ() || k.differ() {
-            return Err(Rejection::new(Status::WrongCluster, Mismatch::Snapshotter { id, cluster, k }.to_string()));
+            return Err(Rejection::new(
+                Status::WrongCluster,
+                Mismatch::Snapshotter { id, cluster, k }.to_string(),
+            ));
         }
         Ok(())
     }

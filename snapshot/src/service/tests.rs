@@ -12,8 +12,16 @@ use uuid::Uuid;
 /// A service for a cluster without segments.
 fn service() -> Arc<Service> {
     let server = "[[server]]\naddress = \"127.0.0.1:1\"\nsnapshot = \"127.0.0.1:2\"\n";
-    let text = format!("[cluster]\nname = \"copies-{}\"\nk = 4096\nn = 1\n{server}", std::process::id());
-    let config = Config::parse(&text, Path::new("/nowhere/mcomp.cfg"), &Overrides::default()).unwrap();
+    let text = format!(
+        "[cluster]\nname = \"copies-{}\"\nk = 4096\nn = 1\n{server}",
+        std::process::id()
+    );
+    let config = Config::parse(
+        &text,
+        Path::new("/nowhere/mcomp.cfg"),
+        &Overrides::default(),
+    )
+    .unwrap();
     Arc::new(Service {
         recovery: RecoveryReport::default(),
         schedule: Schedule::new(config.clone()),
@@ -32,12 +40,24 @@ fn service() -> Arc<Service> {
 fn parallel_copies_of_a_segment_are_limited() {
     let service = service();
     let limit = Duration::from_secs(60);
-    let watchdog =
-        Watchdog::start(WatchdogLimits { handshake: limit, frame: limit, write: limit, request: limit }).unwrap();
+    let watchdog = Watchdog::start(WatchdogLimits {
+        handshake: limit,
+        frame: limit,
+        write: limit,
+        request: limit,
+    })
+    .unwrap();
     let stream = Stream::from(UnixStream::pair().unwrap().0);
     let watch = watchdog.watch(&stream, stream.origin().unwrap(), Phase::Idle);
     let mut peer = PeerConnection::new(stream, watch, Arc::clone(&service));
-    let request = SnapshotCollect { cut: Uuid::nil(), epoch: 1, segment: Uuid::nil(), since: 0, level: 0, home: 0 };
+    let request = SnapshotCollect {
+        cut: Uuid::nil(),
+        epoch: 1,
+        segment: Uuid::nil(),
+        since: 0,
+        level: 0,
+        home: 0,
+    };
     let mut collect = || match peer.collect(Header::default(), request.clone()) {
         Err(RequestFailure::Rejected(error)) => error.status,
         _ => panic!("there is no segment to copy"),
@@ -46,6 +66,10 @@ fn parallel_copies_of_a_segment_are_limited() {
     assert_eq!((taken.len(), collect()), (max_copies(1), Status::Busy));
     drop(taken);
     for _ in 0..=max_copies(1) {
-        assert_eq!(collect(), Status::CutAborted, "a copy that has failed returns its permit");
+        assert_eq!(
+            collect(),
+            Status::CutAborted,
+            "a copy that has failed returns its permit"
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! Many clients add whole numbers to random floats, and keep their own sums. The memory must have exactly their total.
+//! Many clients add whole numbers to random floats, and keep their own sums. The memory must have
+//! exactly their total.
 //!
-//! Only a kill beside replicas may leave the outcome of a call unknown. Each of its operands then counts once or not at all.
+//! Only a kill beside replicas may leave the outcome of a call unknown. Each of its operands then
+//! counts once or not at all.
 
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -36,12 +38,17 @@ struct Sums {
 
 impl Sums {
     fn new() -> Sums {
-        Sums { certain: vec![0.0; ALL_FLOATS], unknown: vec![0.0; ALL_FLOATS] }
+        Sums {
+            certain: vec![0.0; ALL_FLOATS],
+            unknown: vec![0.0; ALL_FLOATS],
+        }
     }
 
     /// Makes one call, and notes its operands.
     fn call(&mut self, client: &Client, load: Load, random: &mut fastrand::Rng) {
-        let offsets: Vec<u64> = (0..load.operands).map(|_| 8 * random.usize(..load.floats) as u64).collect();
+        let offsets: Vec<u64> = (0..load.operands)
+            .map(|_| 8 * random.usize(..load.floats) as u64)
+            .collect();
         let values: Vec<f64> = offsets.iter().map(|_| random.u8(1..).into()).collect();
         let sums = match add(client, &offsets, 8, &values) {
             Ok(()) => &mut self.certain,
@@ -51,12 +58,20 @@ impl Sums {
             }
             Err(error) => panic!("{error}"),
         };
-        offsets.iter().zip(values).for_each(|(offset, value)| sums[*offset as usize / 8] += value);
+        offsets
+            .iter()
+            .zip(values)
+            .for_each(|(offset, value)| sums[*offset as usize / 8] += value);
     }
 
     fn merge(mut self, other: Sums) -> Sums {
-        for (own, other) in [(&mut self.certain, other.certain), (&mut self.unknown, other.unknown)] {
-            own.iter_mut().zip(other).for_each(|(sum, value)| *sum += value);
+        for (own, other) in [
+            (&mut self.certain, other.certain),
+            (&mut self.unknown, other.unknown),
+        ] {
+            own.iter_mut()
+                .zip(other)
+                .for_each(|(sum, value)| *sum += value);
         }
         self
     }
@@ -64,19 +79,30 @@ impl Sums {
     /// Number of floats that no outcome of the calls explains.
     fn wrong_floats(&self, cluster: &Cluster) -> usize {
         let found = floats(&connect(patient(cluster)));
-        let is_right = |at: &usize| (0.0..=self.unknown[*at]).contains(&(found[*at] - self.certain[*at]));
+        let is_right =
+            |at: &usize| (0.0..=self.unknown[*at]).contains(&(found[*at] - self.certain[*at]));
         ALL_FLOATS - (0..ALL_FLOATS).filter(is_right).count()
     }
 
     #[track_caller]
     fn assert_exact(&self, cluster: &Cluster) {
-        assert!(self.unknown.iter().all(|sum| *sum == 0.0), "an outcome is unknown");
+        assert!(
+            self.unknown.iter().all(|sum| *sum == 0.0),
+            "an outcome is unknown"
+        );
         assert_eq!(self.wrong_floats(cluster), 0);
     }
 }
 
-/// Runs the load, and calls `fault` with each number below `faults`. Several calls end between two faults.
-fn run(cluster: &mut Cluster, clients: &[Client], load: Load, faults: u64, fault: fn(&mut Cluster, u32)) -> Sums {
+/// Runs the load, and calls `fault` with each number below `faults`. Several calls end between two
+/// faults.
+fn run(
+    cluster: &mut Cluster,
+    clients: &[Client],
+    load: Load,
+    faults: u64,
+    fault: fn(&mut Cluster, u32),
+) -> Sums {
     cluster.wait_until_serving();
     let (stop, calls, seed) = (AtomicBool::new(false), AtomicU64::new(0), seed_or(1));
     let work = |thread: usize| {
@@ -92,12 +118,16 @@ fn run(cluster: &mut Cluster, clients: &[Client], load: Load, faults: u64, fault
     let wait_for_calls = || {
         let first = calls.load(Relaxed);
         for enough in first + 1..=first + calls_of_step {
-            wait_until("a call ends", || calls.load(Relaxed) >= enough || stop.load(Relaxed));
+            wait_until("a call ends", || {
+                calls.load(Relaxed) >= enough || stop.load(Relaxed)
+            });
         }
     };
     std::thread::scope(|scope| {
         let stop_threads = StopOnDrop(&stop);
-        let threads: Vec<_> = (0..load.threads).map(|thread| scope.spawn(move || work(thread))).collect();
+        let threads: Vec<_> = (0..load.threads)
+            .map(|thread| scope.spawn(move || work(thread)))
+            .collect();
         for number in 0..faults {
             wait_for_calls();
             fault(cluster, number as u32);
@@ -105,17 +135,29 @@ fn run(cluster: &mut Cluster, clients: &[Client], load: Load, faults: u64, fault
         }
         wait_for_calls();
         drop(stop_threads);
-        threads.into_iter().map(|thread| thread.join().expect("no call fails")).fold(Sums::new(), Sums::merge)
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("no call fails"))
+            .fold(Sums::new(), Sums::merge)
     })
 }
 
 fn setup(replicas: u32) -> Setup {
-    Setup::new(SERVERS, &K.to_string()).replicated(replicas).without_disk()
+    Setup::new(SERVERS, &K.to_string())
+        .replicated(replicas)
+        .without_disk()
 }
 
 /// A client for the Unix sockets, and one for TCP.
 fn direct_clients(cluster: &Cluster) -> Vec<Client> {
-    [true, false].map(|unix| connect(Options { unix, ..patient(cluster) })).into()
+    [true, false]
+        .map(|unix| {
+            connect(Options {
+                unix,
+                ..patient(cluster)
+            })
+        })
+        .into()
 }
 
 fn kill(cluster: &mut Cluster, number: u32) {
@@ -131,23 +173,38 @@ fn restart_as_planned(cluster: &mut Cluster, number: u32) {
 
 fn no_fault(_: &mut Cluster, _: u32) {}
 
-const MILLION: Load = Load { threads: 8, operands: 2000, floats: ALL_FLOATS, total: 1_000_000 };
+const MILLION: Load = Load {
+    threads: 8,
+    operands: 2000,
+    floats: ALL_FLOATS,
+    total: 1_000_000,
+};
 
 #[test]
 fn a_million_operands_count_once_beside_kills_and_breaks() {
     let mut cluster = setup(1).start_servers();
-    let proxies = [(); SERVERS as usize].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
-    let addresses = proxies.each_ref().map(|proxy| proxy.local_addr().expect("its address"));
+    let proxies =
+        [(); SERVERS as usize].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let addresses = proxies
+        .each_ref()
+        .map(|proxy| proxy.local_addr().expect("its address"));
     let (stop, broken) = (&AtomicBool::new(false), &AtomicU64::new(0));
     let sums = std::thread::scope(|scope| {
-        let _stop = addresses.map(|proxy_address| StopProxy { stop, proxy_address });
+        let _stop = addresses.map(|proxy_address| StopProxy {
+            stop,
+            proxy_address,
+        });
         for (id, proxy) in (0..).zip(&proxies) {
             let server = cluster.address(id);
             scope.spawn(move || run_proxy(proxy, &server, 300_000, id.into(), stop, broken));
         }
         let servers = addresses.iter().map(ToString::to_string).collect();
         let mut clients = direct_clients(&cluster);
-        clients.push(connect(Options { servers, unix: false, ..patient(&cluster) }));
+        clients.push(connect(Options {
+            servers,
+            unix: false,
+            ..patient(&cluster)
+        }));
         let fault = |cluster: &mut Cluster, number: u32| match number % 4 {
             3 => restart_as_planned(cluster, number / 4),
             _ => kill(cluster, number),
@@ -155,13 +212,26 @@ fn a_million_operands_count_once_beside_kills_and_breaks() {
         run(&mut cluster, &clients, MILLION, scaled(8).max(4), fault)
     });
     sums.assert_exact(&cluster);
-    assert!(broken.load(Relaxed) > 0, "no connection broke, which proves nothing");
+    assert!(
+        broken.load(Relaxed) > 0,
+        "no connection broke, which proves nothing"
+    );
 }
 
 /// Servers that copy slowly, so that most kills hit a change.
 fn kill_within_changes(mutant: &str, kills: u64) -> (Cluster, Sums) {
-    let mut cluster = setup(1).env("MCOMP_STRETCH_COPY_US", "1000").env("MCOMP_MUTANT", mutant).start_servers();
-    let (clients, load) = (direct_clients(&cluster), Load { operands: 60, total: 60 * 4 * kills, ..MILLION });
+    let mut cluster = setup(1)
+        .env("MCOMP_STRETCH_COPY_US", "1000")
+        .env("MCOMP_MUTANT", mutant)
+        .start_servers();
+    let (clients, load) = (
+        direct_clients(&cluster),
+        Load {
+            operands: 60,
+            total: 60 * 4 * kills,
+            ..MILLION
+        },
+    );
     let sums = run(&mut cluster, &clients, load, kills, kill);
     (cluster, sums)
 }
@@ -185,13 +255,26 @@ fn a_recovery_that_does_not_count_its_part_is_detected() {
 fn replicas_count_once_through_planned_restarts() {
     let mut cluster = setup(3).start_servers();
     let clients = direct_clients(&cluster);
-    run(&mut cluster, &clients, MILLION, scaled(4).max(2), restart_as_planned).assert_exact(&cluster);
+    run(
+        &mut cluster,
+        &clients,
+        MILLION,
+        scaled(4).max(2),
+        restart_as_planned,
+    )
+    .assert_exact(&cluster);
 }
 
 #[test]
 fn replicas_count_at_most_once_beside_kills() {
     let mut cluster = setup(3).start_servers();
-    let (clients, load) = (direct_clients(&cluster), Load { total: scaled(200_000), ..MILLION });
+    let (clients, load) = (
+        direct_clients(&cluster),
+        Load {
+            total: scaled(200_000),
+            ..MILLION
+        },
+    );
     let sums = run(&mut cluster, &clients, load, scaled(3).max(3), kill);
     assert_eq!(sums.wrong_floats(&cluster), 0);
 }
@@ -202,7 +285,12 @@ fn two_hundred_threads_get_no_error() {
         let mut cluster = setup(replicas).start_servers();
         let clients = [direct_clients(&cluster), direct_clients(&cluster)].concat();
         for floats in [BLOCK as usize / 8, ALL_FLOATS] {
-            let load = Load { threads: 200, operands: 20, floats, total: scaled(20_000) };
+            let load = Load {
+                threads: 200,
+                operands: 20,
+                floats,
+                total: scaled(20_000),
+            };
             clients[0].fill(0, clients[0].size(), 0).expect("no fault");
             run(&mut cluster, &clients, load, 0, no_fault).assert_exact(&cluster);
         }

@@ -1,5 +1,6 @@
-//! Exit codes for errors that are found on the local machine: invalid requests (64), damaged files (65), too little
-//! memory (73), file errors (74), files of other users (77) and an invalid mcomp.cfg (78).
+//! Exit codes for errors that are found on the local machine: invalid requests (64), damaged files
+//! (65), too little memory (73), file errors (74), files of other users (77) and an invalid
+//! mcomp.cfg (78).
 
 use std::fs;
 use std::os::unix::fs::chown;
@@ -84,15 +85,26 @@ fn code_64_is_for_invalid_command_lines() {
         (["read", "64KB", "1"], "or a whole size such as 64MiB"),
     ] {
         let message = cluster.exits(64, &args);
-        assert!(String::from_utf8_lossy(&message.stderr).contains(part), "mcomp {args:?}: {message:?}");
+        assert!(
+            String::from_utf8_lossy(&message.stderr).contains(part),
+            "mcomp {args:?}: {message:?}"
+        );
     }
     let args = ["read", "0", "4", "--format", "hex", "--json"];
     let message = parsed(&cluster.exits(64, &args).stdout);
     assert_eq!(message["kind"], "usage", "{message}");
     assert!(failure(&cluster, 64, "usage", &["cas", "0"]).ends_with(": <OLD> <NEW>"));
-    let message = parsed(&mcomp(&["--json", "snapshot"]).output().expect("mcomp runs").stdout);
+    let message = parsed(
+        &mcomp(&["--json", "snapshot"])
+            .output()
+            .expect("mcomp runs")
+            .stdout,
+    );
     assert!(
-        message["error"].as_str().expect("a sentence").starts_with("a subcommand is missing: mcomp snapshot"),
+        message["error"]
+            .as_str()
+            .expect("a sentence")
+            .starts_with("a subcommand is missing: mcomp snapshot"),
         "{message}"
     );
     let large = Setup::new(1, "2MiB").prepare();
@@ -107,16 +119,29 @@ fn code_64_is_for_ranges_outside_of_the_memory() {
     fs::write(dir.join("large"), vec![1; 131_073]).expect("a file");
     for args in OUTSIDE {
         let message = failure(&cluster, 64, "out_of_range", args);
-        assert!(message.contains("131072"), "the end of the memory is not named: {message}");
+        assert!(
+            message.contains("131072"),
+            "the end of the memory is not named: {message}"
+        );
     }
-    assert!(!dir.join("out").exists(), "a file was begun for what cannot be read");
+    assert!(
+        !dir.join("out").exists(),
+        "a file was begun for what cannot be read"
+    );
     for command in ["write", "compare"] {
         let too_long = with_input(&cluster, &[command, "131071", "-"], b"ab");
         assert_eq!(too_long.status.code(), Some(64), "{too_long:?}");
         let message = String::from_utf8_lossy(&too_long.stderr).into_owned();
-        assert!(message.contains("stdin is longer than the 1 bytes from address 131071"), "{command}: {message}");
+        assert!(
+            message.contains("stdin is longer than the 1 bytes from address 131071"),
+            "{command}: {message}"
+        );
     }
-    for args in [&["cas", "4", "0", "1"][..], &["add", "131060", "1"], &["swap", "12", "1"]] {
+    for args in [
+        &["cas", "4", "0", "1"][..],
+        &["add", "131060", "1"],
+        &["swap", "12", "1"],
+    ] {
         failure(&cluster, 64, "unaligned", args);
     }
 }
@@ -128,7 +153,11 @@ fn code_64_is_for_a_file_on_stdin_that_is_too_long() {
     let path = cluster.dir.path().join("large");
     fs::write(&path, vec![1; (5 << 20) + 1]).expect("a file");
     let stdin = fs::File::open(&path).expect("the file");
-    let output = cluster.command(&["write", "0", "-"]).stdin(stdin).output().expect("mcomp runs");
+    let output = cluster
+        .command(&["write", "0", "-"])
+        .stdin(stdin)
+        .output()
+        .expect("mcomp runs");
     assert_eq!(output.status.code(), Some(64), "{output:?}");
     assert_eq!(cluster.ok(&["read", "0", "1"]), [0], "nothing was written");
 }
@@ -145,7 +174,13 @@ fn code_65_is_for_damaged_files() {
     let out = cluster.dir.path().join("image");
     for args in [
         &["snapshot", "verify", &path][..],
-        &["snapshot", "export", &path, "-o", out.to_str().expect("a plain path")],
+        &[
+            "snapshot",
+            "export",
+            &path,
+            "-o",
+            out.to_str().expect("a plain path"),
+        ],
         &["restore", &path],
         &["restore", &path, "--dry-run"],
     ] {
@@ -160,8 +195,14 @@ fn code_65_is_for_damaged_files() {
 fn code_73_names_the_needed_and_the_available_memory() {
     let mut cluster = Setup::new(1, "65536GiB").prepare();
     let message = failure_to_start(&cluster, 73, "full", &["server", "--id", "0"]);
-    let numbers = message.split(|c: char| !c.is_ascii_digit()).filter(|number| number.len() > 8).count();
-    assert!(numbers >= 3, "needed, free and total are not all in {message}");
+    let numbers = message
+        .split(|c: char| !c.is_ascii_digit())
+        .filter(|number| number.len() > 8)
+        .count();
+    assert!(
+        numbers >= 3,
+        "needed, free and total are not all in {message}"
+    );
 
     cluster.reset(setup());
     cluster.start_all_servers();
@@ -173,7 +214,10 @@ fn code_73_names_the_needed_and_the_available_memory() {
     cluster.ok(&["write", "0", "kept"]);
     for args in [&["restore", &path][..], &["restore", &path, "--dry-run"]] {
         let message = failure(&cluster, 73, "full", args);
-        assert!(message.contains("65557") && message.contains("65536"), "{message}");
+        assert!(
+            message.contains("65557") && message.contains("65536"),
+            "{message}"
+        );
     }
     assert_eq!(cluster.ok(&["read", "0", "4"]), b"kept");
 }
@@ -196,7 +240,10 @@ fn code_74_is_for_files_that_cannot_be_read_or_written() {
     ] {
         let message = failure(&cluster, 74, "io", args);
         let named = args[args.len() - 1];
-        assert!(named == "." || message.contains(named) || message.contains("no-such-folder"), "{message}");
+        assert!(
+            named == "." || message.contains(named) || message.contains("no-such-folder"),
+            "{message}"
+        );
     }
 }
 
@@ -217,12 +264,26 @@ fn code_74_is_also_for_a_full_stdout() {
         &["help", "read"],
     ] {
         // `help` takes the name of a subcommand, and no configuration.
-        let mut command = if args[0] == "help" { mcomp(args) } else { cluster.command(args) };
-        let full = fs::File::options().write(true).open("/dev/full").expect("every Linux has it");
+        let mut command = if args[0] == "help" {
+            mcomp(args)
+        } else {
+            cluster.command(args)
+        };
+        let full = fs::File::options()
+            .write(true)
+            .open("/dev/full")
+            .expect("every Linux has it");
         let output = command.stdout(full).output().expect("mcomp runs");
-        assert_eq!(output.status.code(), Some(74), "mcomp {args:?} > /dev/full: {output:?}");
+        assert_eq!(
+            output.status.code(),
+            Some(74),
+            "mcomp {args:?} > /dev/full: {output:?}"
+        );
         let message = String::from_utf8_lossy(&output.stderr);
-        assert!(message.starts_with("mcomp: ") && message.contains("stdout"), "mcomp {args:?} > /dev/full: {message}");
+        assert!(
+            message.starts_with("mcomp: ") && message.contains("stdout"),
+            "mcomp {args:?} > /dev/full: {message}"
+        );
     }
 }
 
@@ -237,10 +298,16 @@ fn code_77_is_for_segments_of_another_user() {
     let path = format!("/dev/shm/mcomp.{}.0", cluster.name);
     chown(&path, Some(OTHER_USER), None).expect("root gives it away");
     let message = failure_to_start(&cluster, 77, "denied", &["server", "--id", "0"]);
-    assert!(message.contains(&path) && message.contains("65534"), "{message}");
+    assert!(
+        message.contains(&path) && message.contains("65534"),
+        "{message}"
+    );
     let purged = parsed(&cluster.exits(77, &["purge", "--json"]).stdout);
     assert_eq!(purged["refused"][0]["kind"], "denied", "{purged}");
-    assert!(fs::exists(&path).expect("/dev/shm is readable"), "the segment of another user is gone");
+    assert!(
+        fs::exists(&path).expect("/dev/shm is readable"),
+        "the segment of another user is gone"
+    );
     chown(&path, Some(0), None).expect("root takes it back");
     cluster.start_server(0);
     assert_eq!(cluster.ok(&["read", "0", "6"]), b"theirs");
@@ -255,43 +322,87 @@ fn code_78_names_the_file_and_the_mistake() {
         (good.replace("n = 2", "n = 3"), "3"),
         (good.replace("k = \"64KiB\"", "k = \"64KB\""), "64KB"),
         (good.replace("k = \"64KiB\"", "k = 100"), "100"),
-        (format!("{good}[client]\ntimout = \"1s\"\n"), "did you mean \"timeout\""),
-        (format!("{good}[clint]\ntimeout = \"1s\"\n"), "did you mean [client]"),
+        (
+            format!("{good}[client]\ntimout = \"1s\"\n"),
+            "did you mean \"timeout\"",
+        ),
+        (
+            format!("{good}[clint]\ntimeout = \"1s\"\n"),
+            "did you mean [client]",
+        ),
         (String::new(), "cluster"),
     ] {
         fs::write(cluster.config_path(), &bad).expect("a bad mcomp.cfg");
-        for args in [&["config", "check"][..], &["read", "0", "1"], &["shell"], &["server", "--id", "0"], &["up"]] {
+        for args in [
+            &["config", "check"][..],
+            &["read", "0", "1"],
+            &["shell"],
+            &["server", "--id", "0"],
+            &["up"],
+        ] {
             let output = cluster.exits(78, &[&["--json"], args].concat());
             let reply = parsed(&output.stdout);
-            assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("fail"), &json!("config")), "{bad}: {reply}");
+            assert_eq!(
+                (&reply["outcome"], &reply["kind"]),
+                (&json!("fail"), &json!("config")),
+                "{bad}: {reply}"
+            );
             let message = reply["error"].as_str().expect("a sentence");
-            assert!(message.contains(named) && message.contains("mcomp.cfg"), "{bad}: {message}");
-            assert!(String::from_utf8_lossy(&output.stderr).starts_with("mcomp: "), "{bad}: {output:?}");
+            assert!(
+                message.contains(named) && message.contains("mcomp.cfg"),
+                "{bad}: {message}"
+            );
+            assert!(
+                String::from_utf8_lossy(&output.stderr).starts_with("mcomp: "),
+                "{bad}: {output:?}"
+            );
         }
     }
     fs::write(cluster.config_path(), &good).expect("a good mcomp.cfg");
-    for folder in ["/no/such/folder", cluster.config_path().to_str().expect("a plain path")] {
-        let message = failure(&cluster, 78, "config", &["snapshot", "ls", "--base-dir", folder]);
+    for folder in [
+        "/no/such/folder",
+        cluster.config_path().to_str().expect("a plain path"),
+    ] {
+        let message = failure(
+            &cluster,
+            78,
+            "config",
+            &["snapshot", "ls", "--base-dir", folder],
+        );
         assert!(message.contains(folder), "{message}");
     }
-    assert!(cluster.ok(&["snapshot", "ls"]).is_empty(), "the usual folder may be missing before the first snapshot");
+    assert!(
+        cluster.ok(&["snapshot", "ls"]).is_empty(),
+        "the usual folder may be missing before the first snapshot"
+    );
     failure_to_start(&cluster, 78, "config", &["server", "--id", "2"]);
     failure_to_start(&cluster, 78, "config", &["snapshotter", "--id", "2"]);
     fs::remove_file(cluster.config_path()).expect("mcomp.cfg goes");
     let message = failure(&cluster, 78, "config", &["status"]);
-    assert!(message.contains(cluster.config_path().to_str().expect("a plain path")), "{message}");
+    assert!(
+        message.contains(cluster.config_path().to_str().expect("a plain path")),
+        "{message}"
+    );
 }
 
 #[test]
 fn config_check_finds_what_stops_a_server() {
     let cluster = Setup::new(1, "65TiB").prepare();
     let checked = failure(&cluster, 78, "config", &["config", "check"]);
-    assert_eq!(failure_to_start(&cluster, 78, "config", &["server", "--id", "0"]), checked);
-    let cluster = setup().with("[security]\nsecret_file = \"none.secret\"").prepare();
+    assert_eq!(
+        failure_to_start(&cluster, 78, "config", &["server", "--id", "0"]),
+        checked
+    );
+    let cluster = setup()
+        .with("[security]\nsecret_file = \"none.secret\"")
+        .prepare();
     let checked = failure(&cluster, 74, "io", &["config", "check"]);
     assert!(checked.contains("none.secret cannot be read"), "{checked}");
     assert_eq!(failure(&cluster, 74, "io", &["status"]), checked);
-    assert_eq!(failure_to_start(&cluster, 74, "io", &["server", "--id", "0"]), checked);
+    assert_eq!(
+        failure_to_start(&cluster, 74, "io", &["server", "--id", "0"]),
+        checked
+    );
 }
 
 /// RFC 5737 reserves 192.0.2.0/24 for documentation, so nothing is sent there.
@@ -301,6 +412,14 @@ fn config_check_warns_of_public_addresses_without_a_secret() {
     let text = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
     let checked = || parsed(&cluster.ok(&["config", "check", "--json"]));
     assert!(checked()["warning"].is_null());
-    fs::write(cluster.config_path(), text.replace(&cluster.address(1), "192.0.2.1:1")).expect("mcomp.cfg");
-    assert!(checked()["warning"].as_str().is_some_and(|warning| warning.contains("there is no secret")));
+    fs::write(
+        cluster.config_path(),
+        text.replace(&cluster.address(1), "192.0.2.1:1"),
+    )
+    .expect("mcomp.cfg");
+    assert!(
+        checked()["warning"]
+            .as_str()
+            .is_some_and(|warning| warning.contains("there is no secret"))
+    );
 }

@@ -1,8 +1,9 @@
 //! Connections that break at any byte, while the server runs: every add is executed exactly once.
 //!
-//! A proxy between the clients and a server closes each connection after a random number of bytes, in either direction.
-//! So it breaks during the handshake, before a request has arrived, between a request and its reply, and within either.
-//! The session can be resumed, so no outcome may be unknown.
+//! A proxy between the clients and a server closes each connection after a random number of bytes,
+//! in either direction. So it breaks during the handshake, before a request has arrived, between a
+//! request and its reply, and within either. The session can be resumed, so no outcome may be
+//! unknown.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -30,22 +31,45 @@ fn every_add_is_executed_once_when_connections_break() {
     let mut previous_values = std::thread::scope(|scope| {
         let (server, stop, broken) = (cluster.address(0), &stop, &broken);
         scope.spawn(move || run_proxy(&proxy, &server, 4_000, seed, stop, broken));
-        let _stop = StopProxy { stop, proxy_address };
+        let _stop = StopProxy {
+            stop,
+            proxy_address,
+        };
         let client = Client::with_options(options).expect("a client");
         let add = |adder: usize| {
             let client = client.clone();
-            let adds_by = if adder < ADDERS / 2 { add_one_by_one } else { add_in_batches };
+            let adds_by = if adder < ADDERS / 2 {
+                add_one_by_one
+            } else {
+                add_in_batches
+            };
             scope.spawn(move || adds_by(&client, adds))
         };
         let adders: Vec<_> = (0..ADDERS).map(add).collect();
-        adders.into_iter().flat_map(|adder| adder.join().expect("an adder")).collect::<Vec<u64>>()
+        adders
+            .into_iter()
+            .flat_map(|adder| adder.join().expect("an adder"))
+            .collect::<Vec<u64>>()
     });
     let (total, broken) = (previous_values.len() as u64, broken.load(Ordering::Relaxed));
     previous_values.sort_unstable();
-    assert!(previous_values.into_iter().eq(0..total), "every value was there before exactly one add");
-    assert_eq!(cluster.client().fetch_add(0, 0).expect("the counter is read"), total, "done as often as acknowledged");
+    assert!(
+        previous_values.into_iter().eq(0..total),
+        "every value was there before exactly one add"
+    );
+    assert_eq!(
+        cluster
+            .client()
+            .fetch_add(0, 0)
+            .expect("the counter is read"),
+        total,
+        "done as often as acknowledged"
+    );
     eprintln!("{total} adds over {broken} broken connections");
-    assert!(total == ADDERS as u64 * adds && broken * 40 >= total.min(1600), "only {broken} connections broke");
+    assert!(
+        total == ADDERS as u64 * adds && broken * 40 >= total.min(1600),
+        "only {broken} connections broke"
+    );
 }
 
 #[test]
@@ -55,17 +79,34 @@ fn every_signal_is_given_once_when_connections_break() {
     let proxy = TcpListener::bind("127.0.0.1:0").expect("a port for the proxy");
     let proxy_address = proxy.local_addr().expect("its address");
     let (direct, servers) = (cluster.client(), vec![proxy_address.to_string()]);
-    let options = Options { servers, unix: false, timeout: TIMEOUT, ..Options::from_config(&cluster.config()) };
+    let options = Options {
+        servers,
+        unix: false,
+        timeout: TIMEOUT,
+        ..Options::from_config(&cluster.config())
+    };
     let (stop, broken) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         let (server, stop, broken) = (cluster.address(0), &stop, &broken);
         scope.spawn(move || run_proxy(&proxy, &server, 4_000, seed, stop, broken));
-        let _stop = StopProxy { stop, proxy_address };
+        let _stop = StopProxy {
+            stop,
+            proxy_address,
+        };
         let client = Client::with_options(options).expect("a client");
         for round in 1..=ROUNDS {
-            let (data, signal) = (round.to_le_bytes(), Signal { counters: &client, addr: 0 });
+            let (data, signal) = (
+                round.to_le_bytes(),
+                Signal {
+                    counters: &client,
+                    addr: 0,
+                },
+            );
             while completed(client.write_and_signal(8, &data, signal)).is_none() {}
-            assert_eq!(direct.read_vec(0, 16).expect("a read"), [data, data].concat());
+            assert_eq!(
+                direct.read_vec(0, 16).expect("a read"),
+                [data, data].concat()
+            );
         }
     });
     assert!(broken.into_inner() > 0, "no connection broke");
@@ -85,8 +126,8 @@ impl Drop for StopProxy<'_> {
     }
 }
 
-/// Adds one at a time, and returns the previous value of each add. An add without effect is repeated. An unknown
-/// outcome is a failure, because the session can be resumed.
+/// Adds one at a time, and returns the previous value of each add. An add without effect is
+/// repeated. An unknown outcome is a failure, because the session can be resumed.
 fn add_one_by_one(client: &Client, adds: u64) -> Vec<u64> {
     let repeat_until_done = |_| {
         let done = std::iter::repeat_with(|| completed(client.fetch_add(0, 1)));
@@ -115,25 +156,45 @@ fn add_in_batches(client: &Client, adds: u64) -> Vec<u64> {
 
 /// The result, or `None` if the operation certainly had no effect.
 fn completed<T>(result: Result<T, Error>) -> Option<T> {
-    result.map_err(|error| assert_eq!(error.outcome(), Outcome::Fail, "the session can be resumed: {error}")).ok()
+    result
+        .map_err(|error| {
+            assert_eq!(
+                error.outcome(),
+                Outcome::Fail,
+                "the session can be resumed: {error}"
+            )
+        })
+        .ok()
 }
 
-/// Forwards bytes between clients and the server, and breaks each connection after a random number of bytes in either
-/// direction. Those of requests are below `max`.
-pub(crate) fn run_proxy(proxy: &TcpListener, server: &str, max: u64, seed: u64, stop: &AtomicBool, broken: &AtomicU64) {
+/// Forwards bytes between clients and the server, and breaks each connection after a random number
+/// of bytes in either direction. Those of requests are below `max`.
+pub(crate) fn run_proxy(
+    proxy: &TcpListener,
+    server: &str,
+    max: u64,
+    seed: u64,
+    stop: &AtomicBool,
+    broken: &AtomicU64,
+) {
     let mut random = fastrand::Rng::with_seed(seed);
     std::thread::scope(|scope| {
         while let Ok((client, _)) = proxy.accept() {
             if stop.load(Ordering::Relaxed) {
                 return;
             }
-            let Ok(server) = TcpStream::connect(server) else { continue };
+            let Ok(server) = TcpStream::connect(server) else {
+                continue;
+            };
             for socket in [&client, &server] {
                 socket.set_nodelay(true).expect("an option of a socket");
             }
             // The limits of both directions differ, so that every combination occurs.
             let (requests, replies) = (random.u64(100..max), random.u64(100..4_000));
-            let (to_client, to_server) = (client.try_clone().expect("a handle"), server.try_clone().expect("a handle"));
+            let (to_client, to_server) = (
+                client.try_clone().expect("a handle"),
+                server.try_clone().expect("a handle"),
+            );
             scope.spawn(move || forward(client, to_server, requests, broken));
             scope.spawn(move || forward(server, to_client, replies, broken));
         }

@@ -1,6 +1,6 @@
-//! Servers that are restarted normally, many times, under adds and writes. No acknowledged operation is lost and no
-//! block is torn. Hardly any outcome is unknown, because a stopping server reports that it did not execute the requests
-//! without a reply.
+//! Servers that are restarted normally, many times, under adds and writes. No acknowledged
+//! operation is lost and no block is torn. Hardly any outcome is unknown, because a stopping server
+//! reports that it did not execute the requests without a reply.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -18,8 +18,15 @@ const WRITERS: u64 = 3;
 /// Address of the counter, after the blocks of the writers.
 const COUNTER: u64 = 4 * WRITERS * BLOCK;
 
-/// Writes until stopped, and continues after errors, because there may be no server between two processes.
-fn write(client: &Client, writer: u64, progress: &WriteProgress, stop: &AtomicBool, unknown_writes: &AtomicU64) {
+/// Writes until stopped, and continues after errors, because there may be no server between two
+/// processes.
+fn write(
+    client: &Client,
+    writer: u64,
+    progress: &WriteProgress,
+    stop: &AtomicBool,
+    unknown_writes: &AtomicU64,
+) {
     for count in 1u64.. {
         if stop.load(Ordering::Relaxed) {
             return;
@@ -29,7 +36,8 @@ fn write(client: &Client, writer: u64, progress: &WriteProgress, stop: &AtomicBo
         match client.write_at(writer * 4 * BLOCK, &bytes) {
             Ok(()) => progress.done.store(count, Ordering::Relaxed),
             Err(error) if error.outcome() == mcomp_client::Outcome::Unknown => {
-                // The write may have been executed. The next write overwrites the blocks in any case.
+                // The write may have been executed. The next write overwrites the blocks in any
+                // case.
                 unknown_writes.fetch_add(1, Ordering::Relaxed);
             }
             Err(_) => {}
@@ -52,7 +60,8 @@ fn check_blocks(client: &Client, stop: &AtomicBool) {
 fn restart_under_load(cluster: &mut Cluster, restarts: u64, mut restart: impl FnMut(&mut Cluster)) {
     let clients = [client(cluster, true), client(cluster, false)];
     let progress: Vec<WriteProgress> = (0..WRITERS).map(|_| WriteProgress::default()).collect();
-    let (tally, stop, unknown_writes) = (Tally::default(), AtomicBool::new(false), AtomicU64::new(0));
+    let (tally, stop, unknown_writes) =
+        (Tally::default(), AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         let _stop = (StopOnDrop(&stop), StopOnDrop(&tally.stop));
         for adder in 0..ADDERS {
@@ -60,7 +69,8 @@ fn restart_under_load(cluster: &mut Cluster, restarts: u64, mut restart: impl Fn
             scope.spawn(move || add_until_stopped(client, COUNTER, tally));
         }
         for (writer, progress) in (0..).zip(&progress) {
-            let (client, stop, unknown_writes) = (&clients[writer as usize % 2], &stop, &unknown_writes);
+            let (client, stop, unknown_writes) =
+                (&clients[writer as usize % 2], &stop, &unknown_writes);
             scope.spawn(move || write(client, writer, progress, stop, unknown_writes));
         }
         for client in &clients {
@@ -74,32 +84,62 @@ fn restart_under_load(cluster: &mut Cluster, restarts: u64, mut restart: impl Fn
             restart(cluster);
         }
     });
-    let (ok, unknown) = (tally.ok.load(Ordering::Relaxed), tally.unknown.load(Ordering::Relaxed));
-    let found = cluster.client().fetch_add(COUNTER, 0).expect("the counter is whole");
-    assert!((ok..=ok + unknown).contains(&found), "{ok} done, {unknown} unknown, {found} there");
-    (0..).zip(&progress).for_each(|(writer, progress)| check_written(cluster, writer, progress));
+    let (ok, unknown) = (
+        tally.ok.load(Ordering::Relaxed),
+        tally.unknown.load(Ordering::Relaxed),
+    );
+    let found = cluster
+        .client()
+        .fetch_add(COUNTER, 0)
+        .expect("the counter is whole");
+    assert!(
+        (ok..=ok + unknown).contains(&found),
+        "{ok} done, {unknown} unknown, {found} there"
+    );
+    (0..)
+        .zip(&progress)
+        .for_each(|(writer, progress)| check_written(cluster, writer, progress));
     let counters = cluster.client().status(0).expect("a status").counters;
-    assert_eq!((counters.torn_blocks, counters.repaired_blocks), (0, 0), "no server was killed");
+    assert_eq!(
+        (counters.torn_blocks, counters.repaired_blocks),
+        (0, 0),
+        "no server was killed"
+    );
     let unknown = unknown + unknown_writes.load(Ordering::Relaxed);
-    let progress: u64 = progress.iter().map(|progress| progress.done.load(Ordering::Relaxed)).sum();
-    eprintln!("{restarts} restarts under {ok} adds and {progress} writes: {unknown} of unknown outcome");
-    // If a server only closed its connections, several outcomes would be unknown after each restart. A stopping server
-    // replies to all requests, unless the machine gives its threads no time for a second.
-    assert!(unknown < restarts, "{unknown} unknown outcomes after {restarts} restarts");
+    let progress: u64 = progress
+        .iter()
+        .map(|progress| progress.done.load(Ordering::Relaxed))
+        .sum();
+    eprintln!(
+        "{restarts} restarts under {ok} adds and {progress} writes: {unknown} of unknown outcome"
+    );
+    // If a server only closed its connections, several outcomes would be unknown after each
+    // restart. A stopping server replies to all requests, unless the machine gives its threads no
+    // time for a second.
+    assert!(
+        unknown < restarts,
+        "{unknown} unknown outcomes after {restarts} restarts"
+    );
 }
 
 #[test]
 fn restarts_under_load_lose_nothing() {
     let mut cluster = Setup::new(1, "64KiB").start_servers();
     let restarts = scaled(RESTARTS).max(10);
-    restart_under_load(&mut cluster, restarts, |cluster| drop(cluster.restart_server(0)));
+    restart_under_load(&mut cluster, restarts, |cluster| {
+        drop(cluster.restart_server(0))
+    });
 }
 
 /// The last replies of a stopping server have a MAC.
 #[test]
 fn restarts_with_a_secret_lose_nothing() {
-    let mut cluster = Setup::new(1, "64KiB").secret(&Keyring::random().expect("random numbers")).start_servers();
-    restart_under_load(&mut cluster, RESTARTS, |cluster| drop(cluster.restart_server(0)));
+    let mut cluster = Setup::new(1, "64KiB")
+        .secret(&Keyring::random().expect("random numbers"))
+        .start_servers();
+    restart_under_load(&mut cluster, RESTARTS, |cluster| {
+        drop(cluster.restart_server(0))
+    });
 }
 
 #[test]
@@ -107,7 +147,9 @@ fn restarts_by_up_lose_nothing() {
     let mut cluster = Setup::new(1, "64KiB").prepare();
     let (up, _) = Up::start(&cluster);
     let restarts = scaled(RESTARTS).max(10);
-    restart_under_load(&mut cluster, restarts, |cluster| drop(cluster.ok(&["up", "--restart", "0"])));
+    restart_under_load(&mut cluster, restarts, |cluster| {
+        drop(cluster.ok(&["up", "--restart", "0"]))
+    });
     up.signal(Signal::INT);
     assert_eq!(up.ended().code(), Some(0));
 }

@@ -20,7 +20,10 @@ fn purge_keeps_segments_beside_running_servers() {
         );
         assert!(segment(&cluster, id).exists(), "server {id} is live");
     }
-    assert!(segment(&cluster, 2).exists(), "server 2 was stopped, and may come back");
+    assert!(
+        segment(&cluster, 2).exists(),
+        "server 2 was stopped, and may come back"
+    );
     assert!(message.contains("`mcomp purge 2`"), "{message}");
     cluster.exits(75, &["purge", "1"]);
     assert!(segment(&cluster, 1).exists());
@@ -32,10 +35,16 @@ fn purge_keeps_segments_beside_running_servers() {
     assert!(message.contains("created"), "{message}");
     cluster.exits(69, &["read", &live.to_string(), "1"]);
     cluster.ok(&["member", "accept-loss", "2"]);
-    assert_eq!(cluster.client().read_vec(live, K).expect("new memory"), vec![0; K as usize]);
+    assert_eq!(
+        cluster.client().read_vec(live, K).expect("new memory"),
+        vec![0; K as usize]
+    );
     (0..N).for_each(|id| cluster.kill_server(id));
     cluster.ok(&["purge"]);
-    assert!((0..N).all(|id| !segment(&cluster, id).exists()), "no server runs");
+    assert!(
+        (0..N).all(|id| !segment(&cluster, id).exists()),
+        "no server runs"
+    );
     cluster.ok(&["purge"]);
 }
 
@@ -46,12 +55,24 @@ fn a_segment_of_another_size_is_rejected_and_kept() {
     let path = cluster.dir.path().join("other.cfg");
     std::fs::write(&path, text.replace("\"64KiB\"", "\"128KiB\"")).expect("another configuration");
     cluster.stop_server(0);
-    let output = run_rejected_server(&["server", "--id", "0", "--config", path.to_str().expect("a plain path")]);
+    let output = run_rejected_server(&[
+        "server",
+        "--id",
+        "0",
+        "--config",
+        path.to_str().expect("a plain path"),
+    ]);
     let message = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(78), "{message}");
-    assert!(message.contains(&segment(&cluster, 0).display().to_string()) && message.contains("purge"), "{message}");
+    assert!(
+        message.contains(&segment(&cluster, 0).display().to_string()) && message.contains("purge"),
+        "{message}"
+    );
     cluster.start_server(0);
-    assert!(whole(&cluster.client()) == noise, "the rejected start has changed something");
+    assert!(
+        whole(&cluster.client()) == noise,
+        "the rejected start has changed something"
+    );
 }
 
 /// The version is at offset 8 of the header.
@@ -59,25 +80,40 @@ fn a_segment_of_another_size_is_rejected_and_kept() {
 fn a_segment_of_another_version_is_rejected_and_kept() {
     let (mut cluster, noise) = full_of_noise();
     cluster.stop_server(0);
-    let file = File::options().write(true).open(segment(&cluster, 0)).expect("it is there");
-    let write_version = |version: u32| file.write_all_at(&version.to_le_bytes(), 8).expect("a number");
+    let file = File::options()
+        .write(true)
+        .open(segment(&cluster, 0))
+        .expect("it is there");
+    let write_version = |version: u32| {
+        file.write_all_at(&version.to_le_bytes(), 8)
+            .expect("a number")
+    };
     let config = cluster.config_path().to_str().expect("a plain path");
     for version in [1, 3, 77] {
         write_version(version);
         let output = run_rejected_server(&["server", "--id", "0", "--config", config]);
         let message = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(76), "{message}");
-        for part in
-            [&format!("layout version {version}, "), "`mcomp snapshot create", "`mcomp purge", "`mcomp restore latest"]
-        {
+        for part in [
+            &format!("layout version {version}, "),
+            "`mcomp snapshot create",
+            "`mcomp purge",
+            "`mcomp restore latest",
+        ] {
             assert!(message.contains(part), "{part:?} is not in {message}");
         }
-        assert!(message.contains(&segment(&cluster, 0).display().to_string()), "{message}");
+        assert!(
+            message.contains(&segment(&cluster, 0).display().to_string()),
+            "{message}"
+        );
     }
     write_version(4);
     let message = cluster.start_server_with_prefix(&[], 0);
     assert!(message.contains("taken over"), "{message}");
-    assert!(whole(&cluster.client()) == noise, "the refused starts have changed something");
+    assert!(
+        whole(&cluster.client()) == noise,
+        "the refused starts have changed something"
+    );
 }
 
 /// A server with a new log would allocate memory that already belongs to others.
@@ -96,10 +132,18 @@ fn a_server_does_not_start_without_the_log_of_its_segment() {
     let message = String::from_utf8_lossy(&output.stderr).into_owned();
     let log = cluster.config().metadata_file(0).display().to_string();
     assert_eq!(output.status.code(), Some(78), "{message}");
-    assert!(message.contains(&log) && message.contains("`mcomp purge --config /"), "{message}");
-    let doctor = mcomp(&["doctor", "--config", config]).output().expect("mcomp runs");
+    assert!(
+        message.contains(&log) && message.contains("`mcomp purge --config /"),
+        "{message}"
+    );
+    let doctor = mcomp(&["doctor", "--config", config])
+        .output()
+        .expect("mcomp runs");
     assert_eq!(doctor.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&doctor.stdout).contains(&log), "{doctor:?}");
+    assert!(
+        String::from_utf8_lossy(&doctor.stdout).contains(&log),
+        "{doctor:?}"
+    );
     cluster.start_server(0);
     assert_eq!(cluster.ok(&["read", "ledger", "8"]), b"precious");
 }
@@ -107,7 +151,11 @@ fn a_server_does_not_start_without_the_log_of_its_segment() {
 /// Runs a server that should not start. One that does is killed.
 pub(crate) fn run_rejected_server(args: &[&str]) -> Output {
     let mut command = mcomp(args);
-    let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("mcomp starts");
+    let mut child = command
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("mcomp starts");
     if wait_for_exit(&mut child).is_none() {
         let _ = child.kill();
     }

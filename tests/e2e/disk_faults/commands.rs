@@ -1,4 +1,5 @@
-//! Disk faults during the commands that work on snapshot files: export, prune, restore, and those that only read.
+//! Disk faults during the commands that work on snapshot files: export, prune, restore, and those
+//! that only read.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,8 +9,8 @@ use std::process::Output;
 use super::folder::{FaultyCluster, FolderState, files_in};
 use super::{FAULTS, MAX_CALLS};
 
-/// Runs a command with each fault that it can meet, after `before`. Calls `check` with each result, and returns the
-/// number of faults.
+/// Runs a command with each fault that it can meet, after `before`. Calls `check` with each result,
+/// and returns the number of faults.
 fn test_every_fault(
     cluster: &mut FaultyCluster,
     args: &[&str],
@@ -17,7 +18,10 @@ fn test_every_fault(
     mut check: impl FnMut(&mut FaultyCluster, &Output, &str),
 ) -> u32 {
     let mut faults = 0;
-    for (kind, effect) in FAULTS.iter().flat_map(|(kind, effects)| effects.iter().map(move |effect| (kind, effect))) {
+    for (kind, effect) in FAULTS
+        .iter()
+        .flat_map(|(kind, effects)| effects.iter().map(move |effect| (kind, effect)))
+    {
         for nth in 1.. {
             assert!(nth < MAX_CALLS, "a fault at every {kind} is always met");
             let fault = format!("{args:?} {kind}:{nth}:{effect}");
@@ -41,7 +45,8 @@ fn met_fault(output: &Output) -> bool {
     String::from_utf8_lossy(&output.stderr).contains("simulated fault")
 }
 
-/// Checks the exit code: SIGKILL for a killed command, otherwise 74 with the reason, or success in spite of the fault.
+/// Checks the exit code: SIGKILL for a killed command, otherwise 74 with the reason, or success in
+/// spite of the fault.
 fn check_exit_code(output: &Output, fault: &str, effect: &str) {
     let message = String::from_utf8_lossy(&output.stderr);
     match effect {
@@ -49,9 +54,16 @@ fn check_exit_code(output: &Output, fault: &str, effect: &str) {
         "short" => assert_eq!(output.status.code(), Some(0), "{fault}: {output:?}"),
         _ if output.status.success() => {}
         _ => {
-            let reason = if effect == "eio" { "Input/output error" } else { "No space left on device" };
+            let reason = if effect == "eio" {
+                "Input/output error"
+            } else {
+                "No space left on device"
+            };
             assert_eq!(output.status.code(), Some(74), "{fault}: {output:?}");
-            assert!(message.contains("cannot ") && message.contains(reason), "{fault}: {message}");
+            assert!(
+                message.contains("cannot ") && message.contains(reason),
+                "{fault}: {message}"
+            );
         }
     }
 }
@@ -63,23 +75,47 @@ fn an_export_survives_a_fault_at_every_call() {
     let image = cluster.image(&newest).to_vec();
     let folder = cluster.scratch().join("images");
     let out = folder.join("image.bin");
-    let args = ["snapshot", "export", &newest, "-o", out.to_str().expect("a plain path")];
+    let args = [
+        "snapshot",
+        "export",
+        &newest,
+        "-o",
+        out.to_str().expect("a plain path"),
+    ];
     let [fresh, old] = [None, Some(vec![7; 3])].map(|old: Option<Vec<u8>>| {
         let reset = |_: &FaultyCluster| {
             let _ = fs::remove_dir_all(&folder);
             fs::create_dir(&folder).expect("a folder for images");
-            old.iter().for_each(|old| fs::write(&out, old).expect("an old image"));
+            old.iter()
+                .for_each(|old| fs::write(&out, old).expect("an old image"));
         };
         test_every_fault(&mut cluster, &args, reset, |cluster, output, fault| {
             let found = fs::read(&out).ok();
             let is_new = found.as_ref() == Some(&image);
-            assert!(is_new || found == old && !output.status.success(), "{fault}: neither the old image nor the new");
+            assert!(
+                is_new || found == old && !output.status.success(),
+                "{fault}: neither the old image nor the new"
+            );
             let leftovers = files_in(&folder).len() - usize::from(out.exists());
             let excused = output.status.signal().is_some() || fault.contains("unlink");
-            assert!(leftovers == 0 || excused, "{fault}: {:?} are left", files_in(&folder));
-            assert!(cluster.command(&args, "").status.success(), "{fault}: the next export fails");
-            assert!(fs::read(&out).expect("the image") == image, "{fault}: the next export is wrong");
-            assert_eq!(files_in(&folder), ["image.bin"], "{fault}: the next export clears away what was left");
+            assert!(
+                leftovers == 0 || excused,
+                "{fault}: {:?} are left",
+                files_in(&folder)
+            );
+            assert!(
+                cluster.command(&args, "").status.success(),
+                "{fault}: the next export fails"
+            );
+            assert!(
+                fs::read(&out).expect("the image") == image,
+                "{fault}: the next export is wrong"
+            );
+            assert_eq!(
+                files_in(&folder),
+                ["image.bin"],
+                "{fault}: the next export clears away what was left"
+            );
         })
     });
     assert!(fresh > 20 && old > 20, "few calls of an export were met");
@@ -94,14 +130,28 @@ fn a_prune_survives_a_fault_at_every_call() {
         &args,
         |_| (),
         |cluster, output, fault| {
-            // The remaining files are whole chains with the right contents, and include the newest one.
+            // The remaining files are whole chains with the right contents, and include the newest
+            // one.
             cluster.check(fault);
-            let named = String::from_utf8_lossy(&output.stdout).lines().filter(|name| name.ends_with(".mcs")).count();
+            let named = String::from_utf8_lossy(&output.stdout)
+                .lines()
+                .filter(|name| name.ends_with(".mcs"))
+                .count();
             let removed = 4 - cluster.names().len();
-            assert!(named == removed || !output.status.success(), "{fault}: {removed} are gone: {output:?}");
-            assert!(cluster.command(&args, "").status.success(), "{fault}: the next prune fails");
+            assert!(
+                named == removed || !output.status.success(),
+                "{fault}: {removed} are gone: {output:?}"
+            );
+            assert!(
+                cluster.command(&args, "").status.success(),
+                "{fault}: the next prune fails"
+            );
             cluster.check(fault);
-            assert_eq!((cluster.names().len(), cluster.leftovers().len()), (2, 0), "{fault}: the next prune is done");
+            assert_eq!(
+                (cluster.names().len(), cluster.leftovers().len()),
+                (2, 0),
+                "{fault}: the next prune is done"
+            );
         },
     );
     assert!(faults > 20, "few calls of a prune were met");
@@ -131,7 +181,8 @@ fn commands_that_read_report_faults_and_change_nothing() {
     }
 }
 
-/// Until a restore has read its file completely, memory is unchanged. Later faults leave the memory closed.
+/// Until a restore has read its file completely, memory is unchanged. Later faults leave the memory
+/// closed.
 #[test]
 fn a_failed_restore_leaves_no_mixed_memory() {
     let mut cluster = FaultyCluster::start();
@@ -154,7 +205,11 @@ fn a_failed_restore_leaves_no_mixed_memory() {
                 74 => cluster.check(&fault),
                 // The restore has begun, but nothing was sent yet.
                 2 | -1 if read.status.success() => cluster.check(&fault),
-                2 | -1 => assert_eq!(read.status.code(), Some(75), "{fault}: a mixture is read: {read:?}"),
+                2 | -1 => assert_eq!(
+                    read.status.code(),
+                    Some(75),
+                    "{fault}: a mixture is read: {read:?}"
+                ),
                 _ => panic!("{fault}: {output:?}"),
             }
             assert!(cluster.equals_originals(), "{fault}: a file was changed");
@@ -166,5 +221,8 @@ fn a_failed_restore_leaves_no_mixed_memory() {
         }
     }
     eprintln!("restores with a fault by exit code: {codes:?}");
-    assert!([2, 74, -1].iter().all(|code| codes.contains_key(code)), "{codes:?}");
+    assert!(
+        [2, 74, -1].iter().all(|code| codes.contains_key(code)),
+        "{codes:?}"
+    );
 }

@@ -29,8 +29,17 @@ pub(crate) struct Setup {
 impl Setup {
     /// `n` servers with `k` of memory each, for example `"64KiB"`.
     pub(crate) fn new(n: u32, k: &str) -> Setup {
-        let shape = Shape { has_snapshotters: true, ..Shape::new(n, k) };
-        Setup { shape, env: Vec::new(), secret: None, has_network: false, has_disk: true }
+        let shape = Shape {
+            has_snapshotters: true,
+            ..Shape::new(n, k)
+        };
+        Setup {
+            shape,
+            env: Vec::new(),
+            secret: None,
+            has_network: false,
+            has_disk: true,
+        }
     }
 
     /// More lines of mcomp.cfg, for example a section `[limits]`.
@@ -57,7 +66,8 @@ impl Setup {
         self
     }
 
-    /// Keeps the scratch folder in memory. A shared disk can stall for seconds, which is a fault for the metadata.
+    /// Keeps the scratch folder in memory. A shared disk can stall for seconds, which is a fault
+    /// for the metadata.
     pub(crate) fn without_disk(mut self) -> Setup {
         self.has_disk = false;
         self
@@ -89,7 +99,8 @@ impl Setup {
     }
 }
 
-/// A cluster of real processes. Its name, folder, addresses and mcomp.cfg are those of a [`ScratchCluster`].
+/// A cluster of real processes. Its name, folder, addresses and mcomp.cfg are those of a
+/// [`ScratchCluster`].
 pub(crate) struct Cluster {
     pub(crate) n: u32,
     env: Vec<(String, String)>,
@@ -110,12 +121,25 @@ impl Deref for Cluster {
 /// Configuration and files.
 impl Cluster {
     fn prepare(setup: Setup) -> Cluster {
-        let parent = if setup.has_disk { std::env::temp_dir() } else { SHM.into() };
+        let parent = if setup.has_disk {
+            std::env::temp_dir()
+        } else {
+            SHM.into()
+        };
         let scratch = ScratchCluster::create_in(parent).expect("a scratch cluster");
         let addresses = (0..setup.shape.n).map(|id| scratch.address(id));
-        let network = setup.has_network.then(|| Network::between(addresses.collect()));
+        let network = setup
+            .has_network
+            .then(|| Network::between(addresses.collect()));
         let env = setup.env.clone();
-        let mut cluster = Cluster { n: 0, env, servers: Vec::new(), snapshotters: Vec::new(), network, scratch };
+        let mut cluster = Cluster {
+            n: 0,
+            env,
+            servers: Vec::new(),
+            snapshotters: Vec::new(),
+            network,
+            scratch,
+        };
         cluster.configure(&setup);
         cluster
     }
@@ -130,7 +154,9 @@ impl Cluster {
             (0..self.n).for_each(|id| self.write_config_of_server(id, &setup.shape));
         }
         if let Some(keyring) = &setup.secret {
-            keyring.store(&self.secret_path(), "", true).expect("the secret is written");
+            keyring
+                .store(&self.secret_path(), "", true)
+                .expect("the secret is written");
         }
     }
 
@@ -143,7 +169,8 @@ impl Cluster {
         fs::write(self.config_of_server(own), text).expect("mcomp.cfg is written");
     }
 
-    /// The mcomp.cfg of server `id`. With a [`Network`] it has its own, with the network's addresses of the others.
+    /// The mcomp.cfg of server `id`. With a [`Network`] it has its own, with the network's
+    /// addresses of the others.
     fn config_of_server(&self, id: u32) -> PathBuf {
         if self.network.is_some() {
             self.dir.path().join(format!("server-{id}.cfg"))
@@ -157,7 +184,8 @@ impl Cluster {
         self.network.as_ref().expect("the setup is breakable")
     }
 
-    /// Kills all processes, removes all memory and metadata, and writes another mcomp.cfg. Snapshots remain.
+    /// Kills all processes, removes all memory and metadata, and writes another mcomp.cfg.
+    /// Snapshots remain.
     pub(crate) fn reset(&mut self, setup: Setup) {
         self.kill_processes();
         self.remove_segments();
@@ -215,7 +243,10 @@ impl Cluster {
 
     fn command_with_config(&self, config: &Path, args: &[&str]) -> Command {
         let mut command = mcomp(args);
-        command.arg("--config").arg(config).current_dir(self.dir.path());
+        command
+            .arg("--config")
+            .arg(config)
+            .current_dir(self.dir.path());
         command.envs(self.variables());
         command
     }
@@ -240,7 +271,11 @@ impl Cluster {
     /// Runs an `mcomp` command that must exit with `code`.
     pub(crate) fn exits(&self, code: i32, args: &[&str]) -> Output {
         let output = self.run(args);
-        assert_eq!(output.status.code(), Some(code), "mcomp {args:?}: {output:?}");
+        assert_eq!(
+            output.status.code(),
+            Some(code),
+            "mcomp {args:?}: {output:?}"
+        );
         output
     }
 
@@ -249,8 +284,9 @@ impl Cluster {
         let (client, mut printed) = (self.client(), Vec::new());
         wait_until("every server serves all of its memory", || {
             let statuses = client.statuses().into_iter();
-            let states: Vec<String> =
-                statuses.map(|status| status.map_or_else(|error| error.to_string(), |status| status.state)).collect();
+            let states: Vec<String> = statuses
+                .map(|status| status.map_or_else(|error| error.to_string(), |status| status.state))
+                .collect();
             let is_serving = states.iter().all(|state| state == "serving");
             if states != printed {
                 eprintln!("servers: {}", states.join(", "));
@@ -261,9 +297,11 @@ impl Cluster {
     }
 }
 
-/// Processes. Start them from the thread of the test, because a child dies with the thread that has started it.
+/// Processes. Start them from the thread of the test, because a child dies with the thread that has
+/// started it.
 impl Cluster {
-    /// Starts all servers, and waits until they are ready. On a loaded machine, the first election takes seconds.
+    /// Starts all servers, and waits until they are ready. On a loaded machine, the first election
+    /// takes seconds.
     pub(crate) fn start_all_servers(&mut self) {
         (0..self.n).for_each(|id| self.start_server(id));
         if self.n > 1 {
@@ -282,7 +320,8 @@ impl Cluster {
         }
     }
 
-    /// Starts server `id`, and waits until it replies. It is ready only when a majority of the servers runs.
+    /// Starts server `id`, and waits until it replies. It is ready only when a majority of the
+    /// servers runs.
     pub(crate) fn start_server(&mut self, id: u32) {
         if self.n == 1 {
             return drop(self.start_server_with_prefix(&[], id));
@@ -304,7 +343,10 @@ impl Cluster {
         wait_until("the server replies", || match client.status(id) {
             Ok(status) => status.pid == child.id(),
             Err(Error::Unavailable(_)) => match child.try_wait().expect("a child") {
-                Some(status) => panic!("server {id} did not start: {status}\n{}", self.log("server", id)),
+                Some(status) => panic!(
+                    "server {id} did not start: {status}\n{}",
+                    self.log("server", id)
+                ),
                 None => false,
             },
             // It replies, and rejects this configuration.
@@ -313,22 +355,29 @@ impl Cluster {
         self.servers[id as usize] = Some(child);
     }
 
-    /// Starts server `id` with a command prefix; see [`with_prefix`]. Waits until it is ready, or waits for other servers.
-    /// Returns its first line.
+    /// Starts server `id` with a command prefix; see [`with_prefix`]. Waits until it is ready, or
+    /// waits for other servers. Returns its first line.
     pub(crate) fn start_server_with_prefix(&mut self, prefix: &[&str], id: u32) -> String {
         let (child, ready) = self.start_process(prefix, "server", id);
         self.servers[id as usize] = Some(child);
         ready
     }
 
-    /// Stops server `id` with SIGTERM and starts it again. Returns the first line of the new process.
+    /// Stops server `id` with SIGTERM and starts it again. Returns the first line of the new
+    /// process.
     pub(crate) fn restart_server(&mut self, id: u32) -> String {
         self.stop_server(id);
         self.start_server_with_prefix(&[], id)
     }
 
-    /// Starts server `id` with another mcomp.cfg. The running process of this server continues, and is returned.
-    pub(crate) fn start_server_elsewhere(&mut self, id: u32, config: &Path, prefix: &[&str]) -> ReplacedServer {
+    /// Starts server `id` with another mcomp.cfg. The running process of this server continues, and
+    /// is returned.
+    pub(crate) fn start_server_elsewhere(
+        &mut self,
+        id: u32,
+        config: &Path,
+        prefix: &[&str],
+    ) -> ReplacedServer {
         let (child, _) = self.start_process_with_config(config, prefix, "server", id);
         ReplacedServer(self.servers[id as usize].replace(child).into())
     }
@@ -344,7 +393,8 @@ impl Cluster {
         self.snapshotters[id as usize] = Some(child);
     }
 
-    /// Starts all snapshot processes. The master reaches the servers through the returned network, in which its id is `n`.
+    /// Starts all snapshot processes. The master reaches the servers through the returned network,
+    /// in which its id is `n`.
     pub(crate) fn start_snapshotters_behind_network(&mut self) -> Network {
         let servers = (0..self.n).map(|id| self.address(id));
         let network = Network::between(servers.chain([self.address(0)]).collect());
@@ -355,7 +405,10 @@ impl Cluster {
         }
         let config = self.dir.path().join("master.cfg");
         fs::write(&config, text).expect("mcomp.cfg is written");
-        self.snapshotters[0] = Some(self.start_process_with_config(&config, &[], "snapshotter", 0).0);
+        self.snapshotters[0] = Some(
+            self.start_process_with_config(&config, &[], "snapshotter", 0)
+                .0,
+        );
         (1..self.n).for_each(|id| self.start_snapshotter(id));
         network
     }
@@ -368,19 +421,38 @@ impl Cluster {
     /// Stops server `id` with SIGTERM. It must exit with code 0.
     pub(crate) fn stop_server(&mut self, id: u32) {
         let code = end(&mut self.servers[id as usize], Signal::TERM);
-        assert_eq!(code, Some(0), "server {id} stops\n{}", self.log("server", id));
+        assert_eq!(
+            code,
+            Some(0),
+            "server {id} stops\n{}",
+            self.log("server", id)
+        );
     }
 
     /// Waits until server `id` ends by itself. It must exit with code 0.
     pub(crate) fn await_end_of_server(&mut self, id: u32) {
         let code = exit_code(&mut self.servers[id as usize].take().expect("the server ran"));
-        assert_eq!(code, Some(0), "server {id} ends\n{}", self.log("server", id));
+        assert_eq!(
+            code,
+            Some(0),
+            "server {id} ends\n{}",
+            self.log("server", id)
+        );
     }
 
     /// Waits until snapshot process `id` ends by itself. It must exit with code 0.
     pub(crate) fn await_end_of_snapshotter(&mut self, id: u32) {
-        let code = exit_code(&mut self.snapshotters[id as usize].take().expect("the snapshot process ran"));
-        assert_eq!(code, Some(0), "snapshot process {id} ends\n{}", self.log("snapshotter", id));
+        let code = exit_code(
+            &mut self.snapshotters[id as usize]
+                .take()
+                .expect("the snapshot process ran"),
+        );
+        assert_eq!(
+            code,
+            Some(0),
+            "snapshot process {id} ends\n{}",
+            self.log("snapshotter", id)
+        );
     }
 
     /// Kills snapshot process `id` with SIGKILL.
@@ -391,7 +463,12 @@ impl Cluster {
     /// Stops snapshot process `id` with SIGTERM. It must exit with code 0.
     pub(crate) fn stop_snapshotter(&mut self, id: u32) {
         let code = end(&mut self.snapshotters[id as usize], Signal::TERM);
-        assert_eq!(code, Some(0), "snapshot process {id} stops\n{}", self.log("snapshotter", id));
+        assert_eq!(
+            code,
+            Some(0),
+            "snapshot process {id} stops\n{}",
+            self.log("snapshotter", id)
+        );
     }
 
     /// Freezes server `id`, and waits until all its threads have stopped. SIGCONT continues it.
@@ -408,43 +485,81 @@ impl Cluster {
     }
 
     pub(crate) fn server_pid(&self, id: u32) -> u32 {
-        self.servers[id as usize].as_ref().expect("the server runs").id()
+        self.servers[id as usize]
+            .as_ref()
+            .expect("the server runs")
+            .id()
     }
 
     pub(crate) fn snapshotter_pid(&self, id: u32) -> u32 {
-        self.snapshotters[id as usize].as_ref().expect("the snapshot process runs").id()
+        self.snapshotters[id as usize]
+            .as_ref()
+            .expect("the snapshot process runs")
+            .id()
     }
 
     /// Resident memory of server `id` in bytes, including mapped files.
     pub(crate) fn resident_bytes_of_server(&self, id: u32) -> u64 {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.server_pid(id))).expect("the process lives");
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a line");
-        line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") * 1024
+        let status = fs::read_to_string(format!("/proc/{}/status", self.server_pid(id)))
+            .expect("the process lives");
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:"))
+            .expect("a line");
+        line.trim()
+            .trim_end_matches(" kB")
+            .parse::<u64>()
+            .expect("a number")
+            * 1024
     }
 
     fn start_process(&self, prefix: &[&str], role: &str, id: u32) -> (Child, String) {
-        let config = if role == "server" { self.config_of_server(id) } else { self.config_path().to_owned() };
+        let config = if role == "server" {
+            self.config_of_server(id)
+        } else {
+            self.config_path().to_owned()
+        };
         self.start_process_with_config(&config, prefix, role, id)
     }
 
-    fn start_process_with_config(&self, config: &Path, prefix: &[&str], role: &str, id: u32) -> (Child, String) {
+    fn start_process_with_config(
+        &self,
+        config: &Path,
+        prefix: &[&str],
+        role: &str,
+        id: u32,
+    ) -> (Child, String) {
         let mut child = self.spawn_process(config, prefix, role, id);
         let mut ready = String::new();
         let read = BufReader::new(child.stdout.take().expect("piped")).read_line(&mut ready);
         if read.is_err() || !ready.contains("ready") {
             let _ = child.kill();
             let status = child.wait();
-            panic!("{role} {id} did not start: {status:?} {ready}\n{}", self.log(role, id));
+            panic!(
+                "{role} {id} did not start: {status:?} {ready}\n{}",
+                self.log(role, id)
+            );
         }
         (child, ready)
     }
 
     fn spawn_process(&self, config: &Path, prefix: &[&str], role: &str, id: u32) -> Child {
-        let log = File::options().create(true).append(true).open(self.log_path(role, id)).expect("a log");
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.log_path(role, id))
+            .expect("a log");
         let mut command = self.command_with_config(config, &[role, "--id", &id.to_string()]);
-        command.arg("--die-with").arg(std::process::id().to_string());
+        command
+            .arg("--die-with")
+            .arg(std::process::id().to_string());
         let mut command = with_prefix(prefix, command);
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn().expect("mcomp starts")
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(log)
+            .spawn()
+            .expect("mcomp starts")
     }
 
     fn kill_processes(&mut self) {
@@ -453,7 +568,8 @@ impl Cluster {
         }
     }
 
-    /// Gives the servers of a killed `mcomp up` time to stop. They would create a removed segment again.
+    /// Gives the servers of a killed `mcomp up` time to stop. They would create a removed segment
+    /// again.
     fn await_unlocked_segments(&self) {
         let deadline = Instant::now() + Duration::from_secs(5);
         for segment in (0..self.n).filter_map(|id| File::open(self.segment_path(id)).ok()) {
@@ -489,13 +605,20 @@ impl ReplacedServer {
     }
 
     pub(crate) fn send_signal(&self, signal: Signal) {
-        send_signal(self.0.borrow().as_ref().expect("the process runs").id(), signal);
+        send_signal(
+            self.0.borrow().as_ref().expect("the process runs").id(),
+            signal,
+        );
     }
 
     /// Waits until it ends by itself with exit code 0. Returns at once if it was killed.
     pub(crate) fn wait(&self) {
         if let Some(mut child) = self.0.borrow_mut().take() {
-            assert_eq!(exit_code(&mut child), Some(0), "a replaced server ends by itself");
+            assert_eq!(
+                exit_code(&mut child),
+                Some(0),
+                "a replaced server ends by itself"
+            );
         }
     }
 }

@@ -24,15 +24,21 @@ impl Job {
             true => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
             false => ("/sys/fs/cgroup", "memory.max"),
         };
-        let job = Job { folder: Path::new(root).join(format!("{}-{name}", cluster.name)) };
-        let created =
-            fs::create_dir(&job.folder).and_then(|()| fs::write(job.folder.join(limit), memory_bytes.to_string()));
+        let job = Job {
+            folder: Path::new(root).join(format!("{}-{name}", cluster.name)),
+        };
+        let created = fs::create_dir(&job.folder)
+            .and_then(|()| fs::write(job.folder.join(limit), memory_bytes.to_string()));
         if let Err(error) = created {
-            skip(&format!("{} cannot get a memory limit: {error}", job.folder.display()));
+            skip(&format!(
+                "{} cannot get a memory limit: {error}",
+                job.folder.display()
+            ));
             return None;
         }
         for file in ["memory.swappiness", "memory.swap.max"] {
-            // Swap would lift the limit. Each version of control groups has at most one of these files.
+            // Swap would lift the limit. Each version of control groups has at most one of these
+            // files.
             let _ = fs::write(job.folder.join(file), "0");
         }
         Some(job)
@@ -41,13 +47,20 @@ impl Job {
     /// The same command in this group.
     pub(crate) fn around(&self, command: Command) -> Command {
         let list = self.folder.join("cgroup.procs");
-        let prefix = ["sh", "-c", "echo $$ > \"$0\" && exec \"$@\"", list.to_str().expect("text")];
+        let prefix = [
+            "sh",
+            "-c",
+            "echo $$ > \"$0\" && exec \"$@\"",
+            list.to_str().expect("text"),
+        ];
         with_prefix(&prefix, command)
     }
 
     pub(crate) fn processes(&self) -> Vec<Pid> {
         let list = fs::read_to_string(self.folder.join("cgroup.procs")).unwrap_or_default();
-        list.lines().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect()
+        list.lines()
+            .filter_map(|pid| Pid::from_raw(pid.parse().ok()?))
+            .collect()
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -61,7 +74,10 @@ impl Job {
 impl Drop for Job {
     fn drop(&mut self) {
         let deadline = Instant::now() + TIMEOUT;
-        while self.folder.exists() && fs::remove_dir(&self.folder).is_err() && Instant::now() < deadline {
+        while self.folder.exists()
+            && fs::remove_dir(&self.folder).is_err()
+            && Instant::now() < deadline
+        {
             self.signal(Signal::KILL);
             pause_between_polls();
         }

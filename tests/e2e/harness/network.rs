@@ -1,11 +1,11 @@
-//! A network between the servers of a cluster that can have faults. Each server reaches each other one through a port
-//! of its own, and a rule applies to what passes there.
+//! A network between the servers of a cluster that can have faults. Each server reaches each other
+//! one through a port of its own, and a rule applies to what passes there.
 //!
-//! Frames are forwarded, delayed or lost as a whole. A rule applies to all messages from one server to another, on any
-//! connection, including replies. So the network can fail in one direction only.
+//! Frames are forwarded, delayed or lost as a whole. A rule applies to all messages from one server
+//! to another, on any connection, including replies. So the network can fail in one direction only.
 //!
-//! Leaves out TLS, because encrypted frames cannot be separated. Clients connect to the servers directly, unless a test
-//! gives them the ports of a server.
+//! Leaves out TLS, because encrypted frames cannot be separated. Clients connect to the servers
+//! directly, unless a test gives them the ports of a server.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -21,7 +21,8 @@ use mcomp_wire::{HEADER_LEN, Header, Kind, flags};
 pub(crate) enum Rule {
     /// They arrive.
     Pass,
-    /// They wait until the rule changes and arrive then, as with TCP when packets are lost for a while.
+    /// They wait until the rule changes and arrive then, as with TCP when packets are lost for a
+    /// while.
     Hold,
     /// Those of this kind wait until the rule changes, and others arrive.
     HoldKind(Kind),
@@ -61,7 +62,8 @@ struct NetworkShared {
 struct NetworkState {
     /// By sender and receiver.
     rules: Vec<Vec<Rule>>,
-    /// Both sockets of every connection, with the ids of the connecting server and of the other one.
+    /// Both sockets of every connection, with the ids of the connecting server and of the other
+    /// one.
     sockets: Vec<(usize, usize, TcpStream)>,
     /// Number of messages that wait because of [`Rule::HoldKind`] or [`Rule::HoldData`].
     held: usize,
@@ -73,9 +75,22 @@ impl Network {
     pub(crate) fn between(servers: Vec<String>) -> Network {
         let n = servers.len();
         let rules = vec![vec![Rule::Pass; n]; n];
-        let state = Mutex::new(NetworkState { rules, sockets: Vec::new(), held: 0, stopped: false });
-        let shared = Arc::new(NetworkShared { servers, state, changed: Condvar::new() });
-        let mut network = Network { shared, ports: Vec::new(), acceptors: Vec::new() };
+        let state = Mutex::new(NetworkState {
+            rules,
+            sockets: Vec::new(),
+            held: 0,
+            stopped: false,
+        });
+        let shared = Arc::new(NetworkShared {
+            servers,
+            state,
+            changed: Condvar::new(),
+        });
+        let mut network = Network {
+            shared,
+            ports: Vec::new(),
+            acceptors: Vec::new(),
+        };
         for from in 0..n {
             let ports = (0..n).map(|to| network.listen(from, to)).collect();
             network.ports.push(ports);
@@ -84,11 +99,16 @@ impl Network {
     }
 
     fn listen(&mut self, from: usize, to: usize) -> SocketAddr {
-        let ip = self.shared.servers[to].rsplit_once(':').expect("an address has a port").0;
+        let ip = self.shared.servers[to]
+            .rsplit_once(':')
+            .expect("an address has a port")
+            .0;
         let listener = TcpListener::bind(format!("{ip}:0")).expect("a port of the network");
         let shared = Arc::clone(&self.shared);
         let port = listener.local_addr().expect("it is bound");
-        self.acceptors.push(std::thread::spawn(move || shared.accept(from, to, &listener)));
+        self.acceptors.push(std::thread::spawn(move || {
+            shared.accept(from, to, &listener)
+        }));
         port
     }
 
@@ -107,12 +127,26 @@ impl Network {
         self.shared.changed.notify_all();
     }
 
-    /// Applies a rule between servers of different sides, in both directions. Within a side everything arrives.
+    /// Applies a rule between servers of different sides, in both directions. Within a side
+    /// everything arrives.
     pub(crate) fn split(&self, sides: &[&[u32]], rule: Rule) {
-        let side_of = |id: u32| sides.iter().position(|side| side.contains(&id)).expect("each server is on a side");
+        let side_of = |id: u32| {
+            sides
+                .iter()
+                .position(|side| side.contains(&id))
+                .expect("each server is on a side")
+        };
         let n = self.ports.len() as u32;
         for (from, to) in (0..n).flat_map(|from| (0..n).map(move |to| (from, to))) {
-            self.set_rule(from, to, if side_of(from) == side_of(to) { Rule::Pass } else { rule });
+            self.set_rule(
+                from,
+                to,
+                if side_of(from) == side_of(to) {
+                    Rule::Pass
+                } else {
+                    rule
+                },
+            );
         }
     }
 
@@ -123,7 +157,10 @@ impl Network {
 
     /// Removes all faults.
     pub(crate) fn heal(&self) {
-        self.split(&[&(0..self.ports.len() as u32).collect::<Vec<_>>()], Rule::Pass);
+        self.split(
+            &[&(0..self.ports.len() as u32).collect::<Vec<_>>()],
+            Rule::Pass,
+        );
     }
 }
 
@@ -136,7 +173,10 @@ impl Drop for Network {
             self.shared.changed.notify_all();
         }
         // Each thread waits in `accept`, and checks the flag after the next connection.
-        self.ports.iter().flatten().for_each(|port| drop(TcpStream::connect(port)));
+        self.ports
+            .iter()
+            .flatten()
+            .for_each(|port| drop(TcpStream::connect(port)));
         for acceptor in self.acceptors.drain(..) {
             // A thread that panicked has printed its message.
             let _ = acceptor.join();
@@ -180,18 +220,24 @@ impl NetworkShared {
             return false;
         }
         // Removes connections that both sides have closed.
-        state.sockets.retain(|(_, _, socket)| socket.peer_addr().is_ok());
-        state.sockets.push((from, to, socket.try_clone().expect("a handle")));
+        state
+            .sockets
+            .retain(|(_, _, socket)| socket.peer_addr().is_ok());
+        state
+            .sockets
+            .push((from, to, socket.try_clone().expect("a handle")));
         true
     }
 
-    /// Forwards a connection that server `from` has opened. The connection to `to` is opened when the first frame
-    /// arrives.
+    /// Forwards a connection that server `from` has opened. The connection to `to` is opened when
+    /// the first frame arrives.
     fn connect(&self, from: usize, to: usize, near: &TcpStream) {
         let mut frames = Frames::of(near);
         let first = std::iter::from_fn(|| frames.next()).find(|_| self.arrives(from, to));
         let Some(first) = first else { return };
-        let far = TcpStream::connect(&self.servers[to]).ok().filter(|far| self.register(from, to, far));
+        let far = TcpStream::connect(&self.servers[to])
+            .ok()
+            .filter(|far| self.register(from, to, far));
         let Some(far) = far else {
             let _ = near.shutdown(Shutdown::Both);
             return;
@@ -207,7 +253,8 @@ impl NetworkShared {
         });
     }
 
-    /// Forwards messages from `from` to `to` until one side closes. Closing the connection is subject to the rule too.
+    /// Forwards messages from `from` to `to` until one side closes. Closing the connection is
+    /// subject to the rule too.
     fn forward(&self, from: usize, to: usize, mut frames: Frames<'_>, mut far: &TcpStream) {
         let mut before: Option<Vec<u8>> = None;
         while let Some(frame) = frames.next() {
@@ -221,7 +268,9 @@ impl NetworkShared {
                 continue;
             }
             // Frames with MACs and handshakes cannot be repeated.
-            let repetition = before.take().filter(|_| self.lock().rules[from][to] == Rule::Repeat);
+            let repetition = before
+                .take()
+                .filter(|_| self.lock().rules[from][to] == Rule::Repeat);
             if far.write_all(&frame).is_err()
                 || repetition.is_some_and(|repetition| far.write_all(&repetition).is_err())
             {
@@ -244,7 +293,10 @@ impl NetworkShared {
         };
         let mut state = self.lock();
         state.held += 1;
-        state = self.changed.wait_while(state, is_held).expect("no thread has failed");
+        state = self
+            .changed
+            .wait_while(state, is_held)
+            .expect("no thread has failed");
         state.held -= 1;
     }
 
@@ -267,7 +319,11 @@ impl NetworkShared {
                 return false;
             }
             let left = match rule {
-                Rule::Pass | Rule::Refuse | Rule::Repeat | Rule::LoseMetadata | Rule::LoseBlocks => Duration::ZERO,
+                Rule::Pass
+                | Rule::Refuse
+                | Rule::Repeat
+                | Rule::LoseMetadata
+                | Rule::LoseBlocks => Duration::ZERO,
                 Rule::HoldKind(_) | Rule::HoldData => Duration::ZERO,
                 Rule::Hold | Rule::Lose => Duration::MAX,
                 Rule::Delay(delay) => delay.saturating_sub(begun.elapsed()),
@@ -275,7 +331,11 @@ impl NetworkShared {
             if state.stopped || left.is_zero() {
                 return true;
             }
-            state = self.changed.wait_timeout(state, left).expect("no thread has failed").0;
+            state = self
+                .changed
+                .wait_timeout(state, left)
+                .expect("no thread has failed")
+                .0;
         }
     }
 
@@ -291,14 +351,20 @@ fn is_replica_message(frames: &[u8]) -> bool {
 
 /// Whether the first frame is a request that reads or changes memory.
 fn is_data_request(frames: &[u8]) -> bool {
-    let header = frames.first_chunk::<HEADER_LEN>().and_then(|bytes| Header::parse(bytes).ok());
+    let header = frames
+        .first_chunk::<HEADER_LEN>()
+        .and_then(|bytes| Header::parse(bytes).ok());
     let request = header.filter(|header| header.flags & flags::REPLY == 0);
-    request.and_then(|header| Kind::from_wire(header.kind)).is_some_and(Kind::is_data)
+    request
+        .and_then(|header| Kind::from_wire(header.kind))
+        .is_some_and(Kind::is_data)
 }
 
 /// Whether the first frame has this kind and no MAC.
 fn has_kind(frames: &[u8], kind: Kind) -> bool {
-    let header = frames.first_chunk::<HEADER_LEN>().and_then(|bytes| Header::parse(bytes).ok());
+    let header = frames
+        .first_chunk::<HEADER_LEN>()
+        .and_then(|bytes| Header::parse(bytes).ok());
     header.is_some_and(|header| header.kind == kind as u8 && header.flags & flags::MAC == 0)
 }
 
@@ -310,7 +376,10 @@ struct Frames<'a> {
 
 impl Frames<'_> {
     fn of(socket: &TcpStream) -> Frames<'_> {
-        Frames { socket, bytes: Vec::new() }
+        Frames {
+            socket,
+            bytes: Vec::new(),
+        }
     }
 
     /// Returns one or more complete frames, or `None` at the end.
@@ -322,7 +391,11 @@ impl Frames<'_> {
                 let rest = self.bytes.split_off(whole);
                 return Some(std::mem::replace(&mut self.bytes, rest));
             }
-            let count = self.socket.read(&mut buffer).ok().filter(|count| *count > 0)?;
+            let count = self
+                .socket
+                .read(&mut buffer)
+                .ok()
+                .filter(|count| *count > 0)?;
             self.bytes.extend_from_slice(&buffer[..count]);
         }
     }
@@ -332,7 +405,11 @@ impl Frames<'_> {
         let mut at = 0;
         while let Some(header) = self.bytes[at..].first_chunk::<HEADER_LEN>() {
             let header = Header::parse(header).expect("servers send frames");
-            let mac = if header.flags & flags::MAC == 0 { 0 } else { MAC_LEN };
+            let mac = if header.flags & flags::MAC == 0 {
+                0
+            } else {
+                MAC_LEN
+            };
             let end = at + HEADER_LEN + header.length as usize + mac;
             if end > self.bytes.len() {
                 break;

@@ -34,12 +34,18 @@ pub(crate) fn mcomp(args: &[&str]) -> Command {
     command
 }
 
-/// The same command behind the words of `prefix`, a program that runs the rest of its command line. Examples are
-/// `["env", "NAME=value"]` and `["sh", "-c", "ulimit -n 64 && exec \"$@\"", "sh"]`.
+/// The same command behind the words of `prefix`, a program that runs the rest of its command line.
+/// Examples are `["env", "NAME=value"]` and `["sh", "-c", "ulimit -n 64 && exec \"$@\"", "sh"]`.
 pub(crate) fn with_prefix(prefix: &[&str], command: Command) -> Command {
-    let Some((program, words)) = prefix.split_first() else { return command };
+    let Some((program, words)) = prefix.split_first() else {
+        return command;
+    };
     let mut prefixed = Command::new(program);
-    prefixed.args(words).arg(command.get_program()).args(command.get_args()).stdin(Stdio::null());
+    prefixed
+        .args(words)
+        .arg(command.get_program())
+        .args(command.get_args())
+        .stdin(Stdio::null());
     for (name, value) in command.get_envs() {
         match value {
             Some(value) => prefixed.env(name, value),
@@ -52,14 +58,17 @@ pub(crate) fn with_prefix(prefix: &[&str], command: Command) -> Command {
     prefixed
 }
 
-/// The prefix that gives a process its own mounts, for example a small /dev/shm. Skips the test if there is none.
+/// The prefix that gives a process its own mounts, for example a small /dev/shm. Skips the test if
+/// there is none.
 pub(crate) fn private_mounts() -> Option<Vec<&'static str>> {
     // The second one creates a user namespace, for ordinary users.
     let prefixes = [vec!["unshare", "-m"], vec!["unshare", "-Urm"]];
     let can_mount = |prefix: &Vec<&str>| {
         let mut mount = Command::new("sh");
         mount.args(["-c", "mount -t tmpfs -o size=64k tmpfs /tmp"]);
-        with_prefix(prefix, mount).output().is_ok_and(|output| output.status.success())
+        with_prefix(prefix, mount)
+            .output()
+            .is_ok_and(|output| output.status.success())
     };
     let found = prefixes.into_iter().find(can_mount);
     if found.is_none() {
@@ -68,20 +77,25 @@ pub(crate) fn private_mounts() -> Option<Vec<&'static str>> {
     found
 }
 
-/// The prefix that makes a process obey file permissions also as root. Skips the test if there is none.
+/// The prefix that makes a process obey file permissions also as root. Skips the test if there is
+/// none.
 pub(crate) fn without_root_access() -> Option<Vec<&'static str>> {
     if !geteuid().is_root() {
         return Some(vec!["env"]);
     }
     let prefix = vec!["setpriv", "--bounding-set=-dac_override,-dac_read_search"];
-    if with_prefix(&prefix, Command::new("true")).status().is_ok_and(|status| status.success()) {
+    if with_prefix(&prefix, Command::new("true"))
+        .status()
+        .is_ok_and(|status| status.success())
+    {
         return Some(prefix);
     }
     skip("setpriv is not installed, or root may not drop capabilities");
     None
 }
 
-/// The lines of a child's output as they arrive, each with its newline. The channel closes with the pipe.
+/// The lines of a child's output as they arrive, each with its newline. The channel closes with the
+/// pipe.
 pub(crate) fn lines_of(stdout: impl std::io::Read + Send + 'static) -> Receiver<String> {
     let (sender, lines) = channel();
     std::thread::spawn(move || {
@@ -96,11 +110,19 @@ pub(crate) fn lines_of(stdout: impl std::io::Read + Send + 'static) -> Receiver<
 
 /// Copies a program that a test will run.
 ///
-/// `cp` does it, because a file that this process writes would also be open in a child that another test starts at the
-/// same moment. Linux does not run a file that is open for writing.
+/// `cp` does it, because a file that this process writes would also be open in a child that another
+/// test starts at the same moment. Linux does not run a file that is open for writing.
 pub(crate) fn copy_program(from: &Path, to: &Path) {
-    let copied = Command::new("cp").args([from, to]).status().expect("cp runs");
-    assert!(copied.success(), "{} was not copied to {}", from.display(), to.display());
+    let copied = Command::new("cp")
+        .args([from, to])
+        .status()
+        .expect("cp runs");
+    assert!(
+        copied.success(),
+        "{} was not copied to {}",
+        from.display(),
+        to.display()
+    );
 }
 
 /// Waits for the end of a child. Returns `None` if it still runs after [`TIMEOUT`].
@@ -110,8 +132,10 @@ pub(crate) fn wait_for_exit(child: &mut Child) -> Option<ExitStatus> {
         if let Some(status) = child.try_wait().expect("a child can be waited for") {
             return Some(status);
         }
-        let left = Timespec::try_from(deadline.checked_duration_since(Instant::now())?).expect("seconds");
-        let end = pidfd_open(Pid::from_child(child), PidfdFlags::empty()).expect("a child has a descriptor");
+        let left =
+            Timespec::try_from(deadline.checked_duration_since(Instant::now())?).expect("seconds");
+        let end = pidfd_open(Pid::from_child(child), PidfdFlags::empty())
+            .expect("a child has a descriptor");
         // The loop checks the child again, whatever has ended the poll.
         let _ = poll(&mut [PollFd::new(&end, PollFlags::IN)], Some(&left));
     }
@@ -131,10 +155,13 @@ pub(crate) fn freeze(child: u32) {
 
 /// Waits until a signal has stopped all threads of a process.
 pub(crate) fn await_frozen(child: u32) {
-    wait_until("every thread of the process has stopped", || is_frozen(child));
+    wait_until("every thread of the process has stopped", || {
+        is_frozen(child)
+    });
 }
 
-/// Whether the kernel has stopped all threads of a process, which may be some time after the signal.
+/// Whether the kernel has stopped all threads of a process, which may be some time after the
+/// signal.
 fn is_frozen(pid: u32) -> bool {
     let mut tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("the process lives");
     let state = |task: std::io::Result<fs::DirEntry>| {

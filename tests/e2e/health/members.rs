@@ -1,4 +1,5 @@
-//! Voters, zones and changes of the servers in `health`, `status`, `top`, the data of the page, and the metrics.
+//! Voters, zones and changes of the servers in `health`, `status`, `top`, the data of the page, and
+//! the metrics.
 
 use serde_json::{Value, json};
 
@@ -24,14 +25,18 @@ fn health(cluster: &Cluster) -> Value {
 
 fn wait_for_commands(cluster: &Cluster, words: &str) {
     for command in ["health", "status", "top"] {
-        wait_until(&format!("{command} shows {words:?}"), || output(cluster, &[command]).contains(words));
+        wait_until(&format!("{command} shows {words:?}"), || {
+            output(cluster, &[command]).contains(words)
+        });
     }
 }
 
 fn wait_for_metrics(cluster: &Cluster, id: u32, lines: &[&str]) {
     wait_until(&format!("server {id} has {lines:?}"), || {
         let (_, _, page) = request(&http(cluster, id), "GET", "/metrics");
-        lines.iter().all(|line| page.contains(&format!("\nmcomp_{line}\n")))
+        lines
+            .iter()
+            .all(|line| page.contains(&format!("\nmcomp_{line}\n")))
     });
 }
 
@@ -43,10 +48,30 @@ fn voters_and_zones_are_shown() {
     let members = |of: &Value| json!([of["voters"], of["learners"], of["zones"], of["changes"]]);
     assert_eq!(members(&health(&cluster)), expected);
     let gateway = Gateway::start(&cluster, &[]);
-    wait_until("the page has them", || members(&gateway.get("/v1/live/0").json()) == expected);
+    wait_until("the page has them", || {
+        members(&gateway.get("/v1/live/0").json()) == expected
+    });
 
-    wait_for_metrics(&cluster, 0, &["voter 1", "voters 3", "voters_wanted 3", "learners 1", "cluster_version 1"]);
-    wait_for_metrics(&cluster, 1, &["voter 0", "zone_info{zone=\"a\"} 1", "problem{kind=\"zones\"} 1"]);
+    wait_for_metrics(
+        &cluster,
+        0,
+        &[
+            "voter 1",
+            "voters 3",
+            "voters_wanted 3",
+            "learners 1",
+            "cluster_version 1",
+        ],
+    );
+    wait_for_metrics(
+        &cluster,
+        1,
+        &[
+            "voter 0",
+            "zone_info{zone=\"a\"} 1",
+            "problem{kind=\"zones\"} 1",
+        ],
+    );
 }
 
 #[test]
@@ -54,11 +79,23 @@ fn a_move_is_shown_until_it_is_cancelled() {
     let cluster = start("abc", 3);
     let (present, target) = (cluster.address(1), cluster.address(9));
     cluster.ok(&["member", "replace", "1", &target, "--no-wait"]);
-    wait_for_commands(&cluster, &format!("server 1 is moving to {target}: 0%, waiting for the new process"));
+    wait_for_commands(
+        &cluster,
+        &format!("server 1 is moving to {target}: 0%, waiting for the new process"),
+    );
     assert_eq!(health(&cluster)["changes"][0]["kind"], "move");
-    wait_for_metrics(&cluster, 0, &["member_change{kind=\"move\"} 1", "problem{kind=\"zones\"} 0"]);
+    wait_for_metrics(
+        &cluster,
+        0,
+        &[
+            "member_change{kind=\"move\"} 1",
+            "problem{kind=\"zones\"} 0",
+        ],
+    );
 
     cluster.ok(&["member", "replace", "1", &present]);
-    wait_until("the move is gone", || health(&cluster)["changes"] == json!([]));
+    wait_until("the move is gone", || {
+        health(&cluster)["changes"] == json!([])
+    });
     wait_for_metrics(&cluster, 0, &["member_change{kind=\"move\"} 0"]);
 }

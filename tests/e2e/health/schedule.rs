@@ -15,21 +15,38 @@ fn health(cluster: &Cluster) -> Value {
 }
 
 fn count_files(cluster: &Cluster) -> usize {
-    let files = fs::read_dir(cluster.snapshot_dir()).into_iter().flatten().flatten();
-    files.filter(|file| file.path().extension().is_some_and(|extension| extension == "mcs")).count()
+    let files = fs::read_dir(cluster.snapshot_dir())
+        .into_iter()
+        .flatten()
+        .flatten();
+    files
+        .filter(|file| {
+            file.path()
+                .extension()
+                .is_some_and(|extension| extension == "mcs")
+        })
+        .count()
 }
 
 #[test]
 fn the_age_is_that_of_the_files() {
-    let mut cluster = Setup::new(1, "64KiB").with("[snapshot]\nevery = \"1h\"").start();
+    let mut cluster = Setup::new(1, "64KiB")
+        .with("[snapshot]\nevery = \"1h\"")
+        .start();
     let age_ms = |cluster: &Cluster| health(cluster)["snapshot_age_ms"].as_u64();
     assert_eq!(age_ms(&cluster), None);
     cluster.ok(&["snapshot", "create"]);
-    wait_until("the snapshot ages", || age_ms(&cluster).expect("an age") > 300);
+    wait_until("the snapshot ages", || {
+        age_ms(&cluster).expect("an age") > 300
+    });
     cluster.kill_snapshotter(0);
     cluster.start_snapshotter(0);
     assert!(age_ms(&cluster) > Some(300));
-    assert!(String::from_utf8(cluster.ok(&["health"])).expect("text").contains("\nthe newest snapshot is "));
+    assert!(
+        String::from_utf8(cluster.ok(&["health"]))
+            .expect("text")
+            .contains("\nthe newest snapshot is ")
+    );
     fs::remove_dir_all(cluster.snapshot_dir()).expect("a folder");
     assert_eq!(age_ms(&cluster), None);
 }
@@ -48,11 +65,20 @@ fn an_unreadable_snapshot_is_reported() {
     fs::set_permissions(path.trim(), fs::Permissions::from_mode(0o000)).expect("a mode");
     // Root reads any file while it has these capabilities.
     let restricted = ["setpriv", "--bounding-set=-dac_override,-dac_read_search"];
-    cluster.start_snapshotter_with_prefix(if mcomp_net::own_user() == 0 { &restricted } else { &[] }, 0);
+    cluster.start_snapshotter_with_prefix(
+        if mcomp_net::own_user() == 0 {
+            &restricted
+        } else {
+            &[]
+        },
+        0,
+    );
     assert!(health(&cluster).to_string().contains("unreadable_snapshot"));
     assert!(has_metric(&cluster, 1));
     fs::remove_file(path.trim()).expect("a file");
-    wait_until("the cluster is healthy", || health(&cluster)["health"] == "OK");
+    wait_until("the cluster is healthy", || {
+        health(&cluster)["health"] == "OK"
+    });
     assert!(has_metric(&cluster, 0));
 }
 
@@ -60,15 +86,24 @@ fn an_unreadable_snapshot_is_reported() {
 #[test]
 fn a_short_lived_substitute_keeps_the_schedule() {
     const LIFE: Duration = Duration::from_millis(2500);
-    let mut cluster = Setup::new(3, "64KiB").replicated(3).with("[snapshot]\nevery = \"3s\"").start_servers();
+    let mut cluster = Setup::new(3, "64KiB")
+        .replicated(3)
+        .with("[snapshot]\nevery = \"3s\"")
+        .start_servers();
     cluster.start_snapshotter(2);
     let mut made = 0;
     for _ in 0..12 {
         cluster.start_snapshotter(1);
         // Its life is shorter than the interval.
         let end = Instant::now() + LIFE;
-        let own = || snapshotter_status(&cluster.config(), 1).expect("a status").ok;
-        wait_until("it has made a snapshot, or its life is over", || own() > 0 || Instant::now() >= end);
+        let own = || {
+            snapshotter_status(&cluster.config(), 1)
+                .expect("a status")
+                .ok
+        };
+        wait_until("it has made a snapshot, or its life is over", || {
+            own() > 0 || Instant::now() >= end
+        });
         made += own();
         cluster.kill_snapshotter(1);
         if made >= 2 {
@@ -84,21 +119,36 @@ fn a_failing_schedule_is_overdue_also_after_a_restart() {
     fs::write(cluster.snapshot_dir(), "no folder").expect("a file");
     cluster.start_server(0);
     cluster.start_snapshotter(0);
-    let unsaved_ms = |cluster: &Cluster| snapshotter_status(&cluster.config(), 0).expect("a status").unsaved_ms;
+    let unsaved_ms = |cluster: &Cluster| {
+        snapshotter_status(&cluster.config(), 0)
+            .expect("a status")
+            .unsaved_ms
+    };
     wait_until("the snapshot is overdue", || unsaved_ms(&cluster) > 6000);
     cluster.kill_snapshotter(0);
     cluster.start_snapshotter(0);
-    wait_until("the process knows the cluster", || unsaved_ms(&cluster) > 6000);
-    wait_until("health says so", || health(&cluster).to_string().contains("overdue_snapshot"));
+    wait_until("the process knows the cluster", || {
+        unsaved_ms(&cluster) > 6000
+    });
+    wait_until("health says so", || {
+        health(&cluster).to_string().contains("overdue_snapshot")
+    });
     let metrics = || request(&snapshot_http(&cluster, 0), "GET", "/metrics").2;
-    wait_until("the metrics say so", || metrics().contains("\nmcomp_snapshotter_overdue 1\n"));
+    wait_until("the metrics say so", || {
+        metrics().contains("\nmcomp_snapshotter_overdue 1\n")
+    });
     fs::remove_file(cluster.snapshot_dir()).expect("a file");
-    wait_until("the cluster is healthy", || health(&cluster)["health"] == "OK");
+    wait_until("the cluster is healthy", || {
+        health(&cluster)["health"] == "OK"
+    });
 }
 
 #[test]
 fn a_rolling_reboot_of_replicas_is_no_loss() {
-    let mut cluster = Setup::new(3, "64KiB").replicated(3).with("[snapshot]\nevery = \"off\"").start();
+    let mut cluster = Setup::new(3, "64KiB")
+        .replicated(3)
+        .with("[snapshot]\nevery = \"off\"")
+        .start();
     cluster.ok(&["snapshot", "create"]);
     for id in 0..3 {
         cluster.kill_server(id);

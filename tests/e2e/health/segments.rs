@@ -25,8 +25,13 @@ fn fill(cluster: &Cluster, seed: u64) -> Vec<u8> {
 }
 
 fn assert_kept(cluster: &Cluster, data: &[u8]) {
-    wait_until("the cluster is healthy", || cluster.run(&["health"]).status.success());
-    assert!(cluster.client().read_vec(0, K as u64).expect("a read") == data, "bytes are lost");
+    wait_until("the cluster is healthy", || {
+        cluster.run(&["health"]).status.success()
+    });
+    assert!(
+        cluster.client().read_vec(0, K as u64).expect("a read") == data,
+        "bytes are lost"
+    );
 }
 
 fn assert_reported(cluster: &Cluster, kind: &str) {
@@ -36,12 +41,15 @@ fn assert_reported(cluster: &Cluster, kind: &str) {
     }
 }
 
-/// Replaces the segment of server `id` by a file that no server may rename, until the file is dropped.
+/// Replaces the segment of server `id` by a file that no server may rename, until the file is
+/// dropped.
 fn take_name(cluster: &Cluster, id: u32) -> fs::File {
     let path = cluster.segment_path(id);
     fs::remove_file(&path).expect("a segment");
     let other = fs::File::create_new(&path).expect("a free name");
-    other.set_permissions(fs::Permissions::from_mode(0o600)).expect("a mode");
+    other
+        .set_permissions(fs::Permissions::from_mode(0o600))
+        .expect("a mode");
     other.lock().expect("the lock of a server");
     other
 }
@@ -71,8 +79,11 @@ fn a_stop_keeps_a_removed_renamed_or_replaced_segment() {
         fs::copy(&path, &aside)?;
         fs::rename(&aside, &path)
     };
-    let faults: [&dyn Fn() -> std::io::Result<()>; 3] =
-        [&|| fs::remove_file(&path), &|| fs::rename(&path, &aside), &replace];
+    let faults: [&dyn Fn() -> std::io::Result<()>; 3] = [
+        &|| fs::remove_file(&path),
+        &|| fs::rename(&path, &aside),
+        &replace,
+    ];
     for (seed, fault) in (0..).zip(faults) {
         reader.read_vec(0, 8).expect("a read attaches the segment");
         fault().expect("a file of this test");
@@ -84,7 +95,10 @@ fn a_stop_keeps_a_removed_renamed_or_replaced_segment() {
         assert_eq!(displaced.is_ok(), seed == 2, "the other file is kept");
         cluster.start_server(0);
         assert_kept(&cluster, &data);
-        assert!(reader.read_vec(0, K as u64).expect("a read") == data, "a client reads the old file");
+        assert!(
+            reader.read_vec(0, K as u64).expect("a read") == data,
+            "a client reads the old file"
+        );
         cluster.ok(&["snapshot", "create"]);
     }
 }
@@ -102,17 +116,25 @@ fn replicas_without_files_survive_the_end_of_up() {
     assert_kept(&cluster, &data);
 }
 
-/// Starts the server with a /dev/shm of its own, fills both, and removes the segment. Returns the bytes of the memory, and the
-/// file that has taken the remaining room.
+/// Starts the server with a /dev/shm of its own, fills both, and removes the segment. Returns the
+/// bytes of the memory, and the file that has taken the remaining room.
 fn start_with_full_dev_shm(cluster: &mut Cluster, way: &[&str]) -> (Vec<u8>, fs::File) {
     let script = "mount -t tmpfs -o mode=1777,size=4m tmpfs /dev/shm && exec \"$@\"";
     cluster.start_server_with_prefix(&[way, &["sh", "-c", script, "sh"]].concat(), 0);
     let data = fill(cluster, 1);
-    let inside = format!("/proc/{}/root{}", cluster.server_pid(0), cluster.segment_path(0).display());
+    let inside = format!(
+        "/proc/{}/root{}",
+        cluster.server_pid(0),
+        cluster.segment_path(0).display()
+    );
     let mut filler = fs::File::create(format!("{inside}.filler")).expect("a file");
-    filler.write_all(&vec![1; 4 << 20]).expect_err("there is less room");
+    filler
+        .write_all(&vec![1; 4 << 20])
+        .expect_err("there is less room");
     fs::remove_file(inside).expect("a segment");
-    assert!(String::from_utf8_lossy(&cluster.exits(1, &["health"]).stdout).contains("segment_stranded"));
+    assert!(
+        String::from_utf8_lossy(&cluster.exits(1, &["health"]).stdout).contains("segment_stranded")
+    );
     (data, filler)
 }
 
@@ -122,14 +144,19 @@ fn a_reload_needs_one_free_page_of_dev_shm_and_no_disk() {
     for has_disk in [true, false] {
         let mut cluster = setup(1).prepare();
         let (data, filler) = start_with_full_dev_shm(&mut cluster, &way);
-        filler.set_len(filler.metadata().expect("a size").len() - 4096).expect("a smaller file");
+        filler
+            .set_len(filler.metadata().expect("a size").len() - 4096)
+            .expect("a smaller file");
         if !has_disk {
             let part = saved_path(&cluster, 0).with_extension("memory-part");
             std::os::unix::fs::symlink("nowhere", part).expect("a link");
         }
         cluster.signal_server(0, Signal::HUP);
         assert_kept(&cluster, &data);
-        assert_eq!(cluster.log("server", 0).contains("the memory is saved"), has_disk);
+        assert_eq!(
+            cluster.log("server", 0).contains("the memory is saved"),
+            has_disk
+        );
     }
 }
 
@@ -152,7 +179,10 @@ fn a_stop_keeps_the_memory_whose_name_is_taken() {
     let data = fill(&cluster, 1);
     let other = take_name(&cluster, 0);
     cluster.stop_server(0);
-    assert_eq!(fs::metadata(&saved).expect("saved memory").mode() & 0o777, 0o600);
+    assert_eq!(
+        fs::metadata(&saved).expect("saved memory").mode() & 0o777,
+        0o600
+    );
     let remedy = format!("mv {0} {0}.displaced", path.display());
     assert!(failed_start(&cluster, 74).contains(&remedy));
     drop(other);
@@ -166,7 +196,10 @@ fn a_stop_keeps_the_memory_whose_name_is_taken() {
     assert!(!saved.exists(), "old bytes could come back");
     assert_kept(&cluster, &data);
     let data = fill(&cluster, 2);
-    assert!(reader.read_vec(0, K as u64).expect("a read") == data, "a client reads the old file");
+    assert!(
+        reader.read_vec(0, K as u64).expect("a read") == data,
+        "a client reads the old file"
+    );
     cluster.ok(&["snapshot", "create"]);
 }
 
@@ -176,7 +209,10 @@ fn saved_memory_is_sparse_checked_and_purged() {
     cluster.ok(&["write", "0", "precious"]);
     stop_to_disk(&mut cluster, 0);
     let saved = saved_path(&cluster, 0);
-    let file = fs::File::options().write(true).open(&saved).expect("saved memory");
+    let file = fs::File::options()
+        .write(true)
+        .open(&saved)
+        .expect("saved memory");
     assert!(file.metadata().expect("a size").blocks() * 512 < K as u64);
     file.write_all_at(b"x", K as u64).expect("a write");
     assert!(failed_start(&cluster, 74).contains("is damaged"));
@@ -200,7 +236,10 @@ fn saved_memory_never_replaces_newer_bytes() {
     failed_start(&cluster, 74);
     fs::rename(&saved, saved.with_extension("memory-part")).expect("the file of a killed server");
     cluster.start_server(0);
-    assert!(cluster.client().read_vec(0, K as u64).expect("a read") == data, "bytes are lost");
+    assert!(
+        cluster.client().read_vec(0, K as u64).expect("a read") == data,
+        "bytes are lost"
+    );
     assert!(!saved.with_extension("memory-part").exists());
 }
 
@@ -220,16 +259,23 @@ fn no_planned_restart_stops_a_server_whose_name_is_taken() {
     let data = fill(&cluster, 1);
     let path = cluster.segment_path(0);
     fs::remove_file(&path).expect("a segment");
-    assert!(!cluster.run(&["server", "--id", "0"]).status.success(), "a second server");
+    assert!(
+        !cluster.run(&["server", "--id", "0"]).status.success(),
+        "a second server"
+    );
     let other = fs::File::create_new(&path).expect("a free name");
-    other.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600)).expect("a mode");
+    other
+        .set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600))
+        .expect("a mode");
     other.lock().expect("the lock of a server");
     assert_reported(&cluster, "segment_stranded");
     cluster.exits(75, &["up", "--restart", "0"]);
     let pid = ready["servers"][0]["pid"].as_u64().expect("a pid") as u32;
     crate::harness::send_signal(pid, Signal::HUP);
     let log = || fs::read_to_string(cluster.dir.path().join("up.log")).expect("a log");
-    wait_until("the reload is rejected", || log().contains("reload rejected"));
+    wait_until("the reload is rejected", || {
+        log().contains("reload rejected")
+    });
     fs::remove_file(&path).expect("the other file");
     cluster.ok(&["up", "--restart", "0"]);
     assert_kept(&cluster, &data);

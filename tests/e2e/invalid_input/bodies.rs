@@ -1,5 +1,5 @@
-//! Valid frames with invalid bodies: each is rejected without an effect, and the connection continues where frame
-//! boundaries are known.
+//! Valid frames with invalid bodies: each is rejected without an effect, and the connection
+//! continues where frame boundaries are known.
 
 use super::*;
 
@@ -22,8 +22,14 @@ pub(super) fn words(words: &[u64]) -> Vec<u8> {
 
 /// Bodies that are malformed for their kind of request.
 fn malformed_bodies() -> Vec<(&'static str, Kind, Vec<u8>)> {
-    let fixed =
-        [(Kind::Read, 2), (Kind::Fill, 3), (Kind::Copy, 3), (Kind::Checksum, 2), (Kind::Atomic, 4), (Kind::Cas16, 5)];
+    let fixed = [
+        (Kind::Read, 2),
+        (Kind::Fill, 3),
+        (Kind::Copy, 3),
+        (Kind::Checksum, 2),
+        (Kind::Atomic, 4),
+        (Kind::Cas16, 5),
+    ];
     let mut cases = Vec::new();
     for (kind, fields) in fixed {
         // The second word is an operation or a length, and 1 is valid for both.
@@ -36,7 +42,11 @@ fn malformed_bodies() -> Vec<(&'static str, Kind, Vec<u8>)> {
     for kind in [Kind::ReadV, Kind::WriteV] {
         cases.extend([
             ("no count", kind, vec![0; 7]),
-            ("a reserved byte", kind, [&1u32.to_le_bytes()[..], &[1, 0, 0, 0], &[0; 16]].concat()),
+            (
+                "a reserved byte",
+                kind,
+                [&1u32.to_le_bytes()[..], &[1, 0, 0, 0], &[0; 16]].concat(),
+            ),
             ("more than there are", kind, ranges(2, &[(0, 8)])),
         ]);
     }
@@ -45,23 +55,63 @@ fn malformed_bodies() -> Vec<(&'static str, Kind, Vec<u8>)> {
         ("operation 0", Kind::Atomic, words(&[0, 0, 0, 0])),
         ("operation 9", Kind::Atomic, words(&[0, 9, 0, 0])),
         ("operation 257", Kind::Atomic, words(&[0, 257, 0, 0])),
-        ("fewer ranges than there are", Kind::ReadV, ranges(1, &[(0, 8), (0, 8)])),
+        (
+            "fewer ranges than there are",
+            Kind::ReadV,
+            ranges(1, &[(0, 8), (0, 8)]),
+        ),
         ("no data", Kind::WriteV, ranges(1, &[(0, 8)])),
-        ("too few data", Kind::WriteV, [ranges(1, &[(0, 8)]), vec![1; 7]].concat()),
-        ("too many data", Kind::WriteV, [ranges(1, &[(0, 8)]), vec![1; 9]].concat()),
+        (
+            "too few data",
+            Kind::WriteV,
+            [ranges(1, &[(0, 8)]), vec![1; 7]].concat(),
+        ),
+        (
+            "too many data",
+            Kind::WriteV,
+            [ranges(1, &[(0, 8)]), vec![1; 9]].concat(),
+        ),
         ("half an item", Kind::Batch, vec![0x10, 0, 0, 0]),
-        ("an item that is too short", Kind::Batch, item(0x10, 0, 15, &[0; 15])),
-        ("an item longer than the frame", Kind::Batch, item(0x10, 0, 17, &words(&[0, 8]))),
-        ("an item of the longest length", Kind::Batch, item(0x10, 0, u32::MAX, &words(&[0, 8]))),
-        ("a reserved byte", Kind::Batch, item(0x10, 1, 16, &words(&[0, 8]))),
+        (
+            "an item that is too short",
+            Kind::Batch,
+            item(0x10, 0, 15, &[0; 15]),
+        ),
+        (
+            "an item longer than the frame",
+            Kind::Batch,
+            item(0x10, 0, 17, &words(&[0, 8])),
+        ),
+        (
+            "an item of the longest length",
+            Kind::Batch,
+            item(0x10, 0, u32::MAX, &words(&[0, 8])),
+        ),
+        (
+            "a reserved byte",
+            Kind::Batch,
+            item(0x10, 1, 16, &words(&[0, 8])),
+        ),
         ("an unknown kind", Kind::Batch, item(0xee, 0, 0, &[])),
-        ("a control kind", Kind::Batch, item(Kind::Status as u8, 0, 0, &[])),
-        ("a batch in a batch", Kind::Batch, item(Kind::Batch as u8, 0, 0, &[])),
+        (
+            "a control kind",
+            Kind::Batch,
+            item(Kind::Status as u8, 0, 0, &[]),
+        ),
+        (
+            "a batch in a batch",
+            Kind::Batch,
+            item(Kind::Batch as u8, 0, 0, &[]),
+        ),
         // The first item is valid, but must not be executed before the second one is checked.
         (
             "a good item before a bad one",
             Kind::Batch,
-            [item(Kind::Write as u8, 0, 16, &words(&[GUARD.start, 0])), item(0xee, 0, 0, &[])].concat(),
+            [
+                item(Kind::Write as u8, 0, 16, &words(&[GUARD.start, 0])),
+                item(0xee, 0, 0, &[]),
+            ]
+            .concat(),
         ),
     ]);
     cases
@@ -73,22 +123,58 @@ fn oversized_bodies() -> Vec<(&'static str, Kind, Vec<u8>)> {
     let mut cases = vec![
         ("a byte too long", Kind::Read, words(&[0, max + 1])),
         ("as long as can be", Kind::Read, words(&[0, u64::MAX])),
-        ("a byte too long", Kind::Write, vec![0; 8 + max as usize + 1]),
-        ("a byte too long", Kind::Compare, vec![0; 8 + max as usize + 1]),
-        ("a byte too long", Kind::Fill, words(&[0, limits::MAX_SPAN + 1, 0])),
+        (
+            "a byte too long",
+            Kind::Write,
+            vec![0; 8 + max as usize + 1],
+        ),
+        (
+            "a byte too long",
+            Kind::Compare,
+            vec![0; 8 + max as usize + 1],
+        ),
+        (
+            "a byte too long",
+            Kind::Fill,
+            words(&[0, limits::MAX_SPAN + 1, 0]),
+        ),
         ("as long as can be", Kind::Fill, words(&[0, u64::MAX, 0])),
         ("as long as can be", Kind::Copy, words(&[0, 0, u64::MAX])),
         ("as long as can be", Kind::Checksum, words(&[0, u64::MAX])),
-        ("too many items", Kind::Batch, item(Kind::Read as u8, 0, 16, &[0; 16]).repeat(limits::MAX_BATCH + 1)),
-        ("an answer too large", Kind::Batch, item(Kind::Read as u8, 0, 16, &words(&[0, max])).repeat(2)),
+        (
+            "too many items",
+            Kind::Batch,
+            item(Kind::Read as u8, 0, 16, &[0; 16]).repeat(limits::MAX_BATCH + 1),
+        ),
+        (
+            "an answer too large",
+            Kind::Batch,
+            item(Kind::Read as u8, 0, 16, &words(&[0, max])).repeat(2),
+        ),
     ];
     for kind in [Kind::ReadV, Kind::WriteV] {
         cases.extend([
-            ("as many as fit into no memory", kind, ranges(u32::MAX, &[(0, 8)])),
-            ("one too many", kind, ranges(limits::MAX_RANGES as u32 + 1, &[(0, 0); limits::MAX_RANGES])),
+            (
+                "as many as fit into no memory",
+                kind,
+                ranges(u32::MAX, &[(0, 8)]),
+            ),
+            (
+                "one too many",
+                kind,
+                ranges(limits::MAX_RANGES as u32 + 1, &[(0, 0); limits::MAX_RANGES]),
+            ),
             ("a sum too large", kind, ranges(2, &[(0, max), (0, 1)])),
-            ("a sum that overflows", kind, ranges(2, &[(0, u64::MAX), (0, 2)])),
-            ("a sum that overflows to little", kind, ranges(3, &[(0, 1 << 63), (0, 1 << 63), (0, 8)])),
+            (
+                "a sum that overflows",
+                kind,
+                ranges(2, &[(0, u64::MAX), (0, 2)]),
+            ),
+            (
+                "a sum that overflows to little",
+                kind,
+                ranges(3, &[(0, 1 << 63), (0, 1 << 63), (0, 8)]),
+            ),
         ]);
     }
     cases
@@ -98,13 +184,21 @@ fn oversized_bodies() -> Vec<(&'static str, Kind, Vec<u8>)> {
 fn a_malformed_body_is_rejected_and_the_connection_continues() {
     check_unaffected(servers(), |cluster| {
         let mut peer = Peer::open(&tcp(cluster, 0), &hello(cluster, 0, Role::Client));
-        let malformed = malformed_bodies().into_iter().map(|case| (Status::Malformed, case));
-        let oversized = oversized_bodies().into_iter().map(|case| (Status::TooLarge, case));
+        let malformed = malformed_bodies()
+            .into_iter()
+            .map(|case| (Status::Malformed, case));
+        let oversized = oversized_bodies()
+            .into_iter()
+            .map(|case| (Status::TooLarge, case));
         for (id, (status, (what, kind, body))) in (2..).step_by(2).zip(malformed.chain(oversized)) {
             let reply = peer.call(kind as u8, id, &body);
             assert_eq!(reply.status(), status, "{kind} {what}: {reply:?}");
             let reply = peer.call(Kind::Read as u8, id + 1, &words(&[0, 8]));
-            assert_eq!((reply.status(), reply.body.len()), (Status::Ok, 8), "after {kind} {what}: {reply:?}");
+            assert_eq!(
+                (reply.status(), reply.body.len()),
+                (Status::Ok, 8),
+                "after {kind} {what}: {reply:?}"
+            );
         }
     });
 }
@@ -149,15 +243,26 @@ fn a_request_with_one_invalid_range_has_no_effect() {
             for (kind, body) in cases {
                 id += 1;
                 let reply = peer.call(kind as u8, id, &body);
-                assert_eq!(reply.status(), Status::OutOfRange, "{kind} {addr:#x}+{len}: {reply:?}");
+                assert_eq!(
+                    reply.status(),
+                    Status::OutOfRange,
+                    "{kind} {addr:#x}+{len}: {reply:?}"
+                );
             }
         }
         for (kind, body) in [
-            (Kind::Atomic, words(&[PLAYGROUND + 4, AtomicOp::Swap as u64, 0, 0])),
+            (
+                Kind::Atomic,
+                words(&[PLAYGROUND + 4, AtomicOp::Swap as u64, 0, 0]),
+            ),
             (Kind::Cas16, words(&[PLAYGROUND + 8, 0, 0, 0, 0])),
         ] {
             id += 1;
-            assert_eq!(peer.call(kind as u8, id, &body).status(), Status::Unaligned, "{kind}");
+            assert_eq!(
+                peer.call(kind as u8, id, &body).status(),
+                Status::Unaligned,
+                "{kind}"
+            );
         }
     });
 }
@@ -165,11 +270,21 @@ fn a_request_with_one_invalid_range_has_no_effect() {
 #[test]
 fn a_wrong_or_missing_checksum_ends_the_connection() {
     check_unaffected(servers(), |cluster| {
-        let hello = Hello { features: features::CHECKSUM, ..hello(cluster, 0, Role::Client) };
-        let body = body(&Request::Write { addr: GUARD.start, data: &[0; 100] });
+        let hello = Hello {
+            features: features::CHECKSUM,
+            ..hello(cluster, 0, Role::Client)
+        };
+        let body = body(&Request::Write {
+            addr: GUARD.start,
+            data: &[0; 100],
+        });
         for (summed, status) in [(true, Status::Checksum), (false, Status::Malformed)] {
             let mut peer = Peer::open(&tcp(cluster, 0), &hello);
-            let header = Header { kind: Kind::Write as u8, restore_epoch: peer.epoch(), ..Header::default() };
+            let header = Header {
+                kind: Kind::Write as u8,
+                restore_epoch: peer.epoch(),
+                ..Header::default()
+            };
             let mut bytes = [&header.for_body(&body, summed).emit(), &body[..]].concat();
             bytes[HEADER_LEN + 20] ^= 1;
             peer.send(&bytes);
@@ -188,17 +303,32 @@ fn a_truncated_frame_has_no_effect() {
         for len in 0..hello.len() {
             let mut peer = Peer::connect(&tcp(cluster, 0));
             peer.send(&hello[..len]);
-            assert!(peer.finish().is_empty(), "{len} bytes of a handshake are not answered");
+            assert!(
+                peer.finish().is_empty(),
+                "{len} bytes of a handshake are not answered"
+            );
         }
         let data = [0; 100];
         let pair = [(GUARD.start, 50), (GUARD.start + 4096, 50)];
         let list = [ranges(2, &pair), data.to_vec()].concat();
-        let requests = [(Kind::Write, body(&Request::Write { addr: GUARD.start, data: &data })), (Kind::WriteV, list)];
+        let requests = [
+            (
+                Kind::Write,
+                body(&Request::Write {
+                    addr: GUARD.start,
+                    data: &data,
+                }),
+            ),
+            (Kind::WriteV, list),
+        ];
         for (kind, body) in requests {
             for len in 0..HEADER_LEN + body.len() {
                 let mut peer = Peer::open(&unix(cluster, 0), &handshake);
                 peer.send(&frame(kind as u8, 2, peer.epoch(), &body)[..len]);
-                assert!(peer.finish().is_empty(), "{len} bytes of a {kind} are not answered");
+                assert!(
+                    peer.finish().is_empty(),
+                    "{len} bytes of a {kind} are not answered"
+                );
             }
         }
     });

@@ -12,16 +12,66 @@ pub(super) fn some_id() -> Uuid {
 pub(super) fn control_requests() -> Vec<(Kind, Role, Vec<u8>)> {
     let cut = some_id();
     vec![
-        (Kind::CutDrain, Role::Node, control::encode(&CutPrepare { cut })),
-        (Kind::CutPrepare, Role::Node, control::encode(&CutPrepare { cut })),
-        (Kind::CutSwitch, Role::Node, control::encode(&CutSwitch { cut, epoch: 9 })),
-        (Kind::CutRelease, Role::Node, control::encode(&CutRelease { cut })),
-        (Kind::CutEnd, Role::Node, control::encode(&CutEnd { cut, failure: Some("no reason".into()) })),
-        (Kind::RestoreBegin, Role::Admin, control::encode(&RestoreBegin { restore: cut })),
-        (Kind::RestoreRevoke, Role::Admin, control::encode(&RestoreBegin { restore: cut })),
-        (Kind::RestorePoison, Role::Admin, control::encode(&RestorePoison { restore: cut, addr: 0, len: 4096 })),
-        (Kind::RestoreEnd, Role::Admin, control::encode(&RestoreEnd { restore: cut, restore_epoch: 99 })),
-        (Kind::RestoreAbort, Role::Admin, control::encode(&RestoreAbort { restore: cut })),
+        (
+            Kind::CutDrain,
+            Role::Node,
+            control::encode(&CutPrepare { cut }),
+        ),
+        (
+            Kind::CutPrepare,
+            Role::Node,
+            control::encode(&CutPrepare { cut }),
+        ),
+        (
+            Kind::CutSwitch,
+            Role::Node,
+            control::encode(&CutSwitch { cut, epoch: 9 }),
+        ),
+        (
+            Kind::CutRelease,
+            Role::Node,
+            control::encode(&CutRelease { cut }),
+        ),
+        (
+            Kind::CutEnd,
+            Role::Node,
+            control::encode(&CutEnd {
+                cut,
+                failure: Some("no reason".into()),
+            }),
+        ),
+        (
+            Kind::RestoreBegin,
+            Role::Admin,
+            control::encode(&RestoreBegin { restore: cut }),
+        ),
+        (
+            Kind::RestoreRevoke,
+            Role::Admin,
+            control::encode(&RestoreBegin { restore: cut }),
+        ),
+        (
+            Kind::RestorePoison,
+            Role::Admin,
+            control::encode(&RestorePoison {
+                restore: cut,
+                addr: 0,
+                len: 4096,
+            }),
+        ),
+        (
+            Kind::RestoreEnd,
+            Role::Admin,
+            control::encode(&RestoreEnd {
+                restore: cut,
+                restore_epoch: 99,
+            }),
+        ),
+        (
+            Kind::RestoreAbort,
+            Role::Admin,
+            control::encode(&RestoreAbort { restore: cut }),
+        ),
     ]
 }
 
@@ -31,16 +81,29 @@ fn control_requests_need_their_role_and_their_shape() {
         for (kind, needed, whole) in control_requests() {
             for &role in Role::ALL.iter().filter(|&&role| role != needed) {
                 let mut peer = Peer::open(&tcp(cluster, 0), &hello(cluster, 0, role));
-                assert_eq!(peer.call(kind as u8, 2, &whole).status(), Status::Denied, "{kind} by {role}");
-                assert_eq!(peer.call(Kind::Read as u8, 3, &words(&[0, 8])).status(), Status::Ok, "{kind} by {role}");
+                assert_eq!(
+                    peer.call(kind as u8, 2, &whole).status(),
+                    Status::Denied,
+                    "{kind} by {role}"
+                );
+                assert_eq!(
+                    peer.call(Kind::Read as u8, 3, &words(&[0, 8])).status(),
+                    Status::Ok,
+                    "{kind} by {role}"
+                );
             }
             let mut peer = Peer::open(&tcp(cluster, 0), &hello(cluster, 0, needed));
-            let mut wrong: Vec<Vec<u8>> = (0..whole.len()).map(|len| whole[..len].to_vec()).collect();
+            let mut wrong: Vec<Vec<u8>> =
+                (0..whole.len()).map(|len| whole[..len].to_vec()).collect();
             wrong.push([&whole[..], &[0]].concat());
             wrong.push(vec![0xff; 64]);
             for (id, body) in (2..).zip(wrong) {
                 let reply = peer.call(kind as u8, id, &body);
-                assert_eq!(reply.status(), Status::Malformed, "{kind} {body:02x?}: {reply:?}");
+                assert_eq!(
+                    reply.status(),
+                    Status::Malformed,
+                    "{kind} {body:02x?}: {reply:?}"
+                );
             }
             let reply = peer.call(kind as u8, 1000, &vec![0; limits::MAX_CONTROL + 1]);
             assert_eq!(reply.status(), Status::TooLarge, "{kind}: {reply:?}");
@@ -57,7 +120,11 @@ fn control_requests_out_of_order_are_rejected() {
             }
             let mut peer = Peer::open(&tcp(cluster, 0), &hello(cluster, 0, role));
             let reply = peer.call(kind as u8, 2, &body);
-            let rejected = if role == Role::Node { Status::CutAborted } else { Status::Malformed };
+            let rejected = if role == Role::Node {
+                Status::CutAborted
+            } else {
+                Status::Malformed
+            };
             assert_eq!(reply.status(), rejected, "{kind}: {reply:?}");
         }
     });
@@ -66,16 +133,28 @@ fn control_requests_out_of_order_are_rejected() {
 #[test]
 fn unsupported_request_kinds_are_rejected() {
     check_unaffected(servers(), |cluster| {
-        let unsupported = [Kind::Error, Kind::Hello, Kind::SnapshotCreate, Kind::SnapshotCollect, Kind::SnapshotStatus];
+        let unsupported = [
+            Kind::Error,
+            Kind::Hello,
+            Kind::SnapshotCreate,
+            Kind::SnapshotCollect,
+            Kind::SnapshotStatus,
+        ];
         for role in [Role::Client, Role::Node, Role::Admin] {
             let mut peer = Peer::open(&tcp(cluster, 0), &hello(cluster, 0, role));
-            for kind in unsupported.into_iter().chain([Kind::SnapshotProgress, Kind::SnapshotChunk]) {
+            for kind in unsupported
+                .into_iter()
+                .chain([Kind::SnapshotProgress, Kind::SnapshotChunk])
+            {
                 let reply = peer.call(kind as u8, 2, &[0; 32]);
                 assert_eq!(reply.status(), Status::UnknownKind, "{kind}: {reply:?}");
             }
             peer.request(0xee, 3, &[]);
             let reply = peer.next().expect("a reason");
-            assert_eq!((reply.header.kind, reply.status()), (0xee, Status::UnknownKind));
+            assert_eq!(
+                (reply.header.kind, reply.status()),
+                (0xee, Status::UnknownKind)
+            );
             assert!(peer.next().is_none(), "closed after an unknown number");
         }
     });
@@ -87,9 +166,17 @@ fn a_huge_snapshot_epoch_is_rejected() {
         let mut peer = Peer::open(&tcp(cluster, 0), &hello(cluster, 0, Role::Node));
         let cut = some_id();
         let prepare = CutPrepare { cut };
-        assert_eq!(peer.call(Kind::CutPrepare as u8, 2, &control::encode(&prepare)).status(), Status::Ok);
+        assert_eq!(
+            peer.call(Kind::CutPrepare as u8, 2, &control::encode(&prepare))
+                .status(),
+            Status::Ok
+        );
         for epoch in [u64::MAX, u64::MAX >> 1, 1 << 40] {
-            let reply = peer.call(Kind::CutSwitch as u8, 3, &control::encode(&CutSwitch { cut, epoch }));
+            let reply = peer.call(
+                Kind::CutSwitch as u8,
+                3,
+                &control::encode(&CutSwitch { cut, epoch }),
+            );
             assert_eq!(reply.status(), Status::CutAborted, "{reply:?}");
         }
         drop(peer);
@@ -105,13 +192,22 @@ fn a_huge_restore_epoch_is_rejected() {
     let mut peer = Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Admin));
     let restore = some_id();
     let begin = control::encode(&RestoreBegin { restore });
-    assert_eq!(peer.call(Kind::RestoreBegin as u8, 2, &begin).status(), Status::Ok);
+    assert_eq!(
+        peer.call(Kind::RestoreBegin as u8, 2, &begin).status(),
+        Status::Ok
+    );
     for restore_epoch in [u64::MAX, 1 << 40, 0] {
-        let end = control::encode(&RestoreEnd { restore, restore_epoch });
+        let end = control::encode(&RestoreEnd {
+            restore,
+            restore_epoch,
+        });
         let reply = peer.call(Kind::RestoreEnd as u8, 3, &end);
         assert_eq!(reply.status(), Status::Malformed, "{reply:?}");
     }
-    let write = body(&Request::Write { addr: 0, data: b"half" });
+    let write = body(&Request::Write {
+        addr: 0,
+        data: b"half",
+    });
     assert_eq!(peer.call(Kind::Write as u8, 4, &write).status(), Status::Ok);
     drop(peer);
     // The memory stays closed until a restore succeeds.

@@ -1,4 +1,5 @@
-//! Valid frames with changed, missing and repeated bytes, and random bytes. Each test prints its seed.
+//! Valid frames with changed, missing and repeated bytes, and random bytes. Each test prints its
+//! seed.
 
 use std::fmt;
 use std::time::Instant;
@@ -10,7 +11,8 @@ use super::control_requests::{control_requests, some_id};
 use super::*;
 use crate::raw::Frame;
 
-/// Maximum number of frames on one connection. They and their replies fit into the buffers of the sockets.
+/// Maximum number of frames on one connection. They and their replies fit into the buffers of the
+/// sockets.
 const MAX_FRAMES: u64 = 32;
 
 /// A valid request for the playground, or a control request that a client may not send.
@@ -23,15 +25,33 @@ fn valid_request(random: &mut fastrand::Rng) -> (Kind, Vec<u8>) {
     let request = match random.u32(..12) {
         0 => Request::Read { addr, len },
         1 => Request::Write { addr, data: &data },
-        2 => Request::Fill { addr, len, byte: random.u8(..) },
-        3 => Request::Copy { from: addr / 2, to: addr, len, source: None },
+        2 => Request::Fill {
+            addr,
+            len,
+            byte: random.u8(..),
+        },
+        3 => Request::Copy {
+            from: addr / 2,
+            to: addr,
+            len,
+            source: None,
+        },
         4 => Request::Compare { addr, data: &data },
         5 => Request::Checksum { addr, len },
         6 => {
             let op = AtomicOp::ALL[random.usize(..AtomicOp::ALL.len())];
-            Request::Atomic { addr: aligned, op, operand: random.u64(..), expected: 0 }
+            Request::Atomic {
+                addr: aligned,
+                op,
+                operand: random.u64(..),
+                expected: 0,
+            }
         }
-        7 => Request::Cas16 { addr: aligned, expected: 0, new: u128::from(random.u64(..)) },
+        7 => Request::Cas16 {
+            addr: aligned,
+            expected: 0,
+            new: u128::from(random.u64(..)),
+        },
         8 => return (Kind::ReadV, ranges(2, &list)),
         9 => return (Kind::WriteV, [ranges(2, &list), data].concat()),
         10 => return (Kind::Batch, valid_batch(random)),
@@ -49,12 +69,19 @@ fn valid_batch(random: &mut fastrand::Rng) -> Vec<u8> {
     for _ in 0..random.u32(1..6) {
         let addr = random.u64(..PLAYGROUND - 1024);
         mcomp_wire::emit_item(&Request::Read { addr, len: 16 }, &mut out);
-        mcomp_wire::emit_item(&Request::Write { addr, data: &random.u64(..).to_le_bytes() }, &mut out);
+        mcomp_wire::emit_item(
+            &Request::Write {
+                addr,
+                data: &random.u64(..).to_le_bytes(),
+            },
+            &mut out,
+        );
     }
     out
 }
 
-/// Damages a frame in one to three ways. Often it repairs the checksums afterwards, so that the server reads further.
+/// Damages a frame in one to three ways. Often it repairs the checksums afterwards, so that the
+/// server reads further.
 fn mutate(random: &mut fastrand::Rng, bytes: &mut Vec<u8>) {
     const EDGE_CASES: [u64; 10] = [0, 1, 8, 4095, K - 8, K, 2 * K, 1 << 32, 1 << 63, u64::MAX];
     for _ in 0..random.u32(1..4) {
@@ -92,8 +119,13 @@ fn mutate(random: &mut fastrand::Rng, bytes: &mut Vec<u8>) {
 /// Whether a stream of frames contains a valid request that changes guarded memory.
 fn changes_guard_validly(mut stream: &[u8]) -> bool {
     while let Some(head) = stream.first_chunk::<HEADER_LEN>() {
-        let Ok(header) = Header::parse(head) else { return false };
-        let Some((body, rest)) = stream[HEADER_LEN..].split_at_checked(header.length as usize) else { return false };
+        let Ok(header) = Header::parse(head) else {
+            return false;
+        };
+        let Some((body, rest)) = stream[HEADER_LEN..].split_at_checked(header.length as usize)
+        else {
+            return false;
+        };
         if Request::parse(header.kind, body).is_ok_and(|request| changes_guard(&request)) {
             return true;
         }
@@ -110,7 +142,9 @@ fn changes_guard(request: &Request<'_>) -> bool {
     };
     match request {
         Request::Write { addr, data } => reaches_guard(*addr, data.len() as u64),
-        Request::Fill { addr, len, .. } | Request::Copy { to: addr, len, .. } => reaches_guard(*addr, *len),
+        Request::Fill { addr, len, .. } | Request::Copy { to: addr, len, .. } => {
+            reaches_guard(*addr, *len)
+        }
         Request::Atomic { addr, .. } => reaches_guard(*addr, 8),
         Request::Cas16 { addr, .. } => reaches_guard(*addr, 16),
         Request::WriteV(ranges, _) => ranges.iter().any(|(addr, len)| reaches_guard(addr, len)),
@@ -121,8 +155,12 @@ fn changes_guard(request: &Request<'_>) -> bool {
 
 /// Whether a server replies to this frame and then reads the next one.
 fn has_reply(bytes: &[u8], role: Role) -> bool {
-    let Some((head, body)) = bytes.split_first_chunk::<HEADER_LEN>() else { return false };
-    let Ok(header) = Header::parse(head) else { return false };
+    let Some((head, body)) = bytes.split_first_chunk::<HEADER_LEN>() else {
+        return false;
+    };
+    let Ok(header) = Header::parse(head) else {
+        return false;
+    };
     let whole = header.length as usize == body.len() && body.len() <= limits::MAX_BODY;
     // With a secret, the MAC is added later.
     let plain = header.flags & flags::MAC == 0 && header.check_request(false).is_ok();
@@ -136,8 +174,8 @@ fn has_reply(bytes: &[u8], role: Role) -> bool {
     sound && Kind::from_wire(header.kind).is_some_and(has_reply_kind)
 }
 
-/// Damaged frames for one connection. All except `last` get a reply each. After `last` the frame boundaries are lost,
-/// so no frame can follow.
+/// Damaged frames for one connection. All except `last` get a reply each. After `last` the frame
+/// boundaries are lost, so no frame can follow.
 #[derive(Debug, Default)]
 struct Volley {
     expect_replies: Vec<Vec<u8>>,
@@ -167,7 +205,10 @@ impl Volley {
             0 => valid_request(random),
             _ => (Kind::Hello, control::encode(hello)),
         };
-        Volley { expect_replies: Vec::new(), last: Some(damaged_frame(random, kind, &body)) }
+        Volley {
+            expect_replies: Vec::new(),
+            last: Some(damaged_frame(random, kind, &body)),
+        }
     }
 
     fn frames(&self) -> u64 {
@@ -176,7 +217,11 @@ impl Volley {
 
     /// All frames as `peer` sends them. The last one may be a valid frame with a damaged MAC.
     fn bytes(&self, random: &mut fastrand::Rng, peer: &mut Peer) -> Vec<u8> {
-        let mut bytes: Vec<u8> = self.expect_replies.iter().flat_map(|frame| peer.sign(frame)).collect();
+        let mut bytes: Vec<u8> = self
+            .expect_replies
+            .iter()
+            .flat_map(|frame| peer.sign(frame))
+            .collect();
         let Some(last) = &self.last else { return bytes };
         match self.expect_replies.first().filter(|_| random.bool()) {
             Some(frame) if peer.has_mac() => {
@@ -224,10 +269,15 @@ impl Target<'_> {
         while tally.frames < count {
             let endpoint = &self.endpoints[random.usize(..self.endpoints.len())];
             let (mut peer, volley) = match when {
-                When::BeforeHandshake => (Peer::connect(endpoint), Volley::first(random, &self.hello)),
+                When::BeforeHandshake => {
+                    (Peer::connect(endpoint), Volley::first(random, &self.hello))
+                }
                 When::AfterHandshake => {
                     let peer = Peer::open_with_keyring(endpoint, &self.hello, self.keyring);
-                    (peer, Volley::open_peer(random, self.hello.role, count - tally.frames))
+                    (
+                        peer,
+                        Volley::open_peer(random, self.hello.role, count - tally.frames),
+                    )
                 }
             };
             let bytes = volley.bytes(random, &mut peer);
@@ -250,17 +300,30 @@ pub(super) struct Tally {
 
 impl Tally {
     fn add(&mut self, volley: &Volley, replies: &[Frame]) {
-        let accepted = replies.iter().filter(|reply| reply.status() == Status::Ok).count();
+        let accepted = replies
+            .iter()
+            .filter(|reply| reply.status() == Status::Ok)
+            .count();
         self.frames += volley.frames();
         self.connections += 1;
         self.accepted += accepted;
         self.rejected += replies.len() - accepted;
         self.closed += usize::from((replies.len() as u64) < volley.frames());
-        let bug = replies.iter().find(|reply| reply.status() == Status::Internal);
-        assert!(bug.is_none(), "frame {} shows a bug: {bug:?} to {volley:02x?}", self.frames);
+        let bug = replies
+            .iter()
+            .find(|reply| reply.status() == Status::Internal);
+        assert!(
+            bug.is_none(),
+            "frame {} shows a bug: {bug:?} to {volley:02x?}",
+            self.frames
+        );
         let due = volley.expect_replies.len();
         let is_complete = replies.len() == due || (volley.last.is_some() && replies.len() > due);
-        assert!(is_complete, "{} answers, {due} due to {volley:02x?}", replies.len());
+        assert!(
+            is_complete,
+            "{} answers, {due} due to {volley:02x?}",
+            replies.len()
+        );
     }
 
     fn sum(mut self, other: &Tally) -> Tally {
@@ -279,20 +342,32 @@ impl Tally {
 }
 
 /// Attacks over several connections at once, each with its own random numbers.
-fn attack_in_parallel(random: &mut fastrand::Rng, targets: &[Target<'_>], when: When, count: u64) -> Tally {
+fn attack_in_parallel(
+    random: &mut fastrand::Rng,
+    targets: &[Target<'_>],
+    when: When,
+    count: u64,
+) -> Tally {
     std::thread::scope(|scope| {
         let attack = |target| {
             let mut random = fastrand::Rng::with_seed(random.u64(..));
             scope.spawn(move || {
-                // These threads stand for other machines, so they leave the cores to the server and the valid client.
+                // These threads stand for other machines, so they leave the cores to the server and
+                // the valid client.
                 mcomp_shm::step_back();
                 Target::attack(target, &mut random, when, count / targets.len() as u64)
             })
         };
         let attackers: Vec<_> = targets.iter().map(attack).collect();
-        attackers.into_iter().fold(Tally::default(), |sum, attacker| {
-            sum.sum(&attacker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-        })
+        attackers
+            .into_iter()
+            .fold(Tally::default(), |sum, attacker| {
+                sum.sum(
+                    &attacker
+                        .join()
+                        .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+                )
+            })
     })
 }
 
@@ -301,7 +376,8 @@ const MAX_GROWTH: u64 = 64 << 20;
 
 /// Long timeouts, because the attacking threads have a low priority and may wait for a core.
 fn with_long_timeouts() -> Setup {
-    let limits = "[limits]\nhandshake_timeout = \"60s\"\nframe_timeout = \"60s\"\nwrite_timeout = \"60s\"";
+    let limits =
+        "[limits]\nhandshake_timeout = \"60s\"\nframe_timeout = \"60s\"\nwrite_timeout = \"60s\"";
     Setup::new(2, "64KiB").with(limits)
 }
 
@@ -313,7 +389,10 @@ fn damaged_frames_do_not_affect_others() {
 #[test]
 fn damaged_authenticated_frames_do_not_affect_others() {
     let keyring = Keyring::random().expect("random numbers");
-    attack_cluster(with_long_timeouts().secret(&keyring).start_servers(), Some(&keyring));
+    attack_cluster(
+        with_long_timeouts().secret(&keyring).start_servers(),
+        Some(&keyring),
+    );
 }
 
 fn attack_cluster(cluster: Cluster, keyring: Option<&Keyring>) {
@@ -323,31 +402,58 @@ fn attack_cluster(cluster: Cluster, keyring: Option<&Keyring>) {
         let endpoints = [tcp(cluster, 0), unix(cluster, 0)];
         let client = hello(cluster, 0, Role::Client);
         // A client that reconnects with the same session id and reuses request ids.
-        let returning = Hello { session: some_id(), ..client.clone() };
+        let returning = Hello {
+            session: some_id(),
+            ..client.clone()
+        };
         // A peer that may request cuts.
-        let node = Hello { role: Role::Node, ..client.clone() };
+        let node = Hello {
+            role: Role::Node,
+            ..client.clone()
+        };
         let targets = [client, returning, node].map(|mut hello| {
             // With a secret, the handshake must contain a nonce.
-            keyring.inspect(|keyring| drop(ClientProof::new(keyring, &mut hello).expect("random numbers")));
-            Target { endpoints: &endpoints, hello, keyring }
+            keyring.inspect(|keyring| {
+                drop(ClientProof::new(keyring, &mut hello).expect("random numbers"))
+            });
+            Target {
+                endpoints: &endpoints,
+                hello,
+                keyring,
+            }
         });
         let alone = Latency::of(cluster, || false, 10_000);
         let before = cluster.resident_bytes_of_server(0);
         let done = AtomicBool::new(false);
         let beside = std::thread::scope(|scope| {
             let stop_at_end = StopOnDrop(&done);
-            let beside = scope.spawn(|| Latency::of(cluster, || done.load(Ordering::Relaxed), u64::MAX));
-            for (when, share) in [(When::BeforeHandshake, count / 4), (When::AfterHandshake, count - count / 4)] {
+            let beside =
+                scope.spawn(|| Latency::of(cluster, || done.load(Ordering::Relaxed), u64::MAX));
+            for (when, share) in [
+                (When::BeforeHandshake, count / 4),
+                (When::AfterHandshake, count - count / 4),
+            ] {
                 let tally = attack_in_parallel(&mut random, &targets, when, share);
                 eprintln!("{when:?}: {tally:?}");
-                assert!(tally.is_two_sided(when), "all frames had the same result: {tally:?}");
+                assert!(
+                    tally.is_two_sided(when),
+                    "all frames had the same result: {tally:?}"
+                );
             }
             drop(stop_at_end);
-            beside.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            beside
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         });
         let after = cluster.resident_bytes_of_server(0);
-        eprintln!("reads of 4 KiB over TCP: {alone} alone, {beside} beside; resident: {before} bytes, then {after}");
-        assert!(after < before + MAX_GROWTH, "{before} bytes before, {after} after");
+        eprintln!(
+            "reads of 4 KiB over TCP: {alone} alone, {beside} beside; resident: {before} bytes, \
+             then {after}"
+        );
+        assert!(
+            after < before + MAX_GROWTH,
+            "{before} bytes before, {after} after"
+        );
     });
 }
 
@@ -361,8 +467,12 @@ impl Latency {
         let mut times_ns = hdrhistogram::Histogram::new(3).expect("three digits");
         while times_ns.len() < max && !done() {
             let began = Instant::now();
-            client.read_vec(GUARD.start, 4096).expect("a good client reads");
-            times_ns.record(began.elapsed().as_nanos() as u64).expect("less than centuries");
+            client
+                .read_vec(GUARD.start, 4096)
+                .expect("a good client reads");
+            times_ns
+                .record(began.elapsed().as_nanos() as u64)
+                .expect("less than centuries");
         }
         Latency(times_ns)
     }
@@ -371,7 +481,13 @@ impl Latency {
 impl fmt::Display for Latency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let us = |quantile| self.0.value_at_quantile(quantile) / 1000;
-        write!(f, "p50 {} us, p99 {} us of {}", us(0.5), us(0.99), self.0.len())
+        write!(
+            f,
+            "p50 {} us, p99 {} us of {}",
+            us(0.5),
+            us(0.99),
+            self.0.len()
+        )
     }
 }
 
@@ -383,12 +499,20 @@ fn random_bytes_do_not_affect_others() {
         for endpoint in [tcp(cluster, 0), unix(cluster, 0), snapshotter] {
             for open_peer in [false, true] {
                 for _ in 0..100 {
-                    let bytes: Vec<u8> = (0..random.usize(1..8192)).map(|_| random.u8(..)).collect();
+                    let bytes: Vec<u8> =
+                        (0..random.usize(1..8192)).map(|_| random.u8(..)).collect();
                     let hello = hello(cluster, 0, Role::Client);
-                    let mut peer = if open_peer { Peer::open(&endpoint, &hello) } else { Peer::connect(&endpoint) };
+                    let mut peer = if open_peer {
+                        Peer::open(&endpoint, &hello)
+                    } else {
+                        Peer::connect(&endpoint)
+                    };
                     peer.send(&bytes);
                     let replies = peer.finish();
-                    assert!(replies.iter().all(|reply| reply.status() != Status::Ok), "{replies:?}");
+                    assert!(
+                        replies.iter().all(|reply| reply.status() != Status::Ok),
+                        "{replies:?}"
+                    );
                 }
             }
         }

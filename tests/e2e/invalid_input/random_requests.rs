@@ -1,7 +1,8 @@
-//! Well-formed requests with random and extreme values, from clients, nodes and admins, to servers with replicas.
+//! Well-formed requests with random and extreme values, from clients, nodes and admins, to servers
+//! with replicas.
 //!
-//! A lease protects the memory of the valid client. Leaves out requests by which an admin ends the service on purpose:
-//! restores and changes of the servers.
+//! A lease protects the memory of the valid client. Leaves out requests by which an admin ends the
+//! service on purpose: restores and changes of the servers.
 
 use std::time::{Duration, Instant};
 
@@ -32,9 +33,22 @@ impl Attacker {
     fn connect(cluster: &Cluster, role: Role, mut random: fastrand::Rng) -> Attacker {
         let server = random.u32(..cluster.n);
         let peer = Peer::open(&unix(cluster, server), &hello(cluster, server, role));
-        let values = Values { random, numbers: Vec::new(), ids: Vec::new() };
-        let mut attacker = Attacker { peer, role, values, session: Uuid::nil(), sent: 1 };
-        attacker.command(Command::OpenSession { token: Uuid::new_v4(), ttl_ms: 5000 });
+        let values = Values {
+            random,
+            numbers: Vec::new(),
+            ids: Vec::new(),
+        };
+        let mut attacker = Attacker {
+            peer,
+            role,
+            values,
+            session: Uuid::nil(),
+            sent: 1,
+        };
+        attacker.command(Command::OpenSession {
+            token: Uuid::new_v4(),
+            ttl_ms: 5000,
+        });
         attacker
     }
 
@@ -52,7 +66,9 @@ impl Attacker {
             2 => (Kind::CutSync, encode(&values.any::<CutSync>())),
             3 => (Kind::CutRelease, encode(&values.any::<CutRelease>())),
             4 => (Kind::CutEnd, encode(&values.any::<CutEnd>())),
-            5 if values.random.bool() => (Kind::RestorePoison, encode(&values.any::<RestorePoison>())),
+            5 if values.random.bool() => {
+                (Kind::RestorePoison, encode(&values.any::<RestorePoison>()))
+            }
             5 => (Kind::RestoreEnd, encode(&values.any::<RestoreEnd>())),
             6 => (Kind::ConfirmIdentity, encode(&values.any::<Uuid>())),
             7 | 8 => (Kind::Query, encode(&values.any::<Query>())),
@@ -64,7 +80,10 @@ impl Attacker {
             _ => {
                 let (kind, body) = data_request(values);
                 self.sent += 1;
-                let id = RetryId { session: values.number(), number: values.number() };
+                let id = RetryId {
+                    session: values.number(),
+                    number: values.number(),
+                };
                 self.peer.request_named(kind as u8, self.sent, id, &body);
                 return self.peer.next().expect("a reply");
             }
@@ -83,18 +102,29 @@ impl Attacker {
                 command = Command::KeepAlive
             }
             // Valid waits are short, so that the test continues.
-            Command::Acquire { wait_ms, .. } | Command::Arrive { wait_ms, .. } if *wait_ms <= limits::MAX_WAIT_MS => {
+            Command::Acquire { wait_ms, .. } | Command::Arrive { wait_ms, .. }
+                if *wait_ms <= limits::MAX_WAIT_MS =>
+            {
                 *wait_ms %= 4
             }
             _ => {}
         }
         let (number, acked_up_to) = match self.values.random.u8(..16) {
             0 => self.values.any(),
-            _ => (self.sent + if command.may_wait() { FIRST_WAIT } else { 0 }, self.sent - 1),
+            _ => (
+                self.sent + if command.may_wait() { FIRST_WAIT } else { 0 },
+                self.sent - 1,
+            ),
         };
         let reply = self.call(
             Kind::Command,
-            &encode(&CommandRequest { session: self.session, number, acked_up_to, command, nonce: 0 }),
+            &encode(&CommandRequest {
+                session: self.session,
+                number,
+                acked_up_to,
+                command,
+                nonce: 0,
+            }),
         );
         let Values { numbers, ids, .. } = &mut self.values;
         match control::decode::<CommandReply>(&reply.body).map(|reply| reply.result) {
@@ -121,20 +151,43 @@ fn data_request(values: &mut Values) -> (Kind, Vec<u8>) {
         Request::Read { addr, len },
         Request::Write { addr, data: &data },
         Request::Fill { addr, len, byte: 1 },
-        Request::Copy { from: other, to: addr, len, source: None },
+        Request::Copy {
+            from: other,
+            to: addr,
+            len,
+            source: None,
+        },
         Request::Compare { addr, data: &data },
         Request::Checksum { addr, len },
-        Request::Atomic { addr, op, operand: other, expected: 0 },
-        Request::Cas16 { addr, expected: 0, new: other.into() },
-        Request::ReadReplica { addr, len, bytes: values.any() },
+        Request::Atomic {
+            addr,
+            op,
+            operand: other,
+            expected: 0,
+        },
+        Request::Cas16 {
+            addr,
+            expected: 0,
+            new: other.into(),
+        },
+        Request::ReadReplica {
+            addr,
+            len,
+            bytes: values.any(),
+        },
     ];
     values.random.shuffle(&mut requests);
     match values.random.u8(..8) {
         0 => (Kind::ReadV, ranges(2, &[(addr, len), (other, 1)])),
-        1 => (Kind::WriteV, [ranges(2, &[(addr, data.len() as u64), (other, 0)]), data].concat()),
+        1 => (
+            Kind::WriteV,
+            [ranges(2, &[(addr, data.len() as u64), (other, 0)]), data].concat(),
+        ),
         2 => {
             let mut batch = Vec::new();
-            requests[..3].iter().for_each(|request| mcomp_wire::emit_item(request, &mut batch));
+            requests[..3]
+                .iter()
+                .for_each(|request| mcomp_wire::emit_item(request, &mut batch));
             (Kind::Batch, batch)
         }
         _ => (requests[0].kind(), body(&requests[0])),
@@ -148,7 +201,12 @@ fn attack(cluster: &Cluster, role: Role, mut random: fastrand::Rng, end: Instant
         let mut attacker = Attacker::connect(cluster, role, random.fork());
         for _ in 0..200 {
             let reply = attacker.step();
-            assert_ne!(reply.status(), Status::Internal, "{}", String::from_utf8_lossy(&reply.body));
+            assert_ne!(
+                reply.status(),
+                Status::Internal,
+                "{}",
+                String::from_utf8_lossy(&reply.body)
+            );
             sent += 1;
             accepted += u64::from(reply.status() == Status::Ok);
         }
@@ -159,21 +217,41 @@ fn attack(cluster: &Cluster, role: Role, mut random: fastrand::Rng, end: Instant
 
 #[test]
 fn random_requests_of_all_roles_do_no_lasting_harm() {
-    let cluster =
-        Setup::new(3, "64KiB").replicated(3).without_disk().with("[client]\ntimeout = \"30s\"").start_servers();
+    let cluster = Setup::new(3, "64KiB")
+        .replicated(3)
+        .without_disk()
+        .with("[client]\ntimeout = \"30s\"")
+        .start_servers();
     cluster.wait_until_serving();
     let client = cluster.client();
-    let session = client.session_with_ttl(Duration::from_secs(600)).expect("a session");
-    let of_size = |size| AllocationSpec { size, ..AllocationSpec::default() };
+    let session = client
+        .session_with_ttl(Duration::from_secs(600))
+        .expect("a session");
+    let of_size = |size| AllocationSpec {
+        size,
+        ..AllocationSpec::default()
+    };
     let own = session
-        .allocate(AllocationSpec { lease_ms: Some(86_400_000), avoid: vec![1, 2], ..of_size(K) })
+        .allocate(AllocationSpec {
+            lease_ms: Some(86_400_000),
+            avoid: vec![1, 2],
+            ..of_size(K)
+        })
         .expect("memory");
     assert_eq!(own.addr, 0);
     let lease = own.lease.expect("a lease");
-    let valid = client.fenced(Fence { id: lease.id, number: lease.fence });
+    let valid = client.fenced(Fence {
+        id: lease.id,
+        number: lease.fence,
+    });
     let guarded = vec![0xa5; (GUARD.end - GUARD.start) as usize];
     valid.write_at(GUARD.start, &guarded).expect("a write");
-    let resident = || (0..cluster.n).map(|id| cluster.resident_bytes_of_server(id)).max().expect("a server");
+    let resident = || {
+        (0..cluster.n)
+            .map(|id| cluster.resident_bytes_of_server(id))
+            .max()
+            .expect("a server")
+    };
     let (processes, before) = (process_ids_and_epochs(&client), resident());
 
     let mut random = fastrand::Rng::with_seed(seed());
@@ -190,17 +268,30 @@ fn random_requests_of_all_roles_do_no_lasting_harm() {
     eprintln!("resident: {before} bytes, then {}", resident());
     assert!(resident() < before + MAX_GROWTH);
     assert_eq!(process_ids_and_epochs(&client), processes);
-    assert!(client.read_vec(GUARD.start, guarded.len() as u64).expect("a read") == guarded, "leased memory changed");
+    assert!(
+        client
+            .read_vec(GUARD.start, guarded.len() as u64)
+            .expect("a read")
+            == guarded,
+        "leased memory changed"
+    );
     for log in (0..cluster.n).map(|id| cluster.log("server", id)) {
-        assert!(!log.contains("panicked") && !log.contains("a bug in mcomp"), "{log}");
+        assert!(
+            !log.contains("panicked") && !log.contains("a bug in mcomp"),
+            "{log}"
+        );
     }
     wait_until("all memory can be allocated", || {
         for allocation in client.allocations().expect("a list") {
             // A lease may expire meanwhile.
-            let _ =
-                allocation.lease.map_or_else(|| session.free(allocation.addr, None), |lease| session.release(lease.id));
+            let _ = allocation.lease.map_or_else(
+                || session.free(allocation.addr, None),
+                |lease| session.release(lease.id),
+            );
         }
         session.allocate(of_size(client.size())).is_ok()
     });
-    client.fill(0, client.size(), 7).expect("all blocks accept writes");
+    client
+        .fill(0, client.size(), 7)
+        .expect("all blocks accept writes");
 }

@@ -1,14 +1,17 @@
-//! Random values of any message type. A deserializer makes them, so new fields and commands need no change here.
+//! Random values of any message type. A deserializer makes them, so new fields and commands need no
+//! change here.
 
 use serde::de::value::Error;
 use serde::de::{
-    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, SeqAccess, VariantAccess, Visitor,
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, SeqAccess,
+    VariantAccess, Visitor,
 };
 use uuid::Uuid;
 
 use super::K;
 
-/// Source of values. Most are small, at a limit, or known to the servers, so that requests pass the first checks.
+/// Source of values. Most are small, at a limit, or known to the servers, so that requests pass the
+/// first checks.
 pub(super) struct Values {
     pub(super) random: fastrand::Rng,
     /// Numbers from replies.
@@ -36,7 +39,12 @@ impl Values {
 }
 
 fn recent<T: Copy + Default>(known: &[T], random: &mut fastrand::Rng) -> T {
-    known.iter().rev().nth(random.usize(..4)).copied().unwrap_or_default()
+    known
+        .iter()
+        .rev()
+        .nth(random.usize(..4))
+        .copied()
+        .unwrap_or_default()
 }
 
 /// Methods whose last argument is a visitor.
@@ -89,8 +97,13 @@ struct Items<'a>(usize, &'a mut Values);
 impl<'de> SeqAccess<'de> for Items<'_> {
     type Error = Error;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
-        let Some(left) = self.0.checked_sub(1) else { return Ok(None) };
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, Error> {
+        let Some(left) = self.0.checked_sub(1) else {
+            return Ok(None);
+        };
         self.0 = left;
         seed.deserialize(&mut *self.1).map(Some)
     }
@@ -100,8 +113,12 @@ impl<'de, 'a> EnumAccess<'de> for Items<'a> {
     type Error = Error;
     type Variant = &'a mut Values;
 
-    fn variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<(T::Value, Self::Variant), Error> {
-        seed.deserialize(self.1.random.usize(..self.0).into_deserializer()).map(|variant| (variant, self.1))
+    fn variant_seed<T: DeserializeSeed<'de>>(
+        self,
+        seed: T,
+    ) -> Result<(T::Value, Self::Variant), Error> {
+        seed.deserialize(self.1.random.usize(..self.0).into_deserializer())
+            .map(|variant| (variant, self.1))
     }
 }
 

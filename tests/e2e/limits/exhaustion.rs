@@ -14,9 +14,18 @@ use crate::harness::{MCOMP, copy_program, skip, wait_until, with_prefix};
 /// Clock ticks of processor time that a process has used.
 fn processor_ticks(pid: u32) -> u64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process lives");
-    // The name may contain spaces and ends with the last parenthesis. Fields 14 and 15 are user and system time.
-    let fields: Vec<&str> = stat.rsplit(')').next().expect("fields").split_whitespace().collect();
-    fields[11..13].iter().map(|field| field.parse::<u64>().expect("a number")).sum()
+    // The name may contain spaces and ends with the last parenthesis. Fields 14 and 15 are user and
+    // system time.
+    let fields: Vec<&str> = stat
+        .rsplit(')')
+        .next()
+        .expect("fields")
+        .split_whitespace()
+        .collect();
+    fields[11..13]
+        .iter()
+        .map(|field| field.parse::<u64>().expect("a number"))
+        .sum()
 }
 
 #[test]
@@ -39,29 +48,53 @@ fn a_server_without_file_descriptors_rejects_and_recovers() {
             }
         }
     }
-    assert!(rejected > ATTEMPTS / 2 && admitted.len() < 40, "{rejected} refused, {} admitted", admitted.len());
+    assert!(
+        rejected > ATTEMPTS / 2 && admitted.len() < 40,
+        "{rejected} refused, {} admitted",
+        admitted.len()
+    );
     for (number, peer) in (0..).zip(inside.iter_mut().chain(&mut admitted)) {
         check_works(peer, number * 4096, number);
     }
     let spent = processor_ticks(cluster.server_pid(0)) - ticks;
-    eprintln!("{} admitted, {rejected} refused, {spent} ticks of processor time", admitted.len());
+    eprintln!(
+        "{} admitted, {rejected} refused, {spent} ticks of processor time",
+        admitted.len()
+    );
     let status = status_over(&mut inside[0]);
-    assert_eq!(rejections(&status, "open_files"), rejected as u64, "{:?}", status.counters.rejected);
+    assert_eq!(
+        rejections(&status, "open_files"),
+        rejected as u64,
+        "{:?}",
+        status.counters.rejected
+    );
     drop(admitted);
-    wait_until("all others have disconnected", || status_over(&mut inside[0]).connections == inside_count);
+    wait_until("all others have disconnected", || {
+        status_over(&mut inside[0]).connections == inside_count
+    });
     // The accept thread had paused, because it had only one file descriptor left.
     check_works(&mut open_peer(&cluster), 0, 99);
     check_works(&mut inside[0], 4096, 100);
 }
 
-/// The command prefix that runs a program as an ordinary user, because root has no limit of threads. Root becomes the
-/// user `nobody`.
+/// The command prefix that runs a program as an ordinary user, because root has no limit of
+/// threads. Root becomes the user `nobody`.
 fn as_ordinary_user() -> Option<Vec<&'static str>> {
     let prefix = match geteuid().is_root() {
-        true => vec!["setpriv", "--reuid", "65534", "--regid", "65534", "--clear-groups"],
+        true => vec![
+            "setpriv",
+            "--reuid",
+            "65534",
+            "--regid",
+            "65534",
+            "--clear-groups",
+        ],
         false => vec!["env"],
     };
-    let probe = Command::new(prefix[0]).args(&prefix[1..]).args(["prlimit", "--version"]).output();
+    let probe = Command::new(prefix[0])
+        .args(&prefix[1..])
+        .args(["prlimit", "--version"])
+        .output();
     if probe.is_ok_and(|output| output.status.success()) {
         return Some(prefix);
     }
@@ -79,14 +112,21 @@ fn start_in(cluster: &mut Cluster, prefix: &[&str]) {
     fs::set_permissions(&metadata, fs::Permissions::from_mode(0o777)).expect("our own folder");
     let program = dir.join("mcomp");
     copy_program(Path::new(MCOMP), &program);
-    let script = format!("shift && exec {} '{}' \"$@\"", prefix.join(" "), program.display());
+    let script = format!(
+        "shift && exec {} '{}' \"$@\"",
+        prefix.join(" "),
+        program.display()
+    );
     cluster.start_server_with_prefix(&["sh", "-c", &script, "sh"], 0);
 }
 
 /// Sets the limit of threads for the user of server 0.
 fn limit_threads(cluster: &Cluster, prefix: &[&str], max: &str) {
     let (pid, max) = (cluster.server_pid(0).to_string(), format!("--nproc={max}:"));
-    let output = Command::new(prefix[0]).args(&prefix[1..]).args(["prlimit", "--pid", &pid, &max]).output();
+    let output = Command::new(prefix[0])
+        .args(&prefix[1..])
+        .args(["prlimit", "--pid", &pid, &max])
+        .output();
     let output = output.expect("prlimit runs");
     assert!(output.status.success(), "{output:?}");
 }
@@ -95,22 +135,34 @@ fn limit_threads(cluster: &Cluster, prefix: &[&str], max: &str) {
 fn a_server_without_threads_rejects_and_recovers() {
     const ATTEMPTS: u64 = 50;
     let mut cluster = Setup::new(1, "1MiB").prepare();
-    let Some(prefix) = as_ordinary_user() else { return };
+    let Some(prefix) = as_ordinary_user() else {
+        return;
+    };
     start_in(&mut cluster, &prefix);
     let mut inside: Vec<Peer> = (0..4).map(|_| open_peer(&cluster)).collect();
     let handshake = hello(&cluster, 0, Role::Client);
     limit_threads(&cluster, &prefix, "1");
     for _ in 0..ATTEMPTS {
-        let rejected = Peer::try_open(&tcp(&cluster, 0), &handshake).expect_err("no thread").expect("a reason");
+        let rejected = Peer::try_open(&tcp(&cluster, 0), &handshake)
+            .expect_err("no thread")
+            .expect("a reason");
         let sentence = String::from_utf8_lossy(&rejected.body);
-        assert!(rejected.status() == Status::Busy && sentence.contains("thread"), "{sentence}");
+        assert!(
+            rejected.status() == Status::Busy && sentence.contains("thread"),
+            "{sentence}"
+        );
     }
     for (number, peer) in (0..).zip(&mut inside) {
         check_works(peer, number * 4096, number);
     }
     let status = status_over(&mut inside[0]);
-    assert_eq!((rejections(&status, "threads"), status.connections), (ATTEMPTS, inside.len() as u64));
-    let maximum = getrlimit(Resource::Nproc).maximum.map_or("unlimited".to_owned(), |max| max.to_string());
+    assert_eq!(
+        (rejections(&status, "threads"), status.connections),
+        (ATTEMPTS, inside.len() as u64)
+    );
+    let maximum = getrlimit(Resource::Nproc)
+        .maximum
+        .map_or("unlimited".to_owned(), |max| max.to_string());
     limit_threads(&cluster, &prefix, &maximum);
     check_works(&mut open_peer(&cluster), 0, 99);
 }
@@ -118,7 +170,15 @@ fn a_server_without_threads_rejects_and_recovers() {
 fn limit(cluster: &Cluster, resource: Resource, max: Option<u64>) {
     let pid = Pid::from_raw(cluster.server_pid(0).cast_signed());
     let maximum = getrlimit(resource).maximum;
-    prlimit(pid, resource, Rlimit { current: max, maximum }).expect("our own child");
+    prlimit(
+        pid,
+        resource,
+        Rlimit {
+            current: max,
+            maximum,
+        },
+    )
+    .expect("our own child");
 }
 
 #[test]
@@ -127,14 +187,22 @@ fn a_segment_above_the_file_size_limit_is_not_created() {
     // Large enough for the metadata log.
     let wrapper = ["sh", "-c", "ulimit -f 8192 && exec \"$@\"", "sh"];
     let check_rejection = |cluster: &Cluster| {
-        let output = with_prefix(&wrapper, cluster.command(&["server", "--id", "0"])).output().expect("it runs");
+        let output = with_prefix(&wrapper, cluster.command(&["server", "--id", "0"]))
+            .output()
+            .expect("it runs");
         let message = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(78), "{output:?}");
-        assert!(message.contains("ulimit -f") && message.contains("bytes"), "{message}");
+        assert!(
+            message.contains("ulimit -f") && message.contains("bytes"),
+            "{message}"
+        );
     };
     let segment = format!("/dev/shm/mcomp.{}.0", cluster.name);
     check_rejection(&cluster);
-    assert!(!fs::exists(&segment).expect("/dev/shm is readable"), "a segment was created");
+    assert!(
+        !fs::exists(&segment).expect("/dev/shm is readable"),
+        "a segment was created"
+    );
     cluster.start_server(0);
     cluster.client().write_at(0, b"kept").expect("a write");
     cluster.stop_server(0);
@@ -148,16 +216,35 @@ fn a_segment_above_the_file_size_limit_is_not_created() {
 fn commands_succeed_again_when_the_log_can_grow() {
     let cluster = Setup::new(1, "1MiB").start_servers();
     let session = cluster.client().session().expect("a session");
-    let allocate = || session.allocate(AllocationSpec { size: 1, ..AllocationSpec::default() });
+    let allocate = || {
+        session.allocate(AllocationSpec {
+            size: 1,
+            ..AllocationSpec::default()
+        })
+    };
     allocate().expect("there is room");
     limit(&cluster, Resource::Fsize, Some(4096));
     wait_until("commands fail", || allocate().is_err());
-    cluster.client().write_at(0, b"kept").expect("memory is served all the same");
-    limit(&cluster, Resource::Fsize, getrlimit(Resource::Fsize).maximum);
-    wait_until("commands succeed again", || cluster.client().session().and_then(mcomp_client::Session::close).is_ok());
+    cluster
+        .client()
+        .write_at(0, b"kept")
+        .expect("memory is served all the same");
+    limit(
+        &cluster,
+        Resource::Fsize,
+        getrlimit(Resource::Fsize).maximum,
+    );
+    wait_until("commands succeed again", || {
+        cluster
+            .client()
+            .session()
+            .and_then(mcomp_client::Session::close)
+            .is_ok()
+    });
 }
 
-/// Writes to a closed pipe and to a file at its maximum size cause signals, which end a program by default.
+/// Writes to a closed pipe and to a file at its maximum size cause signals, which end a program by
+/// default.
 #[test]
 fn sigpipe_and_sigxfsz_end_no_process() {
     let cluster = Setup::new(1, "1MiB").start();
@@ -168,7 +255,8 @@ fn sigpipe_and_sigxfsz_end_no_process() {
     }
     limit(&cluster, Resource::Fsize, Some(4096));
     check_works(&mut peer, 0, 1);
-    create(&cluster.config(), false, &mut |_| {}).expect("a snapshot, its shadow area inside of a file that is there");
+    create(&cluster.config(), false, &mut |_| {})
+        .expect("a snapshot, its shadow area inside of a file that is there");
     check_works(&mut peer, 0, 2);
     assert_eq!(status_over(&mut peer).pid, cluster.server_pid(0));
 }

@@ -1,4 +1,5 @@
-//! After a fault, a program sees the last stores or gets a sentence and a SIGBUS. It never sees older bytes.
+//! After a fault, a program sees the last stores or gets a sentence and a SIGBUS. It never sees
+//! older bytes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -11,7 +12,8 @@ use super::machines::Machines;
 use super::program::Program;
 use super::{K, keep_storing, read_word, setup};
 use crate::harness::{
-    Cluster, Process, Setup, freeze, pause_between_polls, scaled, send_signal, wait_for_exit, wait_until,
+    Cluster, Process, Setup, freeze, pause_between_polls, scaled, send_signal, wait_for_exit,
+    wait_until,
 };
 
 /// One server that gives a pager up when the default lease ends.
@@ -24,7 +26,8 @@ pub(super) fn setup_of_one_server() -> Setup {
     Setup::new(1, "1MiB").with("[mapping]\nlease = \"60s\"")
 }
 
-/// The stores of a mapping in place would go to the removed file. Those of other machines reach the new one.
+/// The stores of a mapping in place would go to the removed file. Those of other machines reach the
+/// new one.
 #[test]
 fn a_removed_segment_ends_only_the_mappings_in_place() {
     let mut machines = Machines::named(setup_of_one_server().start_servers());
@@ -33,7 +36,10 @@ fn a_removed_segment_ends_only_the_mappings_in_place() {
     far.ok("fill 128 2");
     std::fs::remove_file(machines.cluster.segment_path(0)).expect("a segment");
     let health = machines.cluster.exits(1, &["health"]);
-    assert!(String::from_utf8_lossy(&health.stdout).contains("segment_stranded"), "{health:?}");
+    assert!(
+        String::from_utf8_lossy(&health.stdout).contains("segment_stranded"),
+        "{health:?}"
+    );
     machines.cluster.stop_server(0);
     machines.cluster.start_server(0);
     far.ok("check 128 2");
@@ -63,7 +69,9 @@ fn a_stopped_or_killed_program_loses_and_delays_nothing() {
 fn no_store_is_lost_while_servers_are_killed() {
     let mut machines = Machines::named(setup().start_servers());
     let mut programs = [0, 1, 2].map(|machine| machines.program(machine));
-    programs.iter_mut().for_each(|program| program.tell(&format!("count 0 4096 {K}")));
+    programs
+        .iter_mut()
+        .for_each(|program| program.tell(&format!("count 0 4096 {K}")));
     let client = machines.cluster.client();
     for round in 0..scaled(12) as u32 {
         match round % 4 {
@@ -72,33 +80,63 @@ fn no_store_is_lost_while_servers_are_killed() {
         }
         machines.cluster.start_server(round % 2);
         let mut first = None;
-        let has_grown = || read_word(&client, K).is_ok_and(|count| count > *first.get_or_insert(count) + 100);
+        let has_grown =
+            || read_word(&client, K).is_ok_and(|count| count > *first.get_or_insert(count) + 100);
         wait_until("the programs continue", has_grown);
     }
-    let total: u64 = programs.iter_mut().map(|program| program.ask("stop").parse::<u64>().expect("a count")).sum();
-    assert_eq!([0, 4096, K].map(|addr| read_word(&client, addr).expect("a read")), [total; 3]);
+    let total: u64 = programs
+        .iter_mut()
+        .map(|program| program.ask("stop").parse::<u64>().expect("a count"))
+        .sum();
+    assert_eq!(
+        [0, 4096, K].map(|addr| read_word(&client, addr).expect("a read")),
+        [total; 3]
+    );
 }
 
-/// Machine 1 fails with a block that it has synced, and with one that it has changed since. Returns its program.
+/// Machine 1 fails with a block that it has synced, and with one that it has changed since. Returns
+/// its program.
 fn lose_machine(machines: &mut Machines, fail: impl FnOnce(&mut Machines)) -> Program {
     let (mut victim, mut other) = (machines.program(1), machines.program(2));
-    ["store 0 1", "store 8192 2"].into_iter().for_each(|command| victim.ok(command));
+    ["store 0 1", "store 8192 2"]
+        .into_iter()
+        .for_each(|command| victim.ok(command));
     keep_storing(&machines.cluster, &mut victim, "copy 8192 8192");
     fail(machines);
     // This waits for the end of the lease, because machine 1 has a copy.
     other.ok("add 0 1 1");
     assert_eq!(other.ask("load 0"), "2");
     other.dies_of("load 8192", "the block at 8192 is lost");
-    machines.program(0).dies_of("load 8192", "the block at 8192 is lost");
+    machines
+        .program(0)
+        .dies_of("load 8192", "the block at 8192 is lost");
 
     let cluster = &machines.cluster;
-    let sum = cluster.client().accumulate(AccumulateOp::Add, ElementType::U8, &[(8192, &[1; 4096])]);
-    assert_eq!(sum.expect_err("an accumulation does not replace a lost block").kind(), "torn");
+    let sum =
+        cluster
+            .client()
+            .accumulate(AccumulateOp::Add, ElementType::U8, &[(8192, &[1; 4096])]);
+    assert_eq!(
+        sum.expect_err("an accumulation does not replace a lost block")
+            .kind(),
+        "torn"
+    );
     let error = read_word(&cluster.client(), 8192).expect_err("a lost block");
-    assert!(error.to_string().contains("mcomp map accept-loss"), "{error}");
-    assert!(String::from_utf8_lossy(&cluster.run(&["health"]).stdout).contains("mcomp map accept-loss"));
-    assert!(String::from_utf8_lossy(&cluster.run(&["top", "--json"]).stdout).contains("Some blocks cannot be read"));
-    assert_eq!(cluster.ok(&["map", "accept-loss"]), b"accepted the older bytes of 1 block\n");
+    assert!(
+        error.to_string().contains("mcomp map accept-loss"),
+        "{error}"
+    );
+    assert!(
+        String::from_utf8_lossy(&cluster.run(&["health"]).stdout).contains("mcomp map accept-loss")
+    );
+    assert!(
+        String::from_utf8_lossy(&cluster.run(&["top", "--json"]).stdout)
+            .contains("Some blocks cannot be read")
+    );
+    assert_eq!(
+        cluster.ok(&["map", "accept-loss"]),
+        b"accepted the older bytes of 1 block\n"
+    );
     assert_eq!(machines.program(2).ask("load 8192"), "2");
     victim
 }
@@ -116,15 +154,25 @@ fn a_pager_that_thaws_after_its_lease_changes_nothing() {
     let victim = lose_machine(&mut machines, |machines| freeze(machines.pager(1).id()));
     send_signal(machines.pager(1).id(), Signal::CONT);
     victim.ends_with_sigbus("did not run until");
-    assert_eq!(wait_for_exit(machines.pager(1)).expect("it ends").code(), Some(69));
-    assert_eq!(read_word(&machines.cluster.client(), 8192).expect("a read"), 2);
+    assert_eq!(
+        wait_for_exit(machines.pager(1)).expect("it ends").code(),
+        Some(69)
+    );
+    assert_eq!(
+        read_word(&machines.cluster.client(), 8192).expect("a read"),
+        2
+    );
 }
 
 #[test]
 fn a_machine_that_is_cut_off_stops_before_others_continue() {
     if let Some(mut machines) = Machines::in_namespaces(short_lease()) {
         let victim = lose_machine(&mut machines, |machines| machines.cut_off(1));
-        assert!(victim.said().contains("this program waits for mapped memory"));
+        assert!(
+            victim
+                .said()
+                .contains("this program waits for mapped memory")
+        );
     }
 }
 
@@ -162,7 +210,15 @@ fn a_mapping_ends_before_its_memory_has_another_owner() {
     end_sessions(&machines.cluster);
     machines.cluster.ok(&["alloc", "1MiB", "--name", "new"]);
     program.dies_of("spin 0", "it was freed");
-    assert!(machines.cluster.client().read_vec(0, K).expect("a read").iter().all(|byte| *byte == 0));
+    assert!(
+        machines
+            .cluster
+            .client()
+            .read_vec(0, K)
+            .expect("a read")
+            .iter()
+            .all(|byte| *byte == 0)
+    );
 }
 
 #[test]
@@ -170,12 +226,22 @@ fn a_recovery_of_the_metadata_ends_all_mappings() {
     let mut machines = Machines::named(Setup::new(2, "1MiB").start_servers());
     machines.cluster.ok(&["alloc", "64KiB", "--name", "kept"]);
     let mut programs = [0, 1].map(|machine| machines.client(machine));
-    programs.iter_mut().for_each(|program| program.ok("map kept"));
+    programs
+        .iter_mut()
+        .for_each(|program| program.ok("map kept"));
     machines.cluster.kill_server(1);
     std::fs::remove_file(machines.cluster.config().metadata_file(1)).expect("it has a log");
     machines.cluster.start_server(1);
-    wait_until("there is no leader", || machines.cluster.run(&["member", "recover"]).status.success());
-    programs.into_iter().for_each(|program| program.dies_of("spin 0", "the metadata was recovered"));
+    wait_until("there is no leader", || {
+        machines
+            .cluster
+            .run(&["member", "recover"])
+            .status
+            .success()
+    });
+    programs
+        .into_iter()
+        .for_each(|program| program.dies_of("spin 0", "the metadata was recovered"));
     machines.cluster.ok(&["stat", "kept"]);
 }
 
@@ -183,19 +249,32 @@ fn a_recovery_of_the_metadata_ends_all_mappings() {
 fn only_a_present_lease_ends_mappings() {
     use mcomp_client::meta::AllocationSpec;
     let mut machines = Machines::named(setup_of_one_server().start_servers());
-    let (early, session) = (machines.program(1), machines.cluster.client().session().expect("a session"));
-    let spec = AllocationSpec { size: K, lease_ms: Some(600_000), ..AllocationSpec::default() };
+    let (early, session) = (
+        machines.program(1),
+        machines.cluster.client().session().expect("a session"),
+    );
+    let spec = AllocationSpec {
+        size: K,
+        lease_ms: Some(600_000),
+        ..AllocationSpec::default()
+    };
     let leased = session.allocate(spec).expect("a lease");
     early.dies_of("spin 0", "another program has the lease");
     assert!(machines.client(1).ask("map-all").contains("are leased"));
-    machines.cluster.ok(&["lease", "release", &leased.lease.expect("a lease").id.to_string()]);
+    machines.cluster.ok(&[
+        "lease",
+        "release",
+        &leased.lease.expect("a lease").id.to_string(),
+    ]);
     machines.cluster.ok(&["alloc", "64KiB"]);
     let mut programs = [0, 1].map(|machine| machines.program(machine));
     // The next server applies the old lease once more.
     machines.cluster.kill_server(0);
     machines.cluster.start_server(0);
     machines.cluster.ok(&["alloc", "64KiB"]);
-    programs.iter_mut().for_each(|program| program.ok("fill 256 1"));
+    programs
+        .iter_mut()
+        .for_each(|program| program.ok("fill 256 1"));
 }
 
 #[test]
@@ -210,8 +289,15 @@ fn a_program_that_slept_through_a_restart_loses_freed_memory() {
     let cluster = &machines.cluster;
     cluster.ok(&["free", "old"]);
     end_sessions(cluster);
-    let mut alloc = Process(cluster.command(&["alloc", "1MiB", "--name", "new"]).spawn().expect("mcomp"));
-    wait_until("the new owner waits", || cluster.log("server", 0).contains("cannot be zeroed yet"));
+    let mut alloc = Process(
+        cluster
+            .command(&["alloc", "1MiB", "--name", "new"])
+            .spawn()
+            .expect("mcomp"),
+    );
+    wait_until("the new owner waits", || {
+        cluster.log("server", 0).contains("cannot be zeroed yet")
+    });
     send_signal(program.pid(), Signal::CONT);
     program.dies_of("spin 0", "it was freed");
     wait_for_exit(&mut alloc.0).expect("it ends");
@@ -222,16 +308,22 @@ fn a_sleeping_program_delays_only_its_blocks_after_a_restart() {
     let mut machines = Machines::named(setup_of_one_server().start_servers());
     machines.cluster.ok(&["alloc", "4KiB", "--name", "first"]);
     let mut sleeper = machines.client(0);
-    ["map first", "store 0 7"].into_iter().for_each(|command| sleeper.ok(command));
+    ["map first", "store 0 7"]
+        .into_iter()
+        .for_each(|command| sleeper.ok(command));
     freeze(sleeper.pid());
     machines.cluster.kill_server(0);
     machines.cluster.start_server(0);
     machines.cluster.ok(&["alloc", "64KiB"]);
     let mut other = machines.program(1);
-    ["store 4096 1", "sync"].into_iter().for_each(|command| other.ok(command));
+    ["store 4096 1", "sync"]
+        .into_iter()
+        .for_each(|command| other.ok(command));
     other.tell("add 0 1 1");
     let health = || String::from_utf8_lossy(&machines.cluster.run(&["health"]).stdout).into_owned();
-    wait_until("health reports the program", || health().contains("unresponsive_program"));
+    wait_until("health reports the program", || {
+        health().contains("unresponsive_program")
+    });
     send_signal(sleeper.pid(), Signal::CONT);
     assert_eq!([other.reply(), sleeper.ask("load 0")], ["ok", "8"]);
 }
@@ -258,13 +350,21 @@ fn a_server_with_a_shorter_lease_honours_the_earlier_one() {
     freeze(machines.pager(1).id());
     machines.cluster.stop_server(0);
     let path = machines.cluster.config_path();
-    std::fs::write(path, std::fs::read_to_string(path).expect("mcomp.cfg").replace("60s", "1s")).expect("mcomp.cfg");
+    std::fs::write(
+        path,
+        std::fs::read_to_string(path)
+            .expect("mcomp.cfg")
+            .replace("60s", "1s"),
+    )
+    .expect("mcomp.cfg");
     machines.cluster.start_server(0);
     // This takes longer than the new lease.
     let error = read_word(&machines.cluster.client(), 0).expect_err("the pager has the block");
     assert!(error.to_string().contains("has not returned"), "{error}");
     send_signal(machines.pager(1).id(), Signal::CONT);
-    wait_until("the block is back", || read_word(&machines.cluster.client(), 0).is_ok_and(|word| word == 7));
+    wait_until("the block is back", || {
+        read_word(&machines.cluster.client(), 0).is_ok_and(|word| word == 7)
+    });
 }
 
 #[test]
@@ -280,7 +380,10 @@ fn requests_continue_while_a_program_unmaps_gigabytes() {
             pause_between_polls();
             count = program.reply_within(Duration::ZERO);
         }
-        assert_eq!(Some(read_word(&client, at).expect("a read").to_string()), count);
+        assert_eq!(
+            Some(read_word(&client, at).expect("a read").to_string()),
+            count
+        );
     }
 }
 
@@ -288,31 +391,48 @@ fn requests_continue_while_a_program_unmaps_gigabytes() {
 fn mappings_end_with_their_segment() {
     let mut machines = Machines::named(setup_of_one_server().start_servers());
     let mut programs = [0, 1].map(|machine| machines.program(machine));
-    programs.iter_mut().for_each(|program| program.ok("store 0 7"));
+    programs
+        .iter_mut()
+        .for_each(|program| program.ok("store 0 7"));
     machines.cluster.kill_server(0);
     std::fs::remove_file(machines.cluster.segment_path(0)).expect("it has a segment");
     machines.cluster.start_server(0);
-    programs.into_iter().for_each(|program| program.dies_of("spin 0", "replaced"));
+    programs
+        .into_iter()
+        .for_each(|program| program.dies_of("spin 0", "replaced"));
 }
 
 #[test]
 fn a_program_that_continues_protects_its_allocation_again() {
     let machines = Machines::named(setup_of_one_server().start_servers());
-    let (cluster, mut programs) = (&machines.cluster, [0, 1].map(|machine| machines.client(machine)));
+    let (cluster, mut programs) = (
+        &machines.cluster,
+        [0, 1].map(|machine| machines.client(machine)),
+    );
     for (program, name) in programs.iter_mut().zip(["moved", "kept"]) {
         cluster.ok(&["alloc", "4KiB", "--name", name]);
         program.ok(&format!("map {name}[0:8]"));
         freeze(program.pid());
     }
-    wait_until("the sessions have expired", || cluster.client().sessions().is_ok_and(|sessions| sessions.is_empty()));
+    wait_until("the sessions have expired", || {
+        cluster
+            .client()
+            .sessions()
+            .is_ok_and(|sessions| sessions.is_empty())
+    });
     cluster.ok(&["realloc", "moved", "512KiB"]);
     // The program does this before its session has noticed anything.
     programs[0].tell("sync");
-    programs.iter().for_each(|program| send_signal(program.pid(), Signal::CONT));
+    programs
+        .iter()
+        .for_each(|program| send_signal(program.pid(), Signal::CONT));
     assert!(programs[0].reply().contains("has ended"));
     programs[1].ok("sync");
     let rejection = cluster.run(&["realloc", "kept", "8"]);
-    assert!(String::from_utf8_lossy(&rejection.stderr).contains("is mapped"), "{rejection:?}");
+    assert!(
+        String::from_utf8_lossy(&rejection.stderr).contains("is mapped"),
+        "{rejection:?}"
+    );
 }
 
 #[test]
@@ -320,15 +440,22 @@ fn a_server_without_descriptors_rejects_a_mapping_or_serves_it() {
     let machines = Machines::named(setup_of_one_server().start_servers());
     let (pid, mut program) = (machines.cluster.server_pid(0), machines.client(0));
     program.ok("store 0 1");
-    let open = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("the descriptors").count() as u64;
+    let open = std::fs::read_dir(format!("/proc/{pid}/fd"))
+        .expect("the descriptors")
+        .count() as u64;
     // The first rejection is for the last descriptor that a mapping needs.
     let rejected = (0..12).rev().find(|free| {
-        let limit = Rlimit { current: Some(open + free), ..getrlimit(Resource::Nofile) };
+        let limit = Rlimit {
+            current: Some(open + free),
+            ..getrlimit(Resource::Nofile)
+        };
         prlimit(Pid::from_raw(pid.cast_signed()), Resource::Nofile, limit).expect("our own child");
         if program.ask("map-all") != "ok" {
             return true;
         }
-        ["store 0 2", "unmap"].into_iter().for_each(|command| program.ok(command));
+        ["store 0 2", "unmap"]
+            .into_iter()
+            .for_each(|command| program.ok(command));
         false
     });
     assert!(rejected.is_some_and(|free| free < 11), "{rejected:?}");
@@ -342,9 +469,14 @@ fn a_sync_with_a_frozen_server_can_be_cancelled() {
     let of_client = Arc::clone(&is_cancelled);
     let cancellation = Cancellation::when(move || of_client.load(SeqCst));
     let pager = Some("machine-1".to_owned());
-    let options = Options { cancellation, pager, ..Options::from_config(&machines.cluster.config()) };
-    let mapping =
-        mcomp_client::Cluster::with_options(options).and_then(|client| client.map_range(0, K)).expect("mapped");
+    let options = Options {
+        cancellation,
+        pager,
+        ..Options::from_config(&machines.cluster.config())
+    };
+    let mapping = mcomp_client::Cluster::with_options(options)
+        .and_then(|client| client.map_range(0, K))
+        .expect("mapped");
     mapping.atomic_u64(0).expect("a word").store(7, SeqCst);
     machines.cluster.freeze_server(0);
     is_cancelled.store(true, SeqCst);

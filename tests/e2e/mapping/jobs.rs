@@ -1,4 +1,5 @@
-//! Each job has a pager of its own, which its programs do not notice. The end of one job harms no other job.
+//! Each job has a pager of its own, which its programs do not notice. The end of one job harms no
+//! other job.
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
@@ -15,11 +16,12 @@ use super::machines::Machines;
 use super::program::{CONFIG, Program};
 use super::{K, report, setup};
 use crate::harness::{
-    Cluster, Job, MCOMP, Process, Setup, TIMEOUT, copy_program, lines_of, send_signal, skip, wait_at_most,
-    wait_for_exit, wait_until, with_prefix,
+    Cluster, Job, MCOMP, Process, Setup, TIMEOUT, copy_program, lines_of, send_signal, skip,
+    wait_at_most, wait_for_exit, wait_until, with_prefix,
 };
 
-/// Time within which only a pager can have ended a session. It expires later, even just before a heartbeat.
+/// Time within which only a pager can have ended a session. It expires later, even just before a
+/// heartbeat.
 const BEFORE_EXPIRY: Duration = Duration::from_secs(6);
 /// A lease and a timeout that a loaded machine does not reach.
 const PATIENT: &str = "[mapping]\nlease = \"60s\"\n[client]\ntimeout = \"60s\"";
@@ -46,7 +48,11 @@ fn count_pagers(cluster: &Cluster) -> usize {
     let name = format!(".{}.", cluster.name);
     let is_of_pager = |line: &&str| line.contains("@mcomp.pager") && line.contains(&name);
     // Each connection has the name too. These flags mark a listener.
-    sockets.lines().filter(is_of_pager).filter(|line| line.contains(" 00010000 ")).count()
+    sockets
+        .lines()
+        .filter(is_of_pager)
+        .filter(|line| line.contains(" 00010000 "))
+        .count()
 }
 
 fn await_end_of_pagers(cluster: &Cluster) {
@@ -54,12 +60,21 @@ fn await_end_of_pagers(cluster: &Cluster) {
 }
 
 fn sessions(cluster: &Cluster) -> Vec<Uuid> {
-    cluster.client().sessions().expect("the sessions").iter().map(|session| session.id).collect()
+    cluster
+        .client()
+        .sessions()
+        .expect("the sessions")
+        .iter()
+        .map(|session| session.id)
+        .collect()
 }
 
 /// Creates a shell script in the folder of the cluster.
 fn script(cluster: &Cluster, name: &str, lines: &str) -> PathBuf {
-    let (draft, path) = (cluster.dir.path().join("draft"), cluster.dir.path().join(name));
+    let (draft, path) = (
+        cluster.dir.path().join("draft"),
+        cluster.dir.path().join(name),
+    );
     fs::write(&draft, format!("#!/bin/sh\n{lines}\n")).expect("a file");
     copy_program(&draft, &path);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).expect("a mode");
@@ -67,18 +82,32 @@ fn script(cluster: &Cluster, name: &str, lines: &str) -> PathBuf {
 }
 
 fn log_of_pagers(cluster: &Cluster) -> PathBuf {
-    cluster.dir.path().join(format!("mcomp-pager.{}.log", own_user()))
+    cluster
+        .dir
+        .path()
+        .join(format!("mcomp-pager.{}.log", own_user()))
 }
 
 #[test]
 fn workers_share_a_pager_that_is_no_child_and_ends() {
     let cluster = serving(setup().secret(&Keyring::random().expect("keys")));
-    script(&cluster, "counted", &format!("echo $$ >> starts && exec {MCOMP} \"$@\""));
+    script(
+        &cluster,
+        "counted",
+        &format!("echo $$ >> starts && exec {MCOMP} \"$@\""),
+    );
     let mut command = remote(&cluster);
-    command.current_dir(cluster.dir.path()).env(CONFIG, "mcomp.cfg").env("MCOMP_PROGRAM", "./counted");
+    command
+        .current_dir(cluster.dir.path())
+        .env(CONFIG, "mcomp.cfg")
+        .env("MCOMP_PROGRAM", "./counted");
     let mut programs = [(); 8].map(|()| Program::start(&mut command));
-    programs.iter_mut().for_each(|program| program.ok("watch-children"));
-    programs.iter_mut().for_each(|program| program.tell("map-all\nadd 0 10 1"));
+    programs
+        .iter_mut()
+        .for_each(|program| program.ok("watch-children"));
+    programs
+        .iter_mut()
+        .for_each(|program| program.tell("map-all\nadd 0 10 1"));
     for program in &mut programs {
         assert_eq!([program.reply(), program.reply()], ["ok", "ok"]);
         assert_eq!(program.ask("children"), "no SIGCHLD, []");
@@ -86,14 +115,27 @@ fn workers_share_a_pager_that_is_no_child_and_ends() {
     let starts = fs::read_to_string(cluster.dir.path().join("starts")).expect("a start");
     // On a loaded machine, a pager may end before its first program connects.
     assert!(starts.lines().count() <= 3, "{starts}");
-    let folders: Vec<_> = starts.lines().flat_map(|pid| fs::read_link(format!("/proc/{pid}/cwd"))).collect();
+    let folders: Vec<_> = starts
+        .lines()
+        .flat_map(|pid| fs::read_link(format!("/proc/{pid}/cwd")))
+        .collect();
     assert!(folders.contains(&"/".into()), "{folders:?}");
     assert_eq!(count_pagers(&cluster), 1);
 
     drop(programs);
     await_end_of_pagers(&cluster);
-    assert_eq!(cluster.client().fetch_add(0, 0).expect("the stores of killed programs"), 80);
-    assert!(!log_of_pagers(&cluster).exists(), "{:?}", fs::read_to_string(log_of_pagers(&cluster)));
+    assert_eq!(
+        cluster
+            .client()
+            .fetch_add(0, 0)
+            .expect("the stores of killed programs"),
+        80
+    );
+    assert!(
+        !log_of_pagers(&cluster).exists(),
+        "{:?}",
+        fs::read_to_string(log_of_pagers(&cluster))
+    );
 }
 
 #[test]
@@ -101,17 +143,29 @@ fn a_pager_gives_its_reasons_to_the_program_or_its_log() {
     let cluster = serving(setup());
     let failures = [
         (PathBuf::from("/nowhere"), "/nowhere: it is missing"),
-        (script(&cluster, "loud", "echo no luck >&2"), "loud: no luck"),
-        (script(&cluster, "killed", "kill -KILL $$"), "killed: it has ended without a message"),
+        (
+            script(&cluster, "loud", "echo no luck >&2"),
+            "loud: no luck",
+        ),
+        (
+            script(&cluster, "killed", "kill -KILL $$"),
+            "killed: it has ended without a message",
+        ),
     ];
     for (pager, reason) in failures {
         let rejection = Program::start(remote(&cluster).env("MCOMP_PROGRAM", pager)).ask("map-all");
-        assert!(rejection.contains(reason) && rejection.contains("MCOMP_PROGRAM"), "{rejection}");
+        assert!(
+            rejection.contains(reason) && rejection.contains("MCOMP_PROGRAM"),
+            "{rejection}"
+        );
     }
     Program::start(remote(&cluster).env("MCOMP_LOG", "debug")).ok("map-all");
     await_end_of_pagers(&cluster);
     let log = fs::read_to_string(log_of_pagers(&cluster)).expect("a log");
-    assert!(log.starts_with("pager ") && log.contains("connected"), "{log}");
+    assert!(
+        log.starts_with("pager ") && log.contains("connected"),
+        "{log}"
+    );
 }
 
 #[test]
@@ -119,8 +173,13 @@ fn a_job_ends_in_any_way_and_another_one_continues() {
     // The array has the address 0, so requests can use its offsets.
     let cluster = serving(Setup::new(1, "1MiB").with(PATIENT));
     cluster.ok(&["alloc", "1MiB", "--name", "grid"]);
-    let Some(staying) = Job::new(&cluster, "staying", 1 << 30) else { return };
-    let (mut survivor, mut client) = (start_in(&staying, remote(&cluster)), Program::start(&mut remote(&cluster)));
+    let Some(staying) = Job::new(&cluster, "staying", 1 << 30) else {
+        return;
+    };
+    let (mut survivor, mut client) = (
+        start_in(&staying, remote(&cluster)),
+        Program::start(&mut remote(&cluster)),
+    );
     for (round, end) in (1..).zip(["exit", "_exit", "SIGTERM", "SIGKILL"]) {
         let job = Job::new(&cluster, end, 1 << 30).expect("a further group");
         let mut program = start_in(&job, remote(&cluster));
@@ -148,7 +207,9 @@ fn a_job_ends_in_any_way_and_another_one_continues() {
 #[test]
 fn the_service_saves_the_stores_of_a_killed_job() {
     let machines = Machines::named(setup().start_servers());
-    let Some(job) = Job::new(&machines.cluster, "killed", 1 << 30) else { return };
+    let Some(job) = Job::new(&machines.cluster, "killed", 1 << 30) else {
+        return;
+    };
     let mut program = start_in(&job, machines.on(1, Program::command(&machines.cluster)));
     program.ok("map-all");
     program.ok("fill 512 5");
@@ -160,7 +221,10 @@ fn the_service_saves_the_stores_of_a_killed_job() {
 #[test]
 fn the_first_process_of_a_container_leaves_its_stores() {
     const CONTAINER: [&str; 4] = ["unshare", "--pid", "--fork", "--kill-child"];
-    if !with_prefix(&CONTAINER, Command::new("true")).output().is_ok_and(|output| output.status.success()) {
+    if !with_prefix(&CONTAINER, Command::new("true"))
+        .output()
+        .is_ok_and(|output| output.status.success())
+    {
         return skip("namespaces of process ids need root");
     }
     let cluster = serving(setup());
@@ -175,9 +239,14 @@ fn the_first_process_of_a_container_leaves_its_stores() {
     inside.exit();
     // A request would get BUSY if the killed pager still had a block.
     let grid = cluster.client().open("grid").expect("a handle");
-    assert_eq!(grid.fetch_add(K - 4096, 0).expect("the last store"), 5 + 255);
+    assert_eq!(
+        grid.fetch_add(K - 4096, 0).expect("the last store"),
+        5 + 255
+    );
     outside.ok("check 256 5");
-    wait_at_most(BEFORE_EXPIRY, "its session is closed", || sessions(&cluster) == before);
+    wait_at_most(BEFORE_EXPIRY, "its session is closed", || {
+        sessions(&cluster) == before
+    });
     drop(outside);
     await_end_of_pagers(&cluster);
 }
@@ -185,7 +254,9 @@ fn the_first_process_of_a_container_leaves_its_stores() {
 #[test]
 fn the_cache_fits_the_memory_limit_of_its_job() {
     let cluster = serving(Setup::new(1, "128MiB").with(PATIENT));
-    let Some(job) = Job::new(&cluster, "small", 64 << 20) else { return };
+    let Some(job) = Job::new(&cluster, "small", 64 << 20) else {
+        return;
+    };
     let mut program = start_in(&job, remote(&cluster));
     program.ok("map-all");
     program.ok("fill 32768 1");
@@ -201,14 +272,21 @@ fn the_service_ends_after_its_programs_or_a_second_signal() {
     let log = cluster.dir.path().join("service.log");
     for has_second_signal in [false, true] {
         let mut command = cluster.command(&["pager"]);
-        command.env("MCOMP_PAGER", "far").stdout(Stdio::piped()).stderr(File::create(&log).expect("a log"));
+        command
+            .env("MCOMP_PAGER", "far")
+            .stdout(Stdio::piped())
+            .stderr(File::create(&log).expect("a log"));
         let mut service = Process(command.spawn().expect("a pager"));
-        lines_of(service.0.stdout.take().expect("a pipe")).recv_timeout(TIMEOUT).expect("the pager is ready");
+        lines_of(service.0.stdout.take().expect("a pipe"))
+            .recv_timeout(TIMEOUT)
+            .expect("the pager is ready");
         send_signal(service.0.id(), Signal::HUP);
         let mut program = Program::start(remote(&cluster).env("MCOMP_PROGRAM", "/nowhere"));
         program.ok("map-all");
         send_signal(service.0.id(), Signal::TERM);
-        wait_until("it says why it runs", || fs::read_to_string(&log).is_ok_and(|log| log.contains("a second signal")));
+        wait_until("it says why it runs", || {
+            fs::read_to_string(&log).is_ok_and(|log| log.contains("a second signal"))
+        });
         let value = 5 + u64::from(has_second_signal);
         program.ok(&format!("fill 512 {value}"));
         if has_second_signal {
@@ -223,10 +301,16 @@ fn the_service_ends_after_its_programs_or_a_second_signal() {
 
 #[test]
 fn the_session_of_a_process_is_closed_when_it_has_ended() {
-    let machines = Machines::named(setup().secret(&Keyring::random().expect("keys")).start_servers());
+    let machines = Machines::named(
+        setup()
+            .secret(&Keyring::random().expect("keys"))
+            .start_servers(),
+    );
     let cluster = &machines.cluster;
     // Each server gets one.
-    ["first", "second"].iter().for_each(|name| drop(cluster.ok(&["alloc", "1MiB", "--name", name])));
+    ["first", "second"]
+        .iter()
+        .for_each(|name| drop(cluster.ok(&["alloc", "1MiB", "--name", name])));
     for machine in [0, 1] {
         for end in ["exit", "_exit", "SIGKILL"] {
             let mut program = machines.client(machine);
@@ -234,7 +318,9 @@ fn the_session_of_a_process_is_closed_when_it_has_ended() {
             let own = sessions(cluster);
             program.ok("map second");
             program.ok("unmap");
-            wait_until("one mapping is left", || report(cluster, "ls")["mappings"][1].is_null());
+            wait_until("one mapping is left", || {
+                report(cluster, "ls")["mappings"][1].is_null()
+            });
             program.ok("map first");
             assert_eq!(sessions(cluster), own, "the process lives");
             match end {
@@ -250,19 +336,35 @@ fn the_session_of_a_process_is_closed_when_it_has_ended() {
 #[test]
 fn a_thousand_drops_wait_once_for_servers_that_are_down() {
     let cluster = serving(Setup::new(3, "1MiB").without_disk().with(PATIENT));
-    ["many", "kept"].iter().for_each(|name| drop(cluster.ok(&["alloc", "8KiB", "--name", name])));
+    ["many", "kept"]
+        .iter()
+        .for_each(|name| drop(cluster.ok(&["alloc", "8KiB", "--name", name])));
     let mut program = Program::start(&mut Program::command(&cluster));
     program.ok("map-often many 40 25");
-    wait_until("all threads share one session", || sessions(&cluster).len() == 1);
+    wait_until("all threads share one session", || {
+        sessions(&cluster).len() == 1
+    });
     program.ok("map kept");
     // The first end leaves a reference in the session, and the second one closes the session.
     for (name, unmap) in [("many", "unmap-others"), ("kept", "unmap")] {
-        let home = cluster.client().allocation_named(name).expect("a query").expect("it exists").addr / K;
+        let home = cluster
+            .client()
+            .allocation_named(name)
+            .expect("a query")
+            .expect("it exists")
+            .addr
+            / K;
         let others = (0..3).filter(|id| u64::from(*id) != home);
         others.clone().for_each(|id| cluster.freeze_server(id));
         program.tell(unmap);
-        assert_eq!(program.reply_within(TIMEOUT).as_deref(), Some("ok"), "{unmap}");
+        assert_eq!(
+            program.reply_within(TIMEOUT).as_deref(),
+            Some("ok"),
+            "{unmap}"
+        );
         others.for_each(|id| cluster.signal_server(id, Signal::CONT));
-        wait_until("the references have ended", || cluster.run(&["realloc", name, "8"]).status.success());
+        wait_until("the references have ended", || {
+            cluster.run(&["realloc", name, "8"]).status.success()
+        });
     }
 }

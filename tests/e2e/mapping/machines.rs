@@ -9,7 +9,9 @@ use mcomp_net::auth::Keyring;
 use rustix::thread::move_into_link_name_space;
 
 use super::program::Program;
-use crate::harness::{Cluster, Process, Setup, TIMEOUT, is_root_or_skip, lines_of, skip, with_prefix};
+use crate::harness::{
+    Cluster, Process, Setup, TIMEOUT, is_root_or_skip, lines_of, skip, with_prefix,
+};
 
 /// Address of machine `n` in the namespaces is this with `n + 1`. RFC 5737 reserves them.
 const NETWORK: &str = "192.0.2";
@@ -31,7 +33,8 @@ impl Machines {
         Machines::new(cluster, None)
     }
 
-    /// Machines with networks of their own, and with a secret. This thread is on machine 0 until they are dropped.
+    /// Machines with networks of their own, and with a secret. This thread is on machine 0 until
+    /// they are dropped.
     pub(super) fn in_namespaces(setup: Setup) -> Option<Machines> {
         Machines::bare_in_namespaces(setup).map(Machines::with_pagers)
     }
@@ -40,9 +43,16 @@ impl Machines {
     pub(crate) fn bare_in_namespaces(setup: Setup) -> Option<Machines> {
         let setup = setup.secret(&Keyring::random().expect("keys"));
         let (namespaces, mut cluster) = (Namespaces::new()?, setup.prepare());
-        let (address, text) = (cluster.address(0), fs::read_to_string(cluster.config_path()).expect("mcomp.cfg"));
+        let (address, text) = (
+            cluster.address(0),
+            fs::read_to_string(cluster.config_path()).expect("mcomp.cfg"),
+        );
         let (loopback, _) = address.rsplit_once(':').expect("a port");
-        fs::write(cluster.config_path(), text.replace(loopback, &format!("{NETWORK}.1"))).expect("mcomp.cfg");
+        fs::write(
+            cluster.config_path(),
+            text.replace(loopback, &format!("{NETWORK}.1")),
+        )
+        .expect("mcomp.cfg");
         (0..cluster.n).for_each(|id| drop(cluster.start_server_with_prefix(&[], id)));
         Some(Machines::new(cluster, Some(namespaces)))
     }
@@ -55,7 +65,11 @@ impl Machines {
 
     fn new(cluster: Cluster, namespaces: Option<Namespaces>) -> Machines {
         cluster.wait_until_serving();
-        Machines { pagers: [None, None, None], cluster, namespaces }
+        Machines {
+            pagers: [None, None, None],
+            cluster,
+            namespaces,
+        }
     }
 
     fn with_pagers(mut self) -> Machines {
@@ -99,19 +113,33 @@ impl Machines {
 
     /// Takes a machine off the network, without a word to either side.
     pub(super) fn cut_off(&self, machine: usize) {
-        self.namespaces.as_ref().expect("namespaces").ip(0, &format!("link set to{machine} down"));
+        self.namespaces
+            .as_ref()
+            .expect("namespaces")
+            .ip(0, &format!("link set to{machine} down"));
     }
 
     /// Ends [`Machines::cut_off`].
     pub(super) fn reconnect(&self, machine: usize) {
-        self.namespaces.as_ref().expect("namespaces").ip(0, &format!("link set to{machine} up"));
+        self.namespaces
+            .as_ref()
+            .expect("namespaces")
+            .ip(0, &format!("link set to{machine} up"));
     }
 }
 
 /// Starts a command `mcomp pager`, and waits until it is ready.
 pub(super) fn start_pager(command: &mut Command) -> Process {
-    let mut pager = Process(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("a pager"));
-    lines_of(pager.0.stdout.take().expect("a pipe")).recv_timeout(TIMEOUT).expect("the pager is ready");
+    let mut pager = Process(
+        command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("a pager"),
+    );
+    lines_of(pager.0.stdout.take().expect("a pipe"))
+        .recv_timeout(TIMEOUT)
+        .expect("the pager is ready");
     pager
 }
 
@@ -126,30 +154,50 @@ impl Namespaces {
         if !is_root_or_skip("network namespaces need root") {
             return None;
         }
-        let probe = Command::new("unshare").args(["--net", "ip", "link", "add", "type", "veth"]).output();
+        let probe = Command::new("unshare")
+            .args(["--net", "ip", "link", "add", "type", "veth"])
+            .output();
         if !probe.is_ok_and(|output| output.status.success()) {
             skip("`unshare --net ip link add type veth` fails (iproute2)");
             return None;
         }
         let hold = |_| {
             let mut command = Command::new("unshare");
-            command.args(["--net", "sh", "-c", "echo && exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+            command
+                .args(["--net", "sh", "-c", "echo && exec cat"])
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped());
             let mut holder = Process(command.spawn().expect("unshare"));
-            lines_of(holder.0.stdout.take().expect("a pipe")).recv_timeout(TIMEOUT).expect("a namespace");
+            lines_of(holder.0.stdout.take().expect("a pipe"))
+                .recv_timeout(TIMEOUT)
+                .expect("a namespace");
             holder
         };
         let original = File::open("/proc/thread-self/ns/net").expect("a namespace");
-        let namespaces = Namespaces { holders: (0..3).map(hold).collect(), original };
+        let namespaces = Namespaces {
+            holders: (0..3).map(hold).collect(),
+            original,
+        };
         namespaces.ip(0, "link set lo up");
         for machine in 1..=2 {
             let pid = namespaces.holders[machine].0.id();
-            namespaces.ip(0, &format!("link add to{machine} type veth peer name to0 netns {pid}"));
+            namespaces.ip(
+                0,
+                &format!("link add to{machine} type veth peer name to0 netns {pid}"),
+            );
             for (near, far) in [(0, machine), (machine, 0)] {
                 let addresses = format!("{NETWORK}.{} peer {NETWORK}.{}", near + 1, far + 1);
-                namespaces.ip(near, &format!("address add {addresses} dev to{far}\nlink set to{far} up"));
+                namespaces.ip(
+                    near,
+                    &format!("address add {addresses} dev to{far}\nlink set to{far} up"),
+                );
             }
         }
-        move_into_link_name_space(File::open(namespaces.path(0)).expect("a namespace").as_fd(), None).expect("setns");
+        move_into_link_name_space(
+            File::open(namespaces.path(0)).expect("a namespace").as_fd(),
+            None,
+        )
+        .expect("setns");
         Some(namespaces)
     }
 
@@ -158,12 +206,19 @@ impl Namespaces {
     }
 
     fn on(&self, machine: usize, command: Command) -> Command {
-        with_prefix(&["nsenter", &format!("--net={}", self.path(machine))], command)
+        with_prefix(
+            &["nsenter", &format!("--net={}", self.path(machine))],
+            command,
+        )
     }
 
     fn ip(&self, machine: usize, lines: &str) {
-        let mut ip =
-            self.on(machine, Command::new("ip")).args(["-batch", "-"]).stdin(Stdio::piped()).spawn().expect("ip");
+        let mut ip = self
+            .on(machine, Command::new("ip"))
+            .args(["-batch", "-"])
+            .stdin(Stdio::piped())
+            .spawn()
+            .expect("ip");
         writeln!(ip.stdin.take().expect("a pipe"), "{lines}").expect("ip reads");
         assert!(ip.wait().expect("ip ends").success(), "{lines}");
     }

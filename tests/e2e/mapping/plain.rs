@@ -9,40 +9,71 @@ use super::{read_word, setup};
 use crate::harness::{Process, freeze, send_signal, wait_for_exit};
 
 fn without_userfault(machines: &Machines, machine: usize) -> Program {
-    Program::start(machines.on(machine, Program::command(&machines.cluster)).env(NO_USERFAULT, "1"))
+    Program::start(
+        machines
+            .on(machine, Program::command(&machines.cluster))
+            .env(NO_USERFAULT, "1"),
+    )
 }
 
 #[test]
 fn plain_mappings_add_together_with_others() {
     let mut machines = Machines::named(setup().start_servers());
-    let mut programs = [without_userfault(&machines, 0), without_userfault(&machines, 0), machines.program(0)];
-    programs[..2].iter_mut().for_each(|program| program.ok("map-all"));
+    let mut programs = [
+        without_userfault(&machines, 0),
+        without_userfault(&machines, 0),
+        machines.program(0),
+    ];
+    programs[..2]
+        .iter_mut()
+        .for_each(|program| program.ok("map-all"));
     assert_eq!(programs[0].ask("userfault"), "Plain");
     machines.cluster.kill_server(0);
     machines.cluster.start_server(0);
     // The block of the second word is not exported.
     programs[2].tell("count 0");
-    programs[..2].iter_mut().for_each(|program| program.tell("count 0 4096"));
+    programs[..2]
+        .iter_mut()
+        .for_each(|program| program.tell("count 0 4096"));
     let mut client = machines.client(1);
-    ["add 0 100 32", "add 4096 100 32"].into_iter().for_each(|command| client.ok(command));
-    let [first, second, full] = programs.each_mut().map(|program| program.ask("stop").parse::<u64>().expect("a count"));
+    ["add 0 100 32", "add 4096 100 32"]
+        .into_iter()
+        .for_each(|command| client.ok(command));
+    let [first, second, full] = programs
+        .each_mut()
+        .map(|program| program.ask("stop").parse::<u64>().expect("a count"));
     let word = |addr| read_word(&machines.cluster.client(), addr).expect("a read");
-    assert_eq!([0, 4096].map(word), [first + second + full + 3200, first + second + 3200]);
+    assert_eq!(
+        [0, 4096].map(word),
+        [first + second + full + 3200, first + second + 3200]
+    );
 }
 
 #[test]
 fn plain_mappings_and_other_machines_take_turns() {
     let machines = Machines::named(setup().start_servers());
-    assert!(without_userfault(&machines, 1).ask("map-all").contains("may not use userfaultfd"));
+    assert!(
+        without_userfault(&machines, 1)
+            .ask("map-all")
+            .contains("may not use userfaultfd")
+    );
     let (mut plain, mut remote) = (without_userfault(&machines, 0), machines.program(1));
-    ["fill 512 1", "check 512 1"].into_iter().for_each(|command| remote.ok(command));
+    ["fill 512 1", "check 512 1"]
+        .into_iter()
+        .for_each(|command| remote.ok(command));
     assert!(plain.ask("map-all").contains("another machine"));
     remote.ok("unmap");
-    super::wait_until("the pager has reported the end", || plain.ask("map-all") == "ok");
-    ["check 512 1", "fill 512 2"].into_iter().for_each(|command| plain.ok(command));
+    super::wait_until("the pager has reported the end", || {
+        plain.ask("map-all") == "ok"
+    });
+    ["check 512 1", "fill 512 2"]
+        .into_iter()
+        .for_each(|command| plain.ok(command));
     assert!(remote.ask("map-all").contains("without userfaultfd"));
     plain.ok("unmap");
-    super::wait_until("the server has noticed the end", || remote.ask("map-all") == "ok");
+    super::wait_until("the server has noticed the end", || {
+        remote.ask("map-all") == "ok"
+    });
     remote.ok("check 512 2");
 }
 
@@ -56,7 +87,9 @@ fn a_restart_lets_no_newcomer_end_a_mapping() {
     machines.cluster.start_server(0);
     assert!(remote.ask("map-all").contains("without userfaultfd"));
     send_signal(plain.pid(), Signal::CONT);
-    ["fill 512 1", "sync"].into_iter().for_each(|command| plain.ok(command));
+    ["fill 512 1", "sync"]
+        .into_iter()
+        .for_each(|command| plain.ok(command));
 }
 
 #[test]
@@ -64,14 +97,22 @@ fn snapshots_have_the_earlier_stores_of_a_plain_mapping() {
     let machines = Machines::named(setup().start());
     let (cluster, mut program) = (&machines.cluster, without_userfault(&machines, 0));
     program.ok("map-all");
-    let files = [("fill 512 1", None), ("fill 512 2", Some("--incremental")), ("fill 512 3", Some("--incremental"))]
-        .map(|(command, flag)| {
-            program.ok(command);
-            String::from_utf8(cluster.ok(&[&["snapshot", "create"], flag.as_slice()].concat())).expect("a path")
-        });
+    let files = [
+        ("fill 512 1", None),
+        ("fill 512 2", Some("--incremental")),
+        ("fill 512 3", Some("--incremental")),
+    ]
+    .map(|(command, flag)| {
+        program.ok(command);
+        String::from_utf8(cluster.ok(&[&["snapshot", "create"], flag.as_slice()].concat()))
+            .expect("a path")
+    });
     freeze(program.pid());
     let rejection = cluster.run(&["restore", files[0].trim()]);
-    assert!(String::from_utf8_lossy(&rejection.stderr).contains("does not reply"), "{rejection:?}");
+    assert!(
+        String::from_utf8_lossy(&rejection.stderr).contains("does not reply"),
+        "{rejection:?}"
+    );
     machines.client(0).ok("check 512 3");
     send_signal(program.pid(), Signal::CONT);
     cluster.ok(&["restore", files[0].trim()]);
@@ -91,11 +132,20 @@ fn health_names_a_program_that_keeps_reused_memory() {
     freeze(program.pid());
     cluster.ok(&["free", "old"]);
     end_sessions(cluster);
-    let mut alloc = Process(cluster.command(&["alloc", "1MiB", "--name", "new"]).spawn().expect("mcomp"));
+    let mut alloc = Process(
+        cluster
+            .command(&["alloc", "1MiB", "--name", "new"])
+            .spawn()
+            .expect("mcomp"),
+    );
     let health = || String::from_utf8_lossy(&cluster.run(&["health"]).stdout).into_owned();
-    super::wait_until("health reports it", || health().contains(&format!("process {}", program.pid())));
+    super::wait_until("health reports it", || {
+        health().contains(&format!("process {}", program.pid()))
+    });
     send_signal(program.pid(), Signal::CONT);
     program.dies_of("spin 0", "it was freed");
     wait_for_exit(&mut alloc.0).expect("it ends");
-    super::wait_until("the report has ended", || !health().contains("unresponsive_program"));
+    super::wait_until("the report has ended", || {
+        !health().contains("unresponsive_program")
+    });
 }

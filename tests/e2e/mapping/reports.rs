@@ -1,4 +1,5 @@
-//! Commands, metrics and the data of the web page show an expired pager, and only while it is expired.
+//! Commands, metrics and the data of the web page show an expired pager, and only while it is
+//! expired.
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -29,18 +30,25 @@ fn health(cluster: &Cluster) -> Value {
 fn listed_pager(cluster: &Cluster) -> Value {
     let listed = report(cluster, "ls");
     let mut pagers = listed["pagers"].as_array().expect("a list").iter();
-    pagers.find(|pager| pager["machine"] == "machine-1").cloned().unwrap_or_default()
+    pagers
+        .find(|pager| pager["machine"] == "machine-1")
+        .cloned()
+        .unwrap_or_default()
 }
 
 /// Freezes the pager of machine 1 until it is expired.
 fn silence(machines: &mut Machines) {
     freeze(machines.pager(1).id());
-    wait_until("the pager is expired", || listed_pager(&machines.cluster)["is_expired"] == true);
+    wait_until("the pager is expired", || {
+        listed_pager(&machines.cluster)["is_expired"] == true
+    });
 }
 
 fn thaw(machines: &mut Machines) {
     send_signal(machines.pager(1).id(), Signal::CONT);
-    wait_until("the pager is live", || listed_pager(&machines.cluster)["is_expired"] == false);
+    wait_until("the pager is live", || {
+        listed_pager(&machines.cluster)["is_expired"] == false
+    });
 }
 
 /// Silences the pager of machine 1 while it may store to the first block.
@@ -65,23 +73,55 @@ fn an_expired_pager_is_a_problem_only_with_poisoned_blocks() {
 
     let cluster = &machines.cluster;
     let degraded = health(cluster);
-    let [problem] = &degraded["problems"].as_array().expect("a list")[..] else { panic!("{degraded}") };
-    assert_eq!([&degraded["health"], &problem["kind"]], ["DEGRADED", "expired_pager"]);
-    assert!(degraded["pagers"]["oldest_store_ms"].as_u64() >= Some(2000), "{degraded}");
-    let facts =
-        ["\"machine-1\" has been expired for", "1 poisoned block", "given up in", "accept-loss", "the oldest store"];
+    let [problem] = &degraded["problems"].as_array().expect("a list")[..] else {
+        panic!("{degraded}")
+    };
+    assert_eq!(
+        [&degraded["health"], &problem["kind"]],
+        ["DEGRADED", "expired_pager"]
+    );
+    assert!(
+        degraded["pagers"]["oldest_store_ms"].as_u64() >= Some(2000),
+        "{degraded}"
+    );
+    let facts = [
+        "\"machine-1\" has been expired for",
+        "1 poisoned block",
+        "given up in",
+        "accept-loss",
+        "the oldest store",
+    ];
     let has_facts = |said: &str| facts.iter().all(|fact| said.contains(fact));
     let said = text(cluster, &["health"]);
     assert!(has_facts(&said), "{said}");
     // `top` waits only a second for a server.
-    wait_until("top shows the pager", || has_facts(&text(cluster, &["top"])));
-    wait_until("the page has the summary", || text(cluster, &["top", "--json"]).contains("wait for an expired machine"));
+    wait_until("top shows the pager", || {
+        has_facts(&text(cluster, &["top"]))
+    });
+    wait_until("the page has the summary", || {
+        text(cluster, &["top", "--json"]).contains("wait for an expired machine")
+    });
     assert!(!text(cluster, &["status"]).contains("torn"));
-    assert!((1..600_000).contains(&listed_pager(cluster)["expel_in_ms"].as_u64().expect("a number")));
+    assert!(
+        (1..600_000).contains(
+            &listed_pager(cluster)["expel_in_ms"]
+                .as_u64()
+                .expect("a number")
+        )
+    );
     assert!(text(cluster, &["map", "ls"]).contains("machine-1  0       expired"));
     let metrics = samples(&http(cluster, 0));
-    let names = ["pagers{state=\"expired\"}", "problem{kind=\"expired_pager\"}", "poisoned_blocks", "ready", "torn_blocks"];
-    assert_eq!(names.map(|name| metrics[&format!("mcomp_{name}")]), [1.0, 1.0, 1.0, 1.0, 0.0]);
+    let names = [
+        "pagers{state=\"expired\"}",
+        "problem{kind=\"expired_pager\"}",
+        "poisoned_blocks",
+        "ready",
+        "torn_blocks",
+    ];
+    assert_eq!(
+        names.map(|name| metrics[&format!("mcomp_{name}")]),
+        [1.0, 1.0, 1.0, 1.0, 0.0]
+    );
     assert!(metrics["mcomp_oldest_store_age_seconds"] >= 2.0);
 
     thaw(&mut machines);
@@ -92,7 +132,10 @@ fn an_expired_pager_is_a_problem_only_with_poisoned_blocks() {
     silence(&mut machines);
     let harmless = health(&machines.cluster);
     assert_eq!(harmless["health"], "OK");
-    assert_eq!(harmless["pagers"], json!({"expired_machines": ["machine-1"], "oldest_store_ms": null}));
+    assert_eq!(
+        harmless["pagers"],
+        json!({"expired_machines": ["machine-1"], "oldest_store_ms": null})
+    );
     assert!(text(&machines.cluster, &["health"]).contains("pagers: expired on \"machine-1\""));
     thaw(&mut machines);
 }
@@ -104,11 +147,15 @@ fn accept_loss_names_the_pagers_that_it_expels() {
     expire_writer(&mut machines, &mut program);
 
     let cluster = &machines.cluster;
-    assert!(read_word(&cluster.client(), BLOCK).is_ok(), "other blocks can be read");
+    assert!(
+        read_word(&cluster.client(), BLOCK).is_ok(),
+        "other blocks can be read"
+    );
     let accepted = cluster.run(&["map", "accept-loss"]);
     assert_eq!(accepted.stdout, b"accepted the older bytes of 1 block\n");
     assert!(
-        String::from_utf8_lossy(&accepted.stderr).contains("expired pager of machine \"machine-1\""),
+        String::from_utf8_lossy(&accepted.stderr)
+            .contains("expired pager of machine \"machine-1\""),
         "{accepted:?}"
     );
     assert_eq!(listed_pager(cluster), Value::Null);

@@ -1,5 +1,5 @@
-//! A cluster grows from 3 to 7 servers, moves each of them, and shrinks to 3. Programs with the first mcomp.cfg use the memory of
-//! every server meanwhile, and no call may fail.
+//! A cluster grows from 3 to 7 servers, moves each of them, and shrinks to 3. Programs with the
+//! first mcomp.cfg use the memory of every server meanwhile, and no call may fail.
 
 use std::fs;
 use std::process::Stdio;
@@ -8,11 +8,15 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::thread::ScopedJoinHandle;
 
 use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{AccumulateOp, Cluster as Client, ElementType, Error, Mapping, Options, ReleaseMapping, Session};
+use mcomp_client::{
+    AccumulateOp, Cluster as Client, ElementType, Error, Mapping, Options, ReleaseMapping, Session,
+};
 
 use super::machines::start_pager;
 use super::{BLOCK, read_word};
-use crate::harness::{Cluster, Setup, TIMEOUT, Target, pause_between_polls, private_mounts, wait_at_most};
+use crate::harness::{
+    Cluster, Setup, TIMEOUT, Target, pause_between_polls, private_mounts, wait_at_most,
+};
 
 const FIRST: u32 = 3;
 const MOST: u32 = 7;
@@ -32,23 +36,48 @@ fn a_replicated_cluster_grows_moves_and_shrinks_under_load() {
 
 fn grow_move_and_shrink(replicas: u32) {
     let Some(_) = private_mounts() else { return };
-    let lines = "[client]\ntimeout = \"30s\"\n[mapping]\nlease = \"60s\"\n[snapshot]\nhold_max = \"10s\"";
-    let setup = Setup::new(FIRST, "128KiB").replicated(replicas).without_disk().with(lines);
+    let lines =
+        "[client]\ntimeout = \"30s\"\n[mapping]\nlease = \"60s\"\n[snapshot]\nhold_max = \"10s\"";
+    let setup = Setup::new(FIRST, "128KiB")
+        .replicated(replicas)
+        .without_disk()
+        .with(lines);
     let mut cluster = setup.clone().start();
-    let _pager = (replicas == 1).then(|| start_pager(cluster.command(&["pager"]).env("MCOMP_PAGER", PAGER)));
-    let options = Options { pager: Some(PAGER.to_owned()), ..Options::from_config(&cluster.config()) };
-    let kinds = [Kind::Write, Kind::Add, Kind::Allocate, if replicas == 1 { Kind::Map } else { Kind::Release }];
+    let _pager =
+        (replicas == 1).then(|| start_pager(cluster.command(&["pager"]).env("MCOMP_PAGER", PAGER)));
+    let options = Options {
+        pager: Some(PAGER.to_owned()),
+        ..Options::from_config(&cluster.config())
+    };
+    let kinds = [
+        Kind::Write,
+        Kind::Add,
+        Kind::Allocate,
+        if replicas == 1 {
+            Kind::Map
+        } else {
+            Kind::Release
+        },
+    ];
     let workers = kinds.map(|kind| Worker::new(kind, &options));
     let (servers, mut targets) = (AtomicU32::new(FIRST), Vec::new());
 
     std::thread::scope(|scope| {
-        let threads = workers.iter().map(|worker| (worker, scope.spawn(|| worker.run(&servers)))).collect();
-        let load = Load { servers: &servers, threads };
+        let threads = workers
+            .iter()
+            .map(|worker| (worker, scope.spawn(|| worker.run(&servers))))
+            .collect();
+        let load = Load {
+            servers: &servers,
+            threads,
+        };
         for id in FIRST..MOST {
             cluster.add_server_to_config(setup.clone());
             cluster.start_server(id);
             cluster.start_snapshotter(id);
-            beside_a_snapshot(&cluster, || cluster.ok(&["member", "add", &cluster.address(id)]));
+            beside_a_snapshot(&cluster, || {
+                cluster.ok(&["member", "add", &cluster.address(id)])
+            });
             cluster.ok(&["snapshot", "create"]);
             load.use_servers(id + 1);
         }
@@ -68,7 +97,8 @@ fn grow_move_and_shrink(replicas: u32) {
     });
 }
 
-/// Moves a server and its snapshot process. The mcomp.cfg of later commands and processes has the new address.
+/// Moves a server and its snapshot process. The mcomp.cfg of later commands and processes has the
+/// new address.
 fn move_server(cluster: &mut Cluster, id: u32) -> Target {
     let mut target = Target::new(cluster, id).expect("private mounts");
     target.start();
@@ -82,10 +112,17 @@ fn move_server(cluster: &mut Cluster, id: u32) -> Target {
 /// Makes a change while a snapshot is requested. That may be rejected.
 fn beside_a_snapshot<T>(cluster: &Cluster, change: impl FnOnce() -> T) {
     let mut command = cluster.command(&["snapshot", "create"]);
-    let snapshot = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("mcomp runs");
+    let snapshot = command
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("mcomp runs");
     change();
     let output = snapshot.wait_with_output().expect("mcomp ends");
-    assert!(matches!(output.status.code(), Some(0 | 69 | 75)), "{output:?}");
+    assert!(
+        matches!(output.status.code(), Some(0 | 69 | 75)),
+        "{output:?}"
+    );
 }
 
 /// The running workers. Dropping it ends them.
@@ -95,13 +132,18 @@ struct Load<'a> {
 }
 
 impl Load<'_> {
-    /// Waits until each worker has used the memory of the first `servers` servers, and has none on others.
+    /// Waits until each worker has used the memory of the first `servers` servers, and has none on
+    /// others.
     fn use_servers(&self, servers: u32) {
         self.servers.store(servers, SeqCst);
         for (worker, thread) in &self.threads {
             let before = worker.rounds.load(SeqCst);
             wait_at_most(2 * TIMEOUT, "each worker has made a whole round", || {
-                assert!(!thread.is_finished(), "the worker for {:?} has failed", worker.kind);
+                assert!(
+                    !thread.is_finished(),
+                    "the worker for {:?} has failed",
+                    worker.kind
+                );
                 worker.rounds.load(SeqCst) >= before + 2
             });
         }
@@ -146,7 +188,12 @@ impl Worker {
     fn new(kind: Kind, options: &Options) -> Worker {
         let client = Client::with_options(options.clone()).expect("a client");
         let session = client.session_with_ttl(10 * TIMEOUT).expect("a session");
-        Worker { kind, client, session, rounds: AtomicU64::new(0) }
+        Worker {
+            kind,
+            client,
+            session,
+            rounds: AtomicU64::new(0),
+        }
     }
 
     /// Makes rounds until `servers` is 0.
@@ -154,7 +201,8 @@ impl Worker {
         let mut shares = Vec::new();
         loop {
             let servers = servers.load(SeqCst);
-            self.round(&mut shares, servers).unwrap_or_else(|error| panic!("{:?}: {error} ({error:?})", self.kind));
+            self.round(&mut shares, servers)
+                .unwrap_or_else(|error| panic!("{:?}: {error} ({error:?})", self.kind));
             if servers == 0 {
                 return;
             }
@@ -185,10 +233,25 @@ impl Worker {
     fn allocate(&self, server: u32) -> Result<Share, Error> {
         let name = format!("{:?}-{server}-{}", self.kind, uuid::Uuid::new_v4());
         let (size, parts) = (SIZE, vec![(server, SIZE)]);
-        self.session.allocate(AllocationSpec { size, parts, name: Some(name.clone()), ..Default::default() })?;
-        let mapping = matches!(self.kind, Kind::Map).then(|| self.client.map(&name)).transpose()?;
-        let copy = matches!(self.kind, Kind::Release).then(|| self.client.map_release(&name)).transpose()?;
-        Ok(Share { handle: self.client.open(&name)?, name, count: 0, mapping, copy })
+        self.session.allocate(AllocationSpec {
+            size,
+            parts,
+            name: Some(name.clone()),
+            ..Default::default()
+        })?;
+        let mapping = matches!(self.kind, Kind::Map)
+            .then(|| self.client.map(&name))
+            .transpose()?;
+        let copy = matches!(self.kind, Kind::Release)
+            .then(|| self.client.map_release(&name))
+            .transpose()?;
+        Ok(Share {
+            handle: self.client.open(&name)?,
+            name,
+            count: 0,
+            mapping,
+            copy,
+        })
     }
 
     fn free(&self, share: Share) -> Result<(), Error> {
@@ -205,11 +268,15 @@ impl Worker {
             (0..SIZE as usize / 8).for_each(|at| words.set(at, words.get(at) + 1));
         } else if let Some(copy) = &mut share.copy {
             copy.acquire()?;
-            copy.values_mut::<u64>().iter_mut().for_each(|word| *word += 1);
+            copy.values_mut::<u64>()
+                .iter_mut()
+                .for_each(|word| *word += 1);
             copy.release()?;
         } else if let Kind::Add = self.kind {
             assert_eq!(share.handle.fetch_add(0, 1)? + 1, share.count);
-            share.handle.accumulate(AccumulateOp::Add, ElementType::U64, &[(8, &words(1)[8..])])?;
+            share
+                .handle
+                .accumulate(AccumulateOp::Add, ElementType::U64, &[(8, &words(1)[8..])])?;
         } else {
             share.handle.write_at(0, &words(share.count))?;
         }
@@ -220,7 +287,13 @@ impl Worker {
 impl Share {
     fn check(&self) -> Result<(), Error> {
         let is_right = self.handle.read_vec(0, SIZE)? == words(self.count);
-        assert!(is_right, "{} begins with {:?}, not {}", self.name, read_word(&self.handle, 0), self.count);
+        assert!(
+            is_right,
+            "{} begins with {:?}, not {}",
+            self.name,
+            read_word(&self.handle, 0),
+            self.count
+        );
         Ok(())
     }
 }

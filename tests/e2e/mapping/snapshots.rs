@@ -1,5 +1,6 @@
-//! One program counts in the first link of a chain, and others copy from link to link. At no instant is a link ahead of
-//! the one before it, so it must not be in a snapshot. Blocks of dead machines get marks, and stop nothing.
+//! One program counts in the first link of a chain, and others copy from link to link. At no
+//! instant is a link ahead of the one before it, so it must not be in a snapshot. Blocks of dead
+//! machines get marks, and stop nothing.
 
 use std::time::Instant;
 
@@ -33,7 +34,9 @@ fn start_chain(machines: &Machines) -> Vec<Program> {
 fn await_progress(cluster: &Cluster) {
     let client = cluster.client();
     let first = read_word(&client, LINKS[0]).expect("a read");
-    wait_until("the chain moves", || read_word(&client, LINKS[4]).expect("a read") > first);
+    wait_until("the chain moves", || {
+        read_word(&client, LINKS[4]).expect("a read") > first
+    });
 }
 
 fn is_exact(links: &[u64]) -> bool {
@@ -50,10 +53,17 @@ struct Master {
 
 impl Master {
     fn new(cluster: &Cluster) -> Master {
-        let node = Client::with_options(Options { role: Role::Node, ..Options::from_config(&cluster.config()) });
+        let node = Client::with_options(Options {
+            role: Role::Node,
+            ..Options::from_config(&cluster.config())
+        });
         let node = node.expect("a client");
         let segments = [0, 1].map(|id| SegmentReader::open(&cluster.name, id).expect("a segment"));
-        Master { servers: [0, 1].map(|id| node.dedicated(id).expect("a connection")), segments, drains: false }
+        Master {
+            servers: [0, 1].map(|id| node.dedicated(id).expect("a connection")),
+            segments,
+            drains: false,
+        }
     }
 
     /// Makes one cut of these servers, and stores the values of their links.
@@ -61,71 +71,137 @@ impl Master {
         let (cut, servers, mut epoch) = (Uuid::new_v4(), &mut self.servers[ids.clone()], 0);
         self.drains = !self.drains;
         for server in servers.iter_mut().filter(|_| self.drains) {
-            server.call::<_, ()>(Kind::CutDrain, &CutPrepare { cut }).expect("drained");
+            server
+                .call::<_, ()>(Kind::CutDrain, &CutPrepare { cut })
+                .expect("drained");
         }
         for server in servers.iter_mut() {
-            let prepared: CutPrepared = server.call(Kind::CutPrepare, &CutPrepare { cut }).expect("prepared");
+            let prepared: CutPrepared = server
+                .call(Kind::CutPrepare, &CutPrepare { cut })
+                .expect("prepared");
             epoch = epoch.max(prepared.epoch + 1);
         }
-        servers
-            .iter_mut()
-            .for_each(|server| server.call(Kind::CutSwitch, &CutSwitch { cut, epoch }).expect("switched"));
+        servers.iter_mut().for_each(|server| {
+            server
+                .call(Kind::CutSwitch, &CutSwitch { cut, epoch })
+                .expect("switched")
+        });
         for server in servers.iter_mut() {
-            let _: CutReleased = server.call(Kind::CutRelease, &CutRelease { cut }).expect("released");
+            let _: CutReleased = server
+                .call(Kind::CutRelease, &CutRelease { cut })
+                .expect("released");
         }
-        for (addr, value) in LINKS.iter().zip(values).filter(|(addr, _)| ids.contains(&((*addr / K) as usize))) {
+        for (addr, value) in LINKS
+            .iter()
+            .zip(values)
+            .filter(|(addr, _)| ids.contains(&((*addr / K) as usize)))
+        {
             let (segment, mut bytes) = (&self.segments[(addr / K) as usize], [0; BLOCK as usize]);
-            segment.cut_block(addr % K / BLOCK, epoch, &mut bytes, Instant::now() + TIMEOUT).expect("a block");
+            segment
+                .cut_block(
+                    addr % K / BLOCK,
+                    epoch,
+                    &mut bytes,
+                    Instant::now() + TIMEOUT,
+                )
+                .expect("a block");
             *value = u64::from_le_bytes(*bytes.first_chunk().expect("a word"));
         }
-        servers.iter_mut().for_each(|server| server.call(Kind::CutEnd, &CutEnd { cut, failure: None }).expect("ended"));
+        servers.iter_mut().for_each(|server| {
+            server
+                .call(Kind::CutEnd, &CutEnd { cut, failure: None })
+                .expect("ended")
+        });
     }
 }
 
 #[test]
 fn cuts_beside_chained_stores_are_exact() {
     Machines::both_ways(setup().with("[snapshot]\nhold_max = \"10s\""), |machines| {
-        let (mut chain, mut master, mut values) = (start_chain(&machines), Master::new(&machines.cluster), [0; 5]);
+        let (mut chain, mut master, mut values) = (
+            start_chain(&machines),
+            Master::new(&machines.cluster),
+            [0; 5],
+        );
         let client = machines.cluster.client();
         for _ in 0..scaled(250) {
             let before = read_word(&client, 0).expect("a read");
             master.cut(0..2, &mut values);
-            assert!(is_exact(&values) && values[0] >= before, "no instant after {before} has had {values:?}");
+            assert!(
+                is_exact(&values) && values[0] >= before,
+                "no instant after {before} has had {values:?}"
+            );
         }
         // Without a common hold, the chain shows the error.
         master.cut(0..1, &mut values);
         await_progress(&machines.cluster);
         master.cut(1..2, &mut values);
         assert!(!is_exact(&values), "{values:?}");
-        chain.iter_mut().for_each(|program| drop(program.ask("stop")));
+        chain
+            .iter_mut()
+            .for_each(|program| drop(program.ask("stop")));
     });
 }
 
 #[test]
 fn many_threads_store_and_prefetch_beside_cuts() {
-    let machines = Machines::named(setup().with("[snapshot]\nhold_max = \"10s\"").start_servers());
+    let machines = Machines::named(
+        setup()
+            .with("[snapshot]\nhold_max = \"10s\"")
+            .start_servers(),
+    );
     let mut master = Master::new(&machines.cluster);
     let [mut writer, mut readers @ ..] = [1, 0, 2].map(|machine| machines.program(machine));
     for threads in [8, 100] {
         writer.tell(&format!("add 0 2000 {}", 2 * threads));
-        readers.iter_mut().for_each(|reader| reader.tell(&format!("prefetch-often {threads}")));
+        readers
+            .iter_mut()
+            .for_each(|reader| reader.tell(&format!("prefetch-often {threads}")));
         (0..10).for_each(|_| master.cut(0..2, &mut [0; 5]));
         assert_eq!(writer.reply(), "ok");
-        readers.iter_mut().for_each(|reader| _ = reader.ask("stop").parse::<u64>().expect("a number of rounds"));
+        readers.iter_mut().for_each(|reader| {
+            _ = reader
+                .ask("stop")
+                .parse::<u64>()
+                .expect("a number of rounds")
+        });
     }
     assert_eq!(readers[1].ask("load 0"), (2000 * 216).to_string());
 }
 
 #[test]
 fn a_pin_waits_for_a_cut_and_ends_a_slow_one() {
-    let machines = Machines::named(setup().with("[snapshot]\nhold_max = \"10s\"").start_servers());
-    let (mut program, Master { servers: [mut server, _], .. }) = (machines.program(0), Master::new(&machines.cluster));
+    let machines = Machines::named(
+        setup()
+            .with("[snapshot]\nhold_max = \"10s\"")
+            .start_servers(),
+    );
+    let (
+        mut program,
+        Master {
+            servers: [mut server, _],
+            ..
+        },
+    ) = (machines.program(0), Master::new(&machines.cluster));
     let cut = Uuid::new_v4();
-    let prepared: CutPrepared = server.call(Kind::CutPrepare, &CutPrepare { cut }).expect("prepared");
+    let prepared: CutPrepared = server
+        .call(Kind::CutPrepare, &CutPrepare { cut })
+        .expect("prepared");
     // The master is expired for longer than a program tries to pin pages that others need.
     assert_eq!(program.ask("pin 0 8"), "pinned");
-    let switched = server.call::<_, ()>(Kind::CutSwitch, &CutSwitch { cut, epoch: prepared.epoch + 1 });
-    assert!(switched.expect_err("the server has given the cut up").to_string().contains("have waited"));
+    let switched = server.call::<_, ()>(
+        Kind::CutSwitch,
+        &CutSwitch {
+            cut,
+            epoch: prepared.epoch + 1,
+        },
+    );
+    assert!(
+        switched
+            .expect_err("the server has given the cut up")
+            .to_string()
+            .contains("have waited")
+    );
 }
 
 #[test]
@@ -136,7 +212,8 @@ fn snapshots_have_the_stores_of_all_machines() {
     let chain = start_chain(&machines);
     cluster.ok(&["snapshot", "create"]);
     idle.ok("store 400000 2");
-    let file = String::from_utf8(cluster.ok(&["snapshot", "create", "--incremental"])).expect("a path");
+    let file =
+        String::from_utf8(cluster.ok(&["snapshot", "create", "--incremental"])).expect("a path");
     drop(chain);
     idle.ok("store 400000 3");
 
@@ -145,22 +222,37 @@ fn snapshots_have_the_stores_of_all_machines() {
         cluster.ok(&["restore", "--foreign", file.trim()]);
         let word = |addr| read_word(&cluster.client(), addr).expect("a read");
         let values = LINKS.map(word);
-        assert!(is_exact(&values) && values[4] > 0 && word(400_000) == 2, "{values:?}");
+        assert!(
+            is_exact(&values) && values[4] > 0 && word(400_000) == 2,
+            "{values:?}"
+        );
     }
     idle.dies_of("load 400000", "restored");
 }
 
 #[test]
 fn a_drain_pauses_no_writer_for_longer_than_its_master_lives() {
-    let machines = Machines::named(Setup::new(2, "8MiB").with("[mapping]\nlease = \"60s\"").start_servers());
+    let machines = Machines::named(
+        Setup::new(2, "8MiB")
+            .with("[mapping]\nlease = \"60s\"")
+            .start_servers(),
+    );
     let (cluster, mut writer) = (&machines.cluster, machines.program(1));
     // The writer changes all memory of server 0 during the drain, and once more after it.
     let mut drain = |end: &dyn Fn(DedicatedConnection, Uuid) -> Option<DedicatedConnection>| {
-        let (Master { servers: [mut server, _], .. }, cut) = (Master::new(cluster), Uuid::new_v4());
+        let (
+            Master {
+                servers: [mut server, _],
+                ..
+            },
+            cut,
+        ) = (Master::new(cluster), Uuid::new_v4());
         server.extend_timeout(TIMEOUT);
         writer.ok("fill 2048 1");
         writer.tell("fill 2048 2");
-        server.call::<_, ()>(Kind::CutDrain, &CutPrepare { cut }).expect("drained");
+        server
+            .call::<_, ()>(Kind::CutDrain, &CutPrepare { cut })
+            .expect("drained");
         let _open = end(server, cut);
         assert_eq!(writer.reply(), "ok");
         writer.ok("fill 2048 3");
@@ -169,7 +261,15 @@ fn a_drain_pauses_no_writer_for_longer_than_its_master_lives() {
     drain(&|_, _| None);
     has_ended("connection closed");
     drain(&|mut server, cut| {
-        server.call::<_, ()>(Kind::CutEnd, &CutEnd { cut, failure: Some("no need".to_owned()) }).expect("ended");
+        server
+            .call::<_, ()>(
+                Kind::CutEnd,
+                &CutEnd {
+                    cut,
+                    failure: Some("no need".to_owned()),
+                },
+            )
+            .expect("ended");
         Some(server)
     });
     drain(&|frozen, _| {
@@ -189,14 +289,23 @@ fn said(cluster: &Cluster, code: i32, args: &[&str]) -> String {
 }
 
 fn is_lost(cluster: &Cluster, addr: u64) -> bool {
-    matches!(read_word(&cluster.client(), addr), Err(mcomp_client::Error::Torn(_)))
+    matches!(
+        read_word(&cluster.client(), addr),
+        Err(mcomp_client::Error::Torn(_))
+    )
 }
 
 fn torn_blocks(cluster: &Cluster) -> u64 {
     let client = cluster.client();
-    let pagers = (0..cluster.n).flat_map(|server| client.mappings(server).expect("a report").pagers);
+    let pagers =
+        (0..cluster.n).flat_map(|server| client.mappings(server).expect("a report").pagers);
     let of_expired: u64 = pagers.map(|pager| pager.poisoned_blocks).sum();
-    of_expired + client.statuses().into_iter().map(|status| status.expect("a status").counters.torn_blocks).sum::<u64>()
+    of_expired
+        + client
+            .statuses()
+            .into_iter()
+            .map(|status| status.expect("a status").counters.torn_blocks)
+            .sum::<u64>()
 }
 
 /// Servers that mark the blocks of a dead pager after `lease`.
@@ -206,15 +315,25 @@ fn with_lease(servers: u32, lease: &str) -> Setup {
 
 /// Lets a program add to words without end, so that their blocks stay writable.
 fn keep_changing(program: &mut Program, places: &[u64]) {
-    places.iter().for_each(|at| program.ok(&format!("store {at} 1")));
-    program.tell(&places.iter().fold("count".to_owned(), |line, at| format!("{line} {at}")));
+    places
+        .iter()
+        .for_each(|at| program.ok(&format!("store {at} 1")));
+    program.tell(
+        &places
+            .iter()
+            .fold("count".to_owned(), |line, at| format!("{line} {at}")),
+    );
 }
 
 #[test]
 fn lost_blocks_are_saved_with_marks_and_restored_as_lost() {
     let mut machines = Machines::named(with_lease(2, "3s").start());
     let (places, exact) = ([0, K + 8 * BLOCK], 100 * BLOCK);
-    machines.cluster.client().fill(0, 2 * K, 7).expect("a write");
+    machines
+        .cluster
+        .client()
+        .fill(0, 2 * K, 7)
+        .expect("a write");
     let unpoisoned = run_json(&machines.cluster, &["snapshot", "create"]);
     let mut victim = machines.program(1);
     keep_changing(&mut victim, &places);
@@ -223,40 +342,70 @@ fn lost_blocks_are_saved_with_marks_and_restored_as_lost() {
     wait_until("the blocks have marks", || torn_blocks(cluster) == 2);
 
     assert!(said(cluster, 0, &["snapshot", "create"]).contains("2 poisoned blocks"));
-    cluster.client().write_at(exact, &5u64.to_le_bytes()).expect("a write");
+    cluster
+        .client()
+        .write_at(exact, &5u64.to_le_bytes())
+        .expect("a write");
     let created = run_json(cluster, &["snapshot", "create", "--incremental"]);
     let file = created["path"].as_str().expect("a path");
-    assert_eq!(json!([created["full"], created["poisoned_blocks"], unpoisoned["poisoned_blocks"]]), json!([false, 2, 0]));
+    assert_eq!(
+        json!([
+            created["full"],
+            created["poisoned_blocks"],
+            unpoisoned["poisoned_blocks"]
+        ]),
+        json!([false, 2, 0])
+    );
     let poison = places.map(|addr| json!({ "addr": addr, "len": BLOCK }));
-    assert_eq!(run_json(cluster, &["snapshot", "show", file])["marks"], json!(poison));
+    assert_eq!(
+        run_json(cluster, &["snapshot", "show", file])["marks"],
+        json!(poison)
+    );
     assert!(said(cluster, 0, &["snapshot", "ls"]).contains("2 poisoned blocks"));
     assert!(said(cluster, 0, &["snapshot", "verify", file]).contains("2 poisoned blocks"));
     assert!(said(cluster, 65, &["snapshot", "export", file, "-o", "-"]).contains("--accept-loss"));
-    assert_eq!(cluster.ok(&["snapshot", "export", file, "-o", "-", "--accept-loss"])[8..16], [7; 8]);
+    assert_eq!(
+        cluster.ok(&["snapshot", "export", file, "-o", "-", "--accept-loss"])[8..16],
+        [7; 8]
+    );
     let replicated = Setup::new(3, "1MiB").replicated(3).prepare();
-    assert!(said(&replicated, 65, &["restore", "--foreign", file]).contains("replicated memory cannot mark"));
+    assert!(
+        said(&replicated, 65, &["restore", "--foreign", file])
+            .contains("replicated memory cannot mark")
+    );
     replicated.ok(&["restore", "--foreign", "--accept-loss", "--dry-run", file]);
 
     let other_layout = Setup::new(1, "2MiB").start_servers();
     other_layout.wait_until_serving();
     for cluster in [cluster, &other_layout] {
         let text = said(cluster, 0, &["restore", "--foreign", file]);
-        assert!(text.contains(unpoisoned["name"].as_str().expect("a name")), "{text}");
+        assert!(
+            text.contains(unpoisoned["name"].as_str().expect("a name")),
+            "{text}"
+        );
         assert!(places.iter().all(|addr| is_lost(cluster, *addr)) && torn_blocks(cluster) == 2);
         assert_eq!(read_word(&cluster.client(), exact).expect("a read"), 5);
     }
     // A new owner of a part of a lost block never sees the bytes of the old one.
     assert_eq!(run_json(&other_layout, &["alloc", "16"])["addr"], 0);
     other_layout.ok(&["map", "accept-loss"]);
-    assert_eq!(other_layout.client().read_vec(0, 32).expect("a read"), [[0; 16], [7; 16]].concat());
+    assert_eq!(
+        other_layout.client().read_vec(0, 32).expect("a read"),
+        [[0; 16], [7; 16]].concat()
+    );
 
     machines.cluster.kill_snapshotter(0);
     machines.cluster.start_snapshotter(0);
     let cluster = &machines.cluster;
     let health = || String::from_utf8_lossy(&cluster.run(&["health"]).stdout).into_owned();
-    wait_until("health knows the marks", || health().contains("the newest snapshot has 2 poisoned blocks"));
+    wait_until("health knows the marks", || {
+        health().contains("the newest snapshot has 2 poisoned blocks")
+    });
     cluster.ok(&["map", "accept-loss"]);
-    assert_eq!(run_json(cluster, &["snapshot", "create", "--incremental"])["poisoned_blocks"], 0);
+    assert_eq!(
+        run_json(cluster, &["snapshot", "create", "--incremental"])["poisoned_blocks"],
+        0
+    );
     assert!(!health().contains("poisoned"));
 }
 
@@ -264,8 +413,14 @@ fn lost_blocks_are_saved_with_marks_and_restored_as_lost() {
 fn poisoned_blocks_are_zeroed_only_in_freed_memory() {
     let mut machines = Machines::named(with_lease(1, "3s").start_servers());
     let allocate = |name| {
-        let addr = run_json(&machines.cluster, &["alloc", "8KiB", "--name", name])["addr"].as_u64().expect("a number");
-        machines.cluster.client().fill(addr, 2 * BLOCK, 7).expect("a write");
+        let addr = run_json(&machines.cluster, &["alloc", "8KiB", "--name", name])["addr"]
+            .as_u64()
+            .expect("a number");
+        machines
+            .cluster
+            .client()
+            .fill(addr, 2 * BLOCK, 7)
+            .expect("a write");
         let mut program = machines.client(1);
         program.ok(&format!("map {name}"));
         keep_changing(&mut program, &[0]);
@@ -280,22 +435,35 @@ fn poisoned_blocks_are_zeroed_only_in_freed_memory() {
     let is_zero = |addr| read_word(&cluster.client(), addr + 8).is_ok_and(|word| word == 0);
     cluster.ok(&["free", "early"]);
     end_sessions(cluster);
-    wait_until("a block is zeroed that gets its mark after the free", || is_zero(early));
+    wait_until(
+        "a block is zeroed that gets its mark after the free",
+        || is_zero(early),
+    );
     assert_eq!(torn_blocks(cluster), 2);
     cluster.ok(&["free", "late"]);
-    wait_until("a block is zeroed that had its mark before the free", || is_zero(late));
+    wait_until(
+        "a block is zeroed that had its mark before the free",
+        || is_zero(late),
+    );
     assert_eq!(torn_blocks(cluster), 1);
     assert!(!is_zero(plain) && !is_zero(late + BLOCK));
 }
 
-/// Machine 1 dies while it maps all memory as the allocation "old". Its lease is longer than the timeout of commands, and
-/// their mcomp.cfg has another one.
+/// Machine 1 dies while it maps all memory as the allocation "old". Its lease is longer than the
+/// timeout of commands, and their mcomp.cfg has another one.
 fn after_a_death(setup: Setup, before: impl FnOnce(&Cluster)) -> Machines {
     let mut machines = Machines::named(setup.with("[client]\ntimeout = \"5s\"").start());
-    machines.cluster.ok(&["alloc", &(u64::from(machines.cluster.n) * K).to_string(), "--name", "old"]);
+    machines.cluster.ok(&[
+        "alloc",
+        &(u64::from(machines.cluster.n) * K).to_string(),
+        "--name",
+        "old",
+    ]);
     before(&machines.cluster);
     let mut victim = machines.client(1);
-    ["map old", "fill 256 1"].into_iter().for_each(|command| victim.ok(command));
+    ["map old", "fill 256 1"]
+        .into_iter()
+        .for_each(|command| victim.ok(command));
     machines.pager(1).kill().expect("a kill");
     let path = machines.cluster.config_path();
     let text = std::fs::read_to_string(path).expect("mcomp.cfg");
@@ -306,9 +474,21 @@ fn after_a_death(setup: Setup, before: impl FnOnce(&Cluster)) -> Machines {
 #[test]
 fn a_restore_waits_for_the_lease_of_a_dead_machine() {
     let mut file = Value::Null;
-    let machines = after_a_death(with_lease(2, "9s"), |cluster| file = run_json(cluster, &["snapshot", "create"]));
-    machines.cluster.ok(&["restore", file["path"].as_str().expect("a path")]);
-    assert!(machines.cluster.client().read_vec(0, 2 * K).expect("a read").iter().all(|byte| *byte == 0));
+    let machines = after_a_death(with_lease(2, "9s"), |cluster| {
+        file = run_json(cluster, &["snapshot", "create"])
+    });
+    machines
+        .cluster
+        .ok(&["restore", file["path"].as_str().expect("a path")]);
+    assert!(
+        machines
+            .cluster
+            .client()
+            .read_vec(0, 2 * K)
+            .expect("a read")
+            .iter()
+            .all(|byte| *byte == 0)
+    );
 }
 
 #[test]
@@ -317,17 +497,29 @@ fn an_allocation_waits_for_the_lease_of_a_dead_machine() {
     machines.cluster.ok(&["free", "old"]);
     end_sessions(&machines.cluster);
     machines.cluster.ok(&["alloc", "1MiB"]);
-    assert!(machines.cluster.client().read_vec(0, K).expect("a read").iter().all(|byte| *byte == 0));
+    assert!(
+        machines
+            .cluster
+            .client()
+            .read_vec(0, K)
+            .expect("a read")
+            .iter()
+            .all(|byte| *byte == 0)
+    );
 }
 
 #[test]
 fn a_machine_that_returns_loses_only_the_freed_memory() {
-    let Some(machines) = Machines::in_namespaces(with_lease(1, "3s")) else { return };
+    let Some(machines) = Machines::in_namespaces(with_lease(1, "3s")) else {
+        return;
+    };
     let cluster = &machines.cluster;
     let [freed, mut kept] = ["freed", "kept"].map(|name| {
         cluster.ok(&["alloc", "4KiB", "--name", name]);
         let mut program = machines.client(1);
-        [format!("map {name}"), "store 8 7".to_owned()].iter().for_each(|command| program.ok(command));
+        [format!("map {name}"), "store 8 7".to_owned()]
+            .iter()
+            .for_each(|command| program.ok(command));
         keep_changing(&mut program, &[0]);
         program
     });

@@ -1,8 +1,9 @@
-//! A computation on several machines runs through random outages, and then through the death of a machine. Its result
-//! equals that of a serial run bit for bit, and only the death needs an operator.
+//! A computation on several machines runs through random outages, and then through the death of a
+//! machine. Its result equals that of a serial run bit for bit, and only the death needs an
+//! operator.
 //!
-//! Each fault occurs once alone, and then in rounds with all others. At `MCOMP_TEST_SCALE=15`, the lease is the default
-//! one, an outage lasts a minute, and the test takes ten minutes.
+//! Each fault occurs once alone, and then in rounds with all others. At `MCOMP_TEST_SCALE=15`, the
+//! lease is the default one, an outage lasts a minute, and the test takes ten minutes.
 
 mod grid;
 
@@ -35,7 +36,10 @@ fn a_stencil_outlasts_outages_and_a_dead_machine() {
     run.finish();
 
     run.clear_other_jobs();
-    run.workers.iter_mut().zip(0..).for_each(|(program, worker)| program.tell(&format!("stencil {worker}")));
+    run.workers
+        .iter_mut()
+        .zip(0..)
+        .for_each(|(program, worker)| program.tell(&format!("stencil {worker}")));
     run.await_progress();
     run.await_unpoisoned_snapshot();
     let dead = run.rng.usize(1..=2);
@@ -84,27 +88,44 @@ struct Snapshot {
 /// The stencil.
 impl Run {
     fn start(rng: Rng) -> Run {
-        // A pager that is cut off has a fifth of the lease to stop, or its programs rightly end. So all processes of this
-        // test take precedence over other tests. Only root may do that, and only root can cut a link.
+        // A pager that is cut off has a fifth of the lease to stop, or its programs rightly end. So
+        // all processes of this test take precedence over other tests. Only root may do that, and
+        // only root can cut a link.
         let _ = rustix::process::nice(-15);
-        let (lease, outage) = (Duration::from_secs(scaled(2).clamp(2, 5)), Duration::from_secs(scaled(4).clamp(4, 60)));
+        let (lease, outage) = (
+            Duration::from_secs(scaled(2).clamp(2, 5)),
+            Duration::from_secs(scaled(4).clamp(4, 60)),
+        );
         let snapshots = "[snapshot]\nevery = \"1s\"\nhold_max = \"500ms\"";
-        let setup =
-            Setup::new(2, "1MiB").with(snapshots).with(&format!("[mapping]\nlease = \"{lease:?}\"")).without_disk();
+        let setup = Setup::new(2, "1MiB")
+            .with(snapshots)
+            .with(&format!("[mapping]\nlease = \"{lease:?}\""))
+            .without_disk();
         // The log then lists each snapshot.
         let setup = setup.env("MCOMP_LOG", "mcomp_snapshot::master=info,warn");
-        let mut machines =
-            Machines::in_namespaces(setup.clone()).unwrap_or_else(|| Machines::named(setup.start_servers()));
+        let mut machines = Machines::in_namespaces(setup.clone())
+            .unwrap_or_else(|| Machines::named(setup.start_servers()));
         (0..2).for_each(|id| machines.cluster.start_snapshotter(id));
         grid::create(&machines.cluster.client());
         let (workers, began) = (Vec::new(), Instant::now());
-        let mut run = Run { workers, other_job: None, started_jobs: 0, machines, lease, outage, rng, began };
+        let mut run = Run {
+            workers,
+            other_job: None,
+            started_jobs: 0,
+            machines,
+            lease,
+            outage,
+            rng,
+            began,
+        };
         run.start_workers(PLACEMENT);
         run
     }
 
     fn start_workers(&mut self, placement: [usize; grid::WORKERS]) {
-        self.workers = placement.map(|machine| self.machines.client(machine)).into();
+        self.workers = placement
+            .map(|machine| self.machines.client(machine))
+            .into();
         for (worker, program) in self.workers.iter_mut().enumerate() {
             program.ok(&format!("map {}", grid::NAME));
             program.tell(&format!("stencil {worker}"));
@@ -116,23 +137,34 @@ impl Run {
         let (client, mut first) = (self.machines.cluster.client(), None);
         wait_until("the stencil continues", || {
             self.workers.iter_mut().for_each(Program::assert_alive);
-            grid::steps(&client).is_ok_and(|steps| steps >= *first.get_or_insert(steps) + PROGRESS_STEPS)
+            grid::steps(&client)
+                .is_ok_and(|steps| steps >= *first.get_or_insert(steps) + PROGRESS_STEPS)
         });
     }
 
     /// Brings all workers to the same step, and checks the result.
     fn finish(&mut self) {
-        let reached = self.workers.iter_mut().map(|program| program.ask("stop").parse::<u64>().expect("a count"));
+        let reached = self
+            .workers
+            .iter_mut()
+            .map(|program| program.ask("stop").parse::<u64>().expect("a count"));
         let steps = reached.max().expect("workers");
         self.workers
             .iter_mut()
             .zip(0..)
             .for_each(|(program, worker)| program.tell(&format!("stencil {worker} {steps}")));
-        self.workers.iter_mut().for_each(|program| assert_eq!(program.reply(), steps.to_string()));
+        self.workers
+            .iter_mut()
+            .for_each(|program| assert_eq!(program.reply(), steps.to_string()));
         grid::check(&self.machines.cluster.client(), steps);
         let log = self.machines.cluster.log("snapshotter", 0);
-        let (made, aborted) = (log.matches("hold_us").count(), log.matches("snapshot aborted").count());
-        self.note(format_args!("exact after {steps} steps, {made} snapshots and {aborted} aborted ones"));
+        let (made, aborted) = (
+            log.matches("hold_us").count(),
+            log.matches("snapshot aborted").count(),
+        );
+        self.note(format_args!(
+            "exact after {steps} steps, {made} snapshots and {aborted} aborted ones"
+        ));
     }
 
     fn note(&self, event: std::fmt::Arguments<'_>) {
@@ -161,7 +193,9 @@ impl Run {
         match fault {
             Fault::StoppedServer(_) | Fault::CutLink(_) => self.outage,
             Fault::StoppedWorker(_) => self.outage / 2,
-            Fault::KilledServer(_) | Fault::OtherJob(_) => (self.outage / 2).mul_f64(self.rng.f64()),
+            Fault::KilledServer(_) | Fault::OtherJob(_) => {
+                (self.outage / 2).mul_f64(self.rng.f64())
+            }
         }
     }
 
@@ -219,11 +253,21 @@ impl Run {
     fn start_other_job(&mut self, machine: usize) -> OtherJob {
         self.started_jobs += 1;
         let (machines, name) = (&self.machines, format!("job-{}", self.started_jobs));
-        let pager = start_pager(machines.on(machine, machines.cluster.command(&["pager"])).env("MCOMP_PAGER", &name));
-        let mut program =
-            Program::start(machines.on(machine, Program::command(&machines.cluster)).env("MCOMP_PAGER", &name));
+        let pager = start_pager(
+            machines
+                .on(machine, machines.cluster.command(&["pager"]))
+                .env("MCOMP_PAGER", &name),
+        );
+        let mut program = Program::start(
+            machines
+                .on(machine, Program::command(&machines.cluster))
+                .env("MCOMP_PAGER", &name),
+        );
         program.tell(&format!("disturb {name}"));
-        OtherJob { _pager: pager, program }
+        OtherJob {
+            _pager: pager,
+            program,
+        }
     }
 }
 
@@ -233,7 +277,9 @@ impl Run {
     fn clear_other_jobs(&self) {
         let client = self.machines.cluster.client();
         for allocation in client.allocations_with_prefix("job-").expect("a list") {
-            wait_until("the memory is cleared", || client.fill(allocation.addr, allocation.size, 0).is_ok());
+            wait_until("the memory is cleared", || {
+                client.fill(allocation.addr, allocation.size, 0).is_ok()
+            });
         }
     }
 
@@ -247,24 +293,45 @@ impl Run {
             self.machines.cut_off(dead);
         }
         self.machines.pager(dead).kill().expect("a kill");
-        let victims = self.workers.iter().zip(PLACEMENT).filter(|(_, machine)| *machine == dead);
+        let victims = self
+            .workers
+            .iter()
+            .zip(PLACEMENT)
+            .filter(|(_, machine)| *machine == dead);
         victims.for_each(|(program, _)| send_signal(program.pid(), Signal::KILL));
         let died_at = Timestamp::now();
         self.note(format_args!("machine {dead} dies"));
         // A snapshot that was in progress does not count.
-        let Snapshot { cut_at, poisoned_blocks, .. } = self.await_snapshot(died_at + self.lease / 2);
+        let Snapshot {
+            cut_at,
+            poisoned_blocks,
+            ..
+        } = self.await_snapshot(died_at + self.lease / 2);
         let delay = cut_at.duration_since(died_at).unsigned_abs();
-        self.note(format_args!("a snapshot with {poisoned_blocks} poisoned blocks after {delay:.1?}"));
-        assert!(delay <= 2 * self.lease, "snapshots have paused for {delay:?}");
+        self.note(format_args!(
+            "a snapshot with {poisoned_blocks} poisoned blocks after {delay:.1?}"
+        ));
+        assert!(
+            delay <= 2 * self.lease,
+            "snapshots have paused for {delay:?}"
+        );
     }
 
     /// Restores the last snapshot without marks, and starts all workers on the remaining machines.
     fn restore_without(&mut self, dead: usize) {
-        let unpoisoned = self.snapshots().into_iter().rfind(|snapshot| snapshot.poisoned_blocks == 0);
-        self.machines.cluster.ok(&["restore", &unpoisoned.expect("a snapshot without marks").path]);
+        let unpoisoned = self
+            .snapshots()
+            .into_iter()
+            .rfind(|snapshot| snapshot.poisoned_blocks == 0);
+        self.machines.cluster.ok(&[
+            "restore",
+            &unpoisoned.expect("a snapshot without marks").path,
+        ]);
         let steps = grid::steps(&self.machines.cluster.client()).expect("no lost block");
         self.note(format_args!("restored to step {steps}"));
-        self.start_workers(PLACEMENT.map(|machine| if machine == dead { 3 - dead } else { machine }));
+        self.start_workers(
+            PLACEMENT.map(|machine| if machine == dead { 3 - dead } else { machine }),
+        );
     }
 
     /// Returns the first snapshot whose cut is after `time`.
@@ -273,7 +340,10 @@ impl Run {
         wait_until("the schedule makes a snapshot", || {
             // Each look starts a process.
             std::thread::sleep(Duration::from_millis(200));
-            found = self.snapshots().into_iter().find(|snapshot| snapshot.cut_at > time);
+            found = self
+                .snapshots()
+                .into_iter()
+                .find(|snapshot| snapshot.cut_at > time);
             found.is_some()
         });
         found.expect("a snapshot")
@@ -282,11 +352,24 @@ impl Run {
     /// The oldest one comes first. A file that is pruned meanwhile is left out.
     fn snapshots(&self) -> Vec<Snapshot> {
         let list: Value =
-            serde_json::from_slice(&self.machines.cluster.ok(&["snapshot", "ls", "--json"])).expect("JSON");
+            serde_json::from_slice(&self.machines.cluster.ok(&["snapshot", "ls", "--json"]))
+                .expect("JSON");
         let parse = |entry: &Value| {
-            let (path, poisoned_blocks) = (entry["path"].as_str()?.to_owned(), entry["poisoned_blocks"].as_u64()?);
-            Some(Snapshot { path, cut_at: entry["created"].as_str()?.parse().ok()?, poisoned_blocks })
+            let (path, poisoned_blocks) = (
+                entry["path"].as_str()?.to_owned(),
+                entry["poisoned_blocks"].as_u64()?,
+            );
+            Some(Snapshot {
+                path,
+                cut_at: entry["created"].as_str()?.parse().ok()?,
+                poisoned_blocks,
+            })
         };
-        list["snapshots"].as_array().expect("a list").iter().filter_map(parse).collect()
+        list["snapshots"]
+            .as_array()
+            .expect("a list")
+            .iter()
+            .filter_map(parse)
+            .collect()
     }
 }

@@ -19,24 +19,39 @@ use crate::quiet::{THREADS, at_once};
 
 /// A program that waits for a part of this timeout fails its test.
 fn setup() -> Setup {
-    Setup::new(1, "1MiB").with("[mapping]\nlease = \"60s\"\n[client]\ntimeout = \"1h\"\n[limits]\nmax_connections = 50")
+    Setup::new(1, "1MiB").with(
+        "[mapping]\nlease = \"60s\"\n[client]\ntimeout = \"1h\"\n[limits]\nmax_connections = 50",
+    )
 }
 
 /// Lines of a table in /proc, as their columns.
 fn table(name: &str) -> Vec<Vec<String>> {
     let bytes = fs::read(format!("/proc/thread-self/net/{name}")).expect("a table");
     let columns = |line: &str| line.split_whitespace().map(str::to_owned).collect();
-    String::from_utf8_lossy(&bytes).lines().skip(1).map(columns).collect()
+    String::from_utf8_lossy(&bytes)
+        .lines()
+        .skip(1)
+        .map(columns)
+        .collect()
 }
 
 /// Names and addresses on which a process listens, with the inodes of their sockets.
 fn listeners(pid: u32) -> BTreeMap<String, String> {
-    let unix = table("unix").into_iter().filter(|row| row.len() > 7 && row[3] == "00010000");
+    let unix = table("unix")
+        .into_iter()
+        .filter(|row| row.len() > 7 && row[3] == "00010000");
     let tcp = table("tcp").into_iter().filter(|row| row[3] == "0A");
-    let all = unix.map(|row| (row[7].clone(), row[6].clone())).chain(tcp.map(|row| (row[1].clone(), row[9].clone())));
-    let files = fs::read_dir(format!("/proc/{pid}/fd")).expect("a process").flatten();
-    let links: Vec<_> = files.filter_map(|file| file.path().read_link().ok()).collect();
-    all.filter(|(_, inode)| links.contains(&format!("socket:[{inode}]").into())).collect()
+    let all = unix
+        .map(|row| (row[7].clone(), row[6].clone()))
+        .chain(tcp.map(|row| (row[1].clone(), row[9].clone())));
+    let files = fs::read_dir(format!("/proc/{pid}/fd"))
+        .expect("a process")
+        .flatten();
+    let links: Vec<_> = files
+        .filter_map(|file| file.path().read_link().ok())
+        .collect();
+    all.filter(|(_, inode)| links.contains(&format!("socket:[{inode}]").into()))
+        .collect()
 }
 
 /// Like [`listeners`]. One look may miss a line while other tests close their sockets.
@@ -52,32 +67,58 @@ fn await_listeners(pid: u32, count: usize) -> BTreeMap<String, String> {
 /// Names of the Unix sockets of a server without HTTP.
 fn server_names(cluster: &Cluster) -> Vec<String> {
     let listeners = await_listeners(cluster.server_pid(0), 3);
-    listeners.keys().filter_map(|name| name.strip_prefix('@')).map(str::to_owned).collect()
+    listeners
+        .keys()
+        .filter_map(|name| name.strip_prefix('@'))
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Names with which a pager of this cluster listens.
 fn pager_names(cluster: &Cluster) -> Vec<String> {
-    let is_of_pager = |name: &String| name.starts_with("@mcomp.pager") && name.contains(&format!(".{}.", cluster.name));
-    let listening = table("unix").into_iter().filter(|row| row.len() > 7 && row[3] == "00010000");
-    listening.map(|row| row[7].clone()).filter(is_of_pager).map(|name| name[1..].to_owned()).collect()
+    let is_of_pager = |name: &String| {
+        name.starts_with("@mcomp.pager") && name.contains(&format!(".{}.", cluster.name))
+    };
+    let listening = table("unix")
+        .into_iter()
+        .filter(|row| row.len() > 7 && row[3] == "00010000");
+    listening
+        .map(|row| row[7].clone())
+        .filter(is_of_pager)
+        .map(|name| name[1..].to_owned())
+        .collect()
 }
 
 /// Waits until a socket can be bound to `name`.
 fn await_free(name: &str) {
-    let is_bound = || table("unix").iter().flatten().any(|column| column.strip_prefix('@') == Some(name));
+    let is_bound = || {
+        table("unix")
+            .iter()
+            .flatten()
+            .any(|column| column.strip_prefix('@') == Some(name))
+    };
     // One look may miss a line.
     wait_until("the name is free", || !is_bound() && !is_bound());
 }
 
-/// Starts a program that maps all memory, and adds 1 to its first word. It is `far` if it needs a pager.
+/// Starts a program that maps all memory, and adds 1 to its first word. It is `far` if it needs a
+/// pager.
 fn add_one(cluster: &Cluster, is_far: bool) -> Program {
-    let mut program = Program::start(Program::command(cluster).envs(is_far.then_some(("MCOMP_PAGER", "far"))));
-    ["map-all", "add 0 1 1", "sync"].into_iter().for_each(|line| program.ok(line));
+    let mut program =
+        Program::start(Program::command(cluster).envs(is_far.then_some(("MCOMP_PAGER", "far"))));
+    ["map-all", "add 0 1 1", "sync"]
+        .into_iter()
+        .for_each(|line| program.ok(line));
     program
 }
 
 fn reload(cluster: &Cluster, role: &str) {
-    let count = || cluster.log(role, 0).matches("reloaded; applied: limits").count();
+    let count = || {
+        cluster
+            .log(role, 0)
+            .matches("reloaded; applied: limits")
+            .count()
+    };
     let before = count();
     match role {
         "server" => cluster.signal_server(0, Signal::HUP),
@@ -88,7 +129,11 @@ fn reload(cluster: &Cluster, role: &str) {
 
 fn change_limit(cluster: &Cluster) {
     let text = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
-    fs::write(cluster.config_path(), text.replace("max_connections = 50", "max_connections = 51")).expect("mcomp.cfg");
+    fs::write(
+        cluster.config_path(),
+        text.replace("max_connections = 50", "max_connections = 51"),
+    )
+    .expect("mcomp.cfg");
 }
 
 #[test]
@@ -97,10 +142,17 @@ fn a_reload_keeps_all_sockets() {
     cluster.start_server(0);
     cluster.start_snapshotter(0);
     let mut program = add_one(&cluster, false);
-    let sockets = || (await_listeners(cluster.server_pid(0), 4), await_listeners(cluster.snapshotter_pid(0), 2));
+    let sockets = || {
+        (
+            await_listeners(cluster.server_pid(0), 4),
+            await_listeners(cluster.snapshotter_pid(0), 2),
+        )
+    };
     let before = sockets();
     change_limit(&cluster);
-    ["server", "snapshotter"].into_iter().for_each(|role| reload(&cluster, role));
+    ["server", "snapshotter"]
+        .into_iter()
+        .for_each(|role| reload(&cluster, role));
     assert_eq!(sockets(), before);
     program.ok("fill 256 7");
     cluster.ok(&["snapshot", "create"]);
@@ -115,17 +167,31 @@ fn many_threads_find_a_substitute_without_errors() {
     let names = server_names(&cluster);
     cluster.stop_server(0);
     names.iter().for_each(|name| await_free(name));
-    let _held: Vec<_> = names.iter().map(|name| hold_name(name, Grip::Silent)).collect();
+    let _held: Vec<_> = names
+        .iter()
+        .map(|name| hold_name(name, Grip::Silent))
+        .collect();
     cluster.start_server(0);
     cluster.wait_until_serving();
     let connect = |id: usize| {
         // A client would hide a failure, because it continues with TCP.
         let (name, deadline) = (&names[id % names.len()], Instant::now() + TIMEOUT);
-        socket_name::connect(name, |user| user == own_user(), deadline, &Cancellation::default()).expect(name);
+        socket_name::connect(
+            name,
+            |user| user == own_user(),
+            deadline,
+            &Cancellation::default(),
+        )
+        .expect(name);
         cluster.client().fetch_add(0, 1).expect("an addition");
     };
-    THREADS.into_iter().for_each(|threads| at_once(threads, connect));
-    assert_eq!(cluster.client().fetch_add(0, 0).expect("the counter"), THREADS.iter().sum::<usize>() as u64);
+    THREADS
+        .into_iter()
+        .for_each(|threads| at_once(threads, connect));
+    assert_eq!(
+        cluster.client().fetch_add(0, 0).expect("the counter"),
+        THREADS.iter().sum::<usize>() as u64
+    );
 }
 
 #[test]
@@ -144,16 +210,30 @@ fn a_server_and_its_mappings_outlive_the_loss_of_their_names() {
         let mut new = add_one(&cluster, false);
         assert_eq!(new.ask("load 0"), "2", "{grip:?}");
         let listed = report(&cluster, "ls");
-        assert!(listed["mappings"].as_array().expect("a list").iter().all(|mapping| mapping["is_in_place"] == true));
+        assert!(
+            listed["mappings"]
+                .as_array()
+                .expect("a list")
+                .iter()
+                .all(|mapping| mapping["is_in_place"] == true)
+        );
         let doctor = String::from_utf8(cluster.run(&["doctor"]).stdout).expect("text");
-        assert!(doctor.lines().any(|line| line.starts_with("warn") && line.contains("substitute")), "{doctor}");
+        assert!(
+            doctor
+                .lines()
+                .any(|line| line.starts_with("warn") && line.contains("substitute")),
+            "{doctor}"
+        );
 
         drop(held);
         // A child that another test starts has copies of the sockets until it calls exec.
         names.iter().for_each(|name| await_free(name));
         change_limit(&cluster);
         reload(&cluster, "server");
-        assert!(names.iter().all(|name| try_connect(name).is_some()), "the server has its names again");
+        assert!(
+            names.iter().all(|name| try_connect(name).is_some()),
+            "the server has its names again"
+        );
     }
 }
 
@@ -173,18 +253,30 @@ fn pagers_start_and_exclude_each_other_without_their_names() {
     drop(first);
     let job = job.expect("a name");
     let service = job.rsplit_once('.').expect("the id of the job").0;
-    let turn = format!("mcomp.start.{}", job.splitn(3, '.').last().expect("the user and the name"));
+    let turn = format!(
+        "mcomp.start.{}",
+        job.splitn(3, '.').last().expect("the user and the name")
+    );
     await_free(&job);
     let _held = [&job, service, &turn].map(|name| hold_name(name, Grip::Full));
 
     let mut programs = [(); 2].map(|()| add_one(&cluster, true));
     assert_eq!(programs[0].ask("load 0"), "3");
     let client = cluster.client();
-    wait_until("both share a pager", || client.mappings(0).expect("a report").pagers.len() == 1);
+    wait_until("both share a pager", || {
+        client.mappings(0).expect("a report").pagers.len() == 1
+    });
     programs.iter_mut().for_each(|program| program.ok("unmap"));
     let _service = start_pager(cluster.command(&["pager"]).env("MCOMP_PAGER", "far"));
-    let second = cluster.command(&["pager"]).env("MCOMP_PAGER", "far").output().expect("a command");
-    assert!(String::from_utf8_lossy(&second.stderr).contains("has a pager for cluster"), "{second:?}");
+    let second = cluster
+        .command(&["pager"])
+        .env("MCOMP_PAGER", "far")
+        .output()
+        .expect("a command");
+    assert!(
+        String::from_utf8_lossy(&second.stderr).contains("has a pager for cluster"),
+        "{second:?}"
+    );
 }
 
 #[test]

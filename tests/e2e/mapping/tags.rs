@@ -15,7 +15,9 @@ fn tagged(machines: &Machines, machine: usize, tag: u64) -> Program {
 }
 
 fn await_end(client: &Client, addr: u64, tag: u64) {
-    wait_until("a tag is gone", || !client.is_mapped(addr, tag).expect("a reply"));
+    wait_until("a tag is gone", || {
+        !client.is_mapped(addr, tag).expect("a reply")
+    });
 }
 
 #[test]
@@ -27,17 +29,24 @@ fn a_tag_ends_with_its_mapping() {
         for (tag, end) in (1..).zip(["unmap", "exit", "_exit", "exec", "kill"]) {
             let mut program = tagged(&machines, machine, tag);
             program.ok("store 0 1");
-            assert_eq!([0, K].map(|addr| client.is_mapped(addr, tag).expect("a reply")), [true; 2]);
+            assert_eq!(
+                [0, K].map(|addr| client.is_mapped(addr, tag).expect("a reply")),
+                [true; 2]
+            );
             match end {
                 "kill" => send_signal(program.pid(), Signal::KILL),
                 command => program.tell(command),
             }
-            [0, K].into_iter().for_each(|addr| await_end(&client, addr, tag));
+            [0, K]
+                .into_iter()
+                .for_each(|addr| await_end(&client, addr, tag));
         }
         let ask = || (0..50).for_each(|_| assert!(client.is_mapped(0, 99).expect("a reply")));
         std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(ask))));
     }
-    client.is_mapped(2 * K, 1).expect_err("an address outside of the memory");
+    client
+        .is_mapped(2 * K, 1)
+        .expect_err("an address outside of the memory");
 }
 
 #[test]
@@ -46,12 +55,19 @@ fn the_tag_of_a_stopped_program_outlives_a_restart() {
     for machine in [0, 1] {
         let program = tagged(&machines, machine, 7);
         // The new server learns nothing from these.
-        let stopped = if machine == 0 { program.pid() } else { machines.pager(1).id() };
+        let stopped = if machine == 0 {
+            program.pid()
+        } else {
+            machines.pager(1).id()
+        };
         freeze(stopped);
         machines.cluster.kill_server(0);
         machines.cluster.start_server(0);
         let client = machines.cluster.client();
-        assert_eq!([7, 8].map(|tag| client.is_mapped(0, tag).expect("a reply")), [true; 2]);
+        assert_eq!(
+            [7, 8].map(|tag| client.is_mapped(0, tag).expect("a reply")),
+            [true; 2]
+        );
         send_signal(stopped, Signal::CONT);
         await_end(&client, 0, 8);
         freeze(program.pid());

@@ -1,5 +1,5 @@
-//! Network partitions: the side with a majority continues under one leader. Other sides commit nothing. After the
-//! partition all servers agree again.
+//! Network partitions: the side with a majority continues under one leader. Other sides commit
+//! nothing. After the partition all servers agree again.
 //!
 //! Each client reaches the servers of one side only.
 
@@ -24,7 +24,12 @@ const PARTINGS: [Rule; 3] = [Rule::Hold, Rule::Lose, Rule::Refuse];
 fn client_of(cluster: &Cluster, servers: &[u32], timeout: Duration) -> Client {
     let mut options = Options::from_config(&cluster.config());
     for id in (0..cluster.n).filter(|id| !servers.contains(id)) {
-        let ip = cluster.address(id).rsplit_once(':').expect("an address has a port").0.to_owned();
+        let ip = cluster
+            .address(id)
+            .rsplit_once(':')
+            .expect("an address has a port")
+            .0
+            .to_owned();
         options.servers[id as usize] = format!("{ip}:1");
     }
     (options.unix, options.segment, options.timeout) = (false, false, timeout);
@@ -33,7 +38,11 @@ fn client_of(cluster: &Cluster, servers: &[u32], timeout: Duration) -> Client {
 }
 
 fn spec(name: &str) -> AllocationSpec {
-    AllocationSpec { size: 10, name: Some(name.to_owned()), ..AllocationSpec::default() }
+    AllocationSpec {
+        size: 10,
+        name: Some(name.to_owned()),
+        ..AllocationSpec::default()
+    }
 }
 
 /// Checks that queries get no reply and that no command succeeds.
@@ -43,11 +52,15 @@ fn check_that_nothing_commits(session: &Session) {
         client.allocations().expect_err("there is no majority"),
         client.locks().map(drop).expect_err("there is no majority"),
     ] {
-        assert!(matches!(error, Error::Unavailable { .. } | Error::Timeout { .. }), "{error:?}");
+        assert!(
+            matches!(error, Error::Unavailable { .. } | Error::Timeout { .. }),
+            "{error:?}"
+        );
     }
     let rejection = [
         session.allocate(spec("doubtful")).map(drop),
-        // Nothing is allocated there, because a command without a reply may still be executed later.
+        // Nothing is allocated there, because a command without a reply may still be executed
+        // later.
         session.free(K - 16, None).map(drop),
         session.lock("doubtful", Duration::ZERO).map(drop),
         client.session().map(drop),
@@ -60,26 +73,44 @@ fn check_that_nothing_commits(session: &Session) {
 /// Checks that all servers have the same allocations: exactly these names.
 fn all_agree(cluster: &Cluster, names: &[&str]) {
     let all: Vec<u32> = (0..cluster.n).collect();
-    wait_until("all servers follow one leader", || leader_of(&cluster.client(), &all).is_some());
+    wait_until("all servers follow one leader", || {
+        leader_of(&cluster.client(), &all).is_some()
+    });
     // Each server replies from its own state, once that is up to date.
-    let tables = all.iter().map(|id| client_of(cluster, &[*id], TIMEOUT).allocations().expect("a reply"));
+    let tables = all.iter().map(|id| {
+        client_of(cluster, &[*id], TIMEOUT)
+            .allocations()
+            .expect("a reply")
+    });
     let known: Vec<Vec<String>> = tables
         .map(|allocations| {
-            let mut names: Vec<String> = allocations.into_iter().filter_map(|allocation| allocation.name).collect();
+            let mut names: Vec<String> = allocations
+                .into_iter()
+                .filter_map(|allocation| allocation.name)
+                .collect();
             // The command with the unknown outcome may have been executed, at most once.
-            assert!(names.iter().filter(|name| *name == "doubtful").count() <= 1, "{names:?}");
+            assert!(
+                names.iter().filter(|name| *name == "doubtful").count() <= 1,
+                "{names:?}"
+            );
             names.retain(|name| name != "doubtful");
             names.sort_unstable();
             names
         })
         .collect();
-    assert!(known.iter().all(|found| found == names), "{known:?}, and not {names:?}");
+    assert!(
+        known.iter().all(|found| found == names),
+        "{known:?}, and not {names:?}"
+    );
 }
 
 #[test]
 fn sides_without_a_majority_have_no_leader_and_commit_nothing() {
     for rule in PARTINGS {
-        let cluster = Setup::new(4, &K.to_string()).without_disk().breakable().start_servers();
+        let cluster = Setup::new(4, &K.to_string())
+            .without_disk()
+            .breakable()
+            .start_servers();
         let client = cluster.client();
         one_leader(&client, &[0, 1, 2, 3]);
         // Each side has one of the three voters.
@@ -89,21 +120,36 @@ fn sides_without_a_majority_have_no_leader_and_commit_nothing() {
         cluster.ok(&["write", "before", "kept"]);
 
         cluster.network().split(&sides, rule);
-        let no_leader = || (0..4).all(|id| client.consensus(id).is_ok_and(|report| report.leader.is_none()));
+        let no_leader = || {
+            (0..4).all(|id| {
+                client
+                    .consensus(id)
+                    .is_ok_and(|report| report.leader.is_none())
+            })
+        };
         wait_until("no server leads", no_leader);
         std::thread::scope(|scope| {
-            sessions.iter().for_each(|session| drop(scope.spawn(|| check_that_nothing_commits(session))));
+            sessions
+                .iter()
+                .for_each(|session| drop(scope.spawn(|| check_that_nothing_commits(session))));
         });
         let begun = Instant::now();
         while begun.elapsed() < min_duration() {
             for id in 0..4 {
-                let report = client.consensus(id).expect("a server that is there answers");
-                assert_eq!(report.leader, None, "server {id}, under {rule:?}: {report:?}");
+                let report = client
+                    .consensus(id)
+                    .expect("a server that is there answers");
+                assert_eq!(
+                    report.leader, None,
+                    "server {id}, under {rule:?}: {report:?}"
+                );
             }
             pause_between_polls();
         }
         let addr = 3 * K + 100;
-        client.write_at(addr, b"memory").expect("memory is written to as before");
+        client
+            .write_at(addr, b"memory")
+            .expect("memory is written to as before");
         assert_eq!(client.read_vec(addr, 6).expect("and read from"), b"memory");
 
         cluster.network().heal();
@@ -118,31 +164,62 @@ fn sides_without_a_majority_have_no_leader_and_commit_nothing() {
 
 /// Separates the leader from the other three with `part`, and heals the network.
 fn check_three_continue(part: impl Fn(&Cluster, u32)) {
-    let cluster = Setup::new(4, &K.to_string()).without_disk().breakable().start_servers();
+    let cluster = Setup::new(4, &K.to_string())
+        .without_disk()
+        .breakable()
+        .start_servers();
     let client = cluster.client();
     let all = [0, 1, 2, 3];
     let (first, first_term) = one_leader(&client, &all);
     let three: Vec<u32> = all.into_iter().filter(|id| *id != first).collect();
     let alone = session_of(&client_of(&cluster, &[first], REQUEST_TIMEOUT));
-    let together = client_of(&cluster, &three, TIMEOUT).session().expect("a session");
+    let together = client_of(&cluster, &three, TIMEOUT)
+        .session()
+        .expect("a session");
     together.allocate(spec("before")).expect("there is room");
 
     part(&cluster, first);
     let (second, second_term) = stable_leader(&client, &three);
-    assert!(second != first && second_term > first_term, "{second} in {second_term}, {first} in {first_term}");
+    assert!(
+        second != first && second_term > first_term,
+        "{second} in {second_term}, {first} in {first_term}"
+    );
     let leads = || client.consensus(first).expect("it answers").leader == Some(first);
     wait_until("the old leader steps down", || !leads());
     check_that_nothing_commits(&alone);
-    let during = together.allocate(spec("during")).expect("three of four agree");
-    assert!(during.addr / K != u64::from(first), "{first} is not there to make its memory ready: {during:?}");
-    assert_eq!(leader_of(&client, &three), Some((second, second_term)), "{first} does not disturb the leader");
+    let during = together
+        .allocate(spec("during"))
+        .expect("three of four agree");
+    assert!(
+        during.addr / K != u64::from(first),
+        "{first} is not there to make its memory ready: {during:?}"
+    );
+    assert_eq!(
+        leader_of(&client, &three),
+        Some((second, second_term)),
+        "{first} does not disturb the leader"
+    );
 
     cluster.network().heal();
-    wait_until("the separated server follows the leader", || leader_of(&client, &all) == Some((second, second_term)));
+    wait_until("the separated server follows the leader", || {
+        leader_of(&client, &all) == Some((second, second_term))
+    });
     all_agree(&cluster, &["before", "during"]);
-    assert_eq!(stable_leader(&client, &all), (second, second_term), "the leader remains when all is well");
-    together.free(during.addr, Some(during.generation)).expect("it is there");
-    assert_eq!(allocation_table(&cluster).iter().filter(|allocation| allocation["name"] == "during").count(), 0);
+    assert_eq!(
+        stable_leader(&client, &all),
+        (second, second_term),
+        "the leader remains when all is well"
+    );
+    together
+        .free(during.addr, Some(during.generation))
+        .expect("it is there");
+    assert_eq!(
+        allocation_table(&cluster)
+            .iter()
+            .filter(|allocation| allocation["name"] == "during")
+            .count(),
+        0
+    );
 }
 
 #[test]
@@ -159,7 +236,9 @@ fn three_of_four_continue_without_an_isolated_leader() {
 fn a_leader_that_receives_nothing_steps_down() {
     for rule in [Rule::Hold, Rule::Lose] {
         check_three_continue(|cluster, first| {
-            (0..4).filter(|id| *id != first).for_each(|id| cluster.network().set_rule(id, first, rule));
+            (0..4)
+                .filter(|id| *id != first)
+                .for_each(|id| cluster.network().set_rule(id, first, rule));
         });
     }
 }
@@ -168,7 +247,9 @@ fn a_leader_that_receives_nothing_steps_down() {
 fn a_leader_that_cannot_send_is_replaced() {
     for rule in [Rule::Hold, Rule::Lose] {
         check_three_continue(|cluster, first| {
-            (0..4).filter(|id| *id != first).for_each(|id| cluster.network().set_rule(first, id, rule));
+            (0..4)
+                .filter(|id| *id != first)
+                .for_each(|id| cluster.network().set_rule(first, id, rule));
         });
     }
 }

@@ -1,14 +1,16 @@
-//! Clients and servers that are killed, frozen and disconnected at random, while the clients allocate, free, renew and
-//! lock.
+//! Clients and servers that are killed, frozen and disconnected at random, while the clients
+//! allocate, free, renew and lock.
 //!
-//! Each client is a real `mcomp shell`. All replies are recorded, and the record must be consistent:
+//! Each client is a real `mcomp shell`. All replies are recorded, and the record must be
+//! consistent:
 //! - An address never has two owners at a time, and a lock never has two holders.
 //! - No generation or fence is given out twice.
 //! - Memory contains what its owner wrote.
 //! - Every acknowledged allocation exists.
 //!
-//! In the end all clients die, and their locks, leases and memory must be gone. Times are lower bounds: a lease or a
-//! session counts from its request, by a clock that is not faster than the cluster's.
+//! In the end all clients die, and their locks, leases and memory must be gone. Times are lower
+//! bounds: a lease or a session counts from its request, by a clock that is not faster than the
+//! cluster's.
 
 /// The record of all replies, and its checks.
 mod record;
@@ -107,47 +109,90 @@ fn disturb_network(network: &Network, victim: u32, random: &mut fastrand::Rng) {
 fn run_clients(cluster: &Mutex<Cluster>, max: u64) -> (Record, Vec<Mine>) {
     let mut random = fastrand::Rng::with_seed(seed());
     let (done, acknowledged) = (AtomicU64::new(0), AtomicU64::new(0));
-    let torture = Torture { cluster, record: Mutex::default(), done, acknowledged, max };
+    let torture = Torture {
+        cluster,
+        record: Mutex::default(),
+        done,
+        acknowledged,
+        max,
+    };
     let mut left = Vec::new();
     std::thread::scope(|scope| {
         let torture = &torture;
         let mut client = |number| Client::new(torture, number, random.fork());
         let clients: Vec<_> = (0..CLIENTS).map(&mut client).collect();
-        let clients: Vec<_> = clients.into_iter().map(|client| scope.spawn(|| client.run())).collect();
+        let clients: Vec<_> = clients
+            .into_iter()
+            .map(|client| scope.spawn(|| client.run()))
+            .collect();
         let faults = inject_faults(torture, &mut random);
-        let mine = clients.into_iter().flat_map(|client| client.join().expect("a client without errors"));
+        let mine = clients
+            .into_iter()
+            .flat_map(|client| client.join().expect("a client without errors"));
         left.extend(mine);
         let acknowledged = torture.acknowledged.load(Relaxed);
         eprintln!("{max} operations, {acknowledged} acknowledged; {faults:?}");
-        assert!(acknowledged * 4 > max, "too few operations succeeded to prove anything");
+        assert!(
+            acknowledged * 4 > max,
+            "too few operations succeeded to prove anything"
+        );
     });
-    (torture.record.into_inner().expect("no client has failed"), left)
+    (
+        torture.record.into_inner().expect("no client has failed"),
+        left,
+    )
 }
 
 #[test]
 fn metadata_stays_consistent_under_random_faults() {
-    let cluster = Mutex::new(Setup::new(SERVERS, &K.to_string()).breakable().start_servers());
+    let cluster = Mutex::new(
+        Setup::new(SERVERS, &K.to_string())
+            .breakable()
+            .start_servers(),
+    );
     let (record, left) = run_clients(&cluster, scaled(300).max(100));
     record.check();
     let cluster = cluster.into_inner().expect("it is whole");
     let client = cluster.client();
     let allocation_table = client.allocations().expect("the table");
     for mine in left.iter().filter(|mine| mine.lease.is_none()) {
-        let found = allocation_table.iter().find(|allocation| allocation.generation == mine.generation);
+        let found = allocation_table
+            .iter()
+            .find(|allocation| allocation.generation == mine.generation);
         let found = found.map(|allocation| (allocation.addr, allocation.size));
-        assert_eq!(found, Some((mine.addr, mine.size)), "generation {} was acknowledged", mine.generation);
+        assert_eq!(
+            found,
+            Some((mine.addr, mine.size)),
+            "generation {} was acknowledged",
+            mine.generation
+        );
     }
     // The clients are dead, so their sessions and leases expire.
     let session = client.session().expect("a session");
     for number in 0..CLIENTS {
-        session.lock(&final_lock_of(number), TIMEOUT).and_then(Lock::unlock).expect("the dead hold no lock");
+        session
+            .lock(&final_lock_of(number), TIMEOUT)
+            .and_then(Lock::unlock)
+            .expect("the dead hold no lock");
     }
     session.close().expect("it lived");
-    let have_expired = || client.space_report().is_ok_and(|report| (report.sessions, report.leases) == (0, 0));
+    let have_expired = || {
+        client
+            .space_report()
+            .is_ok_and(|report| (report.sessions, report.leases) == (0, 0))
+    };
     wait_until("all sessions and leases have run out", have_expired);
     assert_eq!(client.locks().expect("the locks"), []);
     json_of(&cluster, 0, &["gc", "--yes"]);
-    assert_eq!(client.allocations().expect("the table"), [], "all memory of dead clients is freed");
+    assert_eq!(
+        client.allocations().expect("the table"),
+        [],
+        "all memory of dead clients is freed"
+    );
     let report = client.space_report().expect("a report");
-    assert_eq!((report.allocated, report.largest_free), (0, report.size), "{report:?}");
+    assert_eq!(
+        (report.allocated, report.largest_free),
+        (0, report.size),
+        "{report:?}"
+    );
 }

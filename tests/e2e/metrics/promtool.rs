@@ -10,12 +10,16 @@ use super::{http, request, snapshot_http, with_http};
 use crate::harness::{Setup, skip};
 
 pub(crate) fn deployed(file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(file)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../deploy")
+        .join(file)
 }
 
 pub(crate) fn is_installed_or_skip() -> bool {
     let found = Command::new("promtool").arg("--version").output();
-    found.inspect_err(|_| skip("promtool is not installed")).is_ok()
+    found
+        .inspect_err(|_| skip("promtool is not installed"))
+        .is_ok()
 }
 
 /// Runs a command such as `check rules` for a file. The error is its output.
@@ -28,29 +32,51 @@ pub(crate) fn promtool(words: &str, file: &Path) -> Result<(), String> {
     };
     let output = command.output().expect("promtool runs");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    if output.status.success() { Ok(()) } else { Err(text) }
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(text)
+    }
 }
 
 #[test]
 fn the_alerts_pass_their_tests() {
     if is_installed_or_skip() {
-        assert_eq!(promtool("check config", &deployed("prometheus/prometheus.yml")), Ok(()));
-        assert_eq!(promtool("test rules", &deployed("prometheus/alerts.test.yml")), Ok(()));
+        assert_eq!(
+            promtool("check config", &deployed("prometheus/prometheus.yml")),
+            Ok(())
+        );
+        assert_eq!(
+            promtool("test rules", &deployed("prometheus/alerts.test.yml")),
+            Ok(())
+        );
     }
 }
 
 #[test]
 fn each_failure_names_the_alerts_that_link_to_it() {
-    let [alerts, guide] =
-        ["prometheus/alerts.yml", "../docs/operations.md"].map(|file| fs::read_to_string(deployed(file)).expect(file));
+    let [alerts, guide] = ["prometheus/alerts.yml", "../docs/operations.md"]
+        .map(|file| fs::read_to_string(deployed(file)).expect(file));
     let first_line = |text: &str| text.lines().next().expect("a line").to_owned();
-    let failures: Vec<&str> = guide.split("\n### ").filter(|section| section.contains("**Alert.**")).collect();
+    let failures: Vec<&str> = guide
+        .split("\n### ")
+        .filter(|section| section.contains("**Alert.**"))
+        .collect();
     assert!(failures.len() >= 10);
     for failure in failures {
-        let link = format!("/operations.md#{}\n", first_line(failure).to_lowercase().replace(' ', "-"));
-        let linked: Vec<String> =
-            alerts.split("- alert: ").filter(|alert| alert.contains(&link)).map(first_line).collect();
-        let named: Vec<&str> = failure.split('`').filter(|word| word.starts_with("Mcomp")).collect();
+        let link = format!(
+            "/operations.md#{}\n",
+            first_line(failure).to_lowercase().replace(' ', "-")
+        );
+        let linked: Vec<String> = alerts
+            .split("- alert: ")
+            .filter(|alert| alert.contains(&link))
+            .map(first_line)
+            .collect();
+        let named: Vec<&str> = failure
+            .split('`')
+            .filter(|word| word.starts_with("Mcomp"))
+            .collect();
         assert_eq!(linked, named, "{link}");
     }
 }
@@ -68,23 +94,44 @@ fn metrics_are_valid_and_have_all_that_alerts_and_board_use() {
         fs::write(&file, text).expect("a file");
         assert_eq!(promtool(words, &file), Ok(()));
     };
-    let metrics = [http(&cluster, 0), snapshot_http(&cluster, 0)].map(|at| request(&at, "GET", "/metrics").2).concat();
+    let metrics = [http(&cluster, 0), snapshot_http(&cluster, 0)]
+        .map(|at| request(&at, "GET", "/metrics").2)
+        .concat();
     check("check metrics", &metrics);
 
-    let files =
-        ["grafana/mcomp.json", "prometheus/alerts.yml"].map(|file| fs::read_to_string(deployed(file)).expect(file));
-    let used = files.iter().flat_map(|text| text.split(|letter: char| !letter.is_alphanumeric() && letter != '_'));
+    let files = ["grafana/mcomp.json", "prometheus/alerts.yml"]
+        .map(|file| fs::read_to_string(deployed(file)).expect(file));
+    let used = files
+        .iter()
+        .flat_map(|text| text.split(|letter: char| !letter.is_alphanumeric() && letter != '_'));
     for name in used.filter(|word| word.starts_with("mcomp_")) {
-        assert!(metrics.lines().any(|line| line.split([' ', '{']).next() == Some(name)), "{name} is not exported");
+        assert!(
+            metrics
+                .lines()
+                .any(|line| line.split([' ', '{']).next() == Some(name)),
+            "{name} is not exported"
+        );
     }
-    let board: Value = serde_json::from_str(&files[0].replace("$__rate_interval", "1m")).expect("JSON");
+    let board: Value =
+        serde_json::from_str(&files[0].replace("$__rate_interval", "1m")).expect("JSON");
     let panels = board["panels"].as_array().expect("panels");
     for panel in panels {
         let has_thresholds = panel["fieldConfig"]["defaults"]["thresholds"]["steps"][1].is_object();
-        assert!(panel["description"].is_string() && (has_thresholds || panel["type"] != "stat"), "{}", panel["title"]);
+        assert!(
+            panel["description"].is_string() && (has_thresholds || panel["type"] != "stat"),
+            "{}",
+            panel["title"]
+        );
     }
-    let queries = panels.iter().flat_map(|panel| panel["targets"].as_array().expect("queries")).enumerate();
-    let rules: Vec<Value> =
-        queries.map(|(at, query)| json!({"record": format!("q{at}"), "expr": query["expr"]})).collect();
-    check("check rules", &json!({"groups": [{"name": "board", "rules": rules}]}).to_string());
+    let queries = panels
+        .iter()
+        .flat_map(|panel| panel["targets"].as_array().expect("queries"))
+        .enumerate();
+    let rules: Vec<Value> = queries
+        .map(|(at, query)| json!({"record": format!("q{at}"), "expr": query["expr"]}))
+        .collect();
+    check(
+        "check rules",
+        &json!({"groups": [{"name": "board", "rules": rules}]}).to_string(),
+    );
 }

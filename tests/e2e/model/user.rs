@@ -14,8 +14,8 @@ pub(super) struct Span {
 
 /// A user of the memory, and the contents that it expects.
 ///
-/// `model` is as long as the memory. If there are `fields`, only their bytes belong to this user, and all its requests
-/// stay within them.
+/// `model` is as long as the memory. If there are `fields`, only their bytes belong to this user,
+/// and all its requests stay within them.
 pub(super) struct User {
     pub(super) client: Client,
     pub(super) model: Vec<u8>,
@@ -68,20 +68,35 @@ impl User {
         to.len = from.len;
         let done = self.client.copy(from.addr, to.addr, to.len);
         if !self.contains(from) || !self.contains(to) {
-            assert_eq!(done.expect_err("a range is outside").kind(), "out_of_range", "copy {from:?} {to:?}");
+            assert_eq!(
+                done.expect_err("a range is outside").kind(),
+                "out_of_range",
+                "copy {from:?} {to:?}"
+            );
             return;
         }
         done.unwrap_or_else(|error| panic!("copy {from:?} {to:?}: {error}"));
-        self.model.copy_within(from.addr as usize..(from.addr + from.len) as usize, to.addr as usize);
+        self.model.copy_within(
+            from.addr as usize..(from.addr + from.len) as usize,
+            to.addr as usize,
+        );
     }
 
     /// Compares the memory with its contents, or with data that differs in up to two bytes.
     fn compare(&mut self) {
         let span = self.span();
-        let mut bytes = if self.contains(span) { self.expected(span).to_vec() } else { self.random_bytes(span.len) };
+        let mut bytes = if self.contains(span) {
+            self.expected(span).to_vec()
+        } else {
+            self.random_bytes(span.len)
+        };
         let mut differs = None;
         for _ in 0..self.random.u32(..3) {
-            if let Some(index) = bytes.len().checked_sub(1).map(|last| self.random.usize(..=last)) {
+            if let Some(index) = bytes
+                .len()
+                .checked_sub(1)
+                .map(|last| self.random.usize(..=last))
+            {
                 bytes[index] = bytes[index].wrapping_add(1);
                 let addr = span.addr.saturating_add(index as u64);
                 differs = Some(differs.map_or(addr, |first: u64| first.min(addr)));
@@ -98,7 +113,10 @@ impl User {
     }
 
     fn atomic(&mut self) {
-        let span = Span { len: 8, ..self.word(8) };
+        let span = Span {
+            len: 8,
+            ..self.word(8)
+        };
         let (op, operand, expected) = self.operation(span);
         let Span { addr, .. } = span;
         if op == AtomicOp::CompareExchange {
@@ -119,7 +137,10 @@ impl User {
     }
 
     fn cas16(&mut self) {
-        let span = Span { len: 16, ..self.word(16) };
+        let span = Span {
+            len: 16,
+            ..self.word(16)
+        };
         let (expected, new) = self.wide(span);
         let done = self.client.compare_exchange_16(span.addr, expected, new);
         self.check_atomic(span, done, |model| exchange_16(model, expected, new));
@@ -127,13 +148,22 @@ impl User {
 
     fn read_vectored(&mut self) {
         let spans = self.spans();
-        let mut buffers: Vec<Vec<u8>> = spans.iter().map(|span| vec![0x77; span.len as usize]).collect();
-        let mut ranges: Vec<(u64, &mut [u8])> =
-            spans.iter().zip(&mut buffers).map(|(span, buffer)| (span.addr, &mut buffer[..])).collect();
+        let mut buffers: Vec<Vec<u8>> = spans
+            .iter()
+            .map(|span| vec![0x77; span.len as usize])
+            .collect();
+        let mut ranges: Vec<(u64, &mut [u8])> = spans
+            .iter()
+            .zip(&mut buffers)
+            .map(|(span, buffer)| (span.addr, &mut buffer[..]))
+            .collect();
         let done = self.client.read_vectored(&mut ranges);
         if self.check_ranges(&spans, done) {
             for (span, buffer) in spans.iter().zip(buffers) {
-                assert!(self.expected(*span) == buffer, "read_vectored {span:?} of {spans:?}");
+                assert!(
+                    self.expected(*span) == buffer,
+                    "read_vectored {span:?} of {spans:?}"
+                );
             }
         }
     }
@@ -141,9 +171,15 @@ impl User {
     /// Overlapping ranges all count.
     fn accumulate(&mut self) {
         let spans = self.spans();
-        let parts: Vec<Vec<u8>> = spans.iter().map(|span| self.random_bytes(span.len)).collect();
-        let ranges: Vec<(u64, &[u8])> =
-            spans.iter().map(|span| span.addr).zip(parts.iter().map(Vec::as_slice)).collect();
+        let parts: Vec<Vec<u8>> = spans
+            .iter()
+            .map(|span| self.random_bytes(span.len))
+            .collect();
+        let ranges: Vec<(u64, &[u8])> = spans
+            .iter()
+            .map(|span| span.addr)
+            .zip(parts.iter().map(Vec::as_slice))
+            .collect();
         let (op, combine): (_, fn(u8, u8) -> u8) = match self.random.u8(..3) {
             0 => (AccumulateOp::Add, u8::wrapping_add),
             1 => (AccumulateOp::Min, u8::min),
@@ -153,7 +189,9 @@ impl User {
         if self.check_ranges(&spans, done) {
             for (span, operands) in spans.into_iter().zip(parts) {
                 let bytes = self.expected_mut(span).iter_mut();
-                bytes.zip(operands).for_each(|(byte, operand)| *byte = combine(*byte, operand));
+                bytes
+                    .zip(operands)
+                    .for_each(|(byte, operand)| *byte = combine(*byte, operand));
             }
         }
     }
@@ -161,9 +199,15 @@ impl User {
     /// Overlapping ranges are written in the given order.
     fn write_vectored(&mut self) {
         let spans = self.spans();
-        let parts: Vec<Vec<u8>> = spans.iter().map(|span| self.random_bytes(span.len)).collect();
-        let ranges: Vec<(u64, &[u8])> =
-            spans.iter().zip(&parts).map(|(span, bytes)| (span.addr, bytes.as_slice())).collect();
+        let parts: Vec<Vec<u8>> = spans
+            .iter()
+            .map(|span| self.random_bytes(span.len))
+            .collect();
+        let ranges: Vec<(u64, &[u8])> = spans
+            .iter()
+            .zip(&parts)
+            .map(|(span, bytes)| (span.addr, bytes.as_slice()))
+            .collect();
         let done = self.client.write_vectored(&ranges);
         if self.check_ranges(&spans, done) {
             for (span, bytes) in spans.into_iter().zip(&parts) {
@@ -186,12 +230,17 @@ impl User {
                     batch.compare_exchange(span.addr, *expected, *new)
                 }
                 Item::Atomic(span, op, operand, _) => batch.atomic(span.addr, *op, *operand),
-                Item::Cas16(span, expected, new) => batch.compare_exchange_16(span.addr, *expected, *new),
+                Item::Cas16(span, expected, new) => {
+                    batch.compare_exchange_16(span.addr, *expected, *new)
+                }
             };
         }
         let outcomes = batch.run();
         assert_eq!(outcomes.len(), items.len());
-        items.into_iter().zip(outcomes).for_each(|(item, outcome)| self.check_item(item, outcome));
+        items
+            .into_iter()
+            .zip(outcomes)
+            .for_each(|(item, outcome)| self.check_item(item, outcome));
     }
 
     fn item(&mut self) -> Item {
@@ -201,12 +250,18 @@ impl User {
             1 => Item::Write(span, self.random_bytes(span.len)),
             2 => Item::Fill(span, self.random.u8(..)),
             3 => {
-                let word = Span { len: 8, ..self.word(8) };
+                let word = Span {
+                    len: 8,
+                    ..self.word(8)
+                };
                 let (op, operand, expected) = self.operation(word);
                 Item::Atomic(word, op, operand, expected)
             }
             _ => {
-                let word = Span { len: 16, ..self.word(16) };
+                let word = Span {
+                    len: 16,
+                    ..self.word(16)
+                };
                 let (expected, new) = self.wide(word);
                 Item::Cas16(word, expected, new)
             }
@@ -215,7 +270,9 @@ impl User {
 
     fn check_item(&mut self, item: Item, outcome: Result<BatchOutcome, Error>) {
         match item {
-            Item::Read(span) => self.check(span, outcome, |model| BatchOutcome::Bytes(model.to_vec())),
+            Item::Read(span) => {
+                self.check(span, outcome, |model| BatchOutcome::Bytes(model.to_vec()))
+            }
             Item::Write(span, bytes) => self.check(span, outcome, |model| {
                 model.copy_from_slice(&bytes);
                 BatchOutcome::Done
@@ -225,18 +282,25 @@ impl User {
                 BatchOutcome::Done
             }),
             Item::Atomic(span, AtomicOp::CompareExchange, new, expected) => {
-                self.check_atomic(span, outcome, |model| BatchOutcome::Exchanged(exchange(model, expected, new)));
+                self.check_atomic(span, outcome, |model| {
+                    BatchOutcome::Exchanged(exchange(model, expected, new))
+                });
             }
             Item::Atomic(span, op, operand, _) => {
-                self.check_atomic(span, outcome, |model| BatchOutcome::Previous(fetch(model, op, operand)));
+                self.check_atomic(span, outcome, |model| {
+                    BatchOutcome::Previous(fetch(model, op, operand))
+                });
             }
             Item::Cas16(span, expected, new) => {
-                self.check_atomic(span, outcome, |model| BatchOutcome::Exchanged16(exchange_16(model, expected, new)));
+                self.check_atomic(span, outcome, |model| {
+                    BatchOutcome::Exchanged16(exchange_16(model, expected, new))
+                });
             }
         }
     }
 
-    /// Checks that the result equals the model's, or is an error if the range is outside of the memory.
+    /// Checks that the result equals the model's, or is an error if the range is outside of the
+    /// memory.
     fn check<T: PartialEq + std::fmt::Debug>(
         &mut self,
         span: Span,
@@ -244,12 +308,19 @@ impl User {
         of_model: impl FnOnce(&mut [u8]) -> T,
     ) {
         if !self.contains(span) {
-            assert_eq!(found.expect_err("it is outside").kind(), "out_of_range", "{span:?}");
+            assert_eq!(
+                found.expect_err("it is outside").kind(),
+                "out_of_range",
+                "{span:?}"
+            );
             return;
         }
         let found = found.unwrap_or_else(|error| panic!("{span:?}: {error}"));
         let wanted = of_model(self.expected_mut(span));
-        assert!(found == wanted, "{span:?}: found {found:?} and not {wanted:?}");
+        assert!(
+            found == wanted,
+            "{span:?}: found {found:?} and not {wanted:?}"
+        );
     }
 
     /// The same check for an atomic operation, whose address must also be aligned.
@@ -260,18 +331,26 @@ impl User {
         of_model: impl FnOnce(&mut [u8]) -> T,
     ) {
         if self.contains(span) && !span.addr.is_multiple_of(span.len) {
-            assert_eq!(found.expect_err("it is not aligned").kind(), "unaligned", "{span:?}");
+            assert_eq!(
+                found.expect_err("it is not aligned").kind(),
+                "unaligned",
+                "{span:?}"
+            );
             return;
         }
         self.check(span, found, of_model);
     }
 
-    /// Whether all ranges of a call are inside of the memory. Otherwise the whole call must have failed.
+    /// Whether all ranges of a call are inside of the memory. Otherwise the whole call must have
+    /// failed.
     fn check_ranges(&self, spans: &[Span], done: Result<(), Error>) -> bool {
         let is_inside = spans.iter().all(|&span| self.contains(span));
         match done {
             Ok(()) => assert!(is_inside, "{spans:?} went through"),
-            Err(error) => assert!(!is_inside && error.kind() == "out_of_range", "{spans:?}: {error}"),
+            Err(error) => assert!(
+                !is_inside && error.kind() == "out_of_range",
+                "{spans:?}: {error}"
+            ),
         }
         is_inside
     }
@@ -280,15 +359,21 @@ impl User {
         (0..self.random.usize(..6)).map(|_| self.span()).collect()
     }
 
-    /// A range within one of the fields. Without fields, a range anywhere, often near a block boundary or the end.
+    /// A range within one of the fields. Without fields, a range anywhere, often near a block
+    /// boundary or the end.
     fn span(&mut self) -> Span {
         if let Some(fields) = &self.fields {
             let field = fields[self.random.usize(..fields.len())];
             let skip = self.random.u64(..=field.len);
-            return Span { addr: field.addr + skip, len: self.random.u64(..=field.len - skip) };
+            return Span {
+                addr: field.addr + skip,
+                len: self.random.u64(..=field.len - skip),
+            };
         }
         let size = self.size();
-        let near = |random: &mut fastrand::Rng, at: u64| at.saturating_add(random.u64(..20)).saturating_sub(10);
+        let near = |random: &mut fastrand::Rng, at: u64| {
+            at.saturating_add(random.u64(..20)).saturating_sub(10)
+        };
         let addr = match self.random.u32(..20) {
             0..8 => {
                 let block = self.random.u64(..=size / BLOCK);
@@ -303,34 +388,55 @@ impl User {
             10..19 => self.random.u64(..=left.min(size)),
             _ => near(&mut self.random, left),
         };
-        Span { addr, len: if addr > size { len.min(100) } else { len } }
+        Span {
+            addr,
+            len: if addr > size { len.min(100) } else { len },
+        }
     }
 
     /// An address for an atomic operation. Within fields it is always aligned, otherwise mostly.
     fn word(&mut self, align: u64) -> Span {
         let span = self.span();
-        let aligned = Span { addr: span.addr & !(align - 1), len: align };
+        let aligned = Span {
+            addr: span.addr & !(align - 1),
+            len: align,
+        };
         let Some(fields) = &self.fields else {
-            return if self.random.u32(..8) == 0 { Span { len: align, ..span } } else { aligned };
+            return if self.random.u32(..8) == 0 {
+                Span { len: align, ..span }
+            } else {
+                aligned
+            };
         };
         let words = fields.iter().flat_map(|field| {
             let first = field.addr.next_multiple_of(align);
             (first..(field.addr + field.len + 1).saturating_sub(align)).step_by(align as usize)
         });
         let words: Vec<u64> = words.collect();
-        Span { addr: words[self.random.usize(..words.len())], len: align }
+        Span {
+            addr: words[self.random.usize(..words.len())],
+            len: align,
+        }
     }
 
     /// A random operation whose expected value is often the current one.
     fn operation(&mut self, span: Span) -> (AtomicOp, u64, u64) {
         let current = self.contains(span).then(|| word_of(self.expected(span)));
-        let expected = current.filter(|_| self.random.u32(..3) > 0).unwrap_or_else(|| self.random.u64(..));
-        (OPS[self.random.usize(..OPS.len())], self.random.u64(..), expected)
+        let expected = current
+            .filter(|_| self.random.u32(..3) > 0)
+            .unwrap_or_else(|| self.random.u64(..));
+        (
+            OPS[self.random.usize(..OPS.len())],
+            self.random.u64(..),
+            expected,
+        )
     }
 
     fn wide(&mut self, span: Span) -> (u128, u128) {
         let current = self.contains(span).then(|| wide_of(self.expected(span)));
-        let expected = current.filter(|_| self.random.u32(..3) > 0).unwrap_or_else(|| self.random.u128(..));
+        let expected = current
+            .filter(|_| self.random.u32(..3) > 0)
+            .unwrap_or_else(|| self.random.u128(..));
         (expected, self.random.u128(..))
     }
 

@@ -19,17 +19,30 @@ fn setup(backup: &str) -> Setup {
 
 /// Names of the complete snapshots in the backup, the oldest first.
 fn copies(cluster: &Cluster) -> Vec<String> {
-    let listed: Value = serde_json::from_slice(&cluster.ok(&["snapshot", "ls", "--backup", "--json"])).expect("JSON");
-    let complete = listed["snapshots"].as_array().expect("a list").iter().filter(|entry| entry["state"] == "complete");
-    complete.map(|entry| entry["name"].as_str().expect("a name").to_owned()).collect()
+    let listed: Value =
+        serde_json::from_slice(&cluster.ok(&["snapshot", "ls", "--backup", "--json"]))
+            .expect("JSON");
+    let complete = listed["snapshots"]
+        .as_array()
+        .expect("a list")
+        .iter()
+        .filter(|entry| entry["state"] == "complete");
+    complete
+        .map(|entry| entry["name"].as_str().expect("a name").to_owned())
+        .collect()
 }
 
 /// Level and text of the doctor's finding about the backup.
 fn doctor(cluster: &Cluster) -> (String, String) {
-    let report: Value = serde_json::from_slice(&cluster.run(&["doctor", "--json"]).stdout).expect("JSON");
+    let report: Value =
+        serde_json::from_slice(&cluster.run(&["doctor", "--json"]).stdout).expect("JSON");
     let mut findings = report["findings"].as_array().expect("a list").iter();
-    let finding = findings.find(|finding| finding["check"] == "backup").expect("a finding");
-    ["level", "what"].map(|field| finding[field].as_str().expect("a text").to_owned()).into()
+    let finding = findings
+        .find(|finding| finding["check"] == "backup")
+        .expect("a finding");
+    ["level", "what"]
+        .map(|field| finding[field].as_str().expect("a text").to_owned())
+        .into()
 }
 
 fn survives_the_loss_of_the_master(cluster: &Cluster) {
@@ -46,8 +59,19 @@ fn survives_the_loss_of_the_master(cluster: &Cluster) {
     assert!(chain.len() == 2 && path.ends_with(&chain[1]), "{chain:?}");
     assert!(text(cluster.ok(&["snapshot", "verify", &path])).contains("2 files"));
     cluster.ok(&["fill", "0", "10MiB", "0"]);
-    cluster.ok(&["restore", "--backup", &cluster.snapshot_dir().join(&chain[1]).to_string_lossy()]);
-    assert!(cluster.client().read_vec(0, data.len() as u64).expect("a read") == data, "other bytes");
+    cluster.ok(&[
+        "restore",
+        "--backup",
+        &cluster.snapshot_dir().join(&chain[1]).to_string_lossy(),
+    ]);
+    assert!(
+        cluster
+            .client()
+            .read_vec(0, data.len() as u64)
+            .expect("a read")
+            == data,
+        "other bytes"
+    );
 
     let prune = ["snapshot", "prune", "--backup", "--all", "--keep", "1"];
     cluster.ok(&prune);
@@ -56,7 +80,10 @@ fn survives_the_loss_of_the_master(cluster: &Cluster) {
     // The numbers of snapshots begin again in the new folder.
     let newest = text(cluster.ok(&["snapshot", "create"]));
     cluster.ok(&prune);
-    assert_eq!(copies(cluster), [newest.rsplit('/').next().expect("a name")]);
+    assert_eq!(
+        copies(cluster),
+        [newest.rsplit('/').next().expect("a name")]
+    );
     cluster.exits(1, &["restore", "--backup", &chain[1]]);
 }
 
@@ -75,7 +102,9 @@ fn a_failed_backup_is_reported_and_catches_up() {
     assert!(text(cluster.exits(1, &["health"]).stdout).contains("1 snapshot has no verified copy"));
     assert_eq!(doctor(&cluster).0, "fail");
     fs::remove_file(blocker).expect("a file");
-    wait_until("the copy is made up", || cluster.run(&["health"]).status.success());
+    wait_until("the copy is made up", || {
+        cluster.run(&["health"]).status.success()
+    });
     assert_eq!(copies(&cluster).len(), 1);
 }
 
@@ -85,12 +114,17 @@ fn an_empty_mount_point_gets_no_copies() {
     cluster.ok(&["snapshot", "create"]);
     cluster.stop_snapshotter(0);
     // A mount needs privileges, so the record says that there was one.
-    let (backup, receipts) = (cluster.dir.path().join("backup"), cluster.snapshot_dir().join(".copies"));
+    let (backup, receipts) = (
+        cluster.dir.path().join("backup"),
+        cluster.snapshot_dir().join(".copies"),
+    );
     let recorded = fs::read_to_string(&receipts).expect("a record");
     let (before, _) = recorded.split_once("\nmount /").expect("a mount point");
     let mount = backup.canonicalize().expect("a folder");
     fs::write(&receipts, format!("{before}\nmount {}\n", mount.display())).expect("a record");
-    fs::remove_dir_all(&backup).and_then(|()| fs::create_dir(&backup)).expect("an empty folder");
+    fs::remove_dir_all(&backup)
+        .and_then(|()| fs::create_dir(&backup))
+        .expect("an empty folder");
 
     cluster.start_snapshotter(0);
     cluster.exits(69, &["snapshot", "create"]);
@@ -113,14 +147,18 @@ fn a_vanished_folder_is_not_created_again() {
     assert_eq!(doctor(&cluster).0, "fail");
     assert!(!backup.exists());
     fs::rename(&away, &backup).expect("a folder");
-    wait_until("the copy is made up", || cluster.run(&["health"]).status.success());
+    wait_until("the copy is made up", || {
+        cluster.run(&["health"]).status.success()
+    });
     assert_eq!(copies(&cluster).len(), 2);
 }
 
 #[test]
 fn a_deputy_makes_up_its_copy_after_the_master_has_returned() {
-    let mut cluster =
-        Setup::new(3, "64KiB").replicated(3).with("[snapshot]\nbackup = 'backup'\nhold_max = '5s'").start();
+    let mut cluster = Setup::new(3, "64KiB")
+        .replicated(3)
+        .with("[snapshot]\nbackup = 'backup'\nhold_max = '5s'")
+        .start();
     cluster.wait_until_ready();
     let blocker = cluster.dir.path().join("backup");
     fs::write(&blocker, "").expect("a file");
@@ -129,18 +167,24 @@ fn a_deputy_makes_up_its_copy_after_the_master_has_returned() {
     cluster.start_snapshotter(0);
     assert!(text(cluster.exits(1, &["health"]).stdout).contains("no verified copy"));
     fs::remove_file(blocker).expect("a file");
-    wait_until("the copy is made up", || cluster.run(&["health"]).status.success());
+    wait_until("the copy is made up", || {
+        cluster.run(&["health"]).status.success()
+    });
     assert_eq!(copies(&cluster).len(), 1);
 }
 
 #[test]
 fn scheduled_snapshots_are_copied_and_pruned() {
-    let cluster = setup("backup").with("every = '200ms'\nkeep = 2\nfull_every = 1").start();
+    let cluster = setup("backup")
+        .with("every = '200ms'\nkeep = 2\nfull_every = 1")
+        .start();
     let mut first = None;
     wait_until("later copies have replaced the first", || {
         let names = copies(&cluster);
         first = first.take().or(names.first().cloned());
-        first.as_ref().is_some_and(|first| names.len() >= 2 && !names.contains(first))
+        first
+            .as_ref()
+            .is_some_and(|first| names.len() >= 2 && !names.contains(first))
     });
 }
 
@@ -148,9 +192,14 @@ fn scheduled_snapshots_are_copied_and_pruned() {
 fn a_silent_store_delays_no_snapshot() {
     let store = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}", store.local_addr().expect("an address"));
-    let mut cluster =
-        setup("s3://silent").with("every = '100ms'").env("AWS_ENDPOINT_URL", &url).env("NO_PROXY", "*").start();
+    let mut cluster = setup("s3://silent")
+        .with("every = '100ms'")
+        .env("AWS_ENDPOINT_URL", &url)
+        .env("NO_PROXY", "*")
+        .start();
     let config = cluster.config();
-    wait_until("snapshots go on", || mcomp_snapshot::snapshotter_status(&config, 0).is_ok_and(|status| status.ok >= 3));
+    wait_until("snapshots go on", || {
+        mcomp_snapshot::snapshotter_status(&config, 0).is_ok_and(|status| status.ok >= 3)
+    });
     cluster.stop_snapshotter(0);
 }

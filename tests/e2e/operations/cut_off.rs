@@ -1,4 +1,5 @@
-//! A reload that would cut a process off is rejected, and `config check` says so before. Rotations and remedies stay possible.
+//! A reload that would cut a process off is rejected, and `config check` says so before. Rotations
+//! and remedies stay possible.
 
 use std::fs;
 
@@ -15,7 +16,9 @@ fn keys() -> Keyring {
 }
 
 fn install(cluster: &Cluster, keyring: &Keyring) {
-    keyring.store(&cluster.secret_path(), "", true).expect("a secret is written");
+    keyring
+        .store(&cluster.secret_path(), "", true)
+        .expect("a secret is written");
 }
 
 /// Both the check and the server must reject the present files.
@@ -34,11 +37,16 @@ fn a_wrong_secret_is_rejected_and_reported() {
     let client = cluster.remote_client();
     let is_reported = || {
         let problems = client.status(0).expect("the old keys work").problems;
-        problems.iter().any(|problem| problem.kind == ProblemKind::ReloadRejected)
+        problems
+            .iter()
+            .any(|problem| problem.kind == ProblemKind::ReloadRejected)
     };
     install(&cluster, &keys());
     assert_rejected(&cluster, "no key of the role client from before");
-    install(&cluster, &good.only(&[Role::Client, Role::Node]).expect("keys"));
+    install(
+        &cluster,
+        &good.only(&[Role::Client, Role::Node]).expect("keys"),
+    );
     assert_rejected(&cluster, "no key for the role admin");
     install(&cluster, &good);
     edit(&cluster, "secret_file", "#secret_file");
@@ -47,14 +55,30 @@ fn a_wrong_secret_is_rejected_and_reported() {
     edit(&cluster, "#secret_file", "secret_file");
     wait_until("the problem ends with its cause", || !is_reported());
 
-    cluster.ok(&["secret", "export", "--role", "client", "-o", "client.secret"]);
-    let check = cluster.command(&["config", "check"]).env("MCOMP_SECURITY_SECRET_FILE", "client.secret").output();
-    assert!(check.expect("mcomp runs").status.success(), "a client on the server's machine needs only its key");
+    cluster.ok(&[
+        "secret",
+        "export",
+        "--role",
+        "client",
+        "-o",
+        "client.secret",
+    ]);
+    let check = cluster
+        .command(&["config", "check"])
+        .env("MCOMP_SECURITY_SECRET_FILE", "client.secret")
+        .output();
+    assert!(
+        check.expect("mcomp runs").status.success(),
+        "a client on the server's machine needs only its key"
+    );
 }
 
 #[test]
 fn a_key_is_retired_only_after_all_peers_have_the_new_one() {
-    let cluster = Setup::new(2, "64KiB").without_disk().secret(&keys()).start_servers();
+    let cluster = Setup::new(2, "64KiB")
+        .without_disk()
+        .secret(&keys())
+        .start_servers();
     cluster.wait_until_ready();
     cluster.ok(&["secret", "rotate"]);
     let both = Keyring::load(&cluster.secret_path()).expect("a secret");
@@ -72,13 +96,18 @@ fn a_key_is_retired_only_after_all_peers_have_the_new_one() {
 #[test]
 fn a_reload_repairs_a_server_with_another_secret() {
     let good = keys();
-    let mut cluster = Setup::new(2, "64KiB").without_disk().secret(&good).start_servers();
+    let mut cluster = Setup::new(2, "64KiB")
+        .without_disk()
+        .secret(&good)
+        .start_servers();
     cluster.wait_until_ready();
     cluster.stop_server(1);
     install(&cluster, &keys());
     cluster.start_server_with_prefix(&[], 1);
     install(&cluster, &good);
-    wait_until("the check allows the remedy", || cluster.run(&["config", "check"]).status.success());
+    wait_until("the check allows the remedy", || {
+        cluster.run(&["config", "check"]).status.success()
+    });
     assert_has(&reload(&cluster, "server", 1), "applied: secret");
     cluster.wait_until_ready();
 }
@@ -87,10 +116,14 @@ fn a_reload_repairs_a_server_with_another_secret() {
 fn a_snapshot_process_keeps_its_keys_after_a_rejection() {
     let good = keys();
     let cluster = Setup::new(1, "64KiB").secret(&good).start();
-    good.store(&cluster.dir.path().join("good.secret"), "", false).expect("a copy");
+    good.store(&cluster.dir.path().join("good.secret"), "", false)
+        .expect("a copy");
     let run = |args: &[&str]| {
-        let output =
-            cluster.command(args).env("MCOMP_SECURITY_SECRET_FILE", "good.secret").output().expect("mcomp runs");
+        let output = cluster
+            .command(args)
+            .env("MCOMP_SECURITY_SECRET_FILE", "good.secret")
+            .output()
+            .expect("mcomp runs");
         assert!(output.status.success(), "{output:?}");
         text(output.stdout)
     };
@@ -109,16 +142,24 @@ fn a_snapshot_process_keeps_its_keys_after_a_rejection() {
 fn a_gateway_keeps_its_keys_after_a_rejection() {
     let cluster = Setup::new(1, "64KiB").secret(&keys()).start_servers();
     let log = cluster.dir.path().join("gateway.log");
-    let gateway = Gateway::start_with_log(&cluster, &[], fs::File::create(&log).expect("a log").into());
+    let gateway =
+        Gateway::start_with_log(&cluster, &[], fs::File::create(&log).expect("a log").into());
     install(&cluster, &keys());
     gateway.reload();
-    wait_until("the rejection", || fs::read_to_string(&log).expect("a log").contains("reload rejected"));
+    wait_until("the rejection", || {
+        fs::read_to_string(&log)
+            .expect("a log")
+            .contains("reload rejected")
+    });
     assert_eq!(gateway.get("/read/0").status, 200);
 }
 
 #[test]
 fn a_failed_start_returns_to_the_keys_from_before() {
-    let cluster = Setup::new(1, "64KiB").secret(&keys()).with("[trace]\nop_log = 'ops'").start_servers();
+    let cluster = Setup::new(1, "64KiB")
+        .secret(&keys())
+        .with("[trace]\nop_log = 'ops'")
+        .start_servers();
     let client = cluster.remote_client();
     let moved = cluster.dir.path().join("moved.secret");
     fs::rename(cluster.secret_path(), &moved).expect("a secret");
@@ -184,8 +225,14 @@ mod certificates {
             cluster.ok(&["config", "check"]);
             assert_has(&reload(&cluster, "server", 0), "applied: certificates");
         };
-        let authority = |folder: &String| fs::read(cluster.dir.path().join(folder).join("ca.pem")).expect("a file");
-        fs::write(cluster.dir.path().join("ca.pem"), [authority(&old), authority(&new)].concat()).expect("a file");
+        let authority = |folder: &String| {
+            fs::read(cluster.dir.path().join(folder).join("ca.pem")).expect("a file")
+        };
+        fs::write(
+            cluster.dir.path().join("ca.pem"),
+            [authority(&old), authority(&new)].concat(),
+        )
+        .expect("a file");
         apply();
         copy(&cluster, &new, OWN);
         apply();

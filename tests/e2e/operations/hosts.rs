@@ -1,4 +1,5 @@
-//! The units of the package: their rating by systemd, and their work on three hosts. hosts.sh has the hosts and the steps.
+//! The units of the package: their rating by systemd, and their work on three hosts. hosts.sh has
+//! the hosts and the steps.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,10 @@ fn in_repository(path: &str) -> PathBuf {
 }
 
 fn has_systemd() -> bool {
-    let is_installed = Command::new("systemd-analyze").arg("--version").output().is_ok();
+    let is_installed = Command::new("systemd-analyze")
+        .arg("--version")
+        .output()
+        .is_ok();
     if !is_installed {
         skip("systemd is not installed");
     }
@@ -26,21 +30,34 @@ fn each_unit_has_an_exposure_below_2_5() {
     }
     for unit in fs::read_dir(in_repository("deploy/systemd")).expect("the units") {
         let mut command = Command::new("systemd-analyze");
-        command.args(["security", "--offline=true", "--threshold=24"]).arg(unit.expect("a unit").path());
+        command
+            .args(["security", "--offline=true", "--threshold=24"])
+            .arg(unit.expect("a unit").path());
         let output = command.output().expect("it runs");
-        assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stdout));
+        assert!(
+            output.status.success(),
+            "{command:?}: {}",
+            String::from_utf8_lossy(&output.stdout)
+        );
     }
 }
 
 #[test]
 fn each_template_is_its_plain_unit_with_an_id() {
     let settings = |unit: String| {
-        let text = fs::read_to_string(in_repository(&format!("deploy/systemd/{unit}.service"))).expect("a unit");
-        text.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join("\n")
+        let text = fs::read_to_string(in_repository(&format!("deploy/systemd/{unit}.service")))
+            .expect("a unit");
+        text.lines()
+            .filter(|line| !line.starts_with('#'))
+            .collect::<Vec<_>>()
+            .join("\n")
     };
     for process in ["server", "snapshotter"] {
         let template = settings(format!("mcomp-{process}@"));
-        let without_id = template.replace(" --id %i", "").replace(" %i", "").replace("@%i", "");
+        let without_id = template
+            .replace(" --id %i", "")
+            .replace(" %i", "")
+            .replace("@%i", "");
         assert_eq!(without_id, settings(format!("mcomp-{process}")));
     }
 }
@@ -55,7 +72,14 @@ fn the_steps_for_several_machines_work_under_systemd() {
     }
     let folder = tempfile::tempdir().expect("a scratch folder");
     let mut command = Command::new(in_repository("tests/e2e/operations/hosts.sh"));
-    command.arg(MCOMP).arg(examples().join("sieve")).arg(folder.path());
+    command
+        .arg(MCOMP)
+        .arg(examples().join("sieve"))
+        .arg(folder.path());
     let output = command.stdin(Stdio::null()).output().expect("it runs");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stdout)
+    );
 }

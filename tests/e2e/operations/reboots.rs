@@ -29,7 +29,9 @@ pub(super) fn reboot(cluster: &mut Cluster, ids: &[u32]) {
 }
 
 pub(super) fn wait_for_restores(cluster: &Cluster, count: usize) {
-    wait_until("the master has restored", || cluster.log("snapshotter", 0).matches(RESTORED).count() == count);
+    wait_until("the master has restored", || {
+        cluster.log("snapshotter", 0).matches(RESTORED).count() == count
+    });
 }
 
 /// The snapshot is older than the data, so an automatic restore would fail this test too.
@@ -44,14 +46,31 @@ fn reboot_by_script(n: u32) {
     let data = random_bytes(u64::from(n - 1) * K);
     cluster.client().write_at(K, &data).expect("a write");
     while_clients_write(&mut cluster, |cluster| {
-        let path = format!("{}:/usr/bin:/bin", Path::new(MCOMP).parent().expect("a folder").display());
-        let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/rolling-reboot"));
-        script.args([&zones.join(","), "sh", "-c", "echo $0 && read -r stopped"]).env_clear().env("PATH", path);
+        let path = format!(
+            "{}:/usr/bin:/bin",
+            Path::new(MCOMP).parent().expect("a folder").display()
+        );
+        let mut script = Command::new(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../deploy/rolling-reboot"
+        ));
+        script
+            .args([&zones.join(","), "sh", "-c", "echo $0 && read -r stopped"])
+            .env_clear()
+            .env("PATH", path);
         script.env("MCOMP_CONFIG", cluster.config_path());
-        let mut script = script.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("sh");
+        let mut script = script
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("sh");
         let allowed = lines_of(script.stdout.take().expect("piped"));
         for id in 0..n {
-            assert_eq!(allowed.recv_timeout(TIMEOUT), Ok(format!("{}\n", zones[id as usize])));
+            assert_eq!(
+                allowed.recv_timeout(TIMEOUT),
+                Ok(format!("{}\n", zones[id as usize]))
+            );
             cluster.stop_server(id);
             fs::remove_file(cluster.segment_path(id)).expect("it has a segment");
             writeln!(script.stdin.as_ref().expect("piped")).expect("the script waits");
@@ -60,7 +79,14 @@ fn reboot_by_script(n: u32) {
         assert!(script.wait().expect("it ends").success());
         cluster.wait_until_ready();
     });
-    assert!(cluster.client().read_vec(K, data.len() as u64).expect("a read") == data, "bytes are lost");
+    assert!(
+        cluster
+            .client()
+            .read_vec(K, data.len() as u64)
+            .expect("a read")
+            == data,
+        "bytes are lost"
+    );
 }
 
 #[test]
@@ -88,10 +114,14 @@ fn comes_back(n: u32, replicas: u32, lost: &[u32]) -> (Cluster, Vec<u8>) {
         (0..3).for_each(|byte| old.fill(0, data.len() as u64, byte).expect("a write"));
         reboot(&mut cluster, lost);
         wait_for_restores(&cluster, count);
-        old.write_at(0, b"stale").expect_err("it knows memory that is gone");
+        old.write_at(0, b"stale")
+            .expect_err("it knows memory that is gone");
         let client = cluster.client();
         assert!(client.status(0).expect("a status").restore_epoch > epoch);
-        assert!(client.read_vec(0, data.len() as u64).expect("a read") == data, "other bytes");
+        assert!(
+            client.read_vec(0, data.len() as u64).expect("a read") == data,
+            "other bytes"
+        );
         cluster.ok(&["stat", "ledger"]);
     }
     (cluster, data)
@@ -111,7 +141,14 @@ fn memory_comes_back_after_the_loss_of_all_replicas() {
 fn surviving_replicas_do_not_undo_the_restore() {
     let (mut cluster, data) = comes_back(5, 5, &[0, 1, 2]);
     (0..2).for_each(|id| cluster.kill_server(id));
-    assert!(cluster.client().read_vec(0, data.len() as u64).expect("a read") == data, "other bytes");
+    assert!(
+        cluster
+            .client()
+            .read_vec(0, data.len() as u64)
+            .expect("a read")
+            == data,
+        "other bytes"
+    );
 }
 
 #[test]
@@ -145,8 +182,10 @@ fn the_newest_valid_snapshot_is_restored_and_never_zeros() {
         cluster.ok(&["write", "0", word]);
         text(cluster.ok(&["snapshot", "create"]))
     });
-    for (count, damaged, word) in [(1, newest.clone(), b"new"), (2, newest.replace("/snapshots/", "/backup/"), b"old")]
-    {
+    for (count, damaged, word) in [
+        (1, newest.clone(), b"new"),
+        (2, newest.replace("/snapshots/", "/backup/"), b"old"),
+    ] {
         let bytes = fs::read(&damaged).expect("a snapshot");
         fs::write(damaged, &bytes[..bytes.len() - 1]).expect("a file");
         reboot(&mut cluster, &[0]);

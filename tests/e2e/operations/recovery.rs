@@ -41,17 +41,26 @@ fn wait_for_blocker(cluster: &Cluster, words: &str) -> String {
     let mut command = None;
     wait_until(words, || {
         let health = health(cluster);
-        let remedy = health.lines().skip_while(|line| !line.contains(words)).nth(1);
-        command = remedy.and_then(|remedy| remedy.split('`').nth(1)).map(str::to_owned);
+        let remedy = health
+            .lines()
+            .skip_while(|line| !line.contains(words))
+            .nth(1);
+        command = remedy
+            .and_then(|remedy| remedy.split('`').nth(1))
+            .map(str::to_owned);
         command.is_some()
     });
     command.expect("it was found")
 }
 
 fn run_as_printed(cluster: &Cluster, command: &str) {
-    let output =
-        crate::harness::mcomp(&command.split(' ').skip(1).collect::<Vec<_>>()).envs(cluster.variables()).output();
-    assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{command}: {output:?}");
+    let output = crate::harness::mcomp(&command.split(' ').skip(1).collect::<Vec<_>>())
+        .envs(cluster.variables())
+        .output();
+    assert!(
+        output.as_ref().is_ok_and(|output| output.status.success()),
+        "{command}: {output:?}"
+    );
 }
 
 /// The master has saved "old", and process 1 "new" in its absence. All processes run.
@@ -74,9 +83,15 @@ fn the_restore_waits_for_the_deputy_with_the_newest_snapshot() {
     wait_for_blocker(&cluster, "waits for snapshot process 0");
     start_on_own_disk(&mut cluster, 0);
     wait_for_blocker(&cluster, "waits for snapshot process 1");
-    assert!(!health(&cluster).contains("accept-loss"), "the memory is about to come back");
+    assert!(
+        !health(&cluster).contains("accept-loss"),
+        "the memory is about to come back"
+    );
     let error = text(cluster.exits(69, &["restore", "latest"]).stderr);
-    assert!(error.contains("snapshot process 1") && error.contains("--skip-unavailable"), "{error}");
+    assert!(
+        error.contains("snapshot process 1") && error.contains("--skip-unavailable"),
+        "{error}"
+    );
     start_on_own_disk(&mut cluster, 1);
     wait_for_restores(&cluster, 1);
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
@@ -84,11 +99,15 @@ fn the_restore_waits_for_the_deputy_with_the_newest_snapshot() {
     cluster.kill_snapshotter(0);
     fs::remove_dir_all(disk(&cluster, 0)).expect("a folder");
     start_on_own_disk(&mut cluster, 0);
-    wait_until("the new master knows the rollback", || health(&cluster).contains("rolled back"));
+    wait_until("the new master knows the rollback", || {
+        health(&cluster).contains("rolled back")
+    });
     cluster.ok(&["write", "0", "bad"]);
     cluster.ok(&["restore", "latest"]);
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
-    wait_until("the rollback is no longer reported", || !health(&cluster).contains("rolled back"));
+    wait_until("the rollback is no longer reported", || {
+        !health(&cluster).contains("rolled back")
+    });
 }
 
 #[test]
@@ -96,15 +115,26 @@ fn a_snapshot_that_the_override_passes_over_is_kept() {
     let (mut cluster, passed_over) = with_newest_at_a_deputy();
     cluster.kill_snapshotter(1);
     reboot(&mut cluster, &[0, 1, 2]);
-    run_as_printed(&cluster, &wait_for_blocker(&cluster, "waits for snapshot process 1"));
+    run_as_printed(
+        &cluster,
+        &wait_for_blocker(&cluster, "waits for snapshot process 1"),
+    );
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
 
     start_on_own_disk(&mut cluster, 1);
     cluster.kill_snapshotter(0);
     let [replaced, _] = ["one", "two"].map(|word| save(&cluster, word));
     let prune = |more: &[&str]| {
-        let mut prune = cluster.command(&[&["snapshot", "prune", "--all", "--keep", "1"], more].concat());
-        assert!(prune.env("MCOMP_SNAPSHOT_DIR", disk(&cluster, 1)).output().expect("it runs").status.success());
+        let mut prune =
+            cluster.command(&[&["snapshot", "prune", "--all", "--keep", "1"], more].concat());
+        assert!(
+            prune
+                .env("MCOMP_SNAPSHOT_DIR", disk(&cluster, 1))
+                .output()
+                .expect("it runs")
+                .status
+                .success()
+        );
         [&replaced, &passed_over].map(|path| Path::new(path).exists())
     };
     assert_eq!(prune(&[]), [false, true]);
@@ -118,10 +148,16 @@ fn a_snapshot_from_before_the_secret_keeps_the_memory_closed() {
     let unsigned = save(&cluster, "old");
     cluster.kill_snapshotter(0);
     cluster.ok(&["secret", "create"]);
-    edit(&cluster, "[snapshot]", "[security]\nsecret_file = 'mcomp.secret'\n[snapshot]");
+    edit(
+        &cluster,
+        "[snapshot]",
+        "[security]\nsecret_file = 'mcomp.secret'\n[snapshot]",
+    );
     reboot(&mut cluster, &[0]);
     cluster.start_snapshotter(0);
-    wait_until("health gives the reason", || health(&cluster).contains("it is not signed"));
+    wait_until("health gives the reason", || {
+        health(&cluster).contains("it is not signed")
+    });
     assert!(!cluster.run(&["read", "0", "3"]).status.success());
     cluster.run(&["snapshot", "create"]);
     cluster.ok(&["snapshot", "prune", "--all", "--keep", "1"]);
@@ -145,7 +181,10 @@ fn a_backup_on_a_missing_disk_is_not_an_empty_one() {
     fs::create_dir_all(&backup).expect("the mount point");
     wait_for_blocker(&cluster, "no place lists it");
     cluster.exits(69, &["restore", "latest"]);
-    for file in fs::read_dir(&unmounted).expect("a folder").map(|entry| entry.expect("a file")) {
+    for file in fs::read_dir(&unmounted)
+        .expect("a folder")
+        .map(|entry| entry.expect("a file"))
+    {
         fs::rename(file.path(), backup.join(file.file_name())).expect("a file");
     }
     wait_for_restores(&cluster, 1);
@@ -155,7 +194,9 @@ fn a_backup_on_a_missing_disk_is_not_an_empty_one() {
 /// The file is larger than a reply of its process.
 #[test]
 fn a_chain_is_put_together_from_several_places() {
-    let mut cluster = Setup::new(1, "3MiB").with("[snapshot]\nhold_max = '5s'").start_servers();
+    let mut cluster = Setup::new(1, "3MiB")
+        .with("[snapshot]\nhold_max = '5s'")
+        .start_servers();
     start_on_own_disk(&mut cluster, 0);
     cluster.wait_until_ready();
     let data = random_bytes(3 << 20);
@@ -164,10 +205,19 @@ fn a_chain_is_put_together_from_several_places() {
     cluster.ok(&["write", "0", "new"]);
     let child = PathBuf::from(text(cluster.ok(&["snapshot", "create", "--incremental"])));
     fs::create_dir_all(cluster.snapshot_dir()).expect("a folder");
-    fs::rename(&child, cluster.snapshot_dir().join(child.file_name().expect("a name"))).expect("a file");
+    fs::rename(
+        &child,
+        cluster
+            .snapshot_dir()
+            .join(child.file_name().expect("a name")),
+    )
+    .expect("a file");
     cluster.ok(&["fill", "0", "3MiB", "0"]);
     cluster.ok(&["restore", "latest"]);
-    assert!(cluster.client().read_vec(0, 3 << 20).expect("a read") == [b"new", &data[3..]].concat(), "other bytes");
+    assert!(
+        cluster.client().read_vec(0, 3 << 20).expect("a read") == [b"new", &data[3..]].concat(),
+        "other bytes"
+    );
 }
 
 #[test]
@@ -185,13 +235,25 @@ fn an_empty_cluster_does_not_hide_its_predecessor() {
     cluster.ok(&["snapshot", "create"]);
     cluster.ok(&["snapshot", "create", "--incremental"]);
     cluster.ok(&["snapshot", "prune", "--backup", "--all", "--keep", "1"]);
-    let listed: Value = serde_json::from_slice(&cluster.ok(&["snapshot", "ls", "--backup", "--json"])).expect("JSON");
-    let [old, new] = [0, 2].map(|index| listed["snapshots"][index]["cluster_id"].as_str().expect("an id"));
+    let listed: Value =
+        serde_json::from_slice(&cluster.ok(&["snapshot", "ls", "--backup", "--json"]))
+            .expect("JSON");
+    let [old, new] = [0, 2].map(|index| {
+        listed["snapshots"][index]["cluster_id"]
+            .as_str()
+            .expect("an id")
+    });
     let table = text(cluster.ok(&["snapshot", "ls", "--backup"]));
-    assert!(old != new && table.contains(old) && table.contains(new), "{table}");
+    assert!(
+        old != new && table.contains(old) && table.contains(new),
+        "{table}"
+    );
 
     reboot(&mut cluster, &[0]);
-    run_as_printed(&cluster, &wait_for_blocker(&cluster, "only an earlier cluster"));
+    run_as_printed(
+        &cluster,
+        &wait_for_blocker(&cluster, "only an earlier cluster"),
+    );
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
     // The operator has chosen that snapshot, so the next loss needs none.
     reboot(&mut cluster, &[0]);
@@ -221,19 +283,33 @@ fn the_next_master_completes_an_automatic_restore() {
     cluster.wait_until_ready();
     save(&cluster, "old");
     cluster.kill_snapshotter(0);
-    let options = Options { role: Role::Admin, ..Options::from_config(&cluster.config()) };
+    let options = Options {
+        role: Role::Admin,
+        ..Options::from_config(&cluster.config())
+    };
     let master = Client::with_options(options).expect("a client");
-    master.record(SnapshotEvent::Recovering(true)).expect("a record");
+    master
+        .record(SnapshotEvent::Recovering(true))
+        .expect("a record");
     let mut link = master.dedicated(0).expect("a connection");
-    link.call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore: Uuid::from_u128(1) }).expect("a restore");
-    link.write(0, b"bad").and_then(|()| link.finish()).expect("a write");
+    link.call::<_, ()>(
+        Kind::RestoreBegin,
+        &RestoreBegin {
+            restore: Uuid::from_u128(1),
+        },
+    )
+    .expect("a restore");
+    link.write(0, b"bad")
+        .and_then(|()| link.finish())
+        .expect("a write");
     drop(link);
     cluster.start_snapshotter(0);
     wait_for_restores(&cluster, 1);
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
 }
 
-/// The disk of the machine is put back to an earlier state. Only the backup has the later snapshots.
+/// The disk of the machine is put back to an earlier state. Only the backup has the later
+/// snapshots.
 #[test]
 fn a_rewound_log_does_not_make_new_snapshots_old() {
     let mut cluster = setup(1, 1).with("backup = 'backup'").start();
@@ -241,13 +317,22 @@ fn a_rewound_log_does_not_make_new_snapshots_old() {
     save(&cluster, "one");
     let (metadata, image) = (cluster.metadata_dir(), cluster.dir.path().join("image"));
     cluster.stop_server(0);
-    assert!(Command::new("cp").arg("-a").args([&metadata, &image]).status().expect("it runs").success());
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([&metadata, &image])
+            .status()
+            .expect("it runs")
+            .success()
+    );
     cluster.start_server(0);
     (0..20).for_each(|_| drop(cluster.ok(&["alloc", "64"])));
     save(&cluster, "two");
     cluster.kill_snapshotter(0);
     cluster.kill_server(0);
-    fs::remove_dir_all(&metadata).and_then(|()| fs::rename(&image, &metadata)).expect("a folder");
+    fs::remove_dir_all(&metadata)
+        .and_then(|()| fs::rename(&image, &metadata))
+        .expect("a folder");
     fs::remove_dir_all(cluster.snapshot_dir()).expect("a folder");
     fs::remove_file(cluster.segment_path(0)).expect("it has a segment");
     cluster.start_server(0);

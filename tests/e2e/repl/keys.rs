@@ -16,8 +16,18 @@ fn the_history_is_kept_in_a_private_file() {
     assert_eq!(first.run("r 0 6"), "secret");
     let path = cluster.dir.path().join("state/mcomp/history");
     let history = fs::read_to_string(&path).expect("it is written before the end");
-    assert_eq!(history.lines().skip(1).collect::<Vec<_>>(), ["w 0 5 hello", "r 0 6"]);
-    assert_eq!(fs::metadata(&path).expect("it is there").permissions().mode() & 0o777, 0o600);
+    assert_eq!(
+        history.lines().skip(1).collect::<Vec<_>>(),
+        ["w 0 5 hello", "r 0 6"]
+    );
+    assert_eq!(
+        fs::metadata(&path)
+            .expect("it is there")
+            .permissions()
+            .mode()
+            & 0o777,
+        0o600
+    );
     assert_eq!(first.end_with("\x04"), Some(0), "Ctrl-D ends it");
 
     let mut second = Terminal::start(repl(&cluster));
@@ -25,9 +35,17 @@ fn the_history_is_kept_in_a_private_file() {
     second.wait_for_line("mcomp> w 0 5 hello");
     second.press("\x03");
     second.wait_for_line("mcomp> ");
-    assert_eq!(second.run("r 0 6"), "secret", "Ctrl-C cleared the line and ran nothing");
+    assert_eq!(
+        second.run("r 0 6"),
+        "secret",
+        "Ctrl-C cleared the line and ran nothing"
+    );
     second.press("\x03\x03");
-    assert_eq!(second.run("r 0 6"), "secret", "Ctrl-C on an empty line ends nothing");
+    assert_eq!(
+        second.run("r 0 6"),
+        "secret",
+        "Ctrl-C on an empty line ends nothing"
+    );
 }
 
 #[test]
@@ -47,13 +65,22 @@ fn lines_that_arrive_together_all_run() {
     let cluster = setup().start_servers();
     let mut repl = Terminal::start(repl(&cluster));
     repl.press("add 0 1\radd 0 20\nadd 0 9\x03add 0 3009\x7f\radd 0");
-    repl.wait("the unfinished line", |screen| screen.has_line("21") && screen.starts_with("mcomp> add 0"));
+    repl.wait("the unfinished line", |screen| {
+        screen.has_line("21") && screen.starts_with("mcomp> add 0")
+    });
     repl.press(" 4000\r");
-    repl.wait("the rest of the line", |screen| screen.has_line("321") && screen.is_ready());
+    repl.wait("the rest of the line", |screen| {
+        screen.has_line("321") && screen.is_ready()
+    });
     repl.press("\x1b[200~add 0 50000\nadd 0 600000\n\x1b[201~\r");
-    repl.wait("the bracketed paste", |screen| screen.has_line("54321") && screen.is_ready());
+    repl.wait("the bracketed paste", |screen| {
+        screen.has_line("54321") && screen.is_ready()
+    });
     // The second line is completed with TAB, and gets its Enter with the cursor in the middle.
-    assert_eq!(repl.end_with("add 0 7000000\rad\t0 80000000\x1b[D\radd 0 900000000\r\x04"), Some(0));
+    assert_eq!(
+        repl.end_with("add 0 7000000\rad\t0 80000000\x1b[D\radd 0 900000000\r\x04"),
+        Some(0)
+    );
     assert_eq!(cluster.ok(&["add", "0", "0"]), b"987654321\n");
 }
 
@@ -62,13 +89,23 @@ fn purge_asks_on_a_terminal() {
     let mut cluster = setup().start_servers();
     (0..2).for_each(|id| cluster.kill_server(id));
     let mut repl = Terminal::start(repl(&cluster));
-    for (reply, result) in [("\r", "mcomp: nothing was deleted"), ("y\r", "deleted /dev/shm/")] {
+    for (reply, result) in [
+        ("\r", "mcomp: nothing was deleted"),
+        ("y\r", "deleted /dev/shm/"),
+    ] {
         repl.press("purge 0\r");
-        repl.wait("the question", |screen| screen.starts_with("Delete the memory and the metadata of server 0 of"));
+        repl.wait("the question", |screen| {
+            screen.starts_with("Delete the memory and the metadata of server 0 of")
+        });
         repl.press(reply);
-        repl.wait(result, |screen| screen.has_begun(result) && screen.is_ready());
+        repl.wait(result, |screen| {
+            screen.has_begun(result) && screen.is_ready()
+        });
     }
-    assert!(repl.run("purge 0").contains("has no segments"), "nothing is left to ask about");
+    assert!(
+        repl.run("purge 0").contains("has no segments"),
+        "nothing is left to ask about"
+    );
     assert!(repl.run("purge --yes").contains("(server 1, "));
 }
 
@@ -82,7 +119,10 @@ fn tab_completes_commands_names_and_files() {
         ("statu\t", "mcomp> status "),
         ("f meas\t", "mcomp> f measurements "),
         ("w measurements inp\t", "mcomp> w measurements input.bin"),
-        ("r measurements+0 ./inp\t", "mcomp> r measurements+0 ./input.bin"),
+        (
+            "r measurements+0 ./inp\t",
+            "mcomp> r measurements+0 ./input.bin",
+        ),
         ("lease rel\t", "mcomp> lease release "),
         ("d n\t", "mcomp> d net "),
     ] {
@@ -116,7 +156,9 @@ fn no_color_disables_colours() {
 #[test]
 fn ctrl_c_stops_a_long_dump_and_nothing_else() {
     let cluster = Setup::new(1, "4MiB").start_servers();
-    let bytes: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(4 << 20).collect();
+    let bytes: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..))
+        .take(4 << 20)
+        .collect();
     cluster.client().write_at(0, &bytes).expect("written");
     let mut repl = Terminal::start(repl(&cluster));
     repl.press("read 0 4MiB --format hex\radd 0 1\r");
@@ -127,7 +169,11 @@ fn ctrl_c_stops_a_long_dump_and_nothing_else() {
     repl.wait("no end of the dump", |screen| !screen.has_line("00400000"));
     assert_eq!(repl.run("r 0 0"), "", "the next line is as any other");
     let first = u64::from_le_bytes(bytes[..8].try_into().expect("8 bytes"));
-    assert_eq!(repl.run("add 0 0"), first.to_string(), "the line that was typed ahead has not run");
+    assert_eq!(
+        repl.run("add 0 0"),
+        first.to_string(),
+        "the line that was typed ahead has not run"
+    );
     assert_eq!(repl.end_with("\x04"), Some(0));
 }
 
@@ -137,8 +183,13 @@ fn a_second_ctrl_c_ends_a_waiting_command() {
     let mut repl = Terminal::start(repl(&cluster));
     cluster.freeze_server(1);
     repl.press("add 65536 1 --remote --timeout 1h\r");
-    repl.wait("the line", |screen| screen.has_line("mcomp> add 65536 1 --remote --timeout 1h"));
+    repl.wait("the line", |screen| {
+        screen.has_line("mcomp> add 65536 1 --remote --timeout 1h")
+    });
     let (code, screen) = repl.interrupt_until_ended();
     assert_eq!(code, Some(2), "{screen}");
-    assert!(screen.contains("the outcome of the command is unknown"), "{screen}");
+    assert!(
+        screen.contains("the outcome of the command is unknown"),
+        "{screen}"
+    );
 }

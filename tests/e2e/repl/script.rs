@@ -8,10 +8,18 @@ use crate::harness::Cluster;
 
 fn run_script(cluster: &Cluster, script: impl AsRef<[u8]>, flags: &[&str]) -> Output {
     let mut command = repl(cluster);
-    command.args(flags).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(flags)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut child = command.spawn().expect("mcomp starts");
     // The REPL may end before it has read everything.
-    let _ = child.stdin.take().expect("piped").write_all(script.as_ref());
+    let _ = child
+        .stdin
+        .take()
+        .expect("piped")
+        .write_all(script.as_ref());
     child.wait_with_output().expect("it ends")
 }
 
@@ -26,13 +34,27 @@ fn a_script_has_no_prompt_and_one_session() {
     let output = run_script(&cluster, script, &[]);
     assert_eq!((output.status.code(), text(&output.stderr)), (Some(0), ""));
     let lines: Vec<&str> = text(&output.stdout).lines().collect();
-    assert_eq!((lines.len(), lines[2], lines[4]), (5, "hello", "he"), "{lines:?}");
+    assert_eq!(
+        (lines.len(), lines[2], lines[4]),
+        (5, "hello", "he"),
+        "{lines:?}"
+    );
     let owners_then = owners(lines[3].as_bytes());
-    assert!(owners_then.len() == 2 && owners_then[0] == owners_then[1] && owners_then[0].is_string(), "{lines:?}");
+    assert!(
+        owners_then.len() == 2 && owners_then[0] == owners_then[1] && owners_then[0].is_string(),
+        "{lines:?}"
+    );
     let owners_now = owners(&cluster.ok(&["ls", "--json"]));
-    assert!(owners_now.iter().all(serde_json::Value::is_null), "the session has been closed: {owners_now:?}");
+    assert!(
+        owners_now.iter().all(serde_json::Value::is_null),
+        "the session has been closed: {owners_now:?}"
+    );
     cluster.ok(&["gc", "--yes"]);
-    assert_eq!(owners(&cluster.ok(&["ls", "--json"])).len(), 2, "gc keeps the memory of closed sessions");
+    assert_eq!(
+        owners(&cluster.ok(&["ls", "--json"])).len(),
+        2,
+        "gc keeps the memory of closed sessions"
+    );
 }
 
 #[test]
@@ -47,10 +69,18 @@ fn the_exit_code_is_that_of_the_first_failed_line() {
         ("w 0 5 'x\nexit\nm 1TiB\n", 64, ""),
     ] {
         let output = run_script(&cluster, script, &[]);
-        assert_eq!((output.status.code(), text(&output.stdout)), (Some(code), stdout), "{script}: {output:?}");
+        assert_eq!(
+            (output.status.code(), text(&output.stdout)),
+            (Some(code), stdout),
+            "{script}: {output:?}"
+        );
     }
     let output = run_script(&cluster, b"w 0 3 \xff\xfe\nr 0 1\n", &[]);
-    assert_eq!((output.status.code(), text(&output.stdout)), (Some(64), "\\x00\n"), "{output:?}");
+    assert_eq!(
+        (output.status.code(), text(&output.stdout)),
+        (Some(64), "\\x00\n"),
+        "{output:?}"
+    );
     assert!(text(&output.stderr).contains("not UTF-8"), "{output:?}");
 }
 
@@ -58,7 +88,11 @@ fn the_exit_code_is_that_of_the_first_failed_line() {
 fn a_line_that_reads_stdin_gets_what_follows_it() {
     let cluster = setup().start_servers();
     let output = run_script(&cluster, "write 0 -\nr 0 3\n", &[]);
-    assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), ""), "{output:?}");
+    assert_eq!(
+        (output.status.code(), text(&output.stdout)),
+        (Some(0), ""),
+        "{output:?}"
+    );
     assert_eq!(cluster.ok(&["read", "0", "8"]), b"r 0 3\n\0\0");
 }
 
@@ -66,13 +100,22 @@ fn a_line_that_reads_stdin_gets_what_follows_it() {
 fn json_applies_to_all_lines() {
     let cluster = setup().start_servers();
     cluster.wait_until_serving();
-    let output = run_script(&cluster, "w 0 2 ok\nr 0 2\nd net\nr\nd 131056\n", &["--json"]);
-    let replies: Vec<serde_json::Value> =
-        text(&output.stdout).lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    let output = run_script(
+        &cluster,
+        "w 0 2 ok\nr 0 2\nd net\nr\nd 131056\n",
+        &["--json"],
+    );
+    let replies: Vec<serde_json::Value> = text(&output.stdout)
+        .lines()
+        .map(|line| serde_json::from_str(line).expect("JSON"))
+        .collect();
     assert_eq!(replies.len(), 5, "{replies:?}");
     assert_eq!(replies[1]["data"], "b2s=");
     assert_eq!(replies[2]["servers"][1]["state"], "serving");
-    assert_eq!((&replies[3]["kind"], &replies[3]["outcome"]), (&"usage".into(), &"fail".into()));
+    assert_eq!(
+        (&replies[3]["kind"], &replies[3]["outcome"]),
+        (&"usage".into(), &"fail".into())
+    );
     assert_eq!(replies[4]["len"], 16);
 }
 
@@ -81,5 +124,9 @@ fn an_invalid_configuration_ends_the_repl_at_once() {
     let cluster = setup().prepare();
     std::fs::write(cluster.config_path(), "[cluster]").expect("written");
     let output = run_script(&cluster, "h\n", &[]);
-    assert_eq!((output.status.code(), text(&output.stdout)), (Some(78), ""), "{output:?}");
+    assert_eq!(
+        (output.status.code(), text(&output.stdout)),
+        (Some(78), ""),
+        "{output:?}"
+    );
 }

@@ -1,4 +1,5 @@
-//! A pseudo-terminal that runs the REPL, and a screen that understands the few escape sequences of the line editor.
+//! A pseudo-terminal that runs the REPL, and a screen that understands the few escape sequences of
+//! the line editor.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -31,20 +32,49 @@ pub(super) struct Terminal {
 impl Terminal {
     /// Starts the REPL, and waits for its first prompt.
     pub(super) fn start(mut command: Command) -> Terminal {
-        let keys = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("a pseudo-terminal");
-        grantpt(&keys).and_then(|()| unlockpt(&keys)).expect("it is ours");
-        let size = Winsize { ws_row: 50, ws_col: 200, ws_xpixel: 0, ws_ypixel: 0 };
+        let keys = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)
+            .expect("a pseudo-terminal");
+        grantpt(&keys)
+            .and_then(|()| unlockpt(&keys))
+            .expect("it is ours");
+        let size = Winsize {
+            ws_row: 50,
+            ws_col: 200,
+            ws_xpixel: 0,
+            ws_ypixel: 0,
+        };
         tcsetwinsize(&keys, size).expect("it has a size");
-        let name = ptsname(&keys, Vec::new()).expect("it has a name").into_string().expect("of letters");
-        let other_end = |_| OpenOptions::new().read(true).write(true).open(Path::new(&name)).expect("its other end");
+        let name = ptsname(&keys, Vec::new())
+            .expect("it has a name")
+            .into_string()
+            .expect("of letters");
+        let other_end = |_| {
+            OpenOptions::new()
+                .read(true)
+                .write(true)
+                .open(Path::new(&name))
+                .expect("its other end")
+        };
         let [stdin, stdout, stderr] = [0, 1, 2].map(other_end);
-        let child = command.stdin(stdin).stdout(stdout).stderr(stderr).spawn().expect("mcomp starts");
+        let child = command
+            .stdin(stdin)
+            .stdout(stdout)
+            .stderr(stderr)
+            .spawn()
+            .expect("mcomp starts");
         // The command has the other end of the terminal open.
         drop(command);
         let output = bytes_of(keys.try_clone().expect("a descriptor"));
         let keys = File::from(keys);
         let screen = Screen::default();
-        let mut repl = Terminal { child, keys, output, screen, handshake: String::new(), addrs: BTreeMap::new() };
+        let mut repl = Terminal {
+            child,
+            keys,
+            output,
+            screen,
+            handshake: String::new(),
+            addrs: BTreeMap::new(),
+        };
         repl.wait("the first prompt", |screen| screen.last() == PROMPT);
         repl.handshake = repl.screen.text(0);
         repl
@@ -59,14 +89,22 @@ impl Terminal {
     pub(super) fn run(&mut self, line: &str) -> String {
         let before = self.screen.lines.len();
         self.press(&format!("{line}\r"));
-        self.wait(line, |screen| screen.lines.len() > before && screen.last() == PROMPT);
-        assert_eq!(self.screen.line(before - 1), format!("{PROMPT}{line}").trim_end(), "the line is on the screen");
+        self.wait(line, |screen| {
+            screen.lines.len() > before && screen.last() == PROMPT
+        });
+        assert_eq!(
+            self.screen.line(before - 1),
+            format!("{PROMPT}{line}").trim_end(),
+            "the line is on the screen"
+        );
         self.screen.text(before)
     }
 
     /// Presses keys.
     pub(super) fn press(&mut self, keys: &str) {
-        self.keys.write_all(keys.as_bytes()).expect("the terminal takes keys");
+        self.keys
+            .write_all(keys.as_bytes())
+            .expect("the terminal takes keys");
     }
 
     /// Waits until the line with the cursor equals `line`.
@@ -81,7 +119,10 @@ impl Terminal {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.output.recv_timeout(left) {
                 Ok(bytes) => self.screen.show(&bytes),
-                Err(error) => panic!("{what}: {error}, and on the screen is\n{}", self.screen.text(0)),
+                Err(error) => panic!(
+                    "{what}: {error}, and on the screen is\n{}",
+                    self.screen.text(0)
+                ),
             }
         }
     }
@@ -103,8 +144,8 @@ impl Terminal {
         status.expect("it has ended")
     }
 
-    /// Sends SIGINT, as the kernel does for Ctrl-C while no line is edited, until the REPL has ended. Returns exit code
-    /// and screen.
+    /// Sends SIGINT, as the kernel does for Ctrl-C while no line is edited, until the REPL has
+    /// ended. Returns exit code and screen.
     pub(super) fn interrupt_until_ended(mut self) -> (Option<i32>, String) {
         let mut status = None;
         wait_until("the REPL has ended", || {
@@ -129,7 +170,10 @@ impl Terminal {
     }
 
     fn drain(&mut self) {
-        while let Ok(bytes) = self.output.recv_timeout(std::time::Duration::from_millis(1)) {
+        while let Ok(bytes) = self
+            .output
+            .recv_timeout(std::time::Duration::from_millis(1))
+        {
             self.screen.show(&bytes);
         }
     }
@@ -170,7 +214,8 @@ fn bytes_of(terminal: OwnedFd) -> Receiver<Vec<u8>> {
     output
 }
 
-/// The contents of a terminal of unlimited height. It supports text, and the escape sequences of the line editor.
+/// The contents of a terminal of unlimited height. It supports text, and the escape sequences of
+/// the line editor.
 #[derive(Default)]
 pub(super) struct Screen {
     raw: Vec<u8>,
@@ -197,7 +242,9 @@ impl Screen {
         let line = self.lines.last_mut().expect("there is one");
         match c {
             '\x1b' => {
-                let number: usize = String::from_utf8_lossy(&sequence[2..sequence.len() - 1]).parse().unwrap_or(0);
+                let number: usize = String::from_utf8_lossy(&sequence[2..sequence.len() - 1])
+                    .parse()
+                    .unwrap_or(0);
                 match sequence.last() {
                     Some(b'C') => self.column += number.max(1),
                     Some(b'D') => self.column = self.column.saturating_sub(number.max(1)),
@@ -223,17 +270,27 @@ impl Screen {
 
     /// The line with the cursor.
     fn last(&self) -> String {
-        self.lines.last().map(|line| line.iter().collect()).unwrap_or_default()
+        self.lines
+            .last()
+            .map(|line| line.iter().collect())
+            .unwrap_or_default()
     }
 
     fn line(&self, at: usize) -> String {
-        self.lines[at].iter().collect::<String>().trim_end().to_owned()
+        self.lines[at]
+            .iter()
+            .collect::<String>()
+            .trim_end()
+            .to_owned()
     }
 
     /// The lines from `from` on, without the one with the cursor.
     fn text(&self, from: usize) -> String {
         let to = self.lines.len().saturating_sub(1).max(from);
-        (from..to).map(|at| self.line(at)).collect::<Vec<_>>().join("\n")
+        (from..to)
+            .map(|at| self.line(at))
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 
     /// Whether the line with the cursor starts with `line`.
@@ -260,9 +317,16 @@ impl Screen {
 /// The first character and its length, or those of an escape sequence; `None` if it is incomplete.
 fn next_of(bytes: &[u8]) -> Option<(usize, char)> {
     if bytes.first() == Some(&0x1b) {
-        let end = bytes.iter().skip(2).position(|byte| (0x40..=0x7e).contains(byte))?;
+        let end = bytes
+            .iter()
+            .skip(2)
+            .position(|byte| (0x40..=0x7e).contains(byte))?;
         return Some((end + 3, '\x1b'));
     }
     let len = (1..=bytes.len().min(4)).find(|len| std::str::from_utf8(&bytes[..*len]).is_ok())?;
-    std::str::from_utf8(&bytes[..len]).ok()?.chars().next().map(|c| (len, c))
+    std::str::from_utf8(&bytes[..len])
+        .ok()?
+        .chars()
+        .next()
+        .map(|c| (len, c))
 }

@@ -22,7 +22,11 @@ fn start_adding(cluster: &mut Cluster, setup: Setup) -> u32 {
     cluster.add_server_to_config(setup);
     cluster.start_server(id);
     let reply = add(cluster, id, &["--no-wait"]);
-    assert_eq!((&reply["outcome"], &reply["server"]), (&json!("ok"), &json!(id)), "{reply}");
+    assert_eq!(
+        (&reply["outcome"], &reply["server"]),
+        (&json!("ok"), &json!(id)),
+        "{reply}"
+    );
     id
 }
 
@@ -39,14 +43,17 @@ fn contents(len: u64) -> Vec<u8> {
 }
 
 fn bytes(size: u64) -> AllocationSpec {
-    AllocationSpec { size, ..AllocationSpec::default() }
+    AllocationSpec {
+        size,
+        ..AllocationSpec::default()
+    }
 }
 
 /// Bytes at the start of each server's memory that contain counters.
 const COUNTERS_LEN: u64 = 8 * BLOCK;
 
-/// Two servers are added one after the other. Meanwhile servers are killed at random, and some restart with the old
-/// mcomp.cfg.
+/// Two servers are added one after the other. Meanwhile servers are killed at random, and some
+/// restart with the old mcomp.cfg.
 #[test]
 fn servers_are_added_under_load_and_kills() {
     let mut cluster = setup().start_servers();
@@ -58,7 +65,9 @@ fn servers_are_added_under_load_and_kills() {
     for part in 0..3 {
         let from = part * K_BYTES + COUNTERS_LEN;
         let until = (part + 1) * K_BYTES;
-        client.write_at(from, &data[from as usize..until as usize]).expect("three of three");
+        client
+            .write_at(from, &data[from as usize..until as usize])
+            .expect("three of three");
     }
     let (done, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     let mut random = fastrand::Rng::with_seed(seed());
@@ -66,7 +75,14 @@ fn servers_are_added_under_load_and_kills() {
         let adders: Vec<_> = (0..6)
             .map(|thread: u64| {
                 let (client, done, stop) = (client.clone(), &done, &stop);
-                scope.spawn(move || add_repeatedly(&client, thread / 2 * K_BYTES + thread % 2 * BLOCK, done, stop))
+                scope.spawn(move || {
+                    add_repeatedly(
+                        &client,
+                        thread / 2 * K_BYTES + thread % 2 * BLOCK,
+                        done,
+                        stop,
+                    )
+                })
             })
             .collect();
         let _stop = StopOnDrop(&stop);
@@ -74,7 +90,9 @@ fn servers_are_added_under_load_and_kills() {
             let id = start_adding(&mut cluster, setup());
             for _ in 0..scaled(4) {
                 let enough = done.load(Relaxed) + random.u64(..30);
-                wait_until("clients are at work", || done.load(Relaxed) >= enough || stop.load(Relaxed));
+                wait_until("clients are at work", || {
+                    done.load(Relaxed) >= enough || stop.load(Relaxed)
+                });
                 let victim = random.u32(..=id);
                 cluster.kill_server(victim);
                 match victim < SERVERS && random.bool() {
@@ -83,13 +101,20 @@ fn servers_are_added_under_load_and_kills() {
                 }
             }
             let reply = add(&cluster, id, &[]);
-            assert_eq!((&reply["done"], &reply["n"]), (&json!(true), &json!(id + 1)), "{reply}");
+            assert_eq!(
+                (&reply["done"], &reply["n"]),
+                (&json!(true), &json!(id + 1)),
+                "{reply}"
+            );
         }
         stop.store(true, Relaxed);
         for (thread, adder) in (0..).zip(adders) {
             let (acknowledged, unknown) = adder.join().expect("a client without errors");
             let addr = thread / 2 * K_BYTES + thread % 2 * BLOCK;
-            let found = cluster.client().fetch_add(addr, 0).expect("all of them are there");
+            let found = cluster
+                .client()
+                .fetch_add(addr, 0)
+                .expect("all of them are there");
             assert!(
                 (acknowledged..=acknowledged + unknown).contains(&found),
                 "{found} of {acknowledged} to {}",
@@ -103,10 +128,19 @@ fn servers_are_added_under_load_and_kills() {
         let (from, len) = (part * K_BYTES + COUNTERS_LEN, K_BYTES - COUNTERS_LEN);
         let wanted = &data[from as usize..(from + len) as usize];
         for client in [&client, &grown] {
-            assert!(client.read_vec(from, len).expect("five of five") == wanted, "part {part}");
+            assert!(
+                client.read_vec(from, len).expect("five of five") == wanted,
+                "part {part}"
+            );
         }
     }
-    assert!(grown.read_vec(3 * K_BYTES, 2 * K_BYTES).expect("five of five").iter().all(|byte| *byte == 0));
+    assert!(
+        grown
+            .read_vec(3 * K_BYTES, 2 * K_BYTES)
+            .expect("five of five")
+            .iter()
+            .all(|byte| *byte == 0)
+    );
     save_and_restore(&mut cluster, &old_config);
     check_loss_of_each_server(&mut cluster);
     // Replicas have moved to servers that this mcomp.cfg does not list.
@@ -114,7 +148,9 @@ fn servers_are_added_under_load_and_kills() {
     for victim in 0..cluster.n {
         cluster.kill_server(victim);
         assert!(
-            older.read_vec(0, 3 * K_BYTES).expect("a majority of each block")
+            older
+                .read_vec(0, 3 * K_BYTES)
+                .expect("a majority of each block")
                 == contents(5 * K_BYTES)[..3 * K_BYTES as usize]
         );
         cluster.start_server(victim);
@@ -124,7 +160,10 @@ fn servers_are_added_under_load_and_kills() {
 
 /// Restores a snapshot with the old mcomp.cfg.
 fn restore_with(old_config: &Path, snapshot: &str) {
-    let output = mcomp(&["restore", snapshot.trim(), "--config"]).arg(old_config).output().expect("mcomp runs");
+    let output = mcomp(&["restore", snapshot.trim(), "--config"])
+        .arg(old_config)
+        .output()
+        .expect("mcomp runs");
     assert!(output.status.success(), "{output:?}");
 }
 
@@ -137,12 +176,20 @@ fn save_and_restore(cluster: &mut Cluster, old_config: &Path) {
     let kept = client.read_vec(0, client.size()).expect("five of five");
     client.fill(0, client.size(), 9).expect("five of five");
     restore_with(old_config, &path);
-    assert!(cluster.client().read_vec(0, client.size()).expect("five of five") == kept);
+    assert!(
+        cluster
+            .client()
+            .read_vec(0, client.size())
+            .expect("five of five")
+            == kept
+    );
 }
 
 /// The path of a new snapshot, requested with this mcomp.cfg.
 fn create_with(config: &Path) -> String {
-    mcomp_snapshot::create(&config_at(config), false, &mut |_| {}).expect("a snapshot").path
+    mcomp_snapshot::create(&config_at(config), false, &mut |_| {})
+        .expect("a snapshot")
+        .path
 }
 
 /// Checks that all data survives when any one server loses its memory.
@@ -152,7 +199,13 @@ fn check_loss_of_each_server(cluster: &mut Cluster) {
     client.write_at(0, &data).expect("all are there");
     for victim in 0..cluster.n {
         cluster.kill_server(victim);
-        assert!(client.read_vec(0, client.size()).expect("a majority of each block") == data, "without {victim}");
+        assert!(
+            client
+                .read_vec(0, client.size())
+                .expect("a majority of each block")
+                == data,
+            "without {victim}"
+        );
         cluster.start_server(victim);
         lose_memory(cluster, victim);
         cluster.wait_until_serving();
@@ -170,12 +223,17 @@ fn a_new_server_may_lose_its_memory_while_it_joins() {
     client.write_at(0, &data).expect("three of three");
     let id = start_adding(&mut cluster, setup());
     cluster.freeze_server(id);
-    client.write_at(5, b"while it was cold").expect("two of three, or three");
+    client
+        .write_at(5, b"while it was cold")
+        .expect("two of three, or three");
     cluster.signal_server(id, Signal::CONT);
     lose_memory(&mut cluster, id);
     let reply = add(&cluster, id, &[]);
     assert_eq!(reply["done"], json!(true), "{reply}");
-    assert_eq!(client.read_vec(5, 17).expect("four of four"), b"while it was cold");
+    assert_eq!(
+        client.read_vec(5, 17).expect("four of four"),
+        b"while it was cold"
+    );
     client.write_at(5, &data[5..22]).expect("four of four");
     assert!(client.read_vec(0, data.len() as u64).expect("four of four") == data);
     check_loss_of_each_server(&mut cluster);
@@ -186,10 +244,14 @@ fn invalid_additions_are_rejected_without_an_effect() {
     let mut cluster = setup().start_servers();
     cluster.wait_until_serving();
     let in_use = cluster.exits(64, &["member", "add", &cluster.address(2)]);
-    assert!(String::from_utf8_lossy(&in_use.stderr).contains("is the address of server 2"), "{in_use:?}");
+    assert!(
+        String::from_utf8_lossy(&in_use.stderr).contains("is the address of server 2"),
+        "{in_use:?}"
+    );
     let unreachable = cluster.exits(69, &["member", "add", &cluster.address(3)]);
     assert!(
-        String::from_utf8_lossy(&unreachable.stderr).contains("First start `mcomp server --id 3` there"),
+        String::from_utf8_lossy(&unreachable.stderr)
+            .contains("First start `mcomp server --id 3` there"),
         "{unreachable:?}"
     );
     cluster.add_server_to_config(setup());
@@ -199,14 +261,22 @@ fn invalid_additions_are_rejected_without_an_effect() {
     cluster.exits(64, &["read", &(3 * K_BYTES).to_string(), "8"]);
     cluster.kill_server(1);
     let dead = cluster.exits(69, &["member", "add", &cluster.address(3)]);
-    assert!(String::from_utf8_lossy(&dead.stderr).contains("server 1 is unreachable"), "{dead:?}");
+    assert!(
+        String::from_utf8_lossy(&dead.stderr).contains("server 1 is unreachable"),
+        "{dead:?}"
+    );
     cluster.start_server(1);
     assert_eq!(add(&cluster, 3, &[])["done"], json!(true));
-    assert_eq!(add(&cluster, 3, &[])["done"], json!(true), "repeating the command changes nothing");
+    assert_eq!(
+        add(&cluster, 3, &[])["done"],
+        json!(true),
+        "repeating the command changes nothing"
+    );
     assert_eq!(cluster.client().size(), 4 * K_BYTES);
 }
 
-/// Without replicas, the address space grows at once. A client with the old mcomp.cfg uses, saves and restores all of it.
+/// Without replicas, the address space grows at once. A client with the old mcomp.cfg uses, saves
+/// and restores all of it.
 #[test]
 fn a_cluster_without_replicas_grows_to_three_servers() {
     let mut cluster = Setup::new(1, K).start();
@@ -215,18 +285,32 @@ fn a_cluster_without_replicas_grows_to_three_servers() {
     let client = cluster.client();
     let session = client.session().expect("a session");
     let allocation = session.allocate(bytes(K_BYTES / 2)).expect("half of it");
-    client.write_at(allocation.addr, b"before").expect("one of one");
-    let first = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path").trim().to_owned();
+    client
+        .write_at(allocation.addr, b"before")
+        .expect("one of one");
+    let first = String::from_utf8(cluster.ok(&["snapshot", "create"]))
+        .expect("a path")
+        .trim()
+        .to_owned();
     for id in 1..3 {
         assert_eq!(start_adding(&mut cluster, Setup::new(1, K)), id);
         assert_eq!(add(&cluster, id, &[])["n"], json!(id + 1));
     }
-    client.write_at(allocation.addr + 6, b" and after").expect("it knows this one");
-    let larger = session.allocate(bytes(2 * K_BYTES)).expect("there is room by now");
+    client
+        .write_at(allocation.addr + 6, b" and after")
+        .expect("it knows this one");
+    let larger = session
+        .allocate(bytes(2 * K_BYTES))
+        .expect("there is room by now");
     assert!(larger.addr + larger.size > K_BYTES, "{larger:?}");
-    client.write_at(larger.addr, &contents(2 * K_BYTES)).expect("three of three");
+    client
+        .write_at(larger.addr, &contents(2 * K_BYTES))
+        .expect("three of three");
     let missing = cluster.exits(69, &["snapshot", "create"]);
-    assert!(String::from_utf8_lossy(&missing.stderr).contains("snapshot process 1"), "{missing:?}");
+    assert!(
+        String::from_utf8_lossy(&missing.stderr).contains("snapshot process 1"),
+        "{missing:?}"
+    );
     // The process of server 0 started with the old mcomp.cfg, and runs on.
     (1..3).for_each(|id| cluster.start_snapshotter(id));
     let path = create_with(&old_config);
@@ -235,7 +319,14 @@ fn a_cluster_without_replicas_grows_to_three_servers() {
     assert_eq!(&kept[allocation.addr as usize..][..16], b"before and after");
     grown.fill(0, grown.size(), 9).expect("three of three");
     restore_with(&old_config, &first);
-    assert!(cluster.client().read_vec(K_BYTES, 2 * K_BYTES).expect("three of three").iter().all(|byte| *byte == 0));
+    assert!(
+        cluster
+            .client()
+            .read_vec(K_BYTES, 2 * K_BYTES)
+            .expect("three of three")
+            .iter()
+            .all(|byte| *byte == 0)
+    );
     restore_with(&old_config, &path);
     let grown = cluster.client();
     assert!(grown.read_vec(0, grown.size()).expect("three of three") == kept);
@@ -244,11 +335,17 @@ fn a_cluster_without_replicas_grows_to_three_servers() {
     drop(cluster.start_server_elsewhere(0, &old_config, &[]));
     (1..3).for_each(|id| cluster.start_server(id));
     wait_until("they have a leader", || cluster.client().session().is_ok());
-    assert!(cluster.client().read_vec(0, grown.size()).expect("three of three") == kept);
+    assert!(
+        cluster
+            .client()
+            .read_vec(0, grown.size())
+            .expect("three of three")
+            == kept
+    );
 }
 
-/// A server has lost its log, and its mcomp.cfg lists a server that is not a member yet. It must get the members from
-/// the others.
+/// A server has lost its log, and its mcomp.cfg lists a server that is not a member yet. It must
+/// get the members from the others.
 #[test]
 fn a_server_without_its_log_gets_the_members_from_others() {
     let mut cluster = setup().start_servers();
@@ -258,7 +355,9 @@ fn a_server_without_its_log_gets_the_members_from_others() {
     client.write_at(0, &data).expect("three of three");
     cluster.add_server_to_config(setup());
     lose_log(&mut cluster, &client, 0);
-    client.write_at(K_BYTES, &data[K_BYTES as usize..][..K_BYTES as usize]).expect("two of three, or three");
+    client
+        .write_at(K_BYTES, &data[K_BYTES as usize..][..K_BYTES as usize])
+        .expect("two of three, or three");
     cluster.start_server(3);
     add(&cluster, 3, &["--no-wait"]);
     lose_log(&mut cluster, &client, 0);
@@ -271,16 +370,22 @@ fn a_server_without_its_log_gets_the_members_from_others() {
 /// Kills a server, and starts it without its log.
 fn lose_log(cluster: &mut Cluster, client: &mcomp_client::Cluster, victim: u32) {
     cluster.kill_server(victim);
-    let log = cluster.metadata_dir().join(format!("{}.{victim}.redb", cluster.name));
+    let log = cluster
+        .metadata_dir()
+        .join(format!("{}.{victim}.redb", cluster.name));
     fs::remove_file(log).expect("it had a log");
     cluster.start_server(victim);
     wait_until("the next server may lose its log", || {
         let is_ready = client.consensus(victim).is_ok_and(|report| report.is_ready);
-        is_ready && client.status(victim).is_ok_and(|status| status.state == "serving")
+        is_ready
+            && client
+                .status(victim)
+                .is_ok_and(|status| status.state == "serving")
     });
 }
 
-/// With five replicas, four of each block's five may be on old servers, and any two servers may be down.
+/// With five replicas, four of each block's five may be on old servers, and any two servers may be
+/// down.
 #[test]
 fn a_server_is_added_to_a_cluster_with_five_replicas() {
     let five = || Setup::new(5, "16KiB").replicated(5);
@@ -292,9 +397,19 @@ fn a_server_is_added_to_a_cluster_with_five_replicas() {
     let id = start_adding(&mut cluster, five());
     assert_eq!(add(&cluster, id, &[])["done"], json!(true));
     for victims in [[0, 1], [2, 3], [4, 5]] {
-        victims.into_iter().for_each(|victim| cluster.kill_server(victim));
-        assert!(client.read_vec(0, data.len() as u64).expect("three of five") == data, "without {victims:?}");
-        victims.into_iter().for_each(|victim| cluster.start_server(victim));
+        victims
+            .into_iter()
+            .for_each(|victim| cluster.kill_server(victim));
+        assert!(
+            client
+                .read_vec(0, data.len() as u64)
+                .expect("three of five")
+                == data,
+            "without {victims:?}"
+        );
+        victims
+            .into_iter()
+            .for_each(|victim| cluster.start_server(victim));
         cluster.wait_until_serving();
     }
 }
@@ -319,17 +434,34 @@ fn a_server_that_never_joined_can_be_replaced() {
     let text = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg is read");
     let other = cluster.dir.path().join("other.cfg");
     let metadata = "[metadata]\ndir = \"metadata-other\"\n";
-    let text = text.split("[metadata]").next().expect("there is something before it");
-    fs::write(&other, text.replace(&cluster.address(id), &address) + metadata).expect("it is written");
+    let text = text
+        .split("[metadata]")
+        .next()
+        .expect("there is something before it");
+    fs::write(
+        &other,
+        text.replace(&cluster.address(id), &address) + metadata,
+    )
+    .expect("it is written");
     drop(cluster.start_server_elsewhere(id, &other, &[]));
     let config = other.to_str().expect("a plain name");
-    let output = mcomp(&["member", "add", &address, "--json", "--config", config]).output().expect("mcomp runs");
+    let output = mcomp(&["member", "add", &address, "--json", "--config", config])
+        .output()
+        .expect("mcomp runs");
     match has_joined {
-        true => assert_eq!(output.status.code(), Some(75), "a server that has joined must be replaced: {output:?}"),
+        true => assert_eq!(
+            output.status.code(),
+            Some(75),
+            "a server that has joined must be replaced: {output:?}"
+        ),
         false => {
             assert!(output.status.success(), "{output:?}");
             let reply: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-            assert_eq!((&reply["done"], &reply["address"]), (&json!(true), &json!(address)), "{reply}");
+            assert_eq!(
+                (&reply["done"], &reply["address"]),
+                (&json!(true), &json!(address)),
+                "{reply}"
+            );
         }
     }
 }
@@ -343,10 +475,18 @@ fn an_old_configuration_does_not_hide_an_added_server() {
     let id = start_adding(&mut cluster, setup());
     assert_eq!(add(&cluster, id, &[])["done"], json!(true));
     let ok_to_stop = |server: &str| {
-        let output = mcomp(&["ok-to-stop", server, "--config", old.to_str().expect("a plain path")]).output();
+        let output = mcomp(&[
+            "ok-to-stop",
+            server,
+            "--config",
+            old.to_str().expect("a plain path"),
+        ])
+        .output();
         output.expect("mcomp runs").status.code()
     };
-    wait_until("any server may stop", || ["1", "3"].map(ok_to_stop) == [Some(0); 2]);
+    wait_until("any server may stop", || {
+        ["1", "3"].map(ok_to_stop) == [Some(0); 2]
+    });
     cluster.kill_server(id);
     assert_eq!(ok_to_stop("1"), Some(75));
 }

@@ -1,5 +1,5 @@
-//! Many threads change one block, and others write ranges that contain it. Without a fault, no call may fail, and each
-//! outcome is known.
+//! Many threads change one block, and others write ranges that contain it. Without a fault, no call
+//! may fail, and each outcome is known.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -45,10 +45,22 @@ fn no_call_fails_beside_a_busy_block() {
                     scope.spawn(move || run(thread))
                 })
                 .collect();
-            threads.into_iter().filter_map(|thread| thread.join().expect("no panic").err()).collect()
+            threads
+                .into_iter()
+                .filter_map(|thread| thread.join().expect("no panic").err())
+                .collect()
         });
-        assert!(errors.is_empty(), "{threads} threads: {} errors, such as {}", errors.len(), errors[0]);
-        assert_eq!(shared.fetch_add(counter, 0).expect("three of three"), added.into_inner(), "{threads} threads");
+        assert!(
+            errors.is_empty(),
+            "{threads} threads: {} errors, such as {}",
+            errors.len(),
+            errors[0]
+        );
+        assert_eq!(
+            shared.fetch_add(counter, 0).expect("three of three"),
+            added.into_inner(),
+            "{threads} threads"
+        );
     }
 }
 
@@ -68,8 +80,11 @@ fn a_frozen_server_delays_one_call() {
     }
     assert_eq!(delayed, 1);
     cluster.signal_server(0, Signal::CONT);
-    let writes =
-        || client.statuses()[0].as_ref().map_or(0, |status| status.counters.ops.get("write").copied().unwrap_or(0));
+    let writes = || {
+        client.statuses()[0].as_ref().map_or(0, |status| {
+            status.counters.ops.get("write").copied().unwrap_or(0)
+        })
+    };
     let before = writes();
     wait_until("writes reach the home server again", || {
         client.write_at(0, b"after.").expect("three of three");
@@ -83,7 +98,11 @@ fn a_frozen_server_delays_few_lookups() {
     cluster.wait_until_serving();
     cluster.ok(&["alloc", "64", "--name", "first"]);
     let client = cluster.client();
-    let look_up = || client.allocation_named("first").map(|found| found.expect("it exists").addr);
+    let look_up = || {
+        client
+            .allocation_named("first")
+            .map(|found| found.expect("it exists").addr)
+    };
     cluster.freeze_server((look_up().expect("three of three") / client.space().k()) as u32);
     wait_until("the others have a leader", || look_up().is_ok());
     let is_delayed = |_: &u32| {
@@ -91,5 +110,8 @@ fn a_frozen_server_delays_few_lookups() {
         look_up().expect("two of three");
         began.elapsed() >= Duration::from_millis(300)
     };
-    assert!((0..20).filter(is_delayed).count() < 10, "each lookup has waited for the home server");
+    assert!(
+        (0..20).filter(is_delayed).count() < 10,
+        "each lookup has waited for the home server"
+    );
 }

@@ -1,5 +1,5 @@
-//! Servers are killed, frozen, disconnected and emptied, one at a time, while clients work. At the end one server is
-//! frozen, and the clients must continue without it.
+//! Servers are killed, frozen, disconnected and emptied, one at a time, while clients work. At the
+//! end one server is frozen, and the clients must continue without it.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -28,8 +28,8 @@ pub(super) struct FaultCounts {
     pub(super) losses: u64,
 }
 
-/// Runs `work` in `threads` threads and injects faults until `done` reaches `max`. Then one server is frozen for a
-/// while. Returns when all servers are complete again.
+/// Runs `work` in `threads` threads and injects faults until `done` reaches `max`. Then one server
+/// is frozen for a while. Returns when all servers are complete again.
 pub(super) fn run_with_faults(
     cluster: &mut Cluster,
     threads: usize,
@@ -56,7 +56,9 @@ pub(super) fn run_with_faults(
             .collect();
         let wait_for = |more: u64| {
             let enough = done() + more;
-            wait_until("clients are at work", || done() >= enough || stop.load(Relaxed));
+            wait_until("clients are at work", || {
+                done() >= enough || stop.load(Relaxed)
+            });
         };
         while done() < max && !stop.load(Relaxed) {
             wait_for(random.u64(20..200));
@@ -69,7 +71,9 @@ pub(super) fn run_with_faults(
         wait_for(100);
         cluster.signal_server(broken, Signal::CONT);
         stop.store(true, Relaxed);
-        workers.into_iter().for_each(|worker| worker.join().expect("a client without errors"));
+        workers
+            .into_iter()
+            .for_each(|worker| worker.join().expect("a client without errors"));
     });
     cluster.wait_until_serving();
     faults

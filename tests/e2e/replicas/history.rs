@@ -1,7 +1,8 @@
 //! Clients that read, write, add and swap on a few blocks, and the record of their operations.
 //!
-//! A linearizability checker verifies each block separately. An operation of unknown outcome may have been executed at
-//! any later time, or never. The test fails if the checker does not finish in time.
+//! A linearizability checker verifies each block separately. An operation of unknown outcome may
+//! have been executed at any later time, or never. The test fails if the checker does not finish in
+//! time.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -32,7 +33,8 @@ pub(super) enum Request {
     Swap { at: usize, expected: u64, new: u64 },
 }
 
-/// An operation and its result: the words that were read, or the previous value. `None` if the outcome is unknown.
+/// An operation and its result: the words that were read, or the previous value. `None` if the
+/// outcome is unknown.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Recorded {
     request: Request,
@@ -113,14 +115,43 @@ pub(super) fn record(cluster: &mut Cluster, max: u64, seed: u64) -> Vec<History>
             unknown.fetch_add(result.is_none().into(), Relaxed);
             let client_id = Some(client as u32);
             let op = Recorded { request, result };
-            let mut history = histories[block as usize].lock().expect("no thread has panicked");
-            history.0.push(Operation { client_id, call_time, return_time, op, metadata: None });
+            let mut history = histories[block as usize]
+                .lock()
+                .expect("no thread has panicked");
+            history.0.push(Operation {
+                client_id,
+                call_time,
+                return_time,
+                op,
+                metadata: None,
+            });
         }
     };
-    let kinds = [Fault::Kill, Fault::Freeze, Fault::Disconnect, Fault::Disconnect, Fault::LoseMemory];
-    let faults = run_with_faults(cluster, CLIENTS, &work, &|| done.load(Relaxed), max, seed, &kinds);
-    eprintln!("{} operations, {} of unknown outcome, {faults:?}", done.load(Relaxed), unknown.load(Relaxed));
-    histories.into_iter().map(|history| history.into_inner().expect("no thread has panicked")).collect()
+    let kinds = [
+        Fault::Kill,
+        Fault::Freeze,
+        Fault::Disconnect,
+        Fault::Disconnect,
+        Fault::LoseMemory,
+    ];
+    let faults = run_with_faults(
+        cluster,
+        CLIENTS,
+        &work,
+        &|| done.load(Relaxed),
+        max,
+        seed,
+        &kinds,
+    );
+    eprintln!(
+        "{} operations, {} of unknown outcome, {faults:?}",
+        done.load(Relaxed),
+        unknown.load(Relaxed)
+    );
+    histories
+        .into_iter()
+        .map(|history| history.into_inner().expect("no thread has panicked"))
+        .collect()
 }
 
 fn random_request(random: &mut fastrand::Rng, word: u64) -> Request {
@@ -130,7 +161,11 @@ fn random_request(random: &mut fastrand::Rng, word: u64) -> Request {
         4 => Request::Write([word; WORDS]),
         5 | 6 => Request::Patch(at, word),
         7 | 8 => Request::Add(at, random.u64(1..9)),
-        _ => Request::Swap { at, expected: random.u64(..4), new: word },
+        _ => Request::Swap {
+            at,
+            expected: random.u64(..4),
+            new: word,
+        },
     }
 }
 
@@ -141,13 +176,19 @@ fn execute(client: &Client, addr: u64, request: Request) -> Result<Words, Error>
         Request::Read => {
             let mut bytes = [0; 8 * WORDS];
             client.read_at(addr, &mut bytes)?;
-            Ok(std::array::from_fn(|at| u64::from_le_bytes(bytes[8 * at..][..8].try_into().expect("eight bytes"))))
+            Ok(std::array::from_fn(|at| {
+                u64::from_le_bytes(bytes[8 * at..][..8].try_into().expect("eight bytes"))
+            }))
         }
-        Request::Write(words) => client.write_at(addr, &words.map(u64::to_le_bytes).concat()).map(|()| [0; WORDS]),
-        Request::Patch(at, new) => client.write_at(word(at), &new.to_le_bytes()).map(|()| [0; WORDS]),
+        Request::Write(words) => client
+            .write_at(addr, &words.map(u64::to_le_bytes).concat())
+            .map(|()| [0; WORDS]),
+        Request::Patch(at, new) => client
+            .write_at(word(at), &new.to_le_bytes())
+            .map(|()| [0; WORDS]),
         Request::Add(at, delta) => client.fetch_add(word(at), delta).map(found),
-        Request::Swap { at, expected, new } => {
-            client.compare_exchange(word(at), expected, new).map(|result| found(result.previous))
-        }
+        Request::Swap { at, expected, new } => client
+            .compare_exchange(word(at), expected, new)
+            .map(|result| found(result.previous)),
     }
 }

@@ -1,4 +1,5 @@
-//! Large writes, several of which are in progress at once. Clients see the same results as if one followed the other.
+//! Large writes, several of which are in progress at once. Clients see the same results as if one
+//! followed the other.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -32,40 +33,74 @@ fn large_writes_are_executed_in_the_order_of_arrival() {
     for (round, endpoint) in endpoints.iter().enumerate() {
         let mut peer = Peer::open(endpoint, &raw::hello(&cluster, 0, Role::Client));
         let first = 1 + 100 * round as u64;
-        // More writes than the server processes at once. Each starts 100 bytes after the previous one, and one is out
-        // of range.
+        // More writes than the server processes at once. Each starts 100 bytes after the previous
+        // one, and one is out of range.
         let ids = first..first + 10;
         for id in ids.clone() {
             let data = vec![id as u8; LARGE];
-            let addr = if id == first + 4 { 1 << 30 } else { (id - first) * 100 };
-            peer.request_named(Kind::Write as u8, id, name(id), &raw::body(&Request::Write { addr, data: &data }));
+            let addr = if id == first + 4 {
+                1 << 30
+            } else {
+                (id - first) * 100
+            };
+            peer.request_named(
+                Kind::Write as u8,
+                id,
+                name(id),
+                &raw::body(&Request::Write { addr, data: &data }),
+            );
         }
         let len = LARGE as u64;
-        peer.request(Kind::Read as u8, first + 10, &raw::body(&Request::Read { addr: 0, len }));
+        peer.request(
+            Kind::Read as u8,
+            first + 10,
+            &raw::body(&Request::Read { addr: 0, len }),
+        );
         for id in ids {
             let reply = peer.next().expect("a reply");
-            let status = if id == first + 4 { Status::OutOfRange } else { Status::Ok };
+            let status = if id == first + 4 {
+                Status::OutOfRange
+            } else {
+                Status::Ok
+            };
             assert_eq!((reply.header.request_id, reply.status()), (id, status));
         }
         let last = |at: usize| first as usize + if at / 100 == 4 { 3 } else { (at / 100).min(9) };
         let wanted: Vec<u8> = (0..LARGE).map(|at| last(at) as u8).collect();
-        assert!(peer.next().expect("a reply").body == wanted, "a later read returns the data of all writes");
+        assert!(
+            peer.next().expect("a reply").body == wanted,
+            "a later read returns the data of all writes"
+        );
     }
 }
 
 #[test]
 fn a_large_write_has_its_reply_before_the_next_is_complete() {
     let cluster = cluster();
-    let mut peer = Peer::open(&raw::tcp(&cluster, 0), &raw::hello(&cluster, 0, Role::Client));
+    let mut peer = Peer::open(
+        &raw::tcp(&cluster, 0),
+        &raw::hello(&cluster, 0, Role::Client),
+    );
     let data = vec![7; LARGE];
-    let body = raw::body(&Request::Write { addr: 5, data: &data });
+    let body = raw::body(&Request::Write {
+        addr: 5,
+        data: &data,
+    });
     for half in [1, 100, LARGE / 2, LARGE] {
         peer.request_named(Kind::Write as u8, 1, name(half as u64), &body);
         let next = raw::frame(Kind::Write as u8, 2, peer.epoch(), &body);
         peer.send(&next[..half]);
-        assert_eq!(peer.next().map(|reply| (reply.header.request_id, reply.status())), Some((1, Status::Ok)));
+        assert_eq!(
+            peer.next()
+                .map(|reply| (reply.header.request_id, reply.status())),
+            Some((1, Status::Ok))
+        );
         peer.send(&next[half..]);
-        assert_eq!(peer.next().map(|reply| (reply.header.request_id, reply.status())), Some((2, Status::Ok)));
+        assert_eq!(
+            peer.next()
+                .map(|reply| (reply.header.request_id, reply.status())),
+            Some((2, Status::Ok))
+        );
     }
 }
 
@@ -76,18 +111,29 @@ fn large_writes_succeed_with_any_server_down() {
     let size = client.size() as usize;
     let write = |round: usize, when: &str| {
         let data: Vec<u8> = (0..size).map(|at| (at / 4096 * 7 + round) as u8).collect();
-        client.write_at(0, &data).unwrap_or_else(|error| panic!("{when}: {error}"));
-        assert!(client.read_vec(0, size as u64).expect("two of three") == data, "{when}");
+        client
+            .write_at(0, &data)
+            .unwrap_or_else(|error| panic!("{when}: {error}"));
+        assert!(
+            client.read_vec(0, size as u64).expect("two of three") == data,
+            "{when}"
+        );
     };
     write(0, "with three of three");
     for victim in 0..SERVERS {
         let round = 3 * victim as usize;
         cluster.signal_server(victim, Signal::STOP);
-        write(round + 1, &format!("without server {victim}, which is frozen"));
+        write(
+            round + 1,
+            &format!("without server {victim}, which is frozen"),
+        );
         cluster.signal_server(victim, Signal::CONT);
         write(round + 2, &format!("after server {victim} was frozen"));
         cluster.kill_server(victim);
-        write(round + 3, &format!("without server {victim}, which is dead"));
+        write(
+            round + 3,
+            &format!("without server {victim}, which is dead"),
+        );
         cluster.start_server(victim);
         cluster.wait_until_serving();
     }
@@ -108,8 +154,12 @@ fn large_writes_tear_no_block_while_servers_are_killed() {
                     let at = random.usize(..size / BLOCK) * BLOCK;
                     let data = vec![random.u8(..); random.usize(1..=300) * BLOCK];
                     let written = client.write_at(at as u64, &data[..data.len().min(size - at)]);
-                    // So many blocks may have changed since that the outcome on the dead server is unknown.
-                    let is_known = written.as_ref().err().is_none_or(|error| error.outcome() != Outcome::Unknown);
+                    // So many blocks may have changed since that the outcome on the dead server is
+                    // unknown.
+                    let is_known = written
+                        .as_ref()
+                        .err()
+                        .is_none_or(|error| error.outcome() != Outcome::Unknown);
                     if is_known {
                         written.expect("a majority is there");
                     }
@@ -125,8 +175,12 @@ fn large_writes_tear_no_block_while_servers_are_killed() {
                 19 => cluster.wait_until_serving(),
                 _ => {}
             }
-            let bytes = client.read_vec(0, size as u64).expect("a majority is there");
-            let mixed = bytes.chunks(BLOCK).position(|block| block.iter().any(|byte| *byte != block[0]));
+            let bytes = client
+                .read_vec(0, size as u64)
+                .expect("a majority is there");
+            let mixed = bytes
+                .chunks(BLOCK)
+                .position(|block| block.iter().any(|byte| *byte != block[0]));
             assert_eq!(mixed, None, "round {round}, seed {seed}");
         }
     });

@@ -10,7 +10,9 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{BLOCK, SERVERS, lose_memory, setup};
-use crate::harness::{Cluster, ReplacedServer, StopOnDrop, mcomp, private_mounts, seed, wait_until};
+use crate::harness::{
+    Cluster, ReplacedServer, StopOnDrop, mcomp, private_mounts, seed, wait_until,
+};
 
 /// The new location of a server.
 struct NewServer {
@@ -24,18 +26,28 @@ impl NewServer {
     fn of(cluster: &Cluster, before: &Path, id: u32, moves: u32) -> NewServer {
         let old = cluster.address(id);
         let (ip, port) = old.rsplit_once(':').expect("host:port");
-        let address = format!("{ip}:{}", port.parse::<u32>().expect("a port") + 200 * moves);
+        let address = format!(
+            "{ip}:{}",
+            port.parse::<u32>().expect("a port") + 200 * moves
+        );
         let text = fs::read_to_string(before).expect("mcomp.cfg is read");
-        let text = text.split("[metadata]").next().expect("there is something before it");
+        let text = text
+            .split("[metadata]")
+            .next()
+            .expect("there is something before it");
         let text = text.replace(&format!("\"{old}\""), &format!("\"{address}\""));
         let config = cluster.dir.path().join(format!("moved-{id}-{moves}.cfg"));
         let metadata = format!("[metadata]\ndir = \"metadata-{id}-{moves}\"\n");
         fs::write(&config, format!("{text}\n{metadata}")).expect("a mcomp.cfg is written");
-        NewServer { id, address, config }
+        NewServer {
+            id,
+            address,
+            config,
+        }
     }
 
-    /// Starts the new server in its own /dev/shm, as on another machine. Without private mounts it runs on the machine
-    /// of the old server, which is killed and emptied first.
+    /// Starts the new server in its own /dev/shm, as on another machine. Without private mounts it
+    /// runs on the machine of the old server, which is killed and emptied first.
     fn start(&self, cluster: &mut Cluster) -> ReplacedServer {
         let own_memory = "mount -t tmpfs -o size=64m,mode=1777 tmpfs /dev/shm && exec \"$@\"";
         match private_mounts() {
@@ -53,8 +65,23 @@ impl NewServer {
 
     /// Runs `mcomp member replace` with the new mcomp.cfg.
     fn replace(&self, more: &[&str]) -> Value {
-        let (id, config) = (self.id.to_string(), self.config.to_str().expect("a plain name"));
-        let args = [&["member", "replace", &id, &self.address, "--json", "--config", config], more].concat();
+        let (id, config) = (
+            self.id.to_string(),
+            self.config.to_str().expect("a plain name"),
+        );
+        let args = [
+            &[
+                "member",
+                "replace",
+                &id,
+                &self.address,
+                "--json",
+                "--config",
+                config,
+            ],
+            more,
+        ]
+        .concat();
         let output = mcomp(&args).output().expect("mcomp runs");
         assert!(output.status.success(), "mcomp {args:?}: {output:?}");
         serde_json::from_slice(&output.stdout).expect("JSON")
@@ -63,7 +90,8 @@ impl NewServer {
 
 /// The entry of a server in `mcomp member ls`.
 fn listed(cluster: &Cluster, id: u32) -> Value {
-    let listed: Value = serde_json::from_slice(&cluster.ok(&["member", "ls", "--json"])).expect("JSON");
+    let listed: Value =
+        serde_json::from_slice(&cluster.ok(&["member", "ls", "--json"])).expect("JSON");
     listed["members"][id as usize].clone()
 }
 
@@ -79,14 +107,18 @@ fn servers_are_replaced_under_load_and_kills() {
         let adders: Vec<_> = (0..SERVERS)
             .map(|thread| {
                 let client = client.clone();
-                scope.spawn(move || add_repeatedly(&client, u64::from(thread) * client.size() / 3, done, stop))
+                scope.spawn(move || {
+                    add_repeatedly(&client, u64::from(thread) * client.size() / 3, done, stop)
+                })
             })
             .collect();
         let _stop = StopOnDrop(stop);
         let mut random = fastrand::Rng::with_seed(seed);
         let wait_for = |more: u64| {
             let enough = done.load(Relaxed) + more;
-            wait_until("clients are at work", || done.load(Relaxed) >= enough || stop.load(Relaxed));
+            wait_until("clients are at work", || {
+                done.load(Relaxed) >= enough || stop.load(Relaxed)
+            });
         };
         let mut config = cluster.config_path().to_owned();
         for (id, victim) in [(0, "other"), (1, "new"), (2, "old")] {
@@ -108,14 +140,20 @@ fn servers_are_replaced_under_load_and_kills() {
                 _ => old.kill(),
             }
             let reply = new_server.replace(&[]);
-            assert_eq!((&reply["done"], &reply["address"]), (&json!(true), &json!(new_server.address)), "{reply}");
+            assert_eq!(
+                (&reply["done"], &reply["address"]),
+                (&json!(true), &json!(new_server.address)),
+                "{reply}"
+            );
             old.wait();
             wait_for(50);
         }
         stop.store(true, Relaxed);
         for (at, adder) in (0..).zip(adders) {
             let (acknowledged, unknown) = adder.join().expect("a client without errors");
-            let found = client.fetch_add(at * client.size() / 3, 0).expect("all of them are there");
+            let found = client
+                .fetch_add(at * client.size() / 3, 0)
+                .expect("all of them are there");
             assert!(
                 (acknowledged..=acknowledged + unknown).contains(&found),
                 "{found} of {acknowledged} to {}",
@@ -125,7 +163,8 @@ fn servers_are_replaced_under_load_and_kills() {
     });
 }
 
-/// Adds 1 repeatedly. Returns how many adds were acknowledged, and how many have an unknown outcome.
+/// Adds 1 repeatedly. Returns how many adds were acknowledged, and how many have an unknown
+/// outcome.
 pub(super) fn add_repeatedly(
     client: &mcomp_client::Cluster,
     addr: u64,
@@ -163,9 +202,15 @@ fn a_replaced_server_ends_when_it_returns() {
     let session = client.session().expect("three of three");
     // More than half of each server's memory is allocated.
     let owned = [(); SERVERS as usize].map(|()| {
-        let allocation =
-            session.allocate(AllocationSpec { size: 10 * BLOCK, ..AllocationSpec::default() }).expect("there is room");
-        client.fill(allocation.addr, allocation.size, 7).expect("three of three");
+        let allocation = session
+            .allocate(AllocationSpec {
+                size: 10 * BLOCK,
+                ..AllocationSpec::default()
+            })
+            .expect("there is room");
+        client
+            .fill(allocation.addr, allocation.size, 7)
+            .expect("three of three");
         allocation.addr + 5 * BLOCK
     });
     let addr = client.size() / 3 + BLOCK;
@@ -180,7 +225,13 @@ fn a_replaced_server_ends_when_it_returns() {
     let again = cluster.run(&["server", "--id", "1"]);
     assert_eq!(again.status.code(), Some(0), "{again:?}");
     let message = String::from_utf8_lossy(&again.stdout);
-    assert!(message.contains(&format!("was replaced: it has moved to {}", new_server.address)), "{message}");
+    assert!(
+        message.contains(&format!(
+            "was replaced: it has moved to {}",
+            new_server.address
+        )),
+        "{message}"
+    );
     // With one of three servers dead, reads need the new server.
     cluster.kill_server(0);
     assert_eq!(client.read_vec(addr, 6).expect("two of three"), b"sincee");
@@ -202,17 +253,40 @@ fn replacements_are_cancelled_or_rejected_if_impossible() {
     assert_eq!(reply["done"], json!(false), "{reply}");
     assert_eq!(listed(&cluster, 1)["moves_to"], json!(new_server.address));
     let in_progress = cluster.exits(1, &["member", "replace", "2", "127.0.0.9:7", "--no-wait"]);
-    assert!(String::from_utf8_lossy(&in_progress.stderr).contains("server 1 is being replaced"), "{in_progress:?}");
-    let late = cluster.exits(1, &["member", "replace", "1", &new_server.address, "--timeout", "1s"]);
-    let [out, err] = [&late.stdout, &late.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-    assert!(out.contains("moves to") && err.contains("start `mcomp server --id 1` there"), "{late:?}");
+    assert!(
+        String::from_utf8_lossy(&in_progress.stderr).contains("server 1 is being replaced"),
+        "{in_progress:?}"
+    );
+    let late = cluster.exits(
+        1,
+        &[
+            "member",
+            "replace",
+            "1",
+            &new_server.address,
+            "--timeout",
+            "1s",
+        ],
+    );
+    let [out, err] =
+        [&late.stdout, &late.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+    assert!(
+        out.contains("moves to") && err.contains("start `mcomp server --id 1` there"),
+        "{late:?}"
+    );
     cluster.ok(&["member", "replace", "1", &cluster.address(1)]);
     assert_eq!(listed(&cluster, 1)["moves_to"], Value::Null);
     let in_use = cluster.exits(64, &["member", "replace", "1", &cluster.address(2)]);
-    assert!(String::from_utf8_lossy(&in_use.stderr).contains("address of server 2"), "{in_use:?}");
+    assert!(
+        String::from_utf8_lossy(&in_use.stderr).contains("address of server 2"),
+        "{in_use:?}"
+    );
     cluster.kill_server(0);
     let unreachable = cluster.exits(69, &["member", "replace", "1", &new_server.address]);
-    assert!(String::from_utf8_lossy(&unreachable.stderr).contains("server 0 is unreachable"), "{unreachable:?}");
+    assert!(
+        String::from_utf8_lossy(&unreachable.stderr).contains("server 0 is unreachable"),
+        "{unreachable:?}"
+    );
     cluster.start_server(0);
     cluster.wait_until_serving();
 }

@@ -1,4 +1,5 @@
-//! Servers restart while many threads change one block. Each call succeeds, and each change is made once.
+//! Servers restart while many threads change one block. Each call succeeds, and each change is made
+//! once.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -21,7 +22,11 @@ const THREADS: u64 = 32;
 
 /// A client whose timeout is long enough for a loaded machine.
 fn patient_client(cluster: &Cluster) -> Client {
-    Client::with_options(Options { timeout: TIMEOUT, ..Options::from_config(&cluster.config()) }).expect("a client")
+    Client::with_options(Options {
+        timeout: TIMEOUT,
+        ..Options::from_config(&cluster.config())
+    })
+    .expect("a client")
 }
 
 /// The previous values that one thread has got from the two words.
@@ -46,9 +51,13 @@ fn change(client: &Client, thread: u64, seen: &mut Seen) -> Result<(), Error> {
         }
         4 => {
             let mut batch = client.batch();
-            batch.atomic(COUNTER, AtomicOp::Add, 1).atomic(COUNTER, AtomicOp::Add, 1);
+            batch
+                .atomic(COUNTER, AtomicOp::Add, 1)
+                .atomic(COUNTER, AtomicOp::Add, 1);
             for outcome in batch.run() {
-                let BatchOutcome::Previous(previous) = outcome? else { panic!("an addition has a previous value") };
+                let BatchOutcome::Previous(previous) = outcome? else {
+                    panic!("an addition has a previous value")
+                };
                 seen.added.push(previous);
             }
         }
@@ -57,12 +66,16 @@ fn change(client: &Client, thread: u64, seen: &mut Seen) -> Result<(), Error> {
     Ok(())
 }
 
-/// Runs each step beside the threads. Then checks that each value of the two words was passed exactly once.
+/// Runs each step beside the threads. Then checks that each value of the two words was passed
+/// exactly once.
 fn beside_a_busy_block(steps: &[&dyn Fn(&mut Cluster)]) {
     let mut cluster = setup().start_servers();
     cluster.wait_until_serving();
     let clients = [(); 4].map(|()| patient_client(&cluster));
-    let (stop, calls) = (AtomicBool::new(false), [const { AtomicU64::new(0) }; THREADS as usize]);
+    let (stop, calls) = (
+        AtomicBool::new(false),
+        [const { AtomicU64::new(0) }; THREADS as usize],
+    );
     let run = |thread: u64| {
         let (_stop, mut seen) = (StopOnDrop(&stop), Seen::default());
         while !stop.load(Relaxed) {
@@ -73,13 +86,20 @@ fn beside_a_busy_block(steps: &[&dyn Fn(&mut Cluster)]) {
         seen
     };
     let wait_for_calls = || {
-        for (calls, enough) in calls.each_ref().map(|calls| (calls, calls.load(Relaxed) + 10)) {
-            wait_until("each thread makes calls", || calls.load(Relaxed) >= enough || stop.load(Relaxed));
+        for (calls, enough) in calls
+            .each_ref()
+            .map(|calls| (calls, calls.load(Relaxed) + 10))
+        {
+            wait_until("each thread makes calls", || {
+                calls.load(Relaxed) >= enough || stop.load(Relaxed)
+            });
         }
     };
     let seen: Vec<Seen> = std::thread::scope(|scope| {
         let stop_threads = StopOnDrop(&stop);
-        let threads: Vec<_> = (0..THREADS).map(|thread| scope.spawn(move || run(thread))).collect();
+        let threads: Vec<_> = (0..THREADS)
+            .map(|thread| scope.spawn(move || run(thread)))
+            .collect();
         for step in steps {
             wait_for_calls();
             step(&mut cluster);
@@ -87,13 +107,23 @@ fn beside_a_busy_block(steps: &[&dyn Fn(&mut Cluster)]) {
         }
         wait_for_calls();
         drop(stop_threads);
-        threads.into_iter().map(|thread| thread.join().expect("each call succeeds")).collect()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("each call succeeds"))
+            .collect()
     });
-    let (added, swapped): (Vec<_>, Vec<_>) = seen.into_iter().map(|seen| (seen.added, seen.swapped)).unzip();
+    let (added, swapped): (Vec<_>, Vec<_>) = seen
+        .into_iter()
+        .map(|seen| (seen.added, seen.swapped))
+        .unzip();
     for (addr, mut previous) in [(COUNTER, added.concat()), (SWAPPED, swapped.concat())] {
         previous.sort_unstable();
         let last = clients[0].fetch_add(addr, 0).expect("three of three");
-        assert!(previous.iter().copied().eq(0..last), "the word at {addr} is {last} after {} changes", previous.len());
+        assert!(
+            previous.iter().copied().eq(0..last),
+            "the word at {addr} is {last} after {} changes",
+            previous.len()
+        );
     }
 }
 
@@ -105,15 +135,27 @@ fn restart(cluster: &mut Cluster, id: u32) {
 /// Changes a limit, so that the servers start again inside their processes.
 fn reload(cluster: &mut Cluster, ids: &[u32]) {
     let config = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg is there");
-    fs::write(cluster.config_path(), config + "\n[limits]\nmax_connections = 900\n").expect("mcomp.cfg is writable");
-    ids.iter().for_each(|id| cluster.signal_server(*id, Signal::HUP));
-    wait_until("the servers have reloaded", || ids.iter().all(|id| cluster.log("server", *id).contains("reloaded")));
+    fs::write(
+        cluster.config_path(),
+        config + "\n[limits]\nmax_connections = 900\n",
+    )
+    .expect("mcomp.cfg is writable");
+    ids.iter()
+        .for_each(|id| cluster.signal_server(*id, Signal::HUP));
+    wait_until("the servers have reloaded", || {
+        ids.iter()
+            .all(|id| cluster.log("server", *id).contains("reloaded"))
+    });
 }
 
 #[test]
 fn planned_restarts_leave_no_outcome_unknown() {
     let reload = |cluster: &mut Cluster| reload(cluster, &[0]);
-    beside_a_busy_block(&[&|cluster| restart(cluster, 0), &|cluster| restart(cluster, 1), &reload]);
+    beside_a_busy_block(&[
+        &|cluster| restart(cluster, 0),
+        &|cluster| restart(cluster, 1),
+        &reload,
+    ]);
 }
 
 #[test]
@@ -122,14 +164,28 @@ fn restarts_of_all_servers_leave_no_outcome_unknown() {
     beside_a_busy_block(&[&restart_in_turn, &|cluster| reload(cluster, &[0, 1, 2])]);
 }
 
-/// Sends an addition that a replica may have executed before. Returns the previous value, or the status of a rejection.
+/// Sends an addition that a replica may have executed before. Returns the previous value, or the
+/// status of a rejection.
 fn repeat(cluster: &Cluster, server: u32, id: RetryId) -> Result<u64, Status> {
-    let mut peer = Peer::open(&raw::tcp(cluster, server), &raw::hello(cluster, server, Role::Client));
-    let add = raw::body(&Request::Atomic { addr: COUNTER, op: AtomicOp::Add, operand: 1, expected: 0 });
-    let reply =
-        peer.call_with_flags(Kind::Atomic as u8, flags::RETRY_ID | flags::REPEATED, &[&id.emit(), &add[..]].concat());
+    let mut peer = Peer::open(
+        &raw::tcp(cluster, server),
+        &raw::hello(cluster, server, Role::Client),
+    );
+    let add = raw::body(&Request::Atomic {
+        addr: COUNTER,
+        op: AtomicOp::Add,
+        operand: 1,
+        expected: 0,
+    });
+    let reply = peer.call_with_flags(
+        Kind::Atomic as u8,
+        flags::RETRY_ID | flags::REPEATED,
+        &[&id.emit(), &add[..]].concat(),
+    );
     match reply.status() {
-        Status::Ok => Ok(u64::from_le_bytes(reply.body[..8].try_into().expect("a previous value"))),
+        Status::Ok => Ok(u64::from_le_bytes(
+            reply.body[..8].try_into().expect("a previous value"),
+        )),
         status => Err(status),
     }
 }
@@ -138,7 +194,9 @@ fn repeat(cluster: &Cluster, server: u32, id: RetryId) -> Result<u64, Status> {
 fn result_from(cluster: &Cluster, servers: &[u32], id: RetryId) -> u64 {
     let mut result = None;
     wait_until("a server has the result", || {
-        result = servers.iter().find_map(|server| repeat(cluster, *server, id).ok());
+        result = servers
+            .iter()
+            .find_map(|server| repeat(cluster, *server, id).ok());
         result.is_some()
     });
     result.expect("the wait has ended")
@@ -154,12 +212,18 @@ fn add_hundreds(client: &Client, hundreds: u64) {
     }
 }
 
-/// Two additions are overtaken by 3,000 others. Only the first was executed before `fault`, at server 0.
+/// Two additions are overtaken by 3,000 others. Only the first was executed before `fault`, at
+/// server 0.
 fn overtaken_additions_are_made_once(fault: impl FnOnce(&mut Cluster), survivors: &[u32]) {
     let mut cluster = setup().start_servers();
     cluster.wait_until_serving();
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970");
-    let [executed, lost] = [1, 2].map(|session| RetryId { session, number: now.as_micros() as u64 * 4096 });
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .expect("after 1970");
+    let [executed, lost] = [1, 2].map(|session| RetryId {
+        session,
+        number: now.as_micros() as u64 * 4096,
+    });
     assert_eq!(result_from(&cluster, &[0], executed), 0);
     let client = patient_client(&cluster);
     add_hundreds(&client, 30);
@@ -167,7 +231,10 @@ fn overtaken_additions_are_made_once(fault: impl FnOnce(&mut Cluster), survivors
     let before = client.fetch_add(COUNTER, 0).expect("a majority");
     assert_eq!(result_from(&cluster, survivors, executed), 0);
     assert_eq!(result_from(&cluster, survivors, lost), before);
-    assert_eq!(client.fetch_add(COUNTER, 0).expect("a majority"), before + 1);
+    assert_eq!(
+        client.fetch_add(COUNTER, 0).expect("a majority"),
+        before + 1
+    );
 }
 
 #[test]
@@ -195,7 +262,10 @@ fn results_outlive_a_stop_of_all_servers() {
         (0..SERVERS).for_each(|id| cluster.signal_server(id, Signal::INT));
         (0..SERVERS).for_each(|id| cluster.stop_server(id));
         cluster.start_all_servers();
-        assert!((0..SERVERS).all(|id| !cluster.config().history_file(id).exists()), "a server removes its file");
+        assert!(
+            (0..SERVERS).all(|id| !cluster.config().history_file(id).exists()),
+            "a server removes its file"
+        );
     };
     overtaken_additions_are_made_once(restart_all, &[0, 1, 2]);
 }

@@ -15,18 +15,29 @@ fn peer(cluster: &Cluster) -> Peer {
 /// A retry id of today. A new cluster has not expired any of them.
 fn today(cluster: &Cluster) -> u64 {
     cluster.client().write_at(0, b"-").expect("three of three");
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970");
+    let since = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .expect("after 1970");
     since.as_micros() as u64 * 4096
 }
 
 fn call(peer: &mut Peer, request: &Request<'_>, today: u64) -> Frame {
-    peer.call_named(request.kind() as u8, RetryId { session: 7, number: today }, &raw::body(request))
+    peer.call_named(
+        request.kind() as u8,
+        RetryId {
+            session: 7,
+            number: today,
+        },
+        &raw::body(request),
+    )
 }
 
 /// The ranges in the body of a WRITEV request.
 fn ranges(list: &[(u64, u64)]) -> Vec<u8> {
     let head = (list.len() as u64).to_le_bytes();
-    let entries = list.iter().flat_map(|(addr, len)| [addr.to_le_bytes(), len.to_le_bytes()]);
+    let entries = list
+        .iter()
+        .flat_map(|(addr, len)| [addr.to_le_bytes(), len.to_le_bytes()]);
     head.into_iter().chain(entries.flatten()).collect()
 }
 
@@ -42,14 +53,30 @@ fn batch_items_after_many_ranges_have_their_own_ids() {
     (10..14).for_each(|addr| emit_item(&Request::Write { addr, data: b"x" }, &mut body));
     let mut peer = peer(&cluster);
     for _ in 0..2 {
-        let reply = peer.call_named(Kind::Batch as u8, RetryId { session: 7, number: today }, &body);
+        let reply = peer.call_named(
+            Kind::Batch as u8,
+            RetryId {
+                session: 7,
+                number: today,
+            },
+            &body,
+        );
         let items = mcomp_wire::BatchItems::parse_reply(&reply.body).expect("an answer for each");
-        let statuses: Vec<_> = items.items().map(|item: BatchItem<'_>| Status::from_wire(item.status)).collect();
+        let statuses: Vec<_> = items
+            .items()
+            .map(|item: BatchItem<'_>| Status::from_wire(item.status))
+            .collect();
         assert_eq!(statuses, [Status::Ok; 5]);
     }
     let client = cluster.client();
-    assert_eq!(client.read_vec(0, 14).expect("three of three"), b"e\0d\0\0\0\0\0\0\0xxxx");
-    assert_eq!(client.read_vec(BLOCK - 1, 2).expect("three of three"), b"bc");
+    assert_eq!(
+        client.read_vec(0, 14).expect("three of three"),
+        b"e\0d\0\0\0\0\0\0\0xxxx"
+    );
+    assert_eq!(
+        client.read_vec(BLOCK - 1, 2).expect("three of three"),
+        b"bc"
+    );
 }
 
 /// The clock of one client is ahead, and one block has dropped older results because of it.
@@ -63,21 +90,37 @@ fn a_retry_that_expired_for_one_block_changes_none() {
     // A first attempt is looked up among the last 2,000 operations.
     let last = 2500;
     for count in 0..=last {
-        let write = Request::Write { addr: BLOCK, data: &[19] };
+        let write = Request::Write {
+            addr: BLOCK,
+            data: &[19],
+        };
         assert_eq!(call(&mut peer, &write, later + count).status(), Status::Ok);
     }
-    let both = Request::Write { addr: BLOCK - 1, data: b"no" };
+    let both = Request::Write {
+        addr: BLOCK - 1,
+        data: b"no",
+    };
     let reply = call(&mut peer, &both, today);
     assert_eq!(reply.status(), Status::RetryExpired, "{reply:?}");
     let clock = u64::from_le_bytes(reply.body[..8].try_into().expect("a clock"));
     assert_eq!(clock, later + last);
     let client = cluster.client();
-    assert_eq!(client.read_vec(BLOCK - 1, 2).expect("three of three"), [0, 19]);
+    assert_eq!(
+        client.read_vec(BLOCK - 1, 2).expect("three of three"),
+        [0, 19]
+    );
     assert_eq!(call(&mut peer, &both, clock + 1).status(), Status::Ok);
     // A request without a retry id gets no error about one.
-    let fill = raw::body(&Request::Fill { addr: 0, len: 20 * BLOCK, byte: 5 });
+    let fill = raw::body(&Request::Fill {
+        addr: 0,
+        len: 20 * BLOCK,
+        byte: 5,
+    });
     assert_eq!(peer.call(Kind::Fill as u8, 1, &fill).status(), Status::Ok);
-    assert_eq!(client.read_vec(BLOCK - 1, 2).expect("three of three"), [5, 5]);
+    assert_eq!(
+        client.read_vec(BLOCK - 1, 2).expect("three of three"),
+        [5, 5]
+    );
 }
 
 /// A long copy is split into parts with one retry id.
@@ -91,14 +134,29 @@ fn long_copies_may_overlap_in_both_directions() {
     client.write_at(0, &expected).expect("three of three");
     let mut today = today(&cluster);
     expected[0] = b'-';
-    for (from, to, len) in [(5, 700_001, 2_500_000), (1_000_000, 3, 3_000_000), (1, 8192, 1 << 20)] {
+    for (from, to, len) in [
+        (5, 700_001, 2_500_000),
+        (1_000_000, 3, 3_000_000),
+        (1, 8192, 1 << 20),
+    ] {
         today += 1;
-        let copy = Request::Copy { from, to, len, source: None };
+        let copy = Request::Copy {
+            from,
+            to,
+            len,
+            source: None,
+        };
         assert_eq!(call(&mut peer, &copy, today).status(), Status::Ok);
         expected.copy_within(from as usize..(from + len) as usize, to as usize);
-        assert!(client.read_vec(0, 4 << 20).expect("three of three") == expected, "{copy:?}");
+        assert!(
+            client.read_vec(0, 4 << 20).expect("three of three") == expected,
+            "{copy:?}"
+        );
         client.copy(from + 9, to, len).expect("three of three");
         expected.copy_within(from as usize + 9..(from + 9 + len) as usize, to as usize);
-        assert!(client.read_vec(0, 4 << 20).expect("three of three") == expected, "{copy:?}, by the library");
+        assert!(
+            client.read_vec(0, 4 << 20).expect("three of three") == expected,
+            "{copy:?}, by the library"
+        );
     }
 }

@@ -13,8 +13,8 @@ use crate::harness::{Cluster, Process, lines_of, send_signal};
 
 /// A worker that alternates between some operations and a pause.
 ///
-/// A pause follows a number of operations and not a time, so that a worker also advances on a loaded machine. The signal
-/// arrives up to a tick later, at any point of a later operation.
+/// A pause follows a number of operations and not a time, so that a worker also advances on a
+/// loaded machine. The signal arrives up to a tick later, at any point of a later operation.
 pub(super) struct WorkerProcess {
     process: Process,
     lines: Receiver<String>,
@@ -30,23 +30,42 @@ enum WorkerState {
 }
 
 impl WorkerProcess {
-    pub(super) fn start(cluster: &Cluster, number: u64, max_pause: Duration, mut random: Rng) -> WorkerProcess {
+    pub(super) fn start(
+        cluster: &Cluster,
+        number: u64,
+        max_pause: Duration,
+        mut random: Rng,
+    ) -> WorkerProcess {
         let mut command = worker::command(cluster, number, random.u64(..));
-        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("a worker");
+        let mut child = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("a worker");
         let lines = lines_of(child.stdout.take().expect("a pipe"));
         let state = WorkerState::Running { reports_left: 1 };
-        WorkerProcess { process: Process(child), lines, state, max_pause, random }
+        WorkerProcess {
+            process: Process(child),
+            lines,
+            state,
+            max_pause,
+            random,
+        }
     }
 
     /// Counts the new reports, and begins or ends a pause.
     pub(super) fn tick(&mut self, tally: &Tally) {
-        assert_eq!(self.process.0.try_wait().expect("a child"), None, "a worker has ended");
+        assert_eq!(
+            self.process.0.try_wait().expect("a child"),
+            None,
+            "a worker has ended"
+        );
         let reports = self.lines.try_iter().filter_map(|line| parse_report(&line));
         let count = reports.map(|report| tally.add(report)).count() as u64;
         self.state = match self.state {
-            WorkerState::Running { reports_left } if count < reports_left => {
-                WorkerState::Running { reports_left: reports_left - count }
-            }
+            WorkerState::Running { reports_left } if count < reports_left => WorkerState::Running {
+                reports_left: reports_left - count,
+            },
             WorkerState::Running { .. } => self.pause(tally),
             WorkerState::Paused { until } if Instant::now() < until => self.state,
             WorkerState::Paused { .. } => self.resume(),
@@ -56,14 +75,19 @@ impl WorkerProcess {
     fn pause(&mut self, tally: &Tally) -> WorkerState {
         send_signal(self.process.0.id(), Signal::STOP);
         tally.add(Ok(Event::WorkerPaused));
-        WorkerState::Paused { until: Instant::now() + mostly_short(self.max_pause, &mut self.random) }
+        WorkerState::Paused {
+            until: Instant::now() + mostly_short(self.max_pause, &mut self.random),
+        }
     }
 
     fn resume(&mut self) -> WorkerState {
         send_signal(self.process.0.id(), Signal::CONT);
-        // Longer pauses come with more operations between them, so that workers still run side by side.
+        // Longer pauses come with more operations between them, so that workers still run side by
+        // side.
         let max_reports = 50 * self.max_pause.as_secs();
-        WorkerState::Running { reports_left: self.random.u64(1..=max_reports) }
+        WorkerState::Running {
+            reports_left: self.random.u64(1..=max_reports),
+        }
     }
 }
 
@@ -83,7 +107,12 @@ enum Fault {
 
 impl ServerFaults {
     pub(super) fn new(max_pause: Duration, random: Rng) -> ServerFaults {
-        ServerFaults { fault: None, next_change: Instant::now() + max_pause, max_pause, random }
+        ServerFaults {
+            fault: None,
+            next_change: Instant::now() + max_pause,
+            max_pause,
+            random,
+        }
     }
 
     /// Begins or ends a fault, if its time has come.
@@ -122,7 +151,8 @@ impl ServerFaults {
     }
 }
 
-/// Whether the workers have done enough for another fault. Otherwise a slow cluster would never have a leader.
+/// Whether the workers have done enough for another fault. Otherwise a slow cluster would never
+/// have a leader.
 fn has_advanced(tally: &Tally) -> bool {
     let faults = tally.count(Event::ServerFrozen) + tally.count(Event::ServerKilled);
     tally.count(Event::Removed) > 10 * faults

@@ -1,4 +1,5 @@
-//! Snapshots during the run. Each name in each of them must have the bytes that its labels describe.
+//! Snapshots during the run. Each name in each of them must have the bytes that its labels
+//! describe.
 
 use std::fs;
 use std::path::Path;
@@ -27,19 +28,30 @@ pub(super) fn take_and_compare(config: &Config, tally: &Tally, stop: &AtomicBool
             continue;
         };
         tally.add(Ok(Event::SnapshotTaken));
-        compare(&Chain::open(&created.path).expect("a published snapshot opens"), tally);
+        compare(
+            &Chain::open(&created.path).expect("a published snapshot opens"),
+            tally,
+        );
         paths.push(created.path);
         if paths.len() == CHAIN_LEN {
-            paths.drain(..).for_each(|path| fs::remove_file(path).expect("a snapshot can be removed"));
+            paths
+                .drain(..)
+                .for_each(|path| fs::remove_file(path).expect("a snapshot can be removed"));
         }
     }
 }
 
 fn compare(snapshot: &Chain, tally: &Tally) {
     let mut memory = Vec::new();
-    snapshot.export_stream(&mut memory, Path::new("memory"), &mut |_, _| {}).expect("a published snapshot reads");
+    snapshot
+        .export_stream(&mut memory, Path::new("memory"), &mut |_, _| {})
+        .expect("a published snapshot reads");
     // A snapshot has no table if the metadata had no leader.
-    let table = snapshot.newest().allocation_table().expect("a published table reads").unwrap_or_default();
+    let table = snapshot
+        .newest()
+        .allocation_table()
+        .expect("a published table reads")
+        .unwrap_or_default();
     for array in table.iter().filter(|allocation| allocation.name.is_some()) {
         tally.add(compare_array(array, &memory));
     }

@@ -52,7 +52,10 @@ pub(super) type Report = Result<Event, Violation>;
 
 /// Sends a report from a worker to the test.
 pub(super) fn print_report(report: &Report) {
-    println!("{PREFIX}{}", serde_json::to_string(report).expect("a report is JSON"));
+    println!(
+        "{PREFIX}{}",
+        serde_json::to_string(report).expect("a report is JSON")
+    );
 }
 
 /// The report in a line of a worker, if it has one.

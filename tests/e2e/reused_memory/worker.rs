@@ -1,7 +1,8 @@
-//! A process that creates, checks, rewrites, resizes, replaces and removes arrays at random. It is this test binary again.
+//! A process that creates, checks, rewrites, resizes, replaces and removes arrays at random. It is
+//! this test binary again.
 //!
-//! All workers share a few names. A worker makes space by freeing any allocation, also one that another worker still fills.
-//! It keeps its handles without regard to that.
+//! All workers share a few names. A worker makes space by freeing any allocation, also one that
+//! another worker still fills. It keeps its handles without regard to that.
 
 use std::ops::Range;
 use std::process::Command;
@@ -18,7 +19,8 @@ use super::contents::Contents;
 use super::tally::{Event, Violation, print_report};
 use crate::harness::{Cluster, config_at};
 
-/// Variable that turns the test `ENTRY` into a worker: its number, its seed and the path of mcomp.cfg.
+/// Variable that turns the test `ENTRY` into a worker: its number, its seed and the path of
+/// mcomp.cfg.
 const ARGUMENTS: &str = "MCOMP_TEST_WORKER";
 const ENTRY: &str = "reused_memory::arrays_keep_their_bytes_without_replicas";
 const NAMES: u32 = 32;
@@ -31,20 +33,32 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 pub(super) fn command(cluster: &Cluster, number: u64, seed: u64) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("the test binary"));
     command.args(["--exact", ENTRY, "--nocapture"]);
-    command.env(ARGUMENTS, format!("{number} {seed} {}", cluster.config_path().display()));
+    command.env(
+        ARGUMENTS,
+        format!("{number} {seed} {}", cluster.config_path().display()),
+    );
     command
 }
 
 /// Runs operations until it is killed, if this process is a worker.
 pub(super) fn run_if_worker() {
-    let Ok(arguments) = std::env::var(ARGUMENTS) else { return };
+    let Ok(arguments) = std::env::var(ARGUMENTS) else {
+        return;
+    };
     // A paused worker cannot notice the end of the test.
     set_parent_process_death_signal(Some(Signal::KILL)).expect("a process may ask for a signal");
-    let [number, seed, path] = arguments.splitn(3, ' ').collect::<Vec<_>>()[..] else { panic!("{arguments}") };
+    let [number, seed, path] = arguments.splitn(3, ' ').collect::<Vec<_>>()[..] else {
+        panic!("{arguments}")
+    };
     let client = connect(path, number.parse().expect("a number"));
     let session = RenewedSession::new(client.clone());
     let random = Rng::with_seed(seed.parse().expect("a number"));
-    let mut worker = Worker { client, session, arrays: Vec::new(), random };
+    let mut worker = Worker {
+        client,
+        session,
+        arrays: Vec::new(),
+        random,
+    };
     loop {
         let report = worker.run_operation().or_else(Failure::into_report);
         print_report(&report);
@@ -54,10 +68,12 @@ pub(super) fn run_if_worker() {
     }
 }
 
-/// A client that reads from the segments, through Unix sockets or through TCP, depending on the number.
+/// A client that reads from the segments, through Unix sockets or through TCP, depending on the
+/// number.
 fn connect(config_path: &str, number: u64) -> Client {
     let mut options = Options::from_config(&config_at(config_path.as_ref()));
-    (options.segment, options.unix) = [(true, true), (false, false), (false, true)][number as usize % 3];
+    (options.segment, options.unix) =
+        [(true, true), (false, false), (false, true)][number as usize % 3];
     Client::with_options(options).expect("a client")
 }
 
@@ -106,8 +122,15 @@ impl Worker {
             5..8 => self.random.u64(1..K / 8),
             _ => self.random.u64(K / 8..K * 3 / 2),
         };
-        let min_size = if self.random.bool() { size } else { size.div_ceil(2) };
-        let contents = Contents { seed: self.random.u64(..), min_size };
+        let min_size = if self.random.bool() {
+            size
+        } else {
+            size.div_ceil(2)
+        };
+        let contents = Contents {
+            seed: self.random.u64(..),
+            min_size,
+        };
         let handle = self.allocate(size)?;
         handle.write_at(0, &contents.bytes(&(0..size)))?;
         self.publish(Array { handle, contents })
@@ -124,8 +147,14 @@ impl Worker {
     /// Allocates memory and opens it. Frees other allocations until there is space.
     fn allocate(&mut self, size: u64) -> Result<Client, Error> {
         loop {
-            match self.session.current()?.allocate(AllocationSpec { size, ..AllocationSpec::default() }) {
-                Err(Error::Metadata { status: Status::Full, .. }) => self.make_space(size)?,
+            match self.session.current()?.allocate(AllocationSpec {
+                size,
+                ..AllocationSpec::default()
+            }) {
+                Err(Error::Metadata {
+                    status: Status::Full,
+                    ..
+                }) => self.make_space(size)?,
                 allocated => return self.client.open_allocation(&allocated?),
             }
         }
@@ -135,7 +164,8 @@ impl Worker {
     fn make_space(&mut self, size: u64) -> Result<(), Error> {
         print_report(&Ok(Event::ClusterFull));
         let start = self.random.u64(..=self.client.size() - size);
-        let overlaps = |other: &&Allocation| other.addr < start + size && start < other.addr + other.capacity;
+        let overlaps =
+            |other: &&Allocation| other.addr < start + size && start < other.addr + other.capacity;
         for allocation in self.client.allocations()?.iter().filter(overlaps) {
             print_report(&Ok(self.free(allocation)?));
         }
@@ -145,7 +175,12 @@ impl Worker {
     fn publish(&mut self, array: Array) -> Result<Event, Failure> {
         let Allocation { addr, size, .. } = *array.allocation();
         let name = self.choose_name();
-        self.session.current()?.publish(array.allocation(), &name, array.contents.labels(), Replaces::Anything)?;
+        self.session.current()?.publish(
+            array.allocation(),
+            &name,
+            array.contents.labels(),
+            Replaces::Anything,
+        )?;
         self.keep(array);
         if size < BLOCK_SIZE / 2 {
             Ok(Event::CreatedInOneBlock)
@@ -162,18 +197,28 @@ impl Worker {
     }
 
     fn free(&self, allocation: &Allocation) -> Result<Event, Error> {
-        self.session.current()?.free(allocation.addr, Some(allocation.generation))?;
+        self.session
+            .current()?
+            .free(allocation.addr, Some(allocation.generation))?;
         Ok(Event::Removed)
     }
 
     /// Shrinks, grows or moves an array.
     fn resize(&mut self) -> Result<Event, Failure> {
         let array = self.choose_array();
-        let Allocation { addr, generation, .. } = *array.allocation();
+        let Allocation {
+            addr, generation, ..
+        } = *array.allocation();
         let min_size = array.contents.min_size;
         let size = self.random.u64(min_size..=(2 * min_size).min(2 * K));
-        let resized = self.session.current()?.resize(addr, size, Some(generation))?;
-        self.keep(Array { handle: self.client.open_allocation(&resized)?, ..array });
+        let resized = self
+            .session
+            .current()?
+            .resize(addr, size, Some(generation))?;
+        self.keep(Array {
+            handle: self.client.open_allocation(&resized)?,
+            ..array
+        });
         Ok(Event::Resized)
     }
 
@@ -186,8 +231,12 @@ impl Worker {
     fn open_from_listing(&mut self) -> Result<Event, Failure> {
         let mut named = self.client.allocations()?;
         named.retain(|allocation| allocation.name.is_some());
-        let Some(allocation) = self.random.choice(named) else { return Ok(Event::LeaseBroken) };
-        self.keep(Array::from_handle(self.client.open_allocation(&allocation)?));
+        let Some(allocation) = self.random.choice(named) else {
+            return Ok(Event::LeaseBroken);
+        };
+        self.keep(Array::from_handle(
+            self.client.open_allocation(&allocation)?,
+        ));
         Ok(Event::Opened)
     }
 }
@@ -203,7 +252,9 @@ impl Worker {
         let middle = range.start + head.len() as u64;
         let written = match self.random.u32(..3) {
             0 => array.handle.write_at(range.start, &bytes),
-            1 => array.handle.write_vectored(&[(middle, tail), (range.start, head)]),
+            1 => array
+                .handle
+                .write_vectored(&[(middle, tail), (range.start, head)]),
             _ => {
                 let mut batch = self.client.batch();
                 batch.on(&array.handle).write(range.start, &bytes);
@@ -212,7 +263,9 @@ impl Worker {
         };
         match written {
             Ok(()) => Ok(Event::Written),
-            Err(error) => self.check_rejection(&array, error).map(|()| Event::WriteRejected),
+            Err(error) => self
+                .check_rejection(&array, error)
+                .map(|()| Event::WriteRejected),
         }
     }
 
@@ -223,27 +276,59 @@ impl Worker {
         let mut buffer = vec![0; (range.end - range.start) as usize];
         let (method, read) = match self.random.u32(..3) {
             0 => ("plain", array.handle.read_at(range.start, &mut buffer)),
-            1 => ("vectored", self.read_vectored(&array, range.start, &mut buffer)),
-            _ => ("batch", self.read_in_batch(&array, range.start, &mut buffer)),
+            1 => (
+                "vectored",
+                self.read_vectored(&array, range.start, &mut buffer),
+            ),
+            _ => (
+                "batch",
+                self.read_in_batch(&array, range.start, &mut buffer),
+            ),
         };
         // A failed read may leave zeros anywhere in the buffer, but no byte of another array.
-        let contents = if read.is_ok() { array.contents } else { Contents { min_size: 0, ..array.contents } };
-        let source = || format!("a {method} read of {range:?} with the result {read:?}: {:?}", array.allocation());
+        let contents = if read.is_ok() {
+            array.contents
+        } else {
+            Contents {
+                min_size: 0,
+                ..array.contents
+            }
+        };
+        let source = || {
+            format!(
+                "a {method} read of {range:?} with the result {read:?}: {:?}",
+                array.allocation()
+            )
+        };
         contents.check(range.start, &buffer, source)?;
         match read {
             Ok(()) => Ok(Event::Read),
-            Err(error) => self.check_rejection(&array, error).map(|()| Event::ReadRejected),
+            Err(error) => self
+                .check_rejection(&array, error)
+                .map(|()| Event::ReadRejected),
         }
     }
 
-    fn read_vectored(&mut self, array: &Array, offset: u64, buffer: &mut [u8]) -> Result<(), Error> {
+    fn read_vectored(
+        &mut self,
+        array: &Array,
+        offset: u64,
+        buffer: &mut [u8],
+    ) -> Result<(), Error> {
         let (head, tail) = buffer.split_at_mut(self.random.usize(..=buffer.len()));
         let middle = offset + head.len() as u64;
-        array.handle.read_vectored(&mut [(middle, tail), (offset, head)])
+        array
+            .handle
+            .read_vectored(&mut [(middle, tail), (offset, head)])
     }
 
     /// Reads in a batch that also has an item for another handle, which may have ended or not.
-    fn read_in_batch(&mut self, array: &Array, offset: u64, buffer: &mut [u8]) -> Result<(), Error> {
+    fn read_in_batch(
+        &mut self,
+        array: &Array,
+        offset: u64,
+        buffer: &mut [u8],
+    ) -> Result<(), Error> {
         let other = self.choose_array();
         let mut batch = self.client.batch();
         batch.on(&other.handle).read(0, 1);
@@ -253,14 +338,21 @@ impl Worker {
 
     /// Succeeds if the error is a rejection, and the array has ended indeed.
     fn check_rejection(&self, array: &Array, error: Error) -> Result<(), Failure> {
-        if !matches!(error, Error::Metadata { status: Status::NotFound, .. }) {
+        if !matches!(
+            error,
+            Error::Metadata {
+                status: Status::NotFound,
+                ..
+            }
+        ) {
             return Err(error.into());
         }
         let opened = array.allocation();
         match self.client.peek_allocation_at(opened.addr)? {
-            Some(present) if present.generation == opened.generation => {
-                Err(Violation::WrongError(format!("{present:?} exists, and is rejected: {error}")).into())
-            }
+            Some(present) if present.generation == opened.generation => Err(Violation::WrongError(
+                format!("{present:?} exists, and is rejected: {error}"),
+            )
+            .into()),
             _ => Ok(()),
         }
     }
@@ -279,7 +371,11 @@ impl Worker {
     /// The newest array, or any one.
     fn choose_array(&mut self) -> Array {
         let count = self.arrays.len();
-        let at = if self.random.bool() { count - 1 } else { self.random.usize(..count) };
+        let at = if self.random.bool() {
+            count - 1
+        } else {
+            self.random.usize(..count)
+        };
         self.arrays[at].clone()
     }
 
@@ -315,9 +411,9 @@ impl Failure {
     fn into_report(self) -> Result<Event, Violation> {
         match self {
             Failure::Call(Error::Metadata { .. }) => Ok(Event::LeaseBroken),
-            Failure::Call(Error::Unavailable(_) | Error::Timeout(_) | Error::Busy(_) | Error::Unknown(_)) => {
-                Ok(Event::Interrupted)
-            }
+            Failure::Call(
+                Error::Unavailable(_) | Error::Timeout(_) | Error::Busy(_) | Error::Unknown(_),
+            ) => Ok(Event::Interrupted),
             Failure::Call(error) => Err(Violation::WrongError(format!("{error:?}"))),
             Failure::Violation(violation) => Err(violation),
         }

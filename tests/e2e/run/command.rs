@@ -19,12 +19,20 @@ const DEFAULT_SIGNALS: &[&str] = &["env", "--default-signal"];
 #[test]
 fn the_exit_code_and_the_streams_pass_through() {
     let site = Site::new();
-    let mut run = site.start(1, SHARE, &["sh", "-c", "cat; echo \"$0\" >&2; exit 7", "--heap"]);
+    let mut run = site.start(
+        1,
+        SHARE,
+        &["sh", "-c", "cat; echo \"$0\" >&2; exit 7", "--heap"],
+    );
     run.take_stdin().write_all(b"input").expect("a pipe");
     let run = run.exits(7);
     assert_eq!([run.stdout(), run.stderr()], ["input", "--heap\n"]);
-    site.start(1, SHARE, &["./mcomp.cfg"]).exits(126).says("mcomp.cfg");
-    site.start(1, SHARE, &["no-such-program"]).exits(127).says("no-such-program");
+    site.start(1, SHARE, &["./mcomp.cfg"])
+        .exits(126)
+        .says("mcomp.cfg");
+    site.start(1, SHARE, &["no-such-program"])
+        .exits(127)
+        .says("no-such-program");
     site.await_end_of_processes();
 }
 
@@ -33,7 +41,9 @@ fn the_flags_end_at_the_program() {
     let site = Site::new();
     let mut command = site.cluster().command(&[]);
     command
-        .args(["run", "--json", "-v", "--share", "t-*", "echo", "-q", "--", "--heap"])
+        .args([
+            "run", "--json", "-v", "--share", "t-*", "echo", "-q", "--", "--heap",
+        ])
         .env("MCOMP_PRELOAD", library());
     let run = site.spawn(command).exits(0);
     assert_eq!(run.stdout(), "-q -- --heap\n");
@@ -46,20 +56,33 @@ fn the_flags_end_at_the_program() {
 fn the_program_has_the_terminal() {
     let site = Site::new();
     let command = site.command(1, SHARE, &[PYTHON, &source("terminal.py")]);
-    site.spawn(with_prefix(&[DEFAULT_SIGNALS, &[PYTHON, &source("terminal.py")]].concat(), command)).succeeds();
+    site.spawn(with_prefix(
+        &[DEFAULT_SIGNALS, &[PYTHON, &source("terminal.py")]].concat(),
+        command,
+    ))
+    .succeeds();
 }
 
 #[test]
 fn signals_reach_the_program_and_its_death_is_repeated() {
     let site = Site::new();
-    let start = |script| site.spawn(with_prefix(DEFAULT_SIGNALS, site.command(1, SHARE, &["sh", "-c", script])));
+    let start = |script| {
+        site.spawn(with_prefix(
+            DEFAULT_SIGNALS,
+            site.command(1, SHARE, &["sh", "-c", script]),
+        ))
+    };
     for signal in [Signal::TERM, Signal::INT, Signal::HUP, Signal::USR1] {
-        let mut run = start("trap 'exit 9' TERM INT HUP USR1; echo ready; while :; do sleep 0.05; done");
+        let mut run =
+            start("trap 'exit 9' TERM INT HUP USR1; echo ready; while :; do sleep 0.05; done");
         run.await_line("ready");
         send_signal(run.pid(), signal);
         assert_eq!(run.await_end().code(), Some(9), "{signal:?}");
     }
-    for (script, signal) in [("kill -TERM $$", Signal::TERM), ("kill -KILL $$", Signal::KILL)] {
+    for (script, signal) in [
+        ("kill -TERM $$", Signal::TERM),
+        ("kill -KILL $$", Signal::KILL),
+    ] {
         assert_eq!(start(script).await_end().signal(), Some(signal.as_raw()));
     }
 }
@@ -68,7 +91,12 @@ fn signals_reach_the_program_and_its_death_is_repeated() {
 #[test]
 fn ignored_signals_and_the_process_group_stay() {
     let site = Site::new();
-    let show = ["grep", "-E", "^(SigIgn|SigBlk|NSpgid|NSsid)", "/proc/self/status"];
+    let show = [
+        "grep",
+        "-E",
+        "^(SigIgn|SigBlk|NSpgid|NSsid)",
+        "/proc/self/status",
+    ];
     let mut direct = Command::new(show[0]);
     direct.args(&show[1..]);
     let [direct, indirect] = [direct, site.command(1, SHARE, &show)].map(|command| {
@@ -76,7 +104,10 @@ fn ignored_signals_and_the_process_group_stay() {
         let output = site.spawn(with_prefix(&prefix, command)).succeeds();
         // The C library uses the signals from 32 on.
         let without_own_signals = |line: &str| match line.strip_prefix("SigIgn:\t") {
-            Some(mask) => format!("{:x}", u64::from_str_radix(mask, 16).expect("a mask") & 0x7fff_ffff),
+            Some(mask) => format!(
+                "{:x}",
+                u64::from_str_radix(mask, 16).expect("a mask") & 0x7fff_ffff
+            ),
             None => line.to_owned(),
         };
         output.lines().map(without_own_signals).collect::<Vec<_>>()
@@ -87,7 +118,8 @@ fn ignored_signals_and_the_process_group_stay() {
 #[test]
 fn the_stores_are_at_the_server_when_the_command_returns() {
     let (site, program) = (Site::new(), c_program("objects"));
-    site.start(1, SHARE, &[&program, "leave_objects"]).succeeds();
+    site.start(1, SHARE, &[&program, "leave_objects"])
+        .succeeds();
     site.kill_processes();
     let mut names = site.names();
     names.sort();
@@ -105,8 +137,15 @@ fn patterns_select_the_names_and_the_report_lists_them() {
     let mut names = site.names();
     names.sort();
     let report = run.exits(0).stderr();
-    assert_eq!(names, [format!("shm/grid.{pid}"), format!("shm/sim1.{pid}")]);
-    for line in [format!("shared: shm/sim1.{pid} (8 MiB)"), format!("local: shm/other.{pid}"), "moved: ".to_owned()] {
+    assert_eq!(
+        names,
+        [format!("shm/grid.{pid}"), format!("shm/sim1.{pid}")]
+    );
+    for line in [
+        format!("shared: shm/sim1.{pid} (8 MiB)"),
+        format!("local: shm/other.{pid}"),
+        "moved: ".to_owned(),
+    ] {
         assert!(report.contains(&line), "{line} is missing in {report}");
     }
 }
@@ -115,7 +154,9 @@ fn patterns_select_the_names_and_the_report_lists_them() {
 fn the_library_is_found_or_its_build_is_explained() {
     let site = Site::new();
     let folders = ["bin", "lib/mcomp"].map(|folder| site.folder().join(folder));
-    folders.iter().for_each(|folder| fs::create_dir_all(folder).expect("a folder"));
+    folders
+        .iter()
+        .for_each(|folder| fs::create_dir_all(folder).expect("a folder"));
     copy_program(MCOMP.as_ref(), &folders[0].join("mcomp"));
     let start = || {
         let mut command = site.command(0, SHARE, &["grep", "-q", LIBRARY, "/proc/self/maps"]);
@@ -156,17 +197,34 @@ for name in "execl", "execlp", "execle":
     names.sort();
     assert_eq!(
         names,
-        ["empty", "env", "execl", "execle", "execlp", "found", "other", "spawned"].map(|name| format!("shm/t-{name}"))
+        [
+            "empty", "env", "execl", "execle", "execlp", "found", "other", "spawned"
+        ]
+        .map(|name| format!("shm/t-{name}"))
     );
-    let deep = "import ctypes, os\ntry: ctypes.CDLL('libm.so.6', os.RTLD_DEEPBIND)\nexcept OSError: exit(3)";
-    site.start(1, SHARE, &[PYTHON, "-c", deep]).exits(3).says("RTLD_DEEPBIND");
+    let deep = "import ctypes, os\ntry: ctypes.CDLL('libm.so.6', os.RTLD_DEEPBIND)\nexcept \
+                OSError: exit(3)";
+    site.start(1, SHARE, &[PYTHON, "-c", deep])
+        .exits(3)
+        .says("RTLD_DEEPBIND");
     let cleared = "import os; os.environ.clear(); exit(3 if os.system('true') else 0)";
-    site.start(1, SHARE, &[PYTHON, "-c", cleared]).exits(3).says("LD_PRELOAD");
-    for (starter, flag, word) in
-        [("exec", "-static", "static"), ("env", "-static", "static"), ("env", "-DLIKE_GO", "Go")]
-    {
-        let script = format!("{starter} {} plainly true", c_program_with("launch", &[flag]));
-        site.start(1, SHARE, &["sh", "-c", &script]).exits(0).says(word);
+    site.start(1, SHARE, &[PYTHON, "-c", cleared])
+        .exits(3)
+        .says("LD_PRELOAD");
+    for (starter, flag, word) in [
+        ("exec", "-static", "static"),
+        ("env", "-static", "static"),
+        ("env", "-DLIKE_GO", "Go"),
+    ] {
+        let script = format!(
+            "{starter} {} plainly true",
+            c_program_with("launch", &[flag])
+        );
+        site.start(1, SHARE, &["sh", "-c", &script])
+            .exits(0)
+            .says(word);
     }
-    site.start(1, SHARE, &[MCOMP, "run", "--share", "x", "--", "true"]).exits(64).says("already");
+    site.start(1, SHARE, &[MCOMP, "run", "--share", "x", "--", "true"])
+        .exits(64)
+        .says("already");
 }

@@ -19,14 +19,22 @@ fn site() -> Option<Site> {
 
 /// Starts a case of `heap.c`.
 fn start(site: &Site, machine: usize, flags: &[&str], case: &str) -> Run {
-    site.start(machine, &[HEAP, flags].concat(), &[&c_program("heap"), case])
+    site.start(
+        machine,
+        &[HEAP, flags].concat(),
+        &[&c_program("heap"), case],
+    )
 }
 
 #[test]
 fn a_heap_behaves_like_private_memory_and_is_freed() {
     let Some(site) = site() else { return };
     for machine in [0, 1] {
-        assert!(start(&site, machine, &[], "all").succeeds().ends_with("flushed at the exit\n"));
+        assert!(
+            start(&site, machine, &[], "all")
+                .succeeds()
+                .ends_with("flushed at the exit\n")
+        );
         assert!(site.is_empty());
     }
 }
@@ -35,23 +43,39 @@ fn a_heap_behaves_like_private_memory_and_is_freed() {
 fn a_full_heap_fails_the_call_in_any_process() {
     let Some(site) = site() else { return };
     for case in ["exceed_the_heap", "processes_share_the_size"] {
-        assert!(start(&site, 1, &[], case).exits(0).says("heap").starts_with("mcomp run: "));
+        assert!(
+            start(&site, 1, &[], case)
+                .exits(0)
+                .says("heap")
+                .starts_with("mcomp run: ")
+        );
     }
 }
 
 #[test]
 fn a_heap_that_exceeds_the_cluster_is_refused() {
     let Some(site) = site() else { return };
-    assert_eq!(site.start(1, &["--heap", "1GiB"], &["echo", "started"]).exits(73).stdout(), "");
+    assert_eq!(
+        site.start(1, &["--heap", "1GiB"], &["echo", "started"])
+            .exits(73)
+            .stdout(),
+        ""
+    );
     assert!(site.is_empty());
 }
 
 #[test]
 fn the_child_of_a_fork_gets_an_exact_copy_or_a_sentence() {
     let Some(site) = site() else { return };
-    start(&site, 1, &[], "fork_without_a_copy").exits(0).says("--heap-fork");
-    start(&site, 1, COPY, "fork_beside_a_storing_thread").exits(0).says("--heap-fork");
-    start(&site, 1, COPY, "fork_beside_a_stack_in_the_heap").exits(0).says("MAP_STACK");
+    start(&site, 1, &[], "fork_without_a_copy")
+        .exits(0)
+        .says("--heap-fork");
+    start(&site, 1, COPY, "fork_beside_a_storing_thread")
+        .exits(0)
+        .says("--heap-fork");
+    start(&site, 1, COPY, "fork_beside_a_stack_in_the_heap")
+        .exits(0)
+        .says("MAP_STACK");
     for machine in [0, 1] {
         start(&site, machine, COPY, "fork_with_a_copy").succeeds();
         site.await_empty();
@@ -71,8 +95,12 @@ fn a_killed_program_leaves_no_memory() {
     assert!(!site.is_empty());
     // The frozen command cannot react to the end of the program.
     freeze(run.pid());
-    [program, run.pid()].into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
-    wait_at_most(BEFORE_EXPIRY, "the keeper has freed the heap", || site.is_empty());
+    [program, run.pid()]
+        .into_iter()
+        .for_each(|pid| send_signal(pid, Signal::KILL));
+    wait_at_most(BEFORE_EXPIRY, "the keeper has freed the heap", || {
+        site.is_empty()
+    });
     site.await_end_of_processes();
 }
 
@@ -87,29 +115,56 @@ fn the_report_has_the_peak_of_the_heap() {
 fn a_subshell_has_the_values_of_its_shell_in_a_copy() {
     let Some(site) = site() else { return };
     let script = r#"x=$(seq 100000); echo "$x" | wc -l"#;
-    assert_eq!(site.start(1, &[HEAP, COPY].concat(), &["bash", "-c", script]).succeeds(), "100000\n");
+    assert_eq!(
+        site.start(1, &[HEAP, COPY].concat(), &["bash", "-c", script])
+            .succeeds(),
+        "100000\n"
+    );
 }
 
 #[test]
 fn the_areas_of_jemalloc_lie_in_the_heap() {
     let Some(site) = site() else { return };
-    let library = format!("/usr/lib/{}-linux-gnu/libjemalloc.so.2", std::env::consts::ARCH);
+    let library = format!(
+        "/usr/lib/{}-linux-gnu/libjemalloc.so.2",
+        std::env::consts::ARCH
+    );
     if !std::path::Path::new(&library).exists() {
         return skip("jemalloc is not installed");
     }
-    let script = "blocks = [bytes([n % 256]) * 4000 for n in range(1000)]; print(sum(block[-1] for block in blocks))";
+    let script = "blocks = [bytes([n % 256]) * 4000 for n in range(1000)]; print(sum(block[-1] \
+                  for block in blocks))";
     let mut command = site.command(1, &["-v", "--heap", "32MiB"], &[PYTHON, "-c", script]);
-    command.env("LD_PRELOAD", library).env("PYTHONMALLOC", "malloc");
+    command
+        .env("LD_PRELOAD", library)
+        .env("PYTHONMALLOC", "malloc");
     let run = site.spawn(command).exits(0);
-    assert_eq!(run.stdout(), format!("{}\n", (0..1000).map(|n| n % 256).sum::<u32>()));
-    assert!(run.stderr().contains("heap: at most") && !run.stderr().contains("at most 0"), "{}", run.stderr());
+    assert_eq!(
+        run.stdout(),
+        format!("{}\n", (0..1000).map(|n| n % 256).sum::<u32>())
+    );
+    assert!(
+        run.stderr().contains("heap: at most") && !run.stderr().contains("at most 0"),
+        "{}",
+        run.stderr()
+    );
 }
 
 #[test]
 fn a_process_ends_with_its_last_thread() {
     let Some(site) = site() else { return };
-    assert!(start(&site, 1, &[], "the_last_thread_ends_the_process").succeeds().ends_with("the last thread"));
-    start(&site, 1, &["--share", "t-*"], "a_child_ends_with_the_thread_that_has_forked").succeeds();
+    assert!(
+        start(&site, 1, &[], "the_last_thread_ends_the_process")
+            .succeeds()
+            .ends_with("the last thread")
+    );
+    start(
+        &site,
+        1,
+        &["--share", "t-*"],
+        "a_child_ends_with_the_thread_that_has_forked",
+    )
+    .succeeds();
 }
 
 #[test]
@@ -129,7 +184,9 @@ fn a_killed_process_changes_no_page_of_the_next_one() {
 #[test]
 fn a_robust_mutex_in_the_heap_is_refused() {
     let Some(site) = site() else { return };
-    start(&site, 1, &[], "a_robust_mutex_is_refused").exits(0).says("robust");
+    start(&site, 1, &[], "a_robust_mutex_is_refused")
+        .exits(0)
+        .says("robust");
 }
 
 #[test]
@@ -139,6 +196,15 @@ fn constructors_and_fork_handlers_of_libraries_have_the_memory() {
         "LD_PRELOAD=$LD_PRELOAD:{} exec sh -c '(exit 0); (exit 0); exit $?'",
         c_program_with("early", &["-shared", "-fPIC"])
     );
-    site.start(1, SHARE_AND_HEAP, &["sh", "-c", &script]).succeeds();
-    assert_eq!(site.cluster().client().open("shm/t-early").expect("an object").read_vec(0, 1).expect("a read"), [2]);
+    site.start(1, SHARE_AND_HEAP, &["sh", "-c", &script])
+        .succeeds();
+    assert_eq!(
+        site.cluster()
+            .client()
+            .open("shm/t-early")
+            .expect("an object")
+            .read_vec(0, 1)
+            .expect("a read"),
+        [2]
+    );
 }

@@ -1,4 +1,5 @@
-//! Each program is compiled once for each version of its source, also if several tests need it at once.
+//! Each program is compiled once for each version of its source, also if several tests need it at
+//! once.
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,7 +13,10 @@ pub(super) const PYTHON: &str = "/usr/bin/python3";
 
 /// Path of a file in the folder `programs`.
 pub(super) fn source(file: &str) -> String {
-    format!("{}/../tests/e2e/run/programs/{file}", env!("CARGO_MANIFEST_DIR"))
+    format!(
+        "{}/../tests/e2e/run/programs/{file}",
+        env!("CARGO_MANIFEST_DIR")
+    )
 }
 
 /// Path of the program from `NAME.c`.
@@ -22,33 +26,60 @@ pub(super) fn c_program(name: &str) -> String {
 
 /// Like [`c_program`], with more flags for the compiler.
 pub(super) fn c_program_with(name: &str, flags: &[&str]) -> String {
-    // With its built-in functions, the compiler would remove calls of malloc and stores before free.
-    compile("cc", &format!("{name}.c"), &[&["-O1", "-fno-builtin"], flags].concat())
+    // With its built-in functions, the compiler would remove calls of malloc and stores before
+    // free.
+    compile(
+        "cc",
+        &format!("{name}.c"),
+        &[&["-O1", "-fno-builtin"], flags].concat(),
+    )
 }
 
 /// Path of the program with Boost. Skips the test if Boost is missing.
 pub(super) fn boost_program() -> Option<String> {
-    let probe = ["c++", "-E", "-x", "c++", "-include", "boost/version.hpp", "/dev/null"];
+    let probe = [
+        "c++",
+        "-E",
+        "-x",
+        "c++",
+        "-include",
+        "boost/version.hpp",
+        "/dev/null",
+    ];
     works_or_skip(&probe).then(|| compile("c++", "boost.cpp", &["-O0"]))
 }
 
 /// Whether [`PYTHON`] has a module. Otherwise skips the test.
 pub(super) fn has_module_or_skip(module: &str) -> bool {
-    works_or_skip(&[PYTHON, "-c", &format!("import importlib.util; assert importlib.util.find_spec('{module}')")])
+    works_or_skip(&[
+        PYTHON,
+        "-c",
+        &format!("import importlib.util; assert importlib.util.find_spec('{module}')"),
+    ])
 }
 
 /// Whether a command succeeds. Otherwise skips the test.
 pub(super) fn works_or_skip(words: &[&str]) -> bool {
-    let works = Command::new(words[0]).args(&words[1..]).output().is_ok_and(|output| output.status.success());
+    let works = Command::new(words[0])
+        .args(&words[1..])
+        .output()
+        .is_ok_and(|output| output.status.success());
     if !works {
-        skip(&format!("`{}` fails; CONTRIBUTING.md lists the packages", words.join(" ")));
+        skip(&format!(
+            "`{}` fails; CONTRIBUTING.md lists the packages",
+            words.join(" ")
+        ));
     }
     works
 }
 
 fn compile(compiler: &str, file: &str, flags: &[&str]) -> String {
     let mut hasher = DefaultHasher::new();
-    ([file, "common.h"].map(|file| fs::read(source(file)).expect("a source")), flags).hash(&mut hasher);
+    (
+        [file, "common.h"].map(|file| fs::read(source(file)).expect("a source")),
+        flags,
+    )
+        .hash(&mut hasher);
     // A refusal may repeat the path, so the name contains none of the flags.
     let folder = format!("{}/run-programs", env!("CARGO_TARGET_TMPDIR"));
     let program = format!("{folder}/{:016x}", hasher.finish());
@@ -57,9 +88,16 @@ fn compile(compiler: &str, file: &str, flags: &[&str]) -> String {
     turn.lock().expect("a lock");
     if !Path::new(&program).exists() {
         let draft = format!("{program}.{}", std::process::id());
-        let output = Command::new(compiler).args(flags).args(["-pthread", "-o", &draft, &source(file)]).output();
+        let output = Command::new(compiler)
+            .args(flags)
+            .args(["-pthread", "-o", &draft, &source(file)])
+            .output();
         let output = output.expect("a compiler");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         fs::rename(draft, &program).expect("a new name");
     }
     program

@@ -43,7 +43,10 @@ fn static_setuid_and_go_programs_do_not_start() {
         ("./privileged".to_owned(), "setuid"),
     ];
     for (program, word) in programs {
-        check_refusal_of_start(site.start(1, SHARE, &[&[program.as_str()][..], &ECHO].concat()), word);
+        check_refusal_of_start(
+            site.start(1, SHARE, &[&[program.as_str()][..], &ECHO].concat()),
+            word,
+        );
     }
 }
 
@@ -56,7 +59,10 @@ fn no_program_starts_with_replicas() {
 #[test]
 fn no_program_starts_without_userfaultfd() {
     let (site, launch) = (Site::new(), c_program("launch"));
-    let command = with_prefix(&[&launch, "without-userfaultfd"], site.command(1, SHARE, &ECHO[1..]));
+    let command = with_prefix(
+        &[&launch, "without-userfaultfd"],
+        site.command(1, SHARE, &ECHO[1..]),
+    );
     check_refusal_of_start(site.spawn(command), "userfaultfd");
 }
 
@@ -91,21 +97,42 @@ fn an_object_is_no_file() {
 
 #[test]
 fn locks_that_need_one_kernel_are_refused() {
-    check_refusals_of_calls(SHARE, &[("requeue", "futex"), ("inherit_priority", "priority")]);
+    check_refusals_of_calls(
+        SHARE,
+        &[("requeue", "futex"), ("inherit_priority", "priority")],
+    );
 }
 
 #[test]
 fn transfers_that_bypass_page_faults_are_refused() {
-    check_refusals_of_calls(SHARE, &[("set_up_a_ring", "io_uring"), ("read_directly", "O_DIRECT")]);
-    Site::new().start(1, SHARE, &[&c_program("refusals"), "set_up_a_ring_without_libc"]).succeeds();
+    check_refusals_of_calls(
+        SHARE,
+        &[("set_up_a_ring", "io_uring"), ("read_directly", "O_DIRECT")],
+    );
+    Site::new()
+        .start(
+            1,
+            SHARE,
+            &[&c_program("refusals"), "set_up_a_ring_without_libc"],
+        )
+        .succeeds();
     if allows_heap_or_skip() {
-        check_refusals_of_calls(SHARE_AND_HEAP, &[("read_directly_into_the_heap", "O_DIRECT")]);
+        check_refusals_of_calls(
+            SHARE_AND_HEAP,
+            &[("read_directly_into_the_heap", "O_DIRECT")],
+        );
     }
 }
 
 #[test]
 fn the_child_of_clone_has_no_memory() {
-    check_refusals_of_calls(SHARE, &[("load_after_clone", "clone"), ("load_after_raw_clone", "clone")]);
+    check_refusals_of_calls(
+        SHARE,
+        &[
+            ("load_after_clone", "clone"),
+            ("load_after_raw_clone", "clone"),
+        ],
+    );
 }
 
 #[test]

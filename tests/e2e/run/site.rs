@@ -1,4 +1,5 @@
-//! A server on machine 0, where programs map in place, and machines 1 and 2, where they start pagers.
+//! A server on machine 0, where programs map in place, and machines 1 and 2, where they start
+//! pagers.
 
 use std::cell::Cell;
 use std::fs::{self, File};
@@ -9,25 +10,37 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 
 use super::setup;
-use crate::harness::{Cluster, Process, Setup, TIMEOUT, lines_of, pause_between_polls, skip, with_prefix};
+use crate::harness::{
+    Cluster, Process, Setup, TIMEOUT, lines_of, pause_between_polls, skip, with_prefix,
+};
 use crate::mapping::machines::Machines;
 
 /// File name of the preloaded library.
 pub(super) const LIBRARY: &str = "libmcomp_preload.so";
-/// Time limit for a program. Some programs need several seconds of a processor that other tests use too.
+/// Time limit for a program. Some programs need several seconds of a processor that other tests use
+/// too.
 pub(super) const RUN_TIMEOUT: Duration = Duration::from_secs(120);
-/// Pause between two looks at a program. It is longer than that of the harness, because programs run for seconds.
+/// Pause between two looks at a program. It is longer than that of the harness, because programs
+/// run for seconds.
 const POLL_DELAY: Duration = Duration::from_millis(5);
 
 /// Path of the preloaded library, which Cargo builds beside the test binary.
 pub(super) fn library() -> PathBuf {
-    std::env::current_exe().expect("the test binary").with_file_name(LIBRARY)
+    std::env::current_exe()
+        .expect("the test binary")
+        .with_file_name(LIBRARY)
 }
 
-/// Whether this user has the full userfault level of userfaultfd, which a heap needs. Otherwise skips the test.
+/// Whether this user has the full userfault level of userfaultfd, which a heap needs. Otherwise
+/// skips the test.
 pub(super) fn allows_heap_or_skip() -> bool {
-    let is_for_all = fs::read("/proc/sys/vm/unprivileged_userfaultfd").is_ok_and(|text| text == b"1\n");
-    let has_device = File::options().read(true).write(true).open("/dev/userfaultfd").is_ok();
+    let is_for_all =
+        fs::read("/proc/sys/vm/unprivileged_userfaultfd").is_ok_and(|text| text == b"1\n");
+    let has_device = File::options()
+        .read(true)
+        .write(true)
+        .open("/dev/userfaultfd")
+        .is_ok();
     let allows = geteuid().is_root() || is_for_all || has_device;
     if !allows {
         skip("a heap needs the full userfault level of userfaultfd");
@@ -51,22 +64,49 @@ impl Site {
 
     /// Like [`Site::new`], with another cluster.
     pub(super) fn with(setup: Setup) -> Site {
-        Site { inits: Vec::new(), machines: Machines::bare(setup.start_servers()), runs: Cell::new(0) }
+        Site {
+            inits: Vec::new(),
+            machines: Machines::bare(setup.start_servers()),
+            runs: Cell::new(0),
+        }
     }
 
-    /// Machines with their own network, process ids and /dev/shm. Without the rights, reports a skip and is [`Site::new`].
+    /// Machines with their own network, process ids and /dev/shm. Without the rights, reports a
+    /// skip and is [`Site::new`].
     pub(super) fn isolated() -> Site {
-        let Some(machines) = Machines::bare_in_namespaces(setup()) else { return Site::new() };
+        let Some(machines) = Machines::bare_in_namespaces(setup()) else {
+            return Site::new();
+        };
         let start_init = |_| {
             let mut command = Command::new("unshare");
             // The shell reaps orphans while it waits for `cat`, which ends with the test.
             let script = "mount -t tmpfs tmpfs /dev/shm && echo && cat; exit";
-            command.args(["--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", script]);
-            let mut init = Process(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("unshare"));
-            lines_of(init.0.stdout.take().expect("a pipe")).recv_timeout(TIMEOUT).expect("namespaces");
+            command.args([
+                "--pid",
+                "--fork",
+                "--kill-child",
+                "--mount-proc",
+                "sh",
+                "-c",
+                script,
+            ]);
+            let mut init = Process(
+                command
+                    .stdin(Stdio::piped())
+                    .stdout(Stdio::piped())
+                    .spawn()
+                    .expect("unshare"),
+            );
+            lines_of(init.0.stdout.take().expect("a pipe"))
+                .recv_timeout(TIMEOUT)
+                .expect("namespaces");
             init
         };
-        Site { inits: (1..=2).map(start_init).collect(), machines, runs: Cell::new(0) }
+        Site {
+            inits: (1..=2).map(start_init).collect(),
+            machines,
+            runs: Cell::new(0),
+        }
     }
 
     pub(super) fn is_isolated(&self) -> bool {
@@ -84,10 +124,21 @@ impl Site {
     /// The command `mcomp run FLAGS -- PROGRAM` on a machine.
     pub(super) fn command(&self, machine: usize, flags: &[&str], program: &[&str]) -> Command {
         let mut command = self.cluster().command(&[]);
-        command.arg("run").args(flags).arg("--").args(program).env("MCOMP_PRELOAD", library());
-        if let Some(init) = machine.checked_sub(1).and_then(|index| self.inits.get(index)) {
+        command
+            .arg("run")
+            .args(flags)
+            .arg("--")
+            .args(program)
+            .env("MCOMP_PRELOAD", library());
+        if let Some(init) = machine
+            .checked_sub(1)
+            .and_then(|index| self.inits.get(index))
+        {
             let namespaces = format!("/proc/{}/ns", init.0.id());
-            let (mounts, pids) = (format!("--mount={namespaces}/mnt"), format!("--pid={namespaces}/pid_for_children"));
+            let (mounts, pids) = (
+                format!("--mount={namespaces}/mnt"),
+                format!("--pid={namespaces}/pid_for_children"),
+            );
             let folder = self.folder().to_str().expect("text");
             command = with_prefix(&["nsenter", &mounts, &pids, "env", "-C", folder], command);
         }
@@ -102,21 +153,39 @@ impl Site {
     /// Starts any command. Its output goes to files, so it never blocks.
     pub(super) fn spawn(&self, mut command: Command) -> Run {
         let number = self.runs.replace(self.runs.get() + 1);
-        let [stdout, stderr] = ["out", "err"].map(|stream| self.folder().join(format!("run-{number}.{stream}")));
+        let [stdout, stderr] =
+            ["out", "err"].map(|stream| self.folder().join(format!("run-{number}.{stream}")));
         let create = |path| File::create(path).expect("a file");
-        // The logs of pagers end with the cluster. The variable also marks the processes of this site.
-        command.env("TMPDIR", self.folder()).current_dir(self.folder());
-        let child = command.stdin(Stdio::piped()).stdout(create(&stdout)).stderr(create(&stderr)).spawn();
-        Run { process: Process(child.expect("a program")), line: format!("{command:?}"), stdout, stderr }
+        // The logs of pagers end with the cluster. The variable also marks the processes of this
+        // site.
+        command
+            .env("TMPDIR", self.folder())
+            .current_dir(self.folder());
+        let child = command
+            .stdin(Stdio::piped())
+            .stdout(create(&stdout))
+            .stderr(create(&stderr))
+            .spawn();
+        Run {
+            process: Process(child.expect("a program")),
+            line: format!("{command:?}"),
+            stdout,
+            stderr,
+        }
     }
 
-    /// Runs a program on machines 1 and 2 at once, with its side as the last argument. Both must succeed in silence.
+    /// Runs a program on machines 1 and 2 at once, with its side as the last argument. Both must
+    /// succeed in silence.
     pub(super) fn run_pair(&self, flags: &[&str], program: &[&str]) {
-        let mut runs = [(1, "0"), (2, "1")].map(|(at, side)| self.start(at, flags, &[program, &[side]].concat()));
+        let mut runs = [(1, "0"), (2, "1")]
+            .map(|(at, side)| self.start(at, flags, &[program, &[side]].concat()));
         // One side would wait for ever after a failure of the other one.
         await_programs("both sides have ended", || {
             let statuses = runs.each_mut().map(Run::status);
-            assert!(statuses.iter().flatten().all(ExitStatus::success), "{statuses:?}");
+            assert!(
+                statuses.iter().flatten().all(ExitStatus::success),
+                "{statuses:?}"
+            );
             statuses.iter().all(Option::is_some)
         });
         runs.into_iter().for_each(|run| drop(run.succeeds()));
@@ -125,7 +194,10 @@ impl Site {
     /// Names of all allocations.
     pub(super) fn names(&self) -> Vec<String> {
         let allocations = self.cluster().client().allocations().expect("a list");
-        allocations.into_iter().filter_map(|allocation| allocation.name).collect()
+        allocations
+            .into_iter()
+            .filter_map(|allocation| allocation.name)
+            .collect()
     }
 
     /// Whether all bytes of the cluster are free.
@@ -152,7 +224,9 @@ impl Site {
                 return;
             }
             // A process may have ended meanwhile.
-            processes.into_iter().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+            processes
+                .into_iter()
+                .for_each(|pid| _ = kill_process(pid, Signal::KILL));
             pause_between_polls();
         }
     }
@@ -162,9 +236,16 @@ impl Site {
         let own_pid = |entry: fs::DirEntry| {
             let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
             let variables = fs::read(entry.path().join("environ")).ok()?;
-            variables.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes()).then_some(pid)
+            variables
+                .split(|byte| *byte == 0)
+                .any(|variable| variable == mark.as_bytes())
+                .then_some(pid)
         };
-        fs::read_dir("/proc").expect("Linux has it").flatten().filter_map(own_pid).collect()
+        fs::read_dir("/proc")
+            .expect("Linux has it")
+            .flatten()
+            .filter_map(own_pid)
+            .collect()
     }
 }
 
@@ -177,7 +258,10 @@ impl Drop for Site {
 fn await_programs(what: &str, mut event: impl FnMut() -> bool) {
     let deadline = Instant::now() + RUN_TIMEOUT;
     while !event() {
-        assert!(Instant::now() < deadline, "waited {RUN_TIMEOUT:?} in vain until {what}");
+        assert!(
+            Instant::now() < deadline,
+            "waited {RUN_TIMEOUT:?} in vain until {what}"
+        );
         std::thread::sleep(POLL_DELAY);
     }
 }
@@ -212,8 +296,14 @@ impl Run {
         let mut found = None;
         await_programs(&format!("the program prints {word}"), || {
             let status = self.status();
-            found = self.stdout().lines().find_map(|line| Some(line.strip_prefix(word)?.trim().to_owned()));
-            assert!(found.is_some() || status.is_none(), "the program has ended without {word}: {status:?}");
+            found = self
+                .stdout()
+                .lines()
+                .find_map(|line| Some(line.strip_prefix(word)?.trim().to_owned()));
+            assert!(
+                found.is_some() || status.is_none(),
+                "the program has ended without {word}: {status:?}"
+            );
             found.is_some()
         });
         found.expect("a line")
@@ -248,7 +338,10 @@ impl Run {
     /// Checks that stderr is one line with `word`, and returns the line.
     pub(super) fn says(&self, word: &str) -> String {
         let stderr = self.stderr();
-        assert!(stderr.lines().count() == 1 && stderr.contains(word), "expected one line with {word}");
+        assert!(
+            stderr.lines().count() == 1 && stderr.contains(word),
+            "expected one line with {word}"
+        );
         stderr
     }
 

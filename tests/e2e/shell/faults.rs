@@ -1,5 +1,5 @@
-//! Servers that are killed, restored or frozen, or that reply with errors. The shell reports the outcome of each
-//! request, or that it is unknown, and continues.
+//! Servers that are killed, restored or frozen, or that reply with errors. The shell reports the
+//! outcome of each request, or that it is unknown, and continues.
 
 use mcomp_test_support::fake::{Act, FakeServer, Handshake};
 use rustix::process::Signal;
@@ -40,15 +40,24 @@ fn a_restore_is_reported_once() {
         let message = shell.rejection("stale_epoch", request.clone());
         assert!(message.contains("was restored or lost since"), "{message}");
         let read = shell.ok(json!({"op": "read", "addr": K, "len": 8}));
-        assert_eq!(read["data"], "cmVzdG9yZWQ=", "{request} has changed the restored memory");
+        assert_eq!(
+            read["data"], "cmVzdG9yZWQ=",
+            "{request} has changed the restored memory"
+        );
         shell.ok(request);
     }
     // Only requests that use the memory get the error.
     cluster.ok(&["restore", &path]);
     shell.ok(json!({"op": "status"}));
     shell.ok(json!({"op": "snapshot"}));
-    shell.rejection("stale_epoch", json!({"op": "add", "addr": K + 8, "delta": 1}));
-    assert_eq!(shell.ok(json!({"op": "add", "addr": K + 8, "delta": 1}))["value"], 0);
+    shell.rejection(
+        "stale_epoch",
+        json!({"op": "add", "addr": K + 8, "delta": 1}),
+    );
+    assert_eq!(
+        shell.ok(json!({"op": "add", "addr": K + 8, "delta": 1}))["value"],
+        0
+    );
     shell.end();
 }
 
@@ -62,10 +71,18 @@ fn a_shell_works_when_its_servers_start_later() {
     }
     let message = shell.rejection("unavailable", json!({"op": "snapshot"}));
     assert!(message.contains(&cluster.snapshot_address(0)), "{message}");
-    let states = shell.ok(json!({"op": "status"}))["servers"].as_array().expect("servers").clone();
-    assert!(states.iter().all(|server| server["state"] == "unreachable"), "{states:?}");
+    let states = shell.ok(json!({"op": "status"}))["servers"]
+        .as_array()
+        .expect("servers")
+        .clone();
+    assert!(
+        states.iter().all(|server| server["state"] == "unreachable"),
+        "{states:?}"
+    );
     cluster.start_all_servers();
-    of_server_1().into_iter().for_each(|request| drop(shell.ok(request)));
+    of_server_1()
+        .into_iter()
+        .for_each(|request| drop(shell.ok(request)));
     (0..2).for_each(|id| cluster.start_snapshotter(id));
     shell.ok(json!({"op": "snapshot"}));
     shell.end();
@@ -79,20 +96,40 @@ fn a_killed_server_is_named_and_used_after_its_restart() {
     cluster.kill_server(1);
     // The shell can read the segment for a moment longer.
     let read = json!({"op": "read", "addr": K, "len": 1});
-    wait_until("the shell notices the death", || shell.call(read.clone())["outcome"] != "ok");
+    wait_until("the shell notices the death", || {
+        shell.call(read.clone())["outcome"] != "ok"
+    });
     for request in of_server_1() {
         let reply = shell.call(request.clone());
         let kind = reply["kind"].as_str().expect("a rejection").to_owned();
         // A request that changes memory may have reached the server before it died.
         let expected = if kind == "unknown" { "unknown" } else { "fail" };
         assert_eq!(reply["outcome"], expected, "{request} got {reply}");
-        assert!(["unavailable", "unknown"].contains(&kind.as_str()), "{request} got {reply}");
-        assert!(reply["error"].as_str().expect("checked").contains(&cluster.address(1)), "{request} got {reply}");
+        assert!(
+            ["unavailable", "unknown"].contains(&kind.as_str()),
+            "{request} got {reply}"
+        );
+        assert!(
+            reply["error"]
+                .as_str()
+                .expect("checked")
+                .contains(&cluster.address(1)),
+            "{request} got {reply}"
+        );
     }
-    assert_eq!(shell.ok(json!({"op": "read", "addr": K - 2, "len": 2}))["data"], "a2U=", "server 0 serves on");
+    assert_eq!(
+        shell.ok(json!({"op": "read", "addr": K - 2, "len": 2}))["data"],
+        "a2U=",
+        "server 0 serves on"
+    );
     cluster.start_server(1);
-    assert_eq!(shell.ok(json!({"op": "read", "addr": K - 2, "len": 4}))["data"], "a2VwdA==");
-    of_server_1().into_iter().for_each(|request| drop(shell.ok(request)));
+    assert_eq!(
+        shell.ok(json!({"op": "read", "addr": K - 2, "len": 4}))["data"],
+        "a2VwdA=="
+    );
+    of_server_1()
+        .into_iter()
+        .for_each(|request| drop(shell.ok(request)));
     shell.end();
 }
 
@@ -126,7 +163,9 @@ fn acknowledged_requests_survive_killed_servers() {
         // This thread fills the pipe and blocks, so that there are always requests in progress.
         // It is not scoped, because after a panic only the end of the shell unblocks it.
         let writer = std::thread::spawn(move || {
-            (0..ADDS).for_each(|_| std::io::Write::write_all(&mut stdin, line.as_bytes()).expect("it reads on"));
+            (0..ADDS).for_each(|_| {
+                std::io::Write::write_all(&mut stdin, line.as_bytes()).expect("it reads on")
+            });
         });
         for reply in 0..ADDS {
             tally.count(&shell.reply());
@@ -138,7 +177,10 @@ fn acknowledged_requests_survive_killed_servers() {
         writer.join().expect("the writer");
         shell.end();
         let found = cluster.client().fetch_add(K, 0).expect("a read");
-        assert!((tally.ok..=tally.ok + tally.unknown).contains(&found), "round {round}: {found} of {tally:?}");
+        assert!(
+            (tally.ok..=tally.ok + tally.unknown).contains(&found),
+            "round {round}: {found} of {tally:?}"
+        );
     }
     assert!(tally.ok > 2 * 300, "{tally:?}");
     eprintln!("{tally:?}");
@@ -151,13 +193,28 @@ fn requests_to_a_frozen_server_time_out_or_are_unknown() {
     shell.ok(json!({"op": "add", "addr": K, "delta": 1}));
     cluster.freeze_server(1);
     let reply = shell.call(json!({"op": "add", "addr": K, "delta": 1}));
-    assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("unknown"), &json!("unknown")), "{reply}");
-    assert!(reply["error"].as_str().expect("checked").contains(&cluster.address(1)), "{reply}");
+    assert_eq!(
+        (&reply["outcome"], &reply["kind"]),
+        (&json!("unknown"), &json!("unknown")),
+        "{reply}"
+    );
+    assert!(
+        reply["error"]
+            .as_str()
+            .expect("checked")
+            .contains(&cluster.address(1)),
+        "{reply}"
+    );
     // A read would succeed without the server, because the shell can read its segment.
-    for request in [json!({"op": "checksum", "addr": K, "len": 1}), json!({"op": "write", "addr": K + 64, "text": "x"})]
-    {
+    for request in [
+        json!({"op": "checksum", "addr": K, "len": 1}),
+        json!({"op": "write", "addr": K + 64, "text": "x"}),
+    ] {
         let message = shell.rejection("timeout", request);
-        assert!(message.contains(&cluster.address(1)) && message.contains("1s"), "{message}");
+        assert!(
+            message.contains(&cluster.address(1)) && message.contains("1s"),
+            "{message}"
+        );
     }
     shell.ok(json!({"op": "write", "addr": 0, "text": "server 0 serves on"}));
     let status = shell.ok(json!({"op": "status"}));
@@ -170,7 +227,10 @@ fn requests_to_a_frozen_server_time_out_or_are_unknown() {
         value = reply["value"].clone();
         reply["outcome"] == "ok"
     });
-    assert!([json!(1), json!(2)].contains(&value), "{value} from two adds");
+    assert!(
+        [json!(1), json!(2)].contains(&value),
+        "{value} from two adds"
+    );
     shell.end();
 }
 
@@ -187,22 +247,38 @@ fn every_status_has_the_same_kind_as_in_commands() {
     };
     for (status, code, kind) in STATUSES {
         let outcome = if code == 2 { "unknown" } else { "fail" };
-        assert_eq!(replies(Handshake::Accept, Act::Reject(status)), (json!(outcome), json!(kind)), "{status}");
+        assert_eq!(
+            replies(Handshake::Accept, Act::Reject(status)),
+            (json!(outcome), json!(kind)),
+            "{status}"
+        );
     }
-    assert_eq!(replies(Handshake::Send(vec![b'x'; 4096]), Act::Serve), (json!("fail"), json!("protocol")));
+    assert_eq!(
+        replies(Handshake::Send(vec![b'x'; 4096]), Act::Serve),
+        (json!("fail"), json!("protocol"))
+    );
 }
 
 #[test]
 fn a_closed_pipe_ends_the_shell_without_an_error() {
     let cluster = setup().start_servers();
     let mut command = cluster.command(&["shell"]);
-    command.stdin(std::process::Stdio::piped()).stdout(std::process::Stdio::piped());
-    let mut child = command.stderr(std::process::Stdio::piped()).spawn().expect("mcomp starts");
+    command
+        .stdin(std::process::Stdio::piped())
+        .stdout(std::process::Stdio::piped());
+    let mut child = command
+        .stderr(std::process::Stdio::piped())
+        .spawn()
+        .expect("mcomp starts");
     drop(child.stdout.take());
     let mut stdin = child.stdin.take().expect("piped");
     // The shell may end before it has read all lines.
     let _ = std::io::Write::write_all(&mut stdin, &b"{\"op\":\"status\"}\n".repeat(10));
     drop(stdin);
     let output = child.wait_with_output().expect("mcomp ends");
-    assert_eq!((output.status.code(), output.stderr.len()), (Some(0), 0), "{output:?}");
+    assert_eq!(
+        (output.status.code(), output.stderr.len()),
+        (Some(0), 0),
+        "{output:?}"
+    );
 }

@@ -14,7 +14,9 @@ use super::{NO_PROCESSES, processes, segments, signal_pid, wait_for_no_process};
 use crate::harness::{TIMEOUT, lines_of, mcomp, wait_until};
 
 /// The steps of the demo.
-const STEPS: [&str; 9] = ["start", "store", "read", "snapshot", "stop", "restore", "compare", "share", "clean up"];
+const STEPS: [&str; 9] = [
+    "start", "store", "read", "snapshot", "stop", "restore", "compare", "share", "clean up",
+];
 
 /// A demo with its own temporary folder. Dropping it kills the process and removes its segments.
 #[derive(Debug)]
@@ -27,22 +29,40 @@ struct Demo {
 
 impl Demo {
     fn start(flags: &[&str]) -> Demo {
-        Demo::start_in(tempfile::Builder::new().prefix("mcomp-test-").tempdir().expect("a scratch folder"), flags)
+        Demo::start_in(
+            tempfile::Builder::new()
+                .prefix("mcomp-test-")
+                .tempdir()
+                .expect("a scratch folder"),
+            flags,
+        )
     }
 
     fn start_in(dir: TempDir, flags: &[&str]) -> Demo {
         let mut command = mcomp(&[&["demo"], flags].concat());
         // The demo ignores variables for real clusters.
-        command.env("TMPDIR", dir.path()).env("MCOMP_CONFIG", "/no/such/mcomp.cfg").env("MCOMP_CLUSTER_K", "nonsense");
-        command.current_dir("/").stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .env("TMPDIR", dir.path())
+            .env("MCOMP_CONFIG", "/no/such/mcomp.cfg")
+            .env("MCOMP_CLUSTER_K", "nonsense");
+        command
+            .current_dir("/")
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let mut child = command.spawn().expect("the demo starts");
         let lines = lines_of(child.stdout.take().expect("piped"));
-        Demo { child, lines, dir: Some(dir) }
+        Demo {
+            child,
+            lines,
+            dir: Some(dir),
+        }
     }
 
     /// The next line of stdout.
     fn line(&self) -> String {
-        self.lines.recv_timeout(4 * TIMEOUT).expect("the demo goes on")
+        self.lines
+            .recv_timeout(4 * TIMEOUT)
+            .expect("the demo goes on")
     }
 
     /// The temporary folder.
@@ -74,7 +94,13 @@ impl Demo {
     fn check_removed(&self) {
         assert_eq!(processes(self.dir()), NO_PROCESSES, "processes");
         assert!(segments(&self.segments_prefix()).is_empty(), "segments");
-        assert_eq!(fs::read_dir(self.dir()).expect("the scratch folder").count(), 0, "files");
+        assert_eq!(
+            fs::read_dir(self.dir())
+                .expect("the scratch folder")
+                .count(),
+            0,
+            "files"
+        );
     }
 }
 
@@ -82,7 +108,9 @@ impl Drop for Demo {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        segments(&self.segments_prefix()).iter().for_each(|path| drop(fs::remove_file(path)));
+        segments(&self.segments_prefix())
+            .iter()
+            .for_each(|path| drop(fs::remove_file(path)));
     }
 }
 
@@ -92,19 +120,38 @@ fn two_demos_at_once_succeed_and_leave_nothing() {
     for (number, step) in (1..).zip(STEPS) {
         let head = format!("✓ {number} {step}");
         // Details of the previous step begin with spaces.
-        let line = (0..20).map(|_| text_demo.line()).find(|line| !line.starts_with(' ')).expect("a step");
+        let line = (0..20)
+            .map(|_| text_demo.line())
+            .find(|line| !line.starts_with(' '))
+            .expect("a step");
         assert!(line.starts_with(&head), "{line} is not {head}");
     }
     let report: Value = serde_json::from_str(&json_demo.line()).expect("JSON");
-    let names: Vec<&str> =
-        report["steps"].as_array().expect("steps").iter().flat_map(|step| step["name"].as_str()).collect();
-    assert_eq!((&report["outcome"], names), (&json!("ok"), STEPS.to_vec()), "{report}");
+    let names: Vec<&str> = report["steps"]
+        .as_array()
+        .expect("steps")
+        .iter()
+        .flat_map(|step| step["name"].as_str())
+        .collect();
+    assert_eq!(
+        (&report["outcome"], names),
+        (&json!("ok"), STEPS.to_vec()),
+        "{report}"
+    );
     for demo in [&mut text_demo, &mut json_demo] {
-        assert_eq!((demo.wait().code(), demo.stderr()), (Some(0), String::new()), "no messages");
+        assert_eq!(
+            (demo.wait().code(), demo.stderr()),
+            (Some(0), String::new()),
+            "no messages"
+        );
     }
     let last = text_demo.lines.iter().last().expect("a last line");
     assert!(last.starts_with("all steps succeeded"), "{last}");
-    assert_eq!(json_demo.lines.iter().count(), 0, "one JSON object and nothing else");
+    assert_eq!(
+        json_demo.lines.iter().count(),
+        0,
+        "one JSON object and nothing else"
+    );
     text_demo.check_removed();
     json_demo.check_removed();
 }
@@ -112,23 +159,37 @@ fn two_demos_at_once_succeed_and_leave_nothing() {
 /// Waits until the demo has completed `steps` steps, or for 0 until its first process runs.
 fn wait_for_steps(demo: &Demo, steps: usize) {
     if steps == 0 {
-        wait_until("a server is being started", || !processes(demo.dir()).is_empty());
+        wait_until("a server is being started", || {
+            !processes(demo.dir()).is_empty()
+        });
     }
     (0..steps).for_each(|_| while !demo.line().starts_with('✓') {});
 }
 
 #[test]
 fn an_interrupted_demo_leaves_nothing() {
-    for (steps, signal) in
-        [(0, Signal::INT), (1, Signal::TERM), (2, Signal::HUP), (3, Signal::INT), (4, Signal::INT), (5, Signal::INT)]
-    {
+    for (steps, signal) in [
+        (0, Signal::INT),
+        (1, Signal::TERM),
+        (2, Signal::HUP),
+        (3, Signal::INT),
+        (4, Signal::INT),
+        (5, Signal::INT),
+    ] {
         let mut demo = Demo::start(&[]);
         wait_for_steps(&demo, steps);
         signal_pid(demo.child.id(), signal);
         let status = demo.wait();
         let stderr = demo.stderr();
-        assert_eq!(status.signal(), Some(signal.as_raw()), "after {steps} steps: {status} {stderr}");
-        assert!(stderr.starts_with("mcomp demo: stopped by SIG") && stderr.ends_with("was removed\n"), "{stderr}");
+        assert_eq!(
+            status.signal(),
+            Some(signal.as_raw()),
+            "after {steps} steps: {status} {stderr}"
+        );
+        assert!(
+            stderr.starts_with("mcomp demo: stopped by SIG") && stderr.ends_with("was removed\n"),
+            "{stderr}"
+        );
         demo.check_removed();
     }
 }
@@ -137,17 +198,37 @@ fn an_interrupted_demo_leaves_nothing() {
 fn the_next_demo_cleans_up_after_a_killed_one() {
     let mut demo = Demo::start(&[]);
     wait_for_steps(&demo, 1);
-    assert!(!processes(demo.dir()).is_empty(), "the processes are seen while they run");
-    assert_eq!(segments(&demo.segments_prefix()).len(), 3, "the segments are seen while they are there");
+    assert!(
+        !processes(demo.dir()).is_empty(),
+        "the processes are seen while they run"
+    );
+    assert_eq!(
+        segments(&demo.segments_prefix()).len(),
+        3,
+        "the segments are seen while they are there"
+    );
     signal_pid(demo.child.id(), Signal::KILL);
     assert_eq!(demo.wait().signal(), Some(9));
     wait_for_no_process(demo.dir());
     let dir = demo.dir.take().expect("the first one had it");
-    assert_eq!(fs::read_dir(dir.path()).expect("the scratch folder").count(), 1, "its folder is left");
+    assert_eq!(
+        fs::read_dir(dir.path())
+            .expect("the scratch folder")
+            .count(),
+        1,
+        "its folder is left"
+    );
     let mut next = Demo::start_in(dir, &[]);
     // Each step has its own deadline, because all of them take long on a loaded machine.
     while next.lines.recv_timeout(TIMEOUT).is_ok() {}
-    assert_eq!((next.wait().code(), next.stderr()), (Some(0), String::new()), "no messages");
+    assert_eq!(
+        (next.wait().code(), next.stderr()),
+        (Some(0), String::new()),
+        "no messages"
+    );
     next.check_removed();
-    assert!(segments(&demo.segments_prefix()).is_empty(), "segments of the killed demo are left");
+    assert!(
+        segments(&demo.segments_prefix()).is_empty(),
+        "segments of the killed demo are left"
+    );
 }

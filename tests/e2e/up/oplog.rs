@@ -1,5 +1,5 @@
-//! The operation log. With `--op-log` or `[trace] op_log`, servers write one line for each request on the data path,
-//! including rejected ones.
+//! The operation log. With `--op-log` or `[trace] op_log`, servers write one line for each request
+//! on the data path, including rejected ones.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,29 +16,63 @@ type Fields = BTreeMap<String, String>;
 fn parsed(line: &str) -> Fields {
     let mut words = line.split(' ');
     let time = words.next().expect("a time");
-    let (seconds, micros) = time.split_once('.').unwrap_or_else(|| panic!("no time in {line}"));
-    assert!(seconds.parse::<u64>().is_ok_and(|seconds| seconds > 1_600_000_000), "{line}");
+    let (seconds, micros) = time
+        .split_once('.')
+        .unwrap_or_else(|| panic!("no time in {line}"));
+    assert!(
+        seconds
+            .parse::<u64>()
+            .is_ok_and(|seconds| seconds > 1_600_000_000),
+        "{line}"
+    );
     assert!(micros.len() == 6 && micros.parse::<u32>().is_ok(), "{line}");
-    let fields: Vec<(&str, &str)> = words.map(|word| word.split_once('=').expect("name=value")).collect();
+    let fields: Vec<(&str, &str)> = words
+        .map(|word| word.split_once('=').expect("name=value"))
+        .collect();
     let names: Vec<&str> = fields.iter().map(|(name, _)| *name).collect();
-    assert_eq!(names, ["conn", "op", "addr", "len", "status", "us"], "{line}");
+    assert_eq!(
+        names,
+        ["conn", "op", "addr", "len", "status", "us"],
+        "{line}"
+    );
     for number in ["conn", "len", "us"] {
-        let (_, value) = fields.iter().find(|(name, _)| *name == number).expect("it is there");
+        let (_, value) = fields
+            .iter()
+            .find(|(name, _)| *name == number)
+            .expect("it is there");
         assert!(value.parse::<u64>().is_ok(), "{number} in {line}");
     }
-    fields.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    fields
+        .into_iter()
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect()
 }
 
 /// Name, address, length and status of each operation in a log.
 fn operations(text: &str) -> Vec<String> {
-    assert!(text.is_empty() || text.ends_with('\n'), "half a line: {text}");
-    let short = |fields: Fields| ["op", "addr", "len", "status"].map(|name| fields[name].clone()).join(" ");
+    assert!(
+        text.is_empty() || text.ends_with('\n'),
+        "half a line: {text}"
+    );
+    let short = |fields: Fields| {
+        ["op", "addr", "len", "status"]
+            .map(|name| fields[name].clone())
+            .join(" ")
+    };
     text.lines().map(parsed).map(short).collect()
 }
 
 /// Runs each kind of operation of the command line once, on server 0.
 fn run_operations(cluster: &Cluster) {
-    for line in ["write 0 hello", "read 0 5", "fill 64 100 1", "copy 0 128 5", "add 8 1", "cas 8 1 2", "swap 8 0"] {
+    for line in [
+        "write 0 hello",
+        "read 0 5",
+        "fill 64 100 1",
+        "copy 0 128 5",
+        "add 8 1",
+        "cas 8 1 2",
+        "swap 8 0",
+    ] {
         cluster.ok(&line.split(' ').collect::<Vec<_>>());
     }
 }
@@ -66,9 +100,15 @@ fn a_cluster_logs_every_operation_of_each_server() {
         up.signal(Signal::TERM);
         assert_eq!(up.ended().code(), Some(0));
         assert_eq!(processes(cluster.dir.path()), NO_PROCESSES);
-        let log = |id: u32| operations(&fs::read_to_string(folder.join(format!("ops.{id}"))).expect("a log"));
+        let log = |id: u32| {
+            operations(&fs::read_to_string(folder.join(format!("ops.{id}"))).expect("a log"))
+        };
         let one_round = [&EXPECTED[..], &["read 65535 1 ok"]].concat();
-        assert_eq!(log(0), one_round.repeat(round), "an existing log is continued");
+        assert_eq!(
+            log(0),
+            one_round.repeat(round),
+            "an existing log is continued"
+        );
         assert_eq!(log(1), vec!["read 65536 1 ok"; round]);
     }
 }
@@ -82,11 +122,23 @@ fn a_server_logs_to_the_file_that_the_flag_names() {
     run_operations(&cluster);
     // The log is readable soon after each operation, while the server runs.
     let text = || fs::read_to_string(&log).expect("a log");
-    wait_until("the log is written", || text().lines().count() == EXPECTED.len());
+    wait_until("the log is written", || {
+        text().lines().count() == EXPECTED.len()
+    });
     assert_eq!(operations(&text()), EXPECTED);
-    assert_eq!(fs::metadata(&log).expect("a log").permissions().mode() & 0o777, 0o600, "only the owner can read it");
+    assert_eq!(
+        fs::metadata(&log).expect("a log").permissions().mode() & 0o777,
+        0o600,
+        "only the owner can read it"
+    );
     cluster.stop_server(0);
     assert_eq!(operations(&text()), EXPECTED);
-    let output = cluster.exits(74, &["server", "--id", "0", "--op-log", "no-such-folder/ops"]);
-    assert!(String::from_utf8_lossy(&output.stderr).contains("no-such-folder/ops"), "{output:?}");
+    let output = cluster.exits(
+        74,
+        &["server", "--id", "0", "--op-log", "no-such-folder/ops"],
+    );
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("no-such-folder/ops"),
+        "{output:?}"
+    );
 }

@@ -2,18 +2,23 @@
 
 use mcomp_snapshot::file::{Codec, EncodedChunk, MAX_CHUNK_BYTES};
 use mcomp_wire::{
-    AccumulateOp, Accumulation, AtomicOp, AtomicReply, BatchItems, Cas16Reply, Chunk, Corrections, ElementType, Kind,
-    Malformed, Ranges, ReadReplicaReply, Request, Status, emit_item, emit_reply_item, limits,
+    AccumulateOp, Accumulation, AtomicOp, AtomicReply, BatchItems, Cas16Reply, Chunk, Corrections,
+    ElementType, Kind, Malformed, Ranges, ReadReplicaReply, Request, Status, emit_item,
+    emit_reply_item, limits,
 };
 use uuid::Uuid;
 
 use crate::Seed;
 
-/// A request: its kind in the first byte, then its body. An accepted request has one encoding. Its reply and the memory
-/// that it accesses are within the limits of the protocol.
+/// A request: its kind in the first byte, then its body. An accepted request has one encoding. Its
+/// reply and the memory that it accesses are within the limits of the protocol.
 pub fn request(data: &[u8]) {
-    let Some((kind, body)) = data.split_first() else { return };
-    let Ok(request) = Request::parse(*kind, body) else { return };
+    let Some((kind, body)) = data.split_first() else {
+        return;
+    };
+    let Ok(request) = Request::parse(*kind, body) else {
+        return;
+    };
     assert_eq!(request.kind() as u8, *kind);
     let mut emitted = Vec::new();
     request.emit(&mut emitted);
@@ -21,20 +26,38 @@ pub fn request(data: &[u8]) {
     check_sizes(&request);
     if let Request::Batch(batch) = request {
         assert!(batch.len() <= limits::MAX_BATCH && batch.requests().count() == batch.len());
-        assert_eq!(batch.requests().any(|one| one.modifies()), request.modifies());
+        assert_eq!(
+            batch.requests().any(|one| one.modifies()),
+            request.modifies()
+        );
         batch.requests().for_each(|one| check_sizes(&one));
     }
 }
 
 fn check_sizes(request: &Request<'_>) {
     // Item headers and error messages of a batch are additional to the payload.
-    let items = if let Request::Batch(batch) = request { batch.len() } else { 0 };
+    let items = if let Request::Batch(batch) = request {
+        batch.len()
+    } else {
+        0
+    };
     let payload = request.reply_len() - 8 * items as u64;
-    assert!(payload <= limits::MAX_PAYLOAD as u64, "{payload} bytes of answer");
-    assert!(8 * items + limits::MAX_BATCH_ERROR_TEXTS + limits::MAX_MESSAGE <= limits::MAX_OVERHEAD);
-    assert!(request.touched_len() <= limits::MAX_SPAN, "{} bytes touched", request.touched_len());
+    assert!(
+        payload <= limits::MAX_PAYLOAD as u64,
+        "{payload} bytes of answer"
+    );
+    assert!(
+        8 * items + limits::MAX_BATCH_ERROR_TEXTS + limits::MAX_MESSAGE <= limits::MAX_OVERHEAD
+    );
+    assert!(
+        request.touched_len() <= limits::MAX_SPAN,
+        "{} bytes touched",
+        request.touched_len()
+    );
     match request {
-        Request::Write { data, .. } | Request::Compare { data, .. } => assert!(data.len() <= limits::MAX_PAYLOAD),
+        Request::Write { data, .. } | Request::Compare { data, .. } => {
+            assert!(data.len() <= limits::MAX_PAYLOAD)
+        }
         Request::ReadV(ranges) => check_ranges(ranges, limits::MAX_RANGES),
         Request::WriteV(ranges, data) => {
             check_ranges(ranges, limits::MAX_RANGES);
@@ -53,7 +76,10 @@ fn check_sizes(request: &Request<'_>) {
 
 fn check_ranges(ranges: &Ranges<'_>, max_count: usize) {
     assert!(ranges.iter().len() <= max_count && ranges.total() <= limits::MAX_PAYLOAD);
-    assert_eq!(ranges.iter().map(|(_, len)| len).sum::<u64>(), ranges.total() as u64);
+    assert_eq!(
+        ranges.iter().map(|(_, len)| len).sum::<u64>(),
+        ranges.total() as u64
+    );
 }
 
 /// The seeds of [`request`].
@@ -62,31 +88,111 @@ pub fn request_seeds() -> Vec<Seed> {
     Ranges::emit(&[(0, 3), (4095, 2), (1 << 40, 0)], &mut list);
     let ranges = Ranges::parse(&list).expect("a list of ranges").0;
     let mut items = Vec::new();
-    let atomic = Request::Atomic { addr: 8, op: AtomicOp::CompareExchange, operand: 2, expected: 1 };
-    for item in [Request::Read { addr: 1, len: 2 }, atomic, Request::WriteV(ranges, b"abcde")] {
+    let atomic = Request::Atomic {
+        addr: 8,
+        op: AtomicOp::CompareExchange,
+        operand: 2,
+        expected: 1,
+    };
+    for item in [
+        Request::Read { addr: 1, len: 2 },
+        atomic,
+        Request::WriteV(ranges, b"abcde"),
+    ] {
         emit_item(&item, &mut items);
     }
     let mut largest = Vec::new();
-    emit_item(&Request::Read { addr: 0, len: limits::MAX_PAYLOAD as u64 }, &mut largest);
-    let sum = Accumulation { op: AccumulateOp::Add, element: ElementType::I8 };
+    emit_item(
+        &Request::Read {
+            addr: 0,
+            len: limits::MAX_PAYLOAD as u64,
+        },
+        &mut largest,
+    );
+    let sum = Accumulation {
+        op: AccumulateOp::Add,
+        element: ElementType::I8,
+    };
     let requests = [
-        ("read", Request::Read { addr: 4096, len: limits::MAX_PAYLOAD as u64 }),
-        ("write", Request::Write { addr: 1, data: b"text" }),
-        ("fill", Request::Fill { addr: 0, len: limits::MAX_SPAN, byte: 0xff }),
-        ("copy", Request::Copy { from: 1, to: 2, len: 3, source: None }),
-        ("compare", Request::Compare { addr: 1, data: b"text" }),
+        (
+            "read",
+            Request::Read {
+                addr: 4096,
+                len: limits::MAX_PAYLOAD as u64,
+            },
+        ),
+        (
+            "write",
+            Request::Write {
+                addr: 1,
+                data: b"text",
+            },
+        ),
+        (
+            "fill",
+            Request::Fill {
+                addr: 0,
+                len: limits::MAX_SPAN,
+                byte: 0xff,
+            },
+        ),
+        (
+            "copy",
+            Request::Copy {
+                from: 1,
+                to: 2,
+                len: 3,
+                source: None,
+            },
+        ),
+        (
+            "compare",
+            Request::Compare {
+                addr: 1,
+                data: b"text",
+            },
+        ),
         ("checksum", Request::Checksum { addr: 0, len: 4096 }),
         ("atomic", atomic),
-        ("cas16", Request::Cas16 { addr: 16, expected: 1, new: u128::MAX }),
-        ("held", Request::ReadReplica { addr: 4095, len: limits::MAX_REPLICA_READ as u64, bytes: true }),
-        ("write_staged", Request::WriteStaged { addr: 4097, len: limits::MAX_PAYLOAD as u64, at: 1 }),
+        (
+            "cas16",
+            Request::Cas16 {
+                addr: 16,
+                expected: 1,
+                new: u128::MAX,
+            },
+        ),
+        (
+            "held",
+            Request::ReadReplica {
+                addr: 4095,
+                len: limits::MAX_REPLICA_READ as u64,
+                bytes: true,
+            },
+        ),
+        (
+            "write_staged",
+            Request::WriteStaged {
+                addr: 4097,
+                len: limits::MAX_PAYLOAD as u64,
+                at: 1,
+            },
+        ),
         ("readv", Request::ReadV(ranges)),
         ("writev", Request::WriteV(ranges, b"abcde")),
         ("accumulate", Request::Accumulate(sum, ranges, b"abcde")),
-        ("batch", Request::Batch(BatchItems::parse(&items).expect("a batch"))),
-        ("batch_of_the_largest", Request::Batch(BatchItems::parse(&largest).expect("a batch"))),
+        (
+            "batch",
+            Request::Batch(BatchItems::parse(&items).expect("a batch")),
+        ),
+        (
+            "batch_of_the_largest",
+            Request::Batch(BatchItems::parse(&largest).expect("a batch")),
+        ),
     ];
-    requests.map(|(name, request)| (name, with_kind(&request))).to_vec()
+    requests
+        .map(|(name, request)| (name, with_kind(&request)))
+        .to_vec()
 }
 
 fn with_kind(request: &Request<'_>) -> Vec<u8> {
@@ -97,7 +203,9 @@ fn with_kind(request: &Request<'_>) -> Vec<u8> {
 
 /// The reply to a batch: its items are contiguous, and their number is within the limit.
 pub fn batch_reply(data: &[u8]) {
-    let Ok(batch) = BatchItems::parse_reply(data) else { return };
+    let Ok(batch) = BatchItems::parse_reply(data) else {
+        return;
+    };
     assert!(batch.len() <= limits::MAX_BATCH && batch.is_empty() == data.is_empty());
     let mut emitted = Vec::new();
     for item in batch.items() {
@@ -121,31 +229,54 @@ pub fn batch_reply_seeds() -> Vec<Seed> {
     };
     reply(Kind::Read, Status::Ok, b"what was there");
     reply(Kind::Write, Status::Ok, b"");
-    reply(Kind::Atomic, Status::Ok, &AtomicReply { previous: 7, applied: true }.emit());
+    reply(
+        Kind::Atomic,
+        Status::Ok,
+        &AtomicReply {
+            previous: 7,
+            applied: true,
+        }
+        .emit(),
+    );
     reply(Kind::Fill, Status::OutOfRange, b"address 9 is outside");
     vec![("answers", replies), ("none", Vec::new())]
 }
 
-/// The reply to a read of a replica, after the address and length of the read. It has one encoding, with a ballot for
-/// each block.
+/// The reply to a read of a replica, after the address and length of the read. It has one encoding,
+/// with a ballot for each block.
 pub fn replica_read_reply(data: &[u8]) {
-    let Some(([addr, len], body)) = data.split_first_chunk::<16>().map(|(asked, body)| (words(asked), body)) else {
+    let Some(([addr, len], body)) = data
+        .split_first_chunk::<16>()
+        .map(|(asked, body)| (words(asked), body))
+    else {
         return;
     };
-    let asked = Request::ReadReplica { addr, len, bytes: true };
+    let asked = Request::ReadReplica {
+        addr,
+        len,
+        bytes: true,
+    };
     if len > limits::MAX_REPLICA_READ as u64 {
         return;
     }
-    let Ok(reply) = ReadReplicaReply::parse(body, addr, len) else { return };
+    let Ok(reply) = ReadReplicaReply::parse(body, addr, len) else {
+        return;
+    };
     let mut emitted = Vec::new();
-    ReadReplicaReply::emit(reply.epoch, (0..reply.blocks()).map(|block| reply.ballot(block)), &mut emitted);
+    ReadReplicaReply::emit(
+        reply.epoch,
+        (0..reply.blocks()).map(|block| reply.ballot(block)),
+        &mut emitted,
+    );
     assert_eq!([&emitted, reply.bytes].concat(), body);
     assert!(reply.bytes.is_empty() || asked.reply_len() == body.len() as u64);
 }
 
 /// Corrections of a large read, after its length. They have one encoding and are within the read.
 pub fn corrections(data: &[u8]) {
-    let Some((len, body)) = data.split_first_chunk::<4>() else { return };
+    let Some((len, body)) = data.split_first_chunk::<4>() else {
+        return;
+    };
     let len = u32::from_le_bytes(*len) as usize;
     if len > limits::MAX_PAYLOAD {
         return;
@@ -178,7 +309,10 @@ pub fn replica_read_reply_seeds() -> Vec<Seed> {
         seed.extend_from_slice(bytes);
         seed
     };
-    vec![("bytes_of_two_blocks", seed(4094, b"bytes")), ("ballots_alone", seed(4094, b""))]
+    vec![
+        ("bytes_of_two_blocks", seed(4094, b"bytes")),
+        ("ballots_alone", seed(4094, b"")),
+    ]
 }
 
 /// Replies to atomic operations. Each has one encoding.
@@ -194,10 +328,42 @@ pub fn atomic_reply(data: &[u8]) {
 /// The seeds of [`atomic_reply`].
 pub fn atomic_reply_seeds() -> Vec<Seed> {
     vec![
-        ("applied", AtomicReply { previous: 7, applied: true }.emit().to_vec()),
-        ("lost", AtomicReply { previous: u64::MAX, applied: false }.emit().to_vec()),
-        ("cas16_applied", Cas16Reply { previous: 7, applied: true }.emit().to_vec()),
-        ("cas16_lost", Cas16Reply { previous: u128::MAX, applied: false }.emit().to_vec()),
+        (
+            "applied",
+            AtomicReply {
+                previous: 7,
+                applied: true,
+            }
+            .emit()
+            .to_vec(),
+        ),
+        (
+            "lost",
+            AtomicReply {
+                previous: u64::MAX,
+                applied: false,
+            }
+            .emit()
+            .to_vec(),
+        ),
+        (
+            "cas16_applied",
+            Cas16Reply {
+                previous: 7,
+                applied: true,
+            }
+            .emit()
+            .to_vec(),
+        ),
+        (
+            "cas16_lost",
+            Cas16Reply {
+                previous: u128::MAX,
+                applied: false,
+            }
+            .emit()
+            .to_vec(),
+        ),
     ]
 }
 
@@ -205,36 +371,71 @@ pub fn atomic_reply_seeds() -> Vec<Seed> {
 pub fn chunk(data: &[u8]) {
     let chunk = match Chunk::parse(data) {
         Ok(chunk) => chunk,
-        Err(error) => return assert!(!matches!(error, Malformed::Trailing(_)), "the rest is what is stored"),
+        Err(error) => {
+            return assert!(
+                !matches!(error, Malformed::Trailing(_)),
+                "the rest is what is stored"
+            );
+        }
     };
     assert_eq!([&chunk.emit_head()[..], chunk.stored].concat(), data);
-    assert!(chunk.stored.len() <= limits::MAX_PAYLOAD && chunk.length as usize <= limits::MAX_PAYLOAD);
-    let Some(codec) = Codec::from_number(chunk.codec) else { return };
+    assert!(
+        chunk.stored.len() <= limits::MAX_PAYLOAD && chunk.length as usize <= limits::MAX_PAYLOAD
+    );
+    let Some(codec) = Codec::from_number(chunk.codec) else {
+        return;
+    };
     let stored = chunk.stored.to_vec();
-    let Ok(encoded) = EncodedChunk::from_parts(chunk.addr, chunk.length, codec, chunk.crc, stored) else { return };
-    check_chunk(encoded.address(), encoded.length(), codec, encoded.stored().len() as u32);
+    let Ok(encoded) = EncodedChunk::from_parts(chunk.addr, chunk.length, codec, chunk.crc, stored)
+    else {
+        return;
+    };
+    check_chunk(
+        encoded.address(),
+        encoded.length(),
+        codec,
+        encoded.stored().len() as u32,
+    );
 }
 
 /// Checks the form of a chunk against `docs/snapshot.md`.
 pub(crate) fn check_chunk(address: u64, length: u32, codec: Codec, stored: u32) {
-    assert!(address.is_multiple_of(4096) && length.is_multiple_of(4096), "{length} bytes at {address}");
+    assert!(
+        address.is_multiple_of(4096) && length.is_multiple_of(4096),
+        "{length} bytes at {address}"
+    );
     assert!((4096..=MAX_CHUNK_BYTES).contains(&length), "{length} bytes");
     let stored_by_codec = match codec {
         Codec::Raw => length..=length,
         Codec::Zstd => 1..=length - 1,
         Codec::Zero => 0..=0,
     };
-    assert!(stored_by_codec.contains(&stored), "{stored} bytes stored as {codec:?} for {length}");
+    assert!(
+        stored_by_codec.contains(&stored),
+        "{stored} bytes stored as {codec:?} for {length}"
+    );
 }
 
 /// The seeds of [`chunk`].
 pub fn chunk_seeds() -> Vec<Seed> {
-    let noise: Vec<u8> = (0..4096u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
+    let noise: Vec<u8> = (0..4096u32)
+        .map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8)
+        .collect();
     let seed = |addr, memory: &[u8]| {
         let encoded = EncodedChunk::encode(Uuid::from_u128(7), addr, memory, 1).expect("a chunk");
         let (length, crc, codec) = (encoded.length(), encoded.crc(), encoded.codec() as u8);
-        let chunk = Chunk { addr, length, crc, codec, stored: encoded.stored() };
+        let chunk = Chunk {
+            addr,
+            length,
+            crc,
+            codec,
+            stored: encoded.stored(),
+        };
         [&chunk.emit_head()[..], chunk.stored].concat()
     };
-    vec![("zero", seed(0, &[0; 8192])), ("zstd", seed(4096, &[5; 4096])), ("raw", seed(1 << 30, &noise))]
+    vec![
+        ("zero", seed(0, &[0; 8192])),
+        ("zstd", seed(4096, &[5; 4096])),
+        ("raw", seed(1 << 30, &noise)),
+    ]
 }

@@ -8,7 +8,9 @@ use std::time::Duration;
 use std::io::{Read, Write};
 
 use mcomp_net::auth::Keyring;
-use mcomp_net::{CallError, ConnectError, Connection, Credentials, Endpoint, Listener, Timeouts, error_frame};
+use mcomp_net::{
+    CallError, ConnectError, Connection, Credentials, Endpoint, Listener, Timeouts, error_frame,
+};
 use mcomp_wire::control::{Challenge, ServerStatus, encode};
 use mcomp_wire::{Header, Kind, Status, flags, limits};
 
@@ -22,27 +24,40 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Length of the read of the client.
 const READ_LEN: usize = 64;
 
-/// All bytes that the server sends: replies to the handshake, to a control request, to a request with several replies,
-/// and to a read. Each call must end with a reply or an error, and error messages must be within the limit.
+/// All bytes that the server sends: replies to the handshake, to a control request, to a request
+/// with several replies, and to a read. Each call must end with a reply or an error, and error
+/// messages must be within the limit.
 ///
-/// Bit 0 of the first byte selects whether checksums are corrected, bit 1 whether the client has a secret. A server
-/// that does not know the secret can only reject the connection.
+/// Bit 0 of the first byte selects whether checksums are corrected, bit 1 whether the client has a
+/// secret. A server that does not know the secret can only reject the connection.
 pub fn connection(data: &[u8]) {
-    let Some((corrected, stream)) = data.split_first() else { return };
+    let Some((corrected, stream)) = data.split_first() else {
+        return;
+    };
     let mut stream = stream.to_vec();
     if corrected & 1 != 0 {
         correct(&mut stream);
     }
     // One connection at a time, so that each client gets its own bytes.
     let speaker = SPEAKER.lock().unwrap_or_else(PoisonError::into_inner);
-    speaker.said.send(stream).expect("the speaker lives as long as the process");
-    let timeouts = Timeouts { connect: TIMEOUT, request: TIMEOUT };
+    speaker
+        .said
+        .send(stream)
+        .expect("the speaker lives as long as the process");
+    let timeouts = Timeouts {
+        connect: TIMEOUT,
+        request: TIMEOUT,
+    };
     let keyring = (corrected & 2 != 0).then(a_secret);
     match Connection::open(
         &speaker.endpoint,
         &a_hello(),
         timeouts,
-        Credentials { keyring: keyring.as_ref(), tls: None, ..Credentials::default() },
+        Credentials {
+            keyring: keyring.as_ref(),
+            tls: None,
+            ..Credentials::default()
+        },
     ) {
         Ok(_) if keyring.is_some() => panic!("a server without a key was believed"),
         Ok(connection) => converse(connection),
@@ -80,15 +95,25 @@ fn ask(connection: &mut Connection) -> Result<(), CallError> {
     let deadline = std::time::Instant::now() + TIMEOUT;
     let received = connection.receive_into(deadline, id, Kind::Read, &mut target)?;
     if let Some(received) = received {
-        assert_eq!(connection.body(&received).len(), received.header.length as usize);
+        assert_eq!(
+            connection.body(&received).len(),
+            received.header.length as usize
+        );
     }
     Ok(())
 }
 
 fn check_sentence(message: &str) {
     // An invalid byte is shown as three bytes.
-    assert!(message.len() <= 3 * limits::MAX_MESSAGE, "a refusal of {} bytes", message.len());
-    assert!(!message.contains(char::is_control), "{message:?} could drive a terminal");
+    assert!(
+        message.len() <= 3 * limits::MAX_MESSAGE,
+        "a refusal of {} bytes",
+        message.len()
+    );
+    assert!(
+        !message.contains(char::is_control),
+        "{message:?} could drive a terminal"
+    );
 }
 
 /// A server that sends given bytes, whatever it receives.
@@ -111,12 +136,16 @@ impl Speaker {
                 // The client may have closed the connection.
                 let _ = stream.write_all(&words);
                 stream.finish_writing();
-                // Unread bytes would reset the connection, and the client would lose those that were sent.
+                // Unread bytes would reset the connection, and the client would lose those that
+                // were sent.
                 let mut heard = [0; 4096];
                 while stream.read(&mut heard).is_ok_and(|count| count > 0) {}
             }
         };
-        thread::Builder::new().name("speaker".into()).spawn(speak).expect("a thread");
+        thread::Builder::new()
+            .name("speaker".into())
+            .spawn(speak)
+            .expect("a thread");
         Speaker { endpoint, said }
     }
 }
@@ -141,20 +170,52 @@ pub fn connection_seeds() -> Vec<Seed> {
         out
     };
     let asked = [&welcome[..], &status, &progress, &created].concat();
-    let asks = encode(&Challenge { nonce: [3; 32], keys: vec![[4; 8], [5; 8]] });
+    let asks = encode(&Challenge {
+        nonce: [3; 32],
+        keys: vec![[4; 8], [5; 8]],
+    });
     let asks = frame(reply(Kind::Challenge, 1, 0), &asks, false);
-    let long = frame(Header { status: 6, ..reply(Kind::Hello, 1, 0) }, &[b'x'; 2000], false);
+    let long = frame(
+        Header {
+            status: 6,
+            ..reply(Kind::Hello, 1, 0)
+        },
+        &[b'x'; 2000],
+        false,
+    );
     let seed = |corrected: u8, stream: &[u8]| [&[corrected], stream].concat();
     vec![
         ("all_is_well", seed(1, &[&asked[..], &read].concat())),
         ("wrong_checksum", seed(0, &[&asked[..], &read].concat())),
-        ("read_refused", seed(1, &[&asked[..], &rejection(Kind::Read, 4, "address 9 is outside")].concat())),
-        ("another_length", seed(1, &[&asked[..], &frame(reply(Kind::Read, 4, 0), b"short", true)].concat())),
-        ("refused", seed(1, &rejection(Kind::Hello, 1, "too many connections"))),
+        (
+            "read_refused",
+            seed(
+                1,
+                &[
+                    &asked[..],
+                    &rejection(Kind::Read, 4, "address 9 is outside"),
+                ]
+                .concat(),
+            ),
+        ),
+        (
+            "another_length",
+            seed(
+                1,
+                &[&asked[..], &frame(reply(Kind::Read, 4, 0), b"short", true)].concat(),
+            ),
+        ),
+        (
+            "refused",
+            seed(1, &rejection(Kind::Hello, 1, "too many connections")),
+        ),
         ("refused_at_length", seed(1, &long)),
         ("welcome_only", seed(1, &welcome)),
         ("no_proof_is_asked_for", seed(3, &asked)),
         ("unknown_keys", seed(3, &asks)),
-        ("secret_refused", seed(3, &rejection(Kind::Hello, 1, "this server has no secret"))),
+        (
+            "secret_refused",
+            seed(3, &rejection(Kind::Hello, 1, "this server has no secret")),
+        ),
     ]
 }

@@ -1,12 +1,14 @@
-//! Targets for control bodies: the handshake, and all other messages. A number has several encodings. So a message is
-//! compared after decoding, and its encoding must not be longer than the input.
+//! Targets for control bodies: the handshake, and all other messages. A number has several
+//! encodings. So a message is compared after decoding, and its encoding must not be longer than the
+//! input.
 
 use std::fmt::Debug;
 
 use mcomp_wire::control::{
-    Activity, ByteCounters, Challenge, Counters, CutEnd, CutLog, CutPrepare, CutPrepared, CutRelease, CutReleased,
-    CutSwitch, CutSync, GetActivity, Hello, ListedSnapshot, Prove, RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison,
-    ServerStatus, SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotPoison,
+    Activity, ByteCounters, Challenge, Counters, CutEnd, CutLog, CutPrepare, CutPrepared,
+    CutRelease, CutReleased, CutSwitch, CutSync, GetActivity, Hello, ListedSnapshot, Prove,
+    RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison, ServerStatus, SnapshotCollect,
+    SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotPoison,
     SnapshotProgress, SnapshotRead, SnapshotterStatus, Welcome, decode, encode, features,
 };
 use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, PagerState};
@@ -20,27 +22,51 @@ use crate::Seed;
 
 /// The first body that a server receives.
 pub fn hello(data: &[u8]) {
-    let Some(hello) = check::<Hello>(data) else { return };
+    let Some(hello) = check::<Hello>(data) else {
+        return;
+    };
     assert!(hello.cluster.len() + hello.auth.len() <= data.len());
 }
 
 /// The seeds of [`hello`].
 pub fn hello_seeds() -> Vec<Seed> {
-    let longest = Hello { cluster: "x".repeat(limits::MAX_CLUSTER_NAME), auth: vec![0xa5; 128], ..a_hello() };
-    let admin = Hello { role: Role::Admin, session: Uuid::nil(), features: 0, ..a_hello() };
-    vec![("client", encode(&a_hello())), ("admin", encode(&admin)), ("longest", encode(&longest))]
+    let longest = Hello {
+        cluster: "x".repeat(limits::MAX_CLUSTER_NAME),
+        auth: vec![0xa5; 128],
+        ..a_hello()
+    };
+    let admin = Hello {
+        role: Role::Admin,
+        session: Uuid::nil(),
+        features: 0,
+        ..a_hello()
+    };
+    vec![
+        ("client", encode(&a_hello())),
+        ("admin", encode(&admin)),
+        ("longest", encode(&longest)),
+    ]
 }
 
 /// The first body that a client receives.
 pub fn welcome(data: &[u8]) {
-    let Some(welcome) = check::<Welcome>(data) else { return };
+    let Some(welcome) = check::<Welcome>(data) else {
+        return;
+    };
     assert!(welcome.cluster.len() <= data.len());
 }
 
 /// The seeds of [`welcome`].
 pub fn welcome_seeds() -> Vec<Seed> {
-    let again = Welcome { resumed: true, cluster: vec![0x5a; 8], ..a_welcome() };
-    vec![("welcome", encode(&a_welcome())), ("resumed", encode(&again))]
+    let again = Welcome {
+        resumed: true,
+        cluster: vec![0x5a; 8],
+        ..a_welcome()
+    };
+    vec![
+        ("welcome", encode(&a_welcome())),
+        ("resumed", encode(&again)),
+    ]
 }
 
 macro_rules! messages {
@@ -104,7 +130,12 @@ const ID: Uuid = Uuid::from_u128(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10);
 pub(crate) fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(body: &[u8]) -> Option<T> {
     let message: T = decode(body).ok()?;
     let again = encode(&message);
-    assert!(again.len() <= body.len(), "{} bytes became {}: {message:?}", body.len(), again.len());
+    assert!(
+        again.len() <= body.len(),
+        "{} bytes became {}: {message:?}",
+        body.len(),
+        again.len()
+    );
     assert_eq!(decode::<T>(&again).as_ref(), Ok(&message));
     Some(message)
 }
@@ -136,16 +167,35 @@ pub(crate) fn a_welcome() -> Welcome {
 }
 
 pub(crate) fn a_status() -> ServerStatus {
-    let counts = |pairs: &[(&str, u64)]| pairs.iter().map(|(word, count)| ((*word).into(), *count)).collect();
+    let counts = |pairs: &[(&str, u64)]| {
+        pairs
+            .iter()
+            .map(|(word, count)| ((*word).into(), *count))
+            .collect()
+    };
     let counters = Counters {
         ops: counts(&[("read", 5), ("write", 300)]),
-        bytes: ByteCounters { read: 1 << 40, written: 1 },
+        bytes: ByteCounters {
+            read: 1 << 40,
+            written: 1,
+        },
         rejected: counts(&[("malformed", 2)]),
-        snapshot: SnapshotCounters { ok: 1, aborted: 1, last_error: "the hold ran out".into() },
+        snapshot: SnapshotCounters {
+            ok: 1,
+            aborted: 1,
+            last_error: "the hold ran out".into(),
+        },
         repaired_blocks: 0,
         torn_blocks: 1,
     };
-    ServerStatus { id: 1, state: "serving".into(), pid: 4711, k: 64 << 20, counters, ..Default::default() }
+    ServerStatus {
+        id: 1,
+        state: "serving".into(),
+        pid: 4711,
+        k: 64 << 20,
+        counters,
+        ..Default::default()
+    }
 }
 
 fn a_pager() -> PagerReport {

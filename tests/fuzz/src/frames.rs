@@ -3,13 +3,17 @@
 use std::io::{self, IoSliceMut, Read};
 
 use mcomp_net::{FillResult, ReceiveBuffer, begin_frame, error_frame, finish_frame};
-use mcomp_wire::{FrameError, HEADER_LEN, Header, Kind, Request, Status, body_checksum, flags, limits};
+use mcomp_wire::{
+    FrameError, HEADER_LEN, Header, Kind, Request, Status, body_checksum, flags, limits,
+};
 
 use crate::Seed;
 
 /// A header, unchanged and with a corrected checksum. An accepted header has one encoding.
 pub fn header(data: &[u8]) {
-    let Some((bytes, body)) = data.split_first_chunk::<HEADER_LEN>() else { return };
+    let Some((bytes, body)) = data.split_first_chunk::<HEADER_LEN>() else {
+        return;
+    };
     check_header(bytes, body);
     let mut with_checksum = *bytes;
     set_checksum(&mut with_checksum);
@@ -22,7 +26,11 @@ fn check_header(bytes: &[u8; HEADER_LEN], body: &[u8]) {
             assert_eq!(header.emit(), *bytes);
             assert!(header.length as usize <= limits::MAX_BODY, "{header}");
             assert_eq!(header.check_length(0).is_ok(), header.length == 0);
-            let _ = (header.check_request(false), header.check_request(true), header.check_body(body));
+            let _ = (
+                header.check_request(false),
+                header.check_request(true),
+                header.check_body(body),
+            );
             let corrected = header.for_body(body, true);
             assert_eq!(corrected.check_body(body), Ok(()));
             assert_eq!(Header::parse(&corrected.emit()), Ok(corrected));
@@ -33,32 +41,61 @@ fn check_header(bytes: &[u8; HEADER_LEN], body: &[u8]) {
 
 /// The seeds of [`header`].
 pub fn header_seeds() -> Vec<Seed> {
-    let request = Header { kind: Kind::Write as u8, request_id: 7, restore_epoch: 3, ..Header::default() };
-    let reply = Header { flags: flags::REPLY | flags::MORE, status: 6, cut_epoch: 9, ..request };
-    let longest = Header { length: limits::MAX_BODY as u32, ..request };
-    let with_body = |header: Header, body: &[u8]| [&header.for_body(body, true).emit()[..], body].concat();
+    let request = Header {
+        kind: Kind::Write as u8,
+        request_id: 7,
+        restore_epoch: 3,
+        ..Header::default()
+    };
+    let reply = Header {
+        flags: flags::REPLY | flags::MORE,
+        status: 6,
+        cut_epoch: 9,
+        ..request
+    };
+    let longest = Header {
+        length: limits::MAX_BODY as u32,
+        ..request
+    };
+    let with_body =
+        |header: Header, body: &[u8]| [&header.for_body(body, true).emit()[..], body].concat();
     vec![
         ("request", with_body(request, b"body")),
         ("answer", with_body(reply, b"")),
         ("longest", longest.emit().to_vec()),
-        ("too_long", Header { length: limits::MAX_BODY as u32 + 1, ..request }.emit().to_vec()),
+        (
+            "too_long",
+            Header {
+                length: limits::MAX_BODY as u32 + 1,
+                ..request
+            }
+            .emit()
+            .to_vec(),
+        ),
     ]
 }
 
-/// A stream that arrives in parts. However it is split, a [`ReceiveBuffer`] returns the same frames and the same error
-/// as a simple parser of the whole stream, and its size is as announced.
+/// A stream that arrives in parts. However it is split, a [`ReceiveBuffer`] returns the same frames
+/// and the same error as a simple parser of the whole stream, and its size is as announced.
 ///
 /// The first eight bytes are the sizes of the parts, and the ninth selects the way of receiving.
 pub fn receive_buffer(data: &[u8]) {
-    let Some((sizes, rest)) = data.split_first_chunk::<8>() else { return };
-    let Some((way, stream)) = rest.split_first() else { return };
+    let Some((sizes, rest)) = data.split_first_chunk::<8>() else {
+        return;
+    };
+    let Some((way, stream)) = rest.split_first() else {
+        return;
+    };
     let way = Way(*way);
     let mut stream = stream.to_vec();
     if way.corrects_checksums() {
         correct(&mut stream);
     }
     let expected = walk(&stream, way.max_body());
-    let mut pieces = Pieces { rest: &stream, sizes: sizes.iter().cycle() };
+    let mut pieces = Pieces {
+        rest: &stream,
+        sizes: sizes.iter().cycle(),
+    };
     let found = if way.goes_around() {
         receive_around(&mut pieces, way.max_body(), way.target_len())
     } else {
@@ -79,7 +116,11 @@ impl Way {
 
     /// Maximum length of a body: the limit before or after the handshake.
     fn max_body(self) -> usize {
-        if self.0 & 2 != 0 { limits::MAX_HELLO } else { limits::MAX_BODY }
+        if self.0 & 2 != 0 {
+            limits::MAX_HELLO
+        } else {
+            limits::MAX_BODY
+        }
     }
 
     /// Whether bodies of one length go to a buffer of the caller, as in reads of a client.
@@ -99,7 +140,8 @@ type Frames = (Vec<(Header, Vec<u8>)>, Option<FrameError>);
 fn walk(stream: &[u8], max_body: usize) -> Frames {
     let (mut frames, mut rest) = (Vec::new(), stream);
     while let Some((head, after)) = rest.split_first_chunk::<HEADER_LEN>() {
-        let parsed = Header::parse(head).and_then(|header| header.check_length(max_body).map(|()| header));
+        let parsed =
+            Header::parse(head).and_then(|header| header.check_length(max_body).map(|()| header));
         let header = match parsed {
             Ok(header) => header,
             Err(error) => return (frames, Some(error)),
@@ -107,7 +149,9 @@ fn walk(stream: &[u8], max_body: usize) -> Frames {
         if header.flags & flags::MAC != 0 {
             return (frames, Some(FrameError::Mac("was not agreed on")));
         }
-        let Some((body, after)) = after.split_at_checked(header.length as usize) else { break };
+        let Some((body, after)) = after.split_at_checked(header.length as usize) else {
+            break;
+        };
         if let Err(error) = header.check_body(body) {
             return (frames, Some(error));
         }
@@ -148,7 +192,9 @@ fn receive_around(pieces: &mut Pieces<'_>, max_body: usize, target_len: usize) -
             }
             continue;
         }
-        let around = buffer.fill_around(pieces, &mut target, |header| header.request_id.is_multiple_of(2));
+        let around = buffer.fill_around(pieces, &mut target, |header| {
+            header.request_id.is_multiple_of(2)
+        });
         match around.expect("pieces come without errors") {
             FillResult::End => return (frames, None),
             FillResult::Buffer => {}
@@ -170,7 +216,10 @@ fn fill(buffer: &mut ReceiveBuffer, pieces: &mut Pieces<'_>, max_body: usize) ->
     let announced = buffer.grown() + buffer.growth();
     let received = buffer.fill(pieces).expect("pieces come without errors");
     assert_eq!(buffer.grown(), announced);
-    assert!(announced <= HEADER_LEN + max_body, "{announced} bytes for bodies of {max_body}");
+    assert!(
+        announced <= HEADER_LEN + max_body,
+        "{announced} bytes for bodies of {max_body}"
+    );
     received
 }
 
@@ -183,7 +232,11 @@ struct Pieces<'a> {
 impl Pieces<'_> {
     fn next_size(&mut self) -> usize {
         let size = *self.sizes.next().expect("a cycle does not end");
-        if size < 0x80 { 1 + usize::from(size) } else { 1 << (size & 15) }
+        if size < 0x80 {
+            1 + usize::from(size)
+        } else {
+            1 << (size & 15)
+        }
     }
 
     fn give(&mut self, buffer: &mut [u8]) -> usize {
@@ -243,9 +296,21 @@ pub(crate) fn frame(header: Header, body: &[u8], checksum: bool) -> Vec<u8> {
 /// The seeds of [`receive_buffer`].
 pub fn receive_buffer_seeds() -> Vec<Seed> {
     let mut write = Vec::new();
-    Request::Write { addr: 4096, data: b"sixteen bytes it" }.emit(&mut write);
-    let header = |kind: Kind, id| Header { kind: kind as u8, request_id: id, restore_epoch: 1, ..Header::default() };
-    let reply = |kind, id| Header { flags: flags::REPLY, ..header(kind, id) };
+    Request::Write {
+        addr: 4096,
+        data: b"sixteen bytes it",
+    }
+    .emit(&mut write);
+    let header = |kind: Kind, id| Header {
+        kind: kind as u8,
+        request_id: id,
+        restore_epoch: 1,
+        ..Header::default()
+    };
+    let reply = |kind, id| Header {
+        flags: flags::REPLY,
+        ..header(kind, id)
+    };
     let requests = [
         frame(header(Kind::Write, 1), &write, true),
         frame(header(Kind::Status, 2), b"", true),
@@ -253,21 +318,47 @@ pub fn receive_buffer_seeds() -> Vec<Seed> {
         frame(header(Kind::Bye, 4), b"", false),
     ];
     let mut replies = frame(reply(Kind::Read, 2), &[7; 32], true);
-    error_frame(&mut replies, Kind::Read as u8, 3, Status::OutOfRange, "address 9 is outside");
+    error_frame(
+        &mut replies,
+        Kind::Read as u8,
+        3,
+        Status::OutOfRange,
+        "address 9 is outside",
+    );
     replies.extend(frame(reply(Kind::Read, 4), &[8; 32], true));
     let lengths = (1u8..).zip([300, 2000, 0, 700, 3000]);
-    let long: Vec<u8> =
-        lengths.flat_map(|(id, len)| frame(header(Kind::Write, id.into()), &vec![id; len], true)).collect();
+    let long: Vec<u8> = lengths
+        .flat_map(|(id, len)| frame(header(Kind::Write, id.into()), &vec![id; len], true))
+        .collect();
     let seed = |sizes: [u8; 8], way: u8, stream: &[u8]| [&sizes[..], &[way], stream].concat();
     let requests = requests.concat();
     vec![
         ("byte_by_byte", seed([0; 8], 1, &requests)),
         ("in_one", seed([0x8f; 8], 1, &requests)),
-        ("wrong_checksum", seed([46, 0, 1, 0x86, 9, 63, 0, 5], 0, &requests)),
+        (
+            "wrong_checksum",
+            seed([46, 0, 1, 0x86, 9, 63, 0, 5], 0, &requests),
+        ),
         ("before_the_handshake", seed([0x8a; 8], 3, &requests)),
-        ("around_the_buffer", seed([0x8a, 60, 0x8a, 20, 0x8a, 70, 0x8a, 3], 0b0010_0101, &replies)),
-        ("around_in_one", seed([79, 79, 67, 79, 79, 0x8f, 79, 79], 0b0010_0101, &replies)),
-        ("long_bodies", seed([0x89, 0x8a, 0x88, 0x8b, 0x89, 90, 0x8c, 0x8a], 1, &long)),
-        ("cut_short", seed([31; 8], 1, &requests[..requests.len() - 30])),
+        (
+            "around_the_buffer",
+            seed(
+                [0x8a, 60, 0x8a, 20, 0x8a, 70, 0x8a, 3],
+                0b0010_0101,
+                &replies,
+            ),
+        ),
+        (
+            "around_in_one",
+            seed([79, 79, 67, 79, 79, 0x8f, 79, 79], 0b0010_0101, &replies),
+        ),
+        (
+            "long_bodies",
+            seed([0x89, 0x8a, 0x88, 0x8b, 0x89, 90, 0x8c, 0x8a], 1, &long),
+        ),
+        (
+            "cut_short",
+            seed([31; 8], 1, &requests[..requests.len() - 30]),
+        ),
     ]
 }

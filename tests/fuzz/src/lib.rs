@@ -1,22 +1,24 @@
 //! Fuzz targets for all decoders of mcomp.
 //!
-//! A [`Target`] accepts any bytes. It panics if a decoder panics, or if a documented property does not hold. For
-//! example, decoding and encoding must return the same bytes if the encoding is unique, and otherwise an equal value.
+//! A [`Target`] accepts any bytes. It panics if a decoder panics, or if a documented property does
+//! not hold. For example, decoding and encoding must return the same bytes if the encoding is
+//! unique, and otherwise an equal value.
 //!
 //! The targets run in two ways:
 //! - `cargo test -p mcomp-fuzz` runs each target with its seeds and with mutations of them.
-//! - `scripts/fuzz` runs them with libFuzzer (`libfuzzer/`, a separate workspace, because it needs a C++ compiler).
+//! - `scripts/fuzz` runs them with libFuzzer (`libfuzzer/`, a separate workspace, because it needs
+//!   a C++ compiler).
 //!
-//! Checksums would reject almost all mutations. Therefore the first byte of such inputs selects whether the checksums
-//! are corrected first.
+//! Checksums would reject almost all mutations. Therefore the first byte of such inputs selects
+//! whether the checksums are corrected first.
 //!
-//! To add a target, write the function and its seeds. Then list it in [`TARGETS`] and in `tests/targets.rs`. An input
-//! that has found a bug becomes a seed.
+//! To add a target, write the function and its seeds. Then list it in [`TARGETS`] and in
+//! `tests/targets.rs`. An input that has found a bug becomes a seed.
 //!
 //! Leaves out sequences of requests to a running server; `tests/e2e/invalid_input.rs` has these.
 
-// The tests are in `tests/`. With `--all-targets` this library would also be built for tests, and the parsers of the
-// command need the rest of the command then.
+// The tests are in `tests/`. With `--all-targets` this library would also be built for tests, and
+// the parsers of the command need the rest of the command then.
 #![cfg(not(test))]
 
 pub mod bodies;

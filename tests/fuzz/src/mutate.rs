@@ -1,4 +1,5 @@
-//! Mutations of seeds, for test runs without libFuzzer. The same random seed gives the same mutations.
+//! Mutations of seeds, for test runs without libFuzzer. The same random seed gives the same
+//! mutations.
 
 use fastrand::Rng;
 
@@ -54,7 +55,9 @@ fn piece(max: usize, rng: &mut Rng) -> usize {
 
 /// Writes a number near a power of two in two, four or eight bytes.
 fn put_number(bytes: &mut [u8], rng: &mut Rng) {
-    let number = (1u64 << rng.u32(..64)).wrapping_add(rng.u64(..3)).wrapping_sub(1);
+    let number = (1u64 << rng.u32(..64))
+        .wrapping_add(rng.u64(..3))
+        .wrapping_sub(1);
     let len = (2usize << rng.u32(..3)).min(bytes.len());
     bytes[..len].copy_from_slice(&number.to_le_bytes()[..len]);
 }

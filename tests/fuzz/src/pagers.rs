@@ -1,4 +1,5 @@
-//! Target for the messages between pagers and their home server, with the state machines that take them.
+//! Target for the messages between pagers and their home server, with the state machines that take
+//! them.
 
 use std::convert::Infallible;
 use std::ops::Range;
@@ -6,7 +7,10 @@ use std::ops::Range;
 use mcomp_coherence::{Blocks, Cache, Holders, Home, PagerId, Pages, Violation};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::control::encode;
-use mcomp_wire::mapping::{self, MappingSpec, Fetch, UserfaultLevel, MappingInfo, Mode, Recall, PagerState, ToHome, ToPager, Transfer};
+use mcomp_wire::mapping::{
+    self, Fetch, MappingInfo, MappingSpec, Mode, PagerState, Recall, ToHome, ToPager, Transfer,
+    UserfaultLevel,
+};
 
 use crate::Seed;
 
@@ -15,17 +19,22 @@ const BLOCKS: u64 = 8;
 /// Numbers of the pagers.
 const FUZZED: PagerId = 0;
 const HONEST: PagerId = 1;
-/// Block to which the honest pager may store. The fuzzed pager never gets it, because the honest one replies to no recall.
+/// Block to which the honest pager may store. The fuzzed pager never gets it, because the honest
+/// one replies to no recall.
 const FOREIGN: u64 = 5;
 /// Block to which the fuzzed pager may store at the start.
 const OWN: u64 = 2;
 
-/// A body of PAGER_EXCHANGE or PAGER_PUSH. It goes to a home with each standing of both pagers, and to a pager before and
-/// after a stop.
+/// A body of PAGER_EXCHANGE or PAGER_PUSH. It goes to a home with each standing of both pagers, and
+/// to a pager before and after a stop.
 pub fn pager_exchange(data: &[u8]) {
     // A violation closes the connection.
     if let Ok(messages) = mapping::parse(data) {
-        for fuzzed in [PagerState::Live, PagerState::Expired, PagerState::LeaseBroken] {
+        for fuzzed in [
+            PagerState::Live,
+            PagerState::Expired,
+            PagerState::LeaseBroken,
+        ] {
             for honest in [PagerState::Live, PagerState::Expired] {
                 let _ = to_home(&messages, [fuzzed, honest]);
             }
@@ -40,13 +49,32 @@ pub fn pager_exchange(data: &[u8]) {
 
 /// The seeds of [`pager_exchange`].
 pub fn pager_exchange_seeds() -> Vec<Seed> {
-    let spec = MappingSpec { bytes: 0..BLOCKS * BLOCK_SIZE, fence: None, is_allocation: true, tag: 300 };
-    let transfer = |mode| Transfer { blocks: OWN..OWN + 1, mode, has_bytes: true };
+    let spec = MappingSpec {
+        bytes: 0..BLOCKS * BLOCK_SIZE,
+        fence: None,
+        is_allocation: true,
+        tag: 300,
+    };
+    let transfer = |mode| Transfer {
+        blocks: OWN..OWN + 1,
+        mode,
+        has_bytes: true,
+    };
     let of_pager = vec![
-        ToHome::Map(1, MappingInfo { pid: 300, userfault_level: UserfaultLevel::Full, spec }),
+        ToHome::Map(
+            1,
+            MappingInfo {
+                pid: 300,
+                userfault_level: UserfaultLevel::Full,
+                spec,
+            },
+        ),
         ToHome::Fetch(fetch(2..7)),
         ToHome::Return(transfer(Mode::Write)),
-        ToHome::Fetch(Fetch { needed: None, ..fetch(0..2) }),
+        ToHome::Fetch(Fetch {
+            needed: None,
+            ..fetch(0..2)
+        }),
         ToHome::Fetch(fetch(FOREIGN..FOREIGN + 1)),
         ToHome::Announced,
         ToHome::OldestStore(Some(300)),
@@ -54,12 +82,19 @@ pub fn pager_exchange_seeds() -> Vec<Seed> {
         ToHome::Unmap(1),
         ToHome::Detach,
     ];
-    let returning =
-        vec![ToHome::Return(transfer(Mode::None)), ToHome::Rejoin, ToHome::Fetch(fetch(2..7)), ToHome::Abandon];
+    let returning = vec![
+        ToHome::Return(transfer(Mode::None)),
+        ToHome::Rejoin,
+        ToHome::Fetch(fetch(2..7)),
+        ToHome::Abandon,
+    ];
     let of_home = vec![
         ToPager::Mapped(1),
         ToPager::Grant(transfer(Mode::Write)),
-        ToPager::Recall(Recall { blocks: 0..4, keeps: Mode::None }),
+        ToPager::Recall(Recall {
+            blocks: 0..4,
+            keeps: Mode::None,
+        }),
         ToPager::Zeros(0..2, Mode::Read),
         ToPager::Skipped(7),
         ToPager::Revoke(1, "it was freed".into()),
@@ -73,13 +108,25 @@ pub fn pager_exchange_seeds() -> Vec<Seed> {
 }
 
 fn fetch(blocks: Range<u64>) -> Fetch {
-    Fetch { needed: Some(blocks.start), blocks, mode: Mode::Write, has_copy: false, offset: 0 }
+    Fetch {
+        needed: Some(blocks.start),
+        blocks,
+        mode: Mode::Write,
+        has_copy: false,
+        offset: 0,
+    }
 }
 
 fn to_home(messages: &[(ToHome, &[u8])], pager_states: [PagerState; 2]) -> Result<(), Violation> {
     let (mut home, mut table) = (Home::default(), HolderTable::default());
     for (pager, block) in [(FUZZED, OWN), (HONEST, FOREIGN)] {
-        table.set_holders(block, Holders { pagers: 1 << pager, is_exclusive: true });
+        table.set_holders(
+            block,
+            Holders {
+                pagers: 1 << pager,
+                is_exclusive: true,
+            },
+        );
         if pager_states[usize::from(pager)] != PagerState::Live {
             home.expire(pager, 0..BLOCKS, &mut table);
         }
@@ -114,13 +161,18 @@ fn to_pager(messages: &[(ToPager, &[u8])], is_stopped: bool) -> Result<(), Viola
         match message {
             ToPager::Grant(grant) => _ = cache.granted(grant)?,
             ToPager::Zeros(blocks, mode) => {
-                cache.granted(&Transfer { blocks: blocks.clone(), mode: *mode, has_bytes: true })?;
+                cache.granted(&Transfer {
+                    blocks: blocks.clone(),
+                    mode: *mode,
+                    has_bytes: true,
+                })?;
             }
             ToPager::Lost(block) | ToPager::Skipped(block) => _ = cache.end_fetch(*block)?,
             ToPager::Recall(recall) => cache.recall(recall.clone())?,
             ToPager::Mapped(_) | ToPager::Revoke(..) => {}
         }
-        let has_more = cache.holds_any(&(0..2), Mode::Write) || cache.holds_any(&(BLOCKS..u64::MAX), Mode::Read);
+        let has_more = cache.holds_any(&(0..2), Mode::Write)
+            || cache.holds_any(&(BLOCKS..u64::MAX), Mode::Read);
         assert!(!has_more, "the pager has more than it has asked for");
         assert!(
             !is_stopped || cache.held_blocks() == 0 && !cache.has_recalls(),
@@ -138,14 +190,31 @@ struct HolderTable {
 }
 
 impl HolderTable {
-    /// Asserts that the honest pager has kept its block and its standing, and that each block of an expired writer has a mark.
+    /// Asserts that the honest pager has kept its block and its standing, and that each block of an
+    /// expired writer has a mark.
     fn assert_harmless(&self, honest: PagerState) {
-        assert_eq!(self.holders(FOREIGN), Holders { pagers: 1 << HONEST, is_exclusive: true });
+        assert_eq!(
+            self.holders(FOREIGN),
+            Holders {
+                pagers: 1 << HONEST,
+                is_exclusive: true
+            }
+        );
         assert_eq!(self.pager_states[usize::from(HONEST)], honest);
-        assert_eq!(self.is_lost(FOREIGN), honest != PagerState::Live, "the mark of another pager's block");
+        assert_eq!(
+            self.is_lost(FOREIGN),
+            honest != PagerState::Live,
+            "the mark of another pager's block"
+        );
         for block in 0..BLOCKS {
-            let Holders { pagers, is_exclusive } = self.holders(block);
-            assert!(!is_exclusive || pagers & self.expired() == 0 || self.is_lost(block), "block {block} has no mark");
+            let Holders {
+                pagers,
+                is_exclusive,
+            } = self.holders(block);
+            assert!(
+                !is_exclusive || pagers & self.expired() == 0 || self.is_lost(block),
+                "block {block} has no mark"
+            );
         }
     }
 }
@@ -164,7 +233,11 @@ impl Blocks for HolderTable {
     }
 
     fn write(&mut self, block: u64, bytes: &[u8]) {
-        assert!(block != FOREIGN && bytes.len() as u64 == BLOCK_SIZE, "{} bytes for block {block}", bytes.len());
+        assert!(
+            block != FOREIGN && bytes.len() as u64 == BLOCK_SIZE,
+            "{} bytes for block {block}",
+            bytes.len()
+        );
         self.unpoison(block);
     }
 
@@ -181,7 +254,9 @@ impl Blocks for HolderTable {
     }
 
     fn expired(&self) -> u128 {
-        self.pager_states.iter().rev().fold(0, |bits, pager_state| bits << 1 | u128::from(*pager_state != PagerState::Live))
+        self.pager_states.iter().rev().fold(0, |bits, pager_state| {
+            bits << 1 | u128::from(*pager_state != PagerState::Live)
+        })
     }
 
     fn set_pager_state(&mut self, pager: PagerId, pager_state: PagerState) {

@@ -1,4 +1,5 @@
-//! Target for messages between servers about replicated blocks, and for retry ids. Each has one encoding.
+//! Target for messages between servers about replicated blocks, and for retry ids. Each has one
+//! encoding.
 
 use mcomp_wire::replica::{
     BLOCK_LEN, BlockFence, BlockMessage, BlockValue, Envelope, OpResult, ReplicaMessage, RetryId,
@@ -6,9 +7,12 @@ use mcomp_wire::replica::{
 
 use crate::Seed;
 
-/// A whole frame. The messages that can be decoded have the same encoding as the start of the input.
+/// A whole frame. The messages that can be decoded have the same encoding as the start of the
+/// input.
 pub fn replica_message(data: &[u8]) {
-    let Ok((envelope, items)) = Envelope::parse(data) else { return };
+    let Ok((envelope, items)) = Envelope::parse(data) else {
+        return;
+    };
     let mut again = Vec::new();
     envelope.emit(&mut again);
     for item in items.map_while(Result::ok) {
@@ -24,7 +28,14 @@ pub fn replica_message(data: &[u8]) {
 
 /// The seeds of [`replica_message`]: one message of each kind.
 pub fn replica_message_seeds() -> Vec<Seed> {
-    let results = OpResult { session: 1, number: 2, previous: 3, applied: true, is_fenced: false }.emit();
+    let results = OpResult {
+        session: 1,
+        number: 2,
+        previous: 3,
+        applied: true,
+        is_fenced: false,
+    }
+    .emit();
     let page = [7; BLOCK_LEN];
     let value = BlockValue {
         clock: 5,
@@ -66,10 +77,25 @@ pub fn replica_message_seeds() -> Vec<Seed> {
     ];
     let frame = |word: ReplicaMessage<'_>| {
         let mut body = Vec::new();
-        Envelope { from: 2, epoch: 3, restore_epoch: 1, cut_epoch: 4, is_held: true, reads_yours: false }
-            .emit(&mut body);
-        BlockMessage { block: 6, attempt: 7, word }.emit(&mut body);
+        Envelope {
+            from: 2,
+            epoch: 3,
+            restore_epoch: 1,
+            cut_epoch: 4,
+            is_held: true,
+            reads_yours: false,
+        }
+        .emit(&mut body);
+        BlockMessage {
+            block: 6,
+            attempt: 7,
+            word,
+        }
+        .emit(&mut body);
         body
     };
-    words.into_iter().map(|(name, word)| (name, frame(word))).collect()
+    words
+        .into_iter()
+        .map(|(name, word)| (name, frame(word)))
+        .collect()
 }

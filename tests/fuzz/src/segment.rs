@@ -1,7 +1,8 @@
 //! Target for segment files, for readers and for a server that takes one over.
 //!
-//! A whole file would be mostly zeros, so the input is shorter: a byte that selects corrections, the fields of the
-//! header, four entries of the block table, then records of redo slots. Everything else is zero.
+//! A whole file would be mostly zeros, so the input is shorter: a byte that selects corrections,
+//! the fields of the header, four entries of the block table, then records of redo slots.
+//! Everything else is zero.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -35,10 +36,12 @@ mod how {
     pub(super) const SERVE: u8 = 4;
 }
 
-/// A segment file. It is rejected, or each block can be read or is rejected by itself. A server that takes it over can
-/// write every block and read it back.
+/// A segment file. It is rejected, or each block can be read or is rejected by itself. A server
+/// that takes it over can write every block and read it back.
 pub fn segment(data: &[u8]) {
-    let Some((&how, image)) = data.split_first() else { return };
+    let Some((&how, image)) = data.split_first() else {
+        return;
+    };
     let scratch = Scratch::new();
     let mut fields = [0; FIELDS];
     let known = image.len().min(FIELDS);
@@ -46,15 +49,29 @@ pub fn segment(data: &[u8]) {
     if how & how::IDENTITY != 0 {
         correct_identity(&mut fields, &scratch.cluster);
     }
-    let file_bytes = if how & how::REGIONS != 0 { correct_regions(&mut fields) } else { None };
-    scratch.put(&fields, &image[known..], file_bytes.unwrap_or(image.len() as u64 * 64));
+    let file_bytes = if how & how::REGIONS != 0 {
+        correct_regions(&mut fields)
+    } else {
+        None
+    };
+    scratch.put(
+        &fields,
+        &image[known..],
+        file_bytes.unwrap_or(image.len() as u64 * 64),
+    );
     let opened = SegmentReader::open(&scratch.cluster, 0);
     if let Ok(reader) = &opened {
         read(reader);
     }
     let (k_bytes, n) = (u64_at(&fields, 24), u32_at(&fields, 36));
     if how & how::SERVE != 0 && k_bytes <= SERVED_BYTES_MAX {
-        serve(SegmentSpec { cluster: scratch.cluster.clone(), id: 0, n, k_bytes, registers: false });
+        serve(SegmentSpec {
+            cluster: scratch.cluster.clone(),
+            id: 0,
+            n,
+            k_bytes,
+            registers: false,
+        });
     }
 }
 
@@ -63,11 +80,19 @@ fn read(reader: &SegmentReader) {
     assert!(reader.k_bytes() > 0 && reader.k_bytes().is_multiple_of(BLOCK_BYTES as u64));
     assert_eq!(reader.blocks(), reader.k_bytes() / BLOCK_BYTES as u64);
     assert!(reader.span(reader.k_bytes(), 1).is_none() && reader.span(0, u64::MAX).is_none());
-    let _ = (reader.segment_id(), reader.incarnation(), reader.pid(), reader.state(), reader.held());
+    let _ = (
+        reader.segment_id(),
+        reader.incarnation(),
+        reader.pid(),
+        reader.state(),
+        reader.held(),
+    );
     let mut block = [0; BLOCK_BYTES];
     let epoch = reader.cut_word() >> 1;
     for number in ends(reader.blocks()) {
-        let span = reader.span(number * BLOCK_BYTES as u64, BLOCK_BYTES as u64).expect("a block of the segment");
+        let span = reader
+            .span(number * BLOCK_BYTES as u64, BLOCK_BYTES as u64)
+            .expect("a block of the segment");
         let _ = reader.read_into(span, &mut block);
         let _ = reader.read_as_client(span, &mut block, reader.restore_epoch());
         let _ = reader.cut_meta(number, epoch, Instant::now());
@@ -82,35 +107,51 @@ fn serve(spec: SegmentSpec) {
     };
     let mut block = [0; BLOCK_BYTES];
     for number in ends(segment.blocks()) {
-        let span = segment.span(number * BLOCK_BYTES as u64, BLOCK_BYTES as u64).expect("a block of the segment");
+        let span = segment
+            .span(number * BLOCK_BYTES as u64, BLOCK_BYTES as u64)
+            .expect("a block of the segment");
         let _ = segment.read_into(span, &mut block);
         match segment.write(span, &[number as u8; BLOCK_BYTES]) {
             // Only the pager of a server can take back a mapped block.
             Err(BlockError::Mapped { .. }) => continue,
             result => result.expect("a whole block heals what was torn"),
         }
-        segment.read_into(span, &mut block).expect("a block that was written whole");
+        segment
+            .read_into(span, &mut block)
+            .expect("a block that was written whole");
         assert_eq!(block, [number as u8; BLOCK_BYTES]);
     }
-    let _ = (segment.is_closed(), segment.torn_blocks(), segment.bytes_used(), segment.created_unix_ms());
+    let _ = (
+        segment.is_closed(),
+        segment.torn_blocks(),
+        segment.bytes_used(),
+        segment.created_unix_ms(),
+    );
     cut(&segment);
     let next = segment.restore_epoch().wrapping_add(1);
     assert_eq!(segment.raise_restore_epoch(next), next != 0);
     segment.mark_clean();
-    let reader = SegmentReader::open(&spec.cluster, spec.id).expect("what a server left in good order");
+    let reader =
+        SegmentReader::open(&spec.cluster, spec.id).expect("what a server left in good order");
     read(&reader);
 }
 
 /// Makes a cut, which fails if no epoch is left.
 fn cut(segment: &Segment) {
-    assert!(!segment.is_cutting() && segment.held() == 0, "a cut does not outlive its server");
+    assert!(
+        !segment.is_cutting() && segment.held() == 0,
+        "a cut does not outlive its server"
+    );
     if let Some(epoch) = segment.epoch().checked_add(1)
         && segment.switch(epoch).is_ok()
     {
         assert!(segment.is_cutting() && segment.epoch() == epoch);
         let span = segment.span(0, 8).expect("the first word");
         // An exported block was not written above, so it may still be torn.
-        assert!(segment.write(span, b"new word").is_ok() || segment.is_exported(0), "the block is whole");
+        assert!(
+            segment.write(span, b"new word").is_ok() || segment.is_exported(0),
+            "the block is whole"
+        );
         assert!(segment.release(epoch));
     }
     segment.end_cut().expect("the end of a cut");
@@ -130,26 +171,40 @@ fn correct_identity(fields: &mut [u8; FIELDS], cluster: &str) {
     put(fields, 104, &*BOOT_ID);
 }
 
-/// Sets the region table as in `docs/internals/segment.md`. Returns the file size, if it does not overflow.
+/// Sets the region table as in `docs/internals/segment.md`. Returns the file size, if it does not
+/// overflow.
 fn correct_regions(fields: &mut [u8; FIELDS]) -> Option<u64> {
     let k = u64_at(fields, 24);
     let slots = u64::from(u32_at(fields, 304));
     let pages = slots * u64::from(u32_at(fields, 308));
     let table = (k / 4096).checked_mul(64)?.checked_next_multiple_of(4096)?;
-    let slots = (slots * 64).checked_next_multiple_of(4096)?.checked_add(pages)?;
+    let slots = (slots * 64)
+        .checked_next_multiple_of(4096)?
+        .checked_add(pages)?;
     let data_at = HEADER.checked_add(table)?;
     let slots_at = data_at.checked_add(k)?;
     let shadow_at = slots_at.checked_add(slots)?;
     let end = shadow_at.checked_add(k)?;
-    let (before, after) = ([HEADER, table, data_at, k, slots_at, slots], [shadow_at, k, end]);
-    (256..).step_by(8).zip(before).for_each(|(at, value)| put(fields, at, &value.to_le_bytes()));
-    (312..).step_by(8).zip(after).for_each(|(at, value)| put(fields, at, &value.to_le_bytes()));
+    let (before, after) = (
+        [HEADER, table, data_at, k, slots_at, slots],
+        [shadow_at, k, end],
+    );
+    (256..)
+        .step_by(8)
+        .zip(before)
+        .for_each(|(at, value)| put(fields, at, &value.to_le_bytes()));
+    (312..)
+        .step_by(8)
+        .zip(after)
+        .for_each(|(at, value)| put(fields, at, &value.to_le_bytes()));
     Some(end)
 }
 
 static BOOT_ID: LazyLock<[u8; 16]> = LazyLock::new(|| {
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("the kernel's boot id");
-    uuid::Uuid::try_parse(text.trim()).expect("a UUID").into_bytes()
+    uuid::Uuid::try_parse(text.trim())
+        .expect("a UUID")
+        .into_bytes()
 });
 
 /// A cluster name of its own. The segment is deleted at the end.
@@ -161,21 +216,36 @@ struct Scratch {
 impl Scratch {
     fn new() -> Scratch {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let cluster = format!("fuzz-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        Scratch { path: PathBuf::from(format!("/dev/shm/mcomp.{cluster}.0")), cluster }
+        let cluster = format!(
+            "fuzz-{}-{}",
+            std::process::id(),
+            NEXT.fetch_add(1, Ordering::Relaxed)
+        );
+        Scratch {
+            path: PathBuf::from(format!("/dev/shm/mcomp.{cluster}.0")),
+            cluster,
+        }
     }
 
     /// Writes the file. If the size is impossible, the file is shorter.
     fn put(&self, fields: &[u8], entries: &[u8], file_bytes: u64) {
         let mut options = OpenOptions::new();
-        let file: File = options.write(true).create_new(true).mode(0o600).open(&self.path).expect("a scratch segment");
+        let file: File = options
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&self.path)
+            .expect("a scratch segment");
         let (table, slots) = entries.split_at(entries.len().min(ENTRIES * ENTRY));
         file.write_all_at(fields, 0).expect("a header");
         file.write_all_at(table, HEADER).expect("a table");
         let _ = file.set_len(file_bytes);
         let slots_at = u64_at(fields, 288);
         // The slots may overlap the memory, which then is not zero.
-        if slots_at.checked_add(slots.len() as u64).is_some_and(|end| end <= file_bytes) {
+        if slots_at
+            .checked_add(slots.len() as u64)
+            .is_some_and(|end| end <= file_bytes)
+        {
             let _ = file.write_all_at(slots, slots_at);
         }
     }

@@ -5,8 +5,9 @@ use std::path::Path;
 
 use mcomp_net::auth::Keyring;
 use mcomp_snapshot::file::{
-    BLOCK_BYTES, Chain, Decoded, Dir, EncodedChunk, FileError, FileKeys, MAX_CHAIN_FILES, Mac, Meta, MissingAllocation,
-    Parent, RunContents, SavedAllocation, SavedTable, ServerRecord, SnapshotFile, SnapshotWriter,
+    BLOCK_BYTES, Chain, Decoded, Dir, EncodedChunk, FileError, FileKeys, MAX_CHAIN_FILES, Mac,
+    Meta, MissingAllocation, Parent, RunContents, SavedAllocation, SavedTable, ServerRecord,
+    SnapshotFile, SnapshotWriter,
 };
 use tempfile::TempDir;
 use uuid::Uuid;
@@ -22,18 +23,23 @@ const CHUNK_HEADER_BYTES: u64 = 28;
 /// Maximum size of memory that is compared byte by byte.
 const MODEL_BYTES_MAX: u64 = 4 << 20;
 
-/// A file after a byte that selects corrections of checksums and sums. A file that opens has a consistent table. A file
-/// that also passes the verification has one encoding.
+/// A file after a byte that selects corrections of checksums and sums. A file that opens has a
+/// consistent table. A file that also passes the verification has one encoding.
 pub fn snapshot_file(data: &[u8]) {
-    let Some((how, bytes)) = data.split_first() else { return };
+    let Some((how, bytes)) = data.split_first() else {
+        return;
+    };
     let mut bytes = bytes.to_vec();
     correct::correct(&mut bytes, *how);
     let folder = scratch();
     let path = folder.path().join("fuzz.mcs");
     fs::write(&path, &bytes).expect("a scratch file");
-    let Ok(snapshot) = opened(SnapshotFile::open(&path)) else { return };
+    let Ok(snapshot) = opened(SnapshotFile::open(&path)) else {
+        return;
+    };
     check_table(&snapshot, bytes.len() as u64);
-    match snapshot.verify(&mut |done, total| assert!(done <= total && total == bytes.len() as u64)) {
+    match snapshot.verify(&mut |done, total| assert!(done <= total && total == bytes.len() as u64))
+    {
         Ok(()) => check_written_again(&snapshot, &bytes, folder.path()),
         Err(error) => assert!(matches!(error, FileError::Bad { .. }), "{error}"),
     }
@@ -42,7 +48,10 @@ pub fn snapshot_file(data: &[u8]) {
 /// Every error must be about the contents of the file.
 fn opened<T>(result: Result<T, FileError>) -> Result<T, FileError> {
     if let Err(error) = &result {
-        assert!(matches!(error, FileError::Bad { .. } | FileError::Chain { .. }), "{error}");
+        assert!(
+            matches!(error, FileError::Bad { .. } | FileError::Chain { .. }),
+            "{error}"
+        );
     }
     result
 }
@@ -53,7 +62,11 @@ fn check_table(snapshot: &SnapshotFile, file_bytes: u64) {
     assert_eq!(meta.name().as_str().parse().ok(), Some(meta.name()));
     let (mut end, mut stored) = (0, 0);
     for chunk in snapshot.chunks() {
-        assert!(chunk.address >= end, "the chunk at {} begins before {end}", chunk.address);
+        assert!(
+            chunk.address >= end,
+            "the chunk at {} begins before {end}",
+            chunk.address
+        );
         check_chunk(chunk.address, chunk.length, chunk.codec, chunk.stored);
         end = chunk.end();
         stored += CHUNK_HEADER_BYTES + u64::from(chunk.stored);
@@ -61,8 +74,8 @@ fn check_table(snapshot: &SnapshotFile, file_bytes: u64) {
     assert!(end <= meta.space_bytes() && stored < file_bytes);
 }
 
-/// Writes the metadata and the chunks again, and compares the bytes. A signed file is skipped unless it has the key of
-/// this test.
+/// Writes the metadata and the chunks again, and compares the bytes. A signed file is skipped
+/// unless it has the key of this test.
 fn check_written_again(snapshot: &SnapshotFile, bytes: &[u8], folder: &Path) {
     let mut chunks = snapshot.chunks().to_vec();
     chunks.sort_unstable_by_key(|chunk| chunk.offset);
@@ -71,25 +84,44 @@ fn check_written_again(snapshot: &SnapshotFile, bytes: &[u8], folder: &Path) {
     if !matches!(mac, Mac::None | Mac::Fits) {
         return;
     }
-    let allocations = snapshot.allocation_table().expect("it was read a moment ago");
-    assert_eq!(allocations.as_ref().map(|allocations| allocations.len() as u64), snapshot.allocations());
-    let table = allocations.map(|allocations| SavedTable { allocations, missing: snapshot.missing().to_vec() });
+    let allocations = snapshot
+        .allocation_table()
+        .expect("it was read a moment ago");
+    assert_eq!(
+        allocations
+            .as_ref()
+            .map(|allocations| allocations.len() as u64),
+        snapshot.allocations()
+    );
+    let table = allocations.map(|allocations| SavedTable {
+        allocations,
+        missing: snapshot.missing().to_vec(),
+    });
     let mut writer = begin(&dir, snapshot.meta(), mac.is_signed(), table.as_ref());
     for chunk in chunks {
         let from = (chunk.offset + CHUNK_HEADER_BYTES) as usize;
         let stored = bytes[from..from + chunk.stored as usize].to_vec();
-        let encoded = EncodedChunk::from_parts(chunk.address, chunk.length, chunk.codec, chunk.crc, stored);
-        writer.append(&encoded.expect("a shape that was accepted")).expect("a chunk that was accepted");
+        let encoded =
+            EncodedChunk::from_parts(chunk.address, chunk.length, chunk.codec, chunk.crc, stored);
+        writer
+            .append(&encoded.expect("a shape that was accepted"))
+            .expect("a chunk that was accepted");
     }
     writer.mark(snapshot.poison().runs());
     let finished = writer.finish().expect("a table that was accepted");
-    assert!(fs::read(finished.path).expect("what was written") == bytes, "written again, the bytes differ");
+    assert!(
+        fs::read(finished.path).expect("what was written") == bytes,
+        "written again, the bytes differ"
+    );
 }
 
-/// Two files in one folder: a byte that selects corrections, the length of the first file in two bytes, and both files.
-/// A valid chain contains the memory of its files, applied from the oldest to the newest.
+/// Two files in one folder: a byte that selects corrections, the length of the first file in two
+/// bytes, and both files. A valid chain contains the memory of its files, applied from the oldest
+/// to the newest.
 pub fn snapshot_chain(data: &[u8]) {
-    let Some((&[how, low, high], files)) = data.split_first_chunk::<3>() else { return };
+    let Some((&[how, low, high], files)) = data.split_first_chunk::<3>() else {
+        return;
+    };
     let first_len = usize::from(u16::from_le_bytes([low, high])).min(files.len());
     let (mut first, mut second) = (files[..first_len].to_vec(), files[first_len..].to_vec());
     correct::correct(&mut first, how);
@@ -109,8 +141,15 @@ pub fn snapshot_chain(data: &[u8]) {
 
 fn check_chain(chain: &Chain) {
     assert!((1..=MAX_CHAIN_FILES).contains(&chain.files().len()));
-    assert!(chain.files().last().is_some_and(|oldest| oldest.meta().is_full()));
-    let is_sound = chain.verify(&mut |done, total| assert!(done <= total)).is_ok();
+    assert!(
+        chain
+            .files()
+            .last()
+            .is_some_and(|oldest| oldest.meta().is_full())
+    );
+    let is_sound = chain
+        .verify(&mut |done, total| assert!(done <= total))
+        .is_ok();
     let space = chain.meta().space_bytes();
     let mut model = (space <= MODEL_BYTES_MAX && is_sound).then(|| overlaid(chain, space as usize));
     let (mut at, mut non_zero_end, mut runs) = (0, 0, chain.runs());
@@ -133,7 +172,10 @@ fn check_chain(chain: &Chain) {
     }
     if is_sound {
         assert_eq!(chain.non_zero_end().ok(), Some(non_zero_end));
-        assert!(model.is_none_or(|model| model.iter().all(|byte| *byte == 0)), "recorded, and in no run");
+        assert!(
+            model.is_none_or(|model| model.iter().all(|byte| *byte == 0)),
+            "recorded, and in no run"
+        );
     }
 }
 
@@ -159,7 +201,12 @@ fn take(model: &mut [u8], at: usize, contents: &RunContents) {
             part.fill(0);
         }
         RunContents::Zero(bytes) => {
-            assert!(model[at..at + *bytes as usize].iter().all(|byte| *byte == 0), "the run at {at} is not zero");
+            assert!(
+                model[at..at + *bytes as usize]
+                    .iter()
+                    .all(|byte| *byte == 0),
+                "the run at {at} is not zero"
+            );
         }
     }
 }
@@ -167,7 +214,10 @@ fn take(model: &mut [u8], at: usize, contents: &RunContents) {
 /// A folder in memory, where syncs are fast.
 fn scratch() -> TempDir {
     let prefix = format!("mcomp-fuzz-{}-", std::process::id());
-    tempfile::Builder::new().prefix(&prefix).tempdir_in("/dev/shm").expect("a scratch folder")
+    tempfile::Builder::new()
+        .prefix(&prefix)
+        .tempdir_in("/dev/shm")
+        .expect("a scratch folder")
 }
 
 /// The seeds of [`snapshot_file`].
@@ -184,11 +234,33 @@ pub fn snapshot_file_seeds() -> Vec<Seed> {
         ("signed", how(0, &signed)),
         ("signed_corrected", how(3, &signed)),
         ("every_codec", how(1, &every_codec)),
-        ("side_by_side", how(3, &written(&full, &[0, 1, 2].map(|block| (4096 * block, &[0; 4096][..])), false))),
+        (
+            "side_by_side",
+            how(
+                3,
+                &written(
+                    &full,
+                    &[0, 1, 2].map(|block| (4096 * block, &[0; 4096][..])),
+                    false,
+                ),
+            ),
+        ),
         ("incremental", how(1, &small)),
         ("incremental_sums", how(3, &small)),
-        ("page_table", how(3, &written_with(&full, &every_chunk, false, Some(&allocations())))),
-        ("page_table_signed", how(3, &written_with(&incremental, &[], true, Some(&allocations())))),
+        (
+            "page_table",
+            how(
+                3,
+                &written_with(&full, &every_chunk, false, Some(&allocations())),
+            ),
+        ),
+        (
+            "page_table_signed",
+            how(
+                3,
+                &written_with(&incremental, &[], true, Some(&allocations())),
+            ),
+        ),
         ("marks", how(1, &written_with_poison(&full))),
         ("no_chunk", how(3, &written(&full, &[], false))),
         ("cut_short", how(3, &every_codec[..every_codec.len() - 60])),
@@ -202,21 +274,34 @@ pub fn snapshot_chain_seeds() -> Vec<Seed> {
     let changed: [(u64, &[u8]); 3] = [(8192, &[6; 4096]), (12288, &[0; 4096]), (49152, &[7; 4096])];
     let child = written(&incremental, &changed, false);
     let pair = |how: u8, first: &[u8], second: &[u8]| {
-        [&[how], &(first.len() as u16).to_le_bytes()[..], first, second].concat()
+        [
+            &[how],
+            &(first.len() as u16).to_le_bytes()[..],
+            first,
+            second,
+        ]
+        .concat()
     };
     vec![
         ("wrong_checksum", pair(0, &parent, &child)),
         ("corrected", pair(1, &child, &parent)),
         ("sums", pair(3, &parent, &child)),
         ("orphan", pair(1, &child, &child)),
-        ("signed_child", pair(3, &parent, &written(&incremental, &changed, true))),
+        (
+            "signed_child",
+            pair(3, &parent, &written(&incremental, &changed, true)),
+        ),
     ]
 }
 
 /// Metadata of a full snapshot of two servers with eight blocks each, and of an incremental one.
 fn facts() -> (Meta, Meta) {
     let id = |byte| Uuid::from_bytes([byte; 16]);
-    let server = |byte| ServerRecord { segment: id(byte), change_from_epoch: 0, cut_epoch: 1 };
+    let server = |byte| ServerRecord {
+        segment: id(byte),
+        change_from_epoch: 0,
+        cut_epoch: 1,
+    };
     let full = Meta {
         cluster: "demo".into(),
         k_bytes: 8 * BLOCK_BYTES,
@@ -231,9 +316,19 @@ fn facts() -> (Meta, Meta) {
         lineage: Default::default(),
         cluster_id: 0,
     };
-    let mut incremental = Meta { cut: id(2), cut_epoch: 2, ..full.clone() };
-    incremental.parent = Some(Parent { cut: full.cut, epoch: full.cut_epoch });
-    incremental.servers.iter_mut().for_each(|server| (server.change_from_epoch, server.cut_epoch) = (1, 2));
+    let mut incremental = Meta {
+        cut: id(2),
+        cut_epoch: 2,
+        ..full.clone()
+    };
+    incremental.parent = Some(Parent {
+        cut: full.cut,
+        epoch: full.cut_epoch,
+    });
+    incremental
+        .servers
+        .iter_mut()
+        .for_each(|server| (server.change_from_epoch, server.cut_epoch) = (1, 2));
     (full, incremental)
 }
 
@@ -250,7 +345,10 @@ fn allocations() -> SavedTable {
         is_orphan,
         extents: Vec::new(),
     };
-    let labels = vec![("by".to_owned(), "me".to_owned()), ("empty".to_owned(), String::new())];
+    let labels = vec![
+        ("by".to_owned(), "me".to_owned()),
+        ("empty".to_owned(), String::new()),
+    ];
     let name = Some("table".to_owned());
     let whole = SavedAllocation {
         addr: 4096,
@@ -264,7 +362,10 @@ fn allocations() -> SavedTable {
     };
     SavedTable {
         allocations: vec![bare, whole],
-        missing: vec![MissingAllocation::At(0x10), MissingAllocation::Named("gone".into())],
+        missing: vec![
+            MissingAllocation::At(0x10),
+            MissingAllocation::Named("gone".into()),
+        ],
     }
 }
 
@@ -273,9 +374,15 @@ fn keys() -> FileKeys {
     FileKeys::of(&Keyring::parse(&format!("node {}\n", "1".repeat(64))).expect("a secret"))
 }
 
-fn begin(dir: &Dir, meta: &Meta, is_signed: bool, allocations: Option<&SavedTable>) -> SnapshotWriter {
+fn begin(
+    dir: &Dir,
+    meta: &Meta,
+    is_signed: bool,
+    allocations: Option<&SavedTable>,
+) -> SnapshotWriter {
     let keys = is_signed.then(keys);
-    SnapshotWriter::begin(dir, meta.clone(), keys.as_ref(), allocations).expect("facts that are accepted")
+    SnapshotWriter::begin(dir, meta.clone(), keys.as_ref(), allocations)
+        .expect("facts that are accepted")
 }
 
 /// Writes a file with these chunks.
@@ -284,11 +391,23 @@ fn written(meta: &Meta, chunks: &[(u64, &[u8])], is_signed: bool) -> Vec<u8> {
 }
 
 /// Like `written`, with an allocation table.
-fn written_with(meta: &Meta, chunks: &[(u64, &[u8])], is_signed: bool, allocations: Option<&SavedTable>) -> Vec<u8> {
+fn written_with(
+    meta: &Meta,
+    chunks: &[(u64, &[u8])],
+    is_signed: bool,
+    allocations: Option<&SavedTable>,
+) -> Vec<u8> {
     let folder = scratch();
-    let mut writer = begin(&Dir::open(folder.path()).expect("a scratch folder"), meta, is_signed, allocations);
+    let mut writer = begin(
+        &Dir::open(folder.path()).expect("a scratch folder"),
+        meta,
+        is_signed,
+        allocations,
+    );
     for (address, memory) in chunks {
-        writer.append(&EncodedChunk::encode(meta.cut, *address, memory, 1).expect("a chunk")).expect("written");
+        writer
+            .append(&EncodedChunk::encode(meta.cut, *address, memory, 1).expect("a chunk"))
+            .expect("written");
     }
     fs::read(writer.finish().expect("a snapshot").path).expect("what was written")
 }
@@ -296,7 +415,12 @@ fn written_with(meta: &Meta, chunks: &[(u64, &[u8])], is_signed: bool, allocatio
 /// Writes a file with two runs of poisoned blocks.
 fn written_with_poison(meta: &Meta) -> Vec<u8> {
     let folder = scratch();
-    let mut writer = begin(&Dir::open(folder.path()).expect("a scratch folder"), meta, false, None);
+    let mut writer = begin(
+        &Dir::open(folder.path()).expect("a scratch folder"),
+        meta,
+        false,
+        None,
+    );
     writer.mark(&[0..4096, 8192..16384]);
     fs::read(writer.finish().expect("a snapshot").path).expect("what was written")
 }

@@ -1,5 +1,5 @@
-//! Runs every target with its seeds and with mutations of them.
-//! `MCOMP_TEST_SCALE` multiplies the number of mutations, and `MCOMP_TEST_SEED` sets the random seed.
+//! Runs every target with its seeds and with mutations of them. `MCOMP_TEST_SCALE` multiplies the
+//! number of mutations, and `MCOMP_TEST_SEED` sets the random seed.
 
 use std::collections::BTreeSet;
 
@@ -28,9 +28,14 @@ exercises! {
 
 fn exercise(name: &str) {
     let target = Target::named(name).expect("a target of this name");
-    let seeds: Vec<Vec<u8>> = (target.seeds)().into_iter().map(|(_, bytes)| bytes).collect();
+    let seeds: Vec<Vec<u8>> = (target.seeds)()
+        .into_iter()
+        .map(|(_, bytes)| bytes)
+        .collect();
     seeds.iter().for_each(|seed| run(target, seed));
-    let chosen = std::env::var("MCOMP_TEST_SEED").ok().map(|text| text.parse().expect("a number"));
+    let chosen = std::env::var("MCOMP_TEST_SEED")
+        .ok()
+        .map(|text| text.parse().expect("a number"));
     let seed = chosen.unwrap_or_else(|| fastrand::u64(..));
     eprintln!("repeat with MCOMP_TEST_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
@@ -65,5 +70,8 @@ fn the_seeds_of_a_target_have_different_names() {
 }
 
 fn names() -> BTreeSet<String> {
-    TARGETS.iter().map(|target| target.name.to_owned()).collect()
+    TARGETS
+        .iter()
+        .map(|target| target.name.to_owned())
+        .collect()
 }

@@ -1,11 +1,12 @@
 //! Simulation of one replicated block in one thread.
 //!
-//! It uses the real coordinators and acceptors of crate `quorum` on three or five servers. Messages are lost, delayed,
-//! repeated and reordered. Servers crash, and restart with or without their memory. Links fail in one or both
-//! directions, and servers are suspected wrongly. Clients repeat operations at other replicas.
+//! It uses the real coordinators and acceptors of crate `quorum` on three or five servers. Messages
+//! are lost, delayed, repeated and reordered. Servers crash, and restart with or without their
+//! memory. Links fail in one or both directions, and servers are suspected wrongly. Clients repeat
+//! operations at other replicas.
 //!
-//! [`run`] checks that the history of all clients is linearizable, that lost replicas are rebuilt, and that a majority
-//! without faults works at the end.
+//! [`run`] checks that the history of all clients is linearizable, that lost replicas are rebuilt,
+//! and that a majority without faults works at the end.
 //!
 //! Leaves out the agreement on the membership: each server learns a new epoch at some time.
 

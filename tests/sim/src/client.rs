@@ -4,7 +4,8 @@ use fastrand::Rng;
 use mcomp_meta::{CommandError, CommandKey};
 use mcomp_wire::Status;
 use mcomp_wire::meta::{
-    Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Owner,
+    Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT,
+    Owner,
 };
 use uuid::Uuid;
 
@@ -61,7 +62,12 @@ impl Client {
     }
 
     /// Returns the next command, or repeats the present one.
-    pub(crate) fn ask(&mut self, now_ms: u64, rng: &mut Rng, oracle: &mut Oracle) -> Option<CommandRequest> {
+    pub(crate) fn ask(
+        &mut self,
+        now_ms: u64,
+        rng: &mut Rng,
+        oracle: &mut Oracle,
+    ) -> Option<CommandRequest> {
         if self.pending.is_none() {
             let command = self.next(rng)?;
             match command {
@@ -75,11 +81,19 @@ impl Client {
                 _ => {
                     self.number += 1;
                     let first = if command.may_wait() { FIRST_WAIT } else { 0 };
-                    (self.session.expect("it has opened one"), first + self.number)
+                    (
+                        self.session.expect("it has opened one"),
+                        first + self.number,
+                    )
                 }
             };
-            let ask =
-                CommandRequest { session, number, acked_up_to: self.number.saturating_sub(1), command, nonce: number };
+            let ask = CommandRequest {
+                session,
+                number,
+                acked_up_to: self.number.saturating_sub(1),
+                command,
+                nonce: number,
+            };
             if let Command::ReplaceAllocations { last: true, .. } = ask.command {
                 let (_, allocations) = self.coming.take().expect("it has brought all of it");
                 oracle.may_reset(CommandKey::of(&ask), allocations);
@@ -92,13 +106,23 @@ impl Client {
     fn next(&mut self, rng: &mut Rng) -> Option<Command> {
         if self.session.is_none() {
             let token = Uuid::from_u128(rng.u128(1..));
-            return if self.is_done() { None } else { Some(Command::OpenSession { token, ttl_ms: TTL_MS }) };
+            return if self.is_done() {
+                None
+            } else {
+                Some(Command::OpenSession {
+                    token,
+                    ttl_ms: TTL_MS,
+                })
+            };
         }
         let held = (!self.held.is_empty()).then(|| self.held[rng.usize(..self.held.len())]);
         if self.leaves {
             return match held {
                 Some((_, Some(lease))) => Some(Command::Release { lease }),
-                Some((addr, None)) => Some(Command::Free { addr, generation: None }),
+                Some((addr, None)) => Some(Command::Free {
+                    addr,
+                    generation: None,
+                }),
                 None => self.lock.map(unlock),
             };
         }
@@ -107,23 +131,37 @@ impl Client {
         {
             return Some(command);
         }
-        let lock = || Command::Acquire { name: "lock".into(), permits: 1, wait_ms: 400 };
+        let lock = || Command::Acquire {
+            name: "lock".into(),
+            permits: 1,
+            wait_ms: 400,
+        };
         Some(match (rng.u32(..10), held) {
-            (0 | 1, Some((addr, None))) => Command::Free { addr, generation: None },
+            (0 | 1, Some((addr, None))) => Command::Free {
+                addr,
+                generation: None,
+            },
             (0, Some((_, Some(lease)))) => Command::Release { lease },
-            (1..=3, Some((_, Some(lease)))) => Command::Renew { lease, lease_ms: lease_ms_of(rng) },
+            (1..=3, Some((_, Some(lease)))) => Command::Renew {
+                lease,
+                lease_ms: lease_ms_of(rng),
+            },
             (4 | 5, _) => self.lock.map_or_else(lock, unlock),
             (6, _) => Command::KeepAlive,
             (7, _) => Command::Allocate(unleased(rng.u64(1..20_000))),
             _ => {
                 let lease_ms = Some(lease_ms_of(rng));
-                Command::Allocate(AllocationSpec { size: rng.u64(1..9000), lease_ms, ..AllocationSpec::default() })
+                Command::Allocate(AllocationSpec {
+                    size: rng.u64(1..9000),
+                    lease_ms,
+                    ..AllocationSpec::default()
+                })
             }
         })
     }
 
-    /// Next part of an allocation table, if it restores one. Sometimes it begins again, or sends another command in
-    /// between.
+    /// Next part of an allocation table, if it restores one. Sometimes it begins again, or sends
+    /// another command in between.
     fn restore(&mut self, rng: &mut Rng) -> Option<Command> {
         if rng.u32(..20) == 0 {
             self.coming = Some((0, Vec::new()));
@@ -133,12 +171,21 @@ impl Client {
             return None;
         }
         let last = *part > 0 && rng.bool();
-        let mut pages: Vec<u64> = (0..PAGES).filter(|page| sent.iter().all(|r| r.addr != page * PAGE_BYTES)).collect();
+        let mut pages: Vec<u64> = (0..PAGES)
+            .filter(|page| sent.iter().all(|r| r.addr != page * PAGE_BYTES))
+            .collect();
         rng.shuffle(&mut pages);
-        let allocations: Vec<Allocation> =
-            pages.into_iter().take(rng.usize(..3)).map(|page| restored(page, rng)).collect();
-        let command =
-            Command::ReplaceAllocations { part: *part, last, above: rng.u64(..1000), allocations: allocations.clone() };
+        let allocations: Vec<Allocation> = pages
+            .into_iter()
+            .take(rng.usize(..3))
+            .map(|page| restored(page, rng))
+            .collect();
+        let command = Command::ReplaceAllocations {
+            part: *part,
+            last,
+            above: rng.u64(..1000),
+            allocations: allocations.clone(),
+        };
         *part += 1;
         sent.extend(allocations);
         Some(command)
@@ -174,14 +221,23 @@ impl Client {
         }
     }
 
-    fn succeeded(&mut self, ask: &CommandRequest, told: &CommandReply, asked_ms: u64, oracle: &mut Oracle) {
+    fn succeeded(
+        &mut self,
+        ask: &CommandRequest,
+        told: &CommandReply,
+        asked_ms: u64,
+        oracle: &mut Oracle,
+    ) {
         let index = told.index;
         match (&ask.command, &told.result) {
             (Command::OpenSession { .. }, CommandResult::Session { id, .. }) => {
                 (self.session, self.number) = (Some(*id), 0)
             }
             (Command::Allocate(wish), CommandResult::Allocation(allocation)) => {
-                self.held.push((allocation.addr, allocation.lease.as_ref().map(|lease| lease.id)));
+                self.held.push((
+                    allocation.addr,
+                    allocation.lease.as_ref().map(|lease| lease.id),
+                ));
                 if let (Some(lease), Some(lease_ms)) = (&allocation.lease, wish.lease_ms) {
                     oracle.leased(allocation.addr, lease, lease_ms, index, asked_ms);
                 }
@@ -189,8 +245,18 @@ impl Client {
             (Command::Free { addr, .. }, _) => self.held.retain(|(held, _)| held != addr),
             (Command::Release { lease }, _) => self.held.retain(|(_, held)| *held != Some(*lease)),
             (Command::Renew { lease_ms, .. }, CommandResult::Lease(lease)) => {
-                let addr = self.held.iter().find(|(_, held)| *held == Some(lease.id)).map(|(addr, _)| *addr);
-                oracle.leased(addr.expect("it renews what it has"), lease, *lease_ms, index, asked_ms);
+                let addr = self
+                    .held
+                    .iter()
+                    .find(|(_, held)| *held == Some(lease.id))
+                    .map(|(addr, _)| *addr);
+                oracle.leased(
+                    addr.expect("it renews what it has"),
+                    lease,
+                    *lease_ms,
+                    index,
+                    asked_ms,
+                );
             }
             (Command::Acquire { .. }, _) => self.lock = Some(ask.number),
             (Command::Unlock { .. }, _) => self.lock = None,
@@ -241,15 +307,27 @@ fn restored(page: u64, rng: &mut Rng) -> Allocation {
     }
 }
 
-/// An allocation without a lease. Each second one that is larger than a page is split. Every cluster has server 0.
+/// An allocation without a lease. Each second one that is larger than a page is split. Every
+/// cluster has server 0.
 fn unleased(size: u64) -> AllocationSpec {
     let is_split = size > PAGE_BYTES && size.is_multiple_of(2);
-    let parts = if is_split { vec![(0, PAGE_BYTES), (0, size - PAGE_BYTES)] } else { Vec::new() };
-    AllocationSpec { size, parts, ..AllocationSpec::default() }
+    let parts = if is_split {
+        vec![(0, PAGE_BYTES), (0, size - PAGE_BYTES)]
+    } else {
+        Vec::new()
+    };
+    AllocationSpec {
+        size,
+        parts,
+        ..AllocationSpec::default()
+    }
 }
 
 fn unlock(taken_by: u64) -> Command {
-    Command::Unlock { name: "lock".into(), taken_by }
+    Command::Unlock {
+        name: "lock".into(),
+        taken_by,
+    }
 }
 
 fn lease_ms_of(rng: &mut Rng) -> u64 {

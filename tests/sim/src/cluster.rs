@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use fastrand::Rng;
 use mcomp_consensus::{
-    CommittedBatch, Compaction, Node, NodeConfig, PeerMessage, PersistBatch, RaftPeer, Recovered, TICK_MS,
+    CommittedBatch, Compaction, Node, NodeConfig, PeerMessage, PersistBatch, RaftPeer, Recovered,
+    TICK_MS,
 };
 use mcomp_wire::Space;
-use mcomp_wire::members::{ServerLocation, ServerRecord, MemberState};
+use mcomp_wire::members::{MemberState, ServerLocation, ServerRecord};
 use mcomp_wire::meta::{CommandRequest, MembersReport, Owner};
 use mcomp_wire::recover::LogReport;
 
@@ -37,7 +38,8 @@ const FAULTY_MS: [u64; 2] = [6000, 20_000];
 /// Maximum number of servers, and of machines.
 const MAX_SERVERS: u32 = 9;
 const MAX_MACHINES: usize = 14;
-/// Maximum time until everything works after the faults: elections, and the expiry of all leases and sessions.
+/// Maximum time until everything works after the faults: elections, and the expiry of all leases
+/// and sessions.
 const HEALED_MS: u64 = 60_000;
 
 /// A machine, with the process of a server.
@@ -45,13 +47,15 @@ const HEALED_MS: u64 = 60_000;
 struct Server {
     id: u32,
     location: ServerLocation,
-    /// The newest list that it has, from its log or from a seed. Until then, the servers of its mcomp.cfg.
+    /// The newest list that it has, from its log or from a seed. Until then, the servers of its
+    /// mcomp.cfg.
     list: MembersReport,
     /// Whether its memory has followed a log.
     has_run: bool,
     /// Whether it was replaced or removed, or is dead. Only the operator starts it again.
     has_ended: bool,
-    /// Whether it has failed with its disk, and the operator tries to remove it instead of repairing it.
+    /// Whether it has failed with its disk, and the operator tries to remove it instead of
+    /// repairing it.
     is_dead: bool,
     /// Time of the last [`Event::Due`] that was scheduled.
     woken_at_ms: u64,
@@ -85,10 +89,26 @@ enum Input {
 
 #[derive(Clone, Debug)]
 enum Event {
-    Tick { server: usize, life: u64 },
-    Due { server: usize, life: u64 },
-    Deliver { from: usize, to: usize, sender: RaftPeer, connection: u64, life: u64, bytes: Vec<u8> },
-    Written { server: usize, life: u64 },
+    Tick {
+        server: usize,
+        life: u64,
+    },
+    Due {
+        server: usize,
+        life: u64,
+    },
+    Deliver {
+        from: usize,
+        to: usize,
+        sender: RaftPeer,
+        connection: u64,
+        life: u64,
+        bytes: Vec<u8>,
+    },
+    Written {
+        server: usize,
+        life: u64,
+    },
     Client(usize),
     Fault,
     Operator,
@@ -131,7 +151,8 @@ pub fn run(seed: u64, mode: Mode) -> Result<Tally, String> {
     Cluster::new(seed, mode, false).run_seed(seed)
 }
 
-/// Like [`run`], with up to nine servers that are added, moved and removed, and with recoveries in each fourth history.
+/// Like [`run`], with up to nine servers that are added, moved and removed, and with recoveries in
+/// each fourth history.
 pub fn run_with_changes(seed: u64, mode: Mode) -> Result<Tally, String> {
     Cluster::new(seed, mode, true).run_seed(seed)
 }
@@ -139,7 +160,11 @@ pub fn run_with_changes(seed: u64, mode: Mode) -> Result<Tally, String> {
 impl Cluster {
     fn new(seed: u64, mode: Mode, has_changes: bool) -> Cluster {
         let mut rng = Rng::with_seed(seed);
-        let sizes: &[u32] = if has_changes { &[1, 2, 3, 3, 3, 4, 4, 5, 5, 6, 7, 9] } else { &[1, 3, 3, 3, 4, 5] };
+        let sizes: &[u32] = if has_changes {
+            &[1, 2, 3, 3, 3, 4, 4, 5, 5, 6, 7, 9]
+        } else {
+            &[1, 3, 3, 3, 4, 5]
+        };
         let n = sizes[rng.usize(..sizes.len())];
         let clients = 1 + rng.usize(..4);
         // Only some histories have restores, because a restore ends everything else.
@@ -170,7 +195,10 @@ impl Cluster {
         for id in 0..n {
             let at = cluster.add_machine(id);
             let location = cluster.servers[at].location.clone();
-            cluster.list.servers.push(ServerRecord { location, ..Default::default() });
+            cluster.list.servers.push(ServerRecord {
+                location,
+                ..Default::default()
+            });
         }
         (0..n as usize).for_each(|at| cluster.start(at));
         if has_changes {
@@ -186,18 +214,36 @@ impl Cluster {
     /// Adds a machine for server `id` in one of three zones, without a process.
     fn add_machine(&mut self, id: u32) -> usize {
         let (at, zone) = (self.servers.len(), format!("zone{}", self.rng.u32(..3)));
-        let location = ServerLocation { zone, ..ServerLocation::at(&format!("machine{at}:1")) };
-        let clock = (self.rng.f64() * 1e6, 1.0 + (self.rng.f64() * 2.0 - 1.0) * CLOCK_ERROR);
-        self.servers.push(Server { id, location, clock, disk_ms: 1, ..Server::default() });
+        let location = ServerLocation {
+            zone,
+            ..ServerLocation::at(&format!("machine{at}:1"))
+        };
+        let clock = (
+            self.rng.f64() * 1e6,
+            1.0 + (self.rng.f64() * 2.0 - 1.0) * CLOCK_ERROR,
+        );
+        self.servers.push(Server {
+            id,
+            location,
+            clock,
+            disk_ms: 1,
+            ..Server::default()
+        });
         at
     }
 
     fn run_seed(&mut self, seed: u64) -> Result<Tally, String> {
-        self.run().map_err(|wrong| format!("seed {seed}, {:?}, at {} ms: {wrong}", self.mode, self.now_ms))
+        self.run().map_err(|wrong| {
+            format!(
+                "seed {seed}, {:?}, at {} ms: {wrong}",
+                self.mode, self.now_ms
+            )
+        })
     }
 
     fn at(&mut self, in_ms: u64, event: Event) {
-        self.events.insert((self.now_ms + in_ms, self.scheduled), event);
+        self.events
+            .insert((self.now_ms + in_ms, self.scheduled), event);
         self.scheduled += 1;
     }
 
@@ -218,11 +264,20 @@ impl Cluster {
 
     fn describe(&self) -> String {
         let describe = |server: &Server| {
-            let (address, voters) = (&server.location.address, server.node.as_ref().map(Node::voters));
-            format!("{address}, broken: {}, {:?}, {voters:?}", server.is_broken, server.node)
+            let (address, voters) = (
+                &server.location.address,
+                server.node.as_ref().map(Node::voters),
+            );
+            format!(
+                "{address}, broken: {}, {:?}, {voters:?}",
+                server.is_broken, server.node
+            )
         };
         let servers: Vec<String> = self.servers.iter().map(describe).collect();
-        format!("it is stuck: {servers:#?}, {:?}, {:?}", self.list, self.clients)
+        format!(
+            "it is stuck: {servers:#?}, {:?}, {:?}",
+            self.list, self.clients
+        )
     }
 
     fn happen(&mut self, event: Event) -> Result<(), String> {
@@ -237,12 +292,21 @@ impl Cluster {
                     self.act_as_server(server)?;
                 }
             }
-            Event::Due { server, life } if self.lives(server, life) => self.input(server, Input::Due)?,
-            Event::Deliver { from, to, sender, connection, life, bytes } => {
+            Event::Due { server, life } if self.lives(server, life) => {
+                self.input(server, Input::Due)?
+            }
+            Event::Deliver {
+                from,
+                to,
+                sender,
+                connection,
+                life,
+                bytes,
+            } => {
                 let link = &self.links[from][to];
                 if link.connection == connection && !link.weather.cut && self.lives(to, life) {
-                    let message =
-                        PeerMessage::decode(&bytes, sender, self.servers[to].id).map_err(|e| e.to_string())?;
+                    let message = PeerMessage::decode(&bytes, sender, self.servers[to].id)
+                        .map_err(|e| e.to_string())?;
                     self.input(to, Input::Message(sender, message))?;
                 }
             }
@@ -279,7 +343,9 @@ impl Cluster {
                 match input {
                     Input::Tick => node.tick(),
                     Input::Due => node.propose_expiry(),
-                    Input::Message(from, message) => node.receive(from, message).map_err(|e| e.to_string())?,
+                    Input::Message(from, message) => {
+                        node.receive(from, message).map_err(|e| e.to_string())?
+                    }
                     Input::Connected(address, peer) => node.connected(&address, peer),
                     Input::Disconnected(address, peer) => node.disconnected(&address, peer),
                     Input::Heard(log_number) => node.hear_of_log(log_number),
@@ -307,22 +373,36 @@ impl Cluster {
         Ok(())
     }
 
-    /// Wakes a leader for a deadline before its next tick. Each wake-up schedules the next one, so a second one for the same
-    /// time would never end.
+    /// Wakes a leader for a deadline before its next tick. Each wake-up schedules the next one, so
+    /// a second one for the same time would never end.
     fn wait_for_due(&mut self, at: usize) {
-        let Some(due_ms) = self.servers[at].node.as_ref().and_then(Node::next_expiry_local_ms) else { return };
+        let Some(due_ms) = self.servers[at]
+            .node
+            .as_ref()
+            .and_then(Node::next_expiry_local_ms)
+        else {
+            return;
+        };
         let in_ms = due_ms.saturating_sub(self.local_ms(at)).max(1);
         let server = &mut self.servers[at];
         if in_ms < TICK_MS && server.woken_at_ms != self.now_ms + in_ms {
             server.woken_at_ms = self.now_ms + in_ms;
-            self.at(in_ms, Event::Due { server: at, life: self.servers[at].life });
+            self.at(
+                in_ms,
+                Event::Due {
+                    server: at,
+                    life: self.servers[at].life,
+                },
+            );
         }
     }
 
     fn written(&mut self, at: usize) -> Result<(), String> {
         let local_ms = self.local_ms(at);
         let server = &mut self.servers[at];
-        server.disk.write(server.writing.take().expect("it was writing"));
+        server
+            .disk
+            .write(server.writing.take().expect("it was writing"));
         let node = server.node.as_mut().expect("it lives");
         node.set_time(local_ms);
         let advanced = node.advance().map_err(|error| error.to_string())?;
@@ -356,7 +436,10 @@ impl Cluster {
                 continue;
             }
             self.oracle.told(*ticket, told)?;
-            let asker = self.clients.iter().position(|client| client.ticket() == Some(*ticket));
+            let asker = self
+                .clients
+                .iter()
+                .position(|client| client.ticket() == Some(*ticket));
             if let Some(client) = asker.filter(|client| self.asked[*client].contains(&at)) {
                 self.clients[client].told(told, &mut self.oracle)?;
                 self.asked[client].clear();
@@ -366,10 +449,17 @@ impl Cluster {
         for (index, effect) in &advanced.effects {
             self.oracle.effect(*index, effect, self.now_ms)?;
         }
-        let index = self.servers[at].node.as_ref().expect("it lives").state().index();
+        let index = self.servers[at]
+            .node
+            .as_ref()
+            .expect("it lives")
+            .state()
+            .index();
         for read in &advanced.readable {
             let acknowledged = self.reads[*read as usize];
-            ensure(index >= acknowledged, || format!("a read found {index}, and {acknowledged} was acknowledged"))?;
+            ensure(index >= acknowledged, || {
+                format!("a read found {index}, and {acknowledged} was acknowledged")
+            })?;
             self.tally.reads += 1;
         }
         Ok(())
@@ -386,7 +476,10 @@ impl Cluster {
             self.reads.push(self.oracle.acknowledged);
             return self.input(at, Input::Read(self.reads.len() as u64 - 1));
         }
-        let Some(ask) = self.clients[client].ask(self.now_ms, &mut self.rng, &mut self.oracle) else { return Ok(()) };
+        let Some(ask) = self.clients[client].ask(self.now_ms, &mut self.rng, &mut self.oracle)
+        else {
+            return Ok(());
+        };
         if !self.asked[client].contains(&at) {
             self.asked[client].push(at);
         }
@@ -403,16 +496,36 @@ impl Cluster {
         let mut random = Rng::with_seed(self.rng.u64(..));
         let server = &mut self.servers[at];
         let mut records = self.list.servers.clone();
-        let own = ServerRecord { location: server.location.clone(), ..ServerRecord::default() };
+        let own = ServerRecord {
+            location: server.location.clone(),
+            ..ServerRecord::default()
+        };
         records.resize(records.len().max(server.id as usize + 1), own.clone());
         records[server.id as usize] = own;
-        let listed: Vec<ServerLocation> = records.iter().map(|record| record.location.clone()).collect();
+        let listed: Vec<ServerLocation> = records
+            .iter()
+            .map(|record| record.location.clone())
+            .collect();
         let space = Space::new(64 << 10, listed.len() as u32).expect("a small space");
-        let compaction = Compaction { log_bytes: 3000, kept_entries: 5 };
-        let settings = NodeConfig { id: server.id, space, listed, replicas: 1, spread: false, compaction, unix_ms: 0 };
+        let compaction = Compaction {
+            log_bytes: 3000,
+            kept_entries: 5,
+        };
+        let settings = NodeConfig {
+            id: server.id,
+            space,
+            listed,
+            replicas: 1,
+            spread: false,
+            compaction,
+            unix_ms: 0,
+        };
         // The only server of its mcomp.cfg would found another cluster.
         let is_alone = records.len() == 1 && self.list.position.log_number > 0;
-        let recovered = Recovered { is_lost: server.has_run || is_alone, ..server.disk.content() };
+        let recovered = Recovered {
+            is_lost: server.has_run || is_alone,
+            ..server.disk.content()
+        };
         let node = Node::new(settings, recovered, Box::new(move || random.u128(..)));
         let node = node.expect("what a node has written it can read");
         server.list = node.state().members().clone();
@@ -428,29 +541,46 @@ impl Cluster {
 
     /// The machine at an address.
     fn machine_at(&self, address: &str) -> usize {
-        self.servers.iter().position(|server| server.location.address == address).expect("a machine")
+        self.servers
+            .iter()
+            .position(|server| server.location.address == address)
+            .expect("a machine")
     }
 
     /// The nodes of the present servers, except for broken ones.
     fn healthy(&self) -> impl Iterator<Item = &Node> {
-        let present = self.list.servers.iter().map(|record| &self.servers[self.machine_at(&record.location.address)]);
-        present.filter(|server| !server.is_broken).filter_map(|server| server.node.as_ref())
+        let present = self
+            .list
+            .servers
+            .iter()
+            .map(|record| &self.servers[self.machine_at(&record.location.address)]);
+        present
+            .filter(|server| !server.is_broken)
+            .filter_map(|server| server.node.as_ref())
     }
 
-    /// Whether all clients have freed their allocations, everything has expired, and all servers know it.
+    /// Whether all clients have freed their allocations, everything has expired, and all servers
+    /// know it.
     fn is_quiet(&self) -> bool {
         if !self.clients.iter().all(Client::is_done) {
             return false;
         }
         let healthy = || self.healthy();
-        let Some(index) = healthy().map(|node| node.state().index()).max() else { return false };
-        let is_at_rest = |node: &Node| node.state().index() == index && node.state().next_expiry_ms().is_none();
+        let Some(index) = healthy().map(|node| node.state().index()).max() else {
+            return false;
+        };
+        let is_at_rest =
+            |node: &Node| node.state().index() == index && node.state().next_expiry_ms().is_none();
         // A leader with faults may remain the leader, and leave another server without entries.
         let rest = match self.mode {
             Mode::Safety => {
-                let is_settled = self.list.processes().all(|(_, member_state, _)| member_state == MemberState::Present)
+                let is_settled = self
+                    .list
+                    .processes()
+                    .all(|(_, member_state, _)| member_state == MemberState::Present)
                     && self.list.open_removal().is_none();
-                let is_complete = healthy().filter(|node| node.is_ready()).count() == self.list.servers.len();
+                let is_complete =
+                    healthy().filter(|node| node.is_ready()).count() == self.list.servers.len();
                 is_settled && is_complete && healthy().all(is_at_rest)
             }
             Mode::Liveness => healthy().any(is_at_rest),
@@ -466,16 +596,28 @@ impl Cluster {
             images.push((node.state().index(), node.state().encode()));
         }
         images.sort_unstable();
-        let differ = images.windows(2).any(|pair| pair[0].0 == pair[1].0 && pair[0].1 != pair[1].1);
+        let differ = images
+            .windows(2)
+            .any(|pair| pair[0].0 == pair[1].0 && pair[0].1 != pair[1].1);
         ensure(!differ, || "servers have come to different states".into())?;
-        let newest = self.healthy().max_by_key(|node| node.state().index()).expect("a healthy server");
+        let newest = self
+            .healthy()
+            .max_by_key(|node| node.state().index())
+            .expect("a healthy server");
         let left: Vec<_> = newest.state().all_allocations().collect();
-        let leaked =
-            left.iter().find(|allocation| matches!(allocation.owner, Owner::Session(_)) || allocation.lease.is_some());
+        let leaked = left.iter().find(|allocation| {
+            matches!(allocation.owner, Owner::Session(_)) || allocation.lease.is_some()
+        });
         ensure(leaked.is_none(), || format!("leaked: {leaked:?}"))?;
         self.oracle.found(left.iter())?;
-        let replied = self.clients.iter().map(|client| client.replied).sum::<u64>();
-        ensure(replied == self.tally.replies, || "replies are missing".to_owned())?;
+        let replied = self
+            .clients
+            .iter()
+            .map(|client| client.replied)
+            .sum::<u64>();
+        ensure(replied == self.tally.replies, || {
+            "replies are missing".to_owned()
+        })?;
         Ok(self.tally)
     }
 }
@@ -488,7 +630,9 @@ mod tests {
     fn page_tables_are_restored() {
         let resets = (1..=50).map(|times| {
             let mut cluster = Cluster::new(4 * times, Mode::Safety, false);
-            cluster.run().unwrap_or_else(|wrong| panic!("seed {}: {wrong}", 4 * times));
+            cluster
+                .run()
+                .unwrap_or_else(|wrong| panic!("seed {}: {wrong}", 4 * times));
             cluster.oracle.resets
         });
         let resets: u64 = resets.sum();

@@ -19,11 +19,15 @@ impl Disk {
         if let Some(image) = persist.snapshot {
             let covered = persist.forget_up_to.unwrap_or(image.index);
             let is_foreign = persist.forget_up_to.is_none();
-            self.content.entries.retain(|entry| !is_foreign && entry.index > covered);
+            self.content
+                .entries
+                .retain(|entry| !is_foreign && entry.index > covered);
             self.content.snapshot = Some(image);
         }
         if let Some(first) = persist.entries.first() {
-            self.content.entries.retain(|entry| entry.index < first.index);
+            self.content
+                .entries
+                .retain(|entry| entry.index < first.index);
             self.content.entries.extend(persist.entries);
         }
         if let Some(hard_state) = persist.hard_state {

@@ -1,17 +1,21 @@
-//! Mapped memory between machines: the real state machines of crate `coherence`, with blocks of one byte. The code around
-//! them follows the uplink and the directory of crate `pager`.
+//! Mapped memory between machines: the real state machines of crate `coherence`, with blocks of one
+//! byte. The code around them follows the uplink and the directory of crate `pager`.
 //!
-//! [`explore`] visits all orders of events of a small [`Scenario`], and [`walk`] one random order of a large one. They check:
+//! [`explore`] visits all orders of events of a small [`Scenario`], and [`walk`] one random order
+//! of a large one. They check:
 //!
 //! - No request reads stale bytes. No program does, unless its pager has run beyond a lease.
-//! - No acknowledged or synced store vanishes. No store that was computed from stale bytes reaches a home.
+//! - No acknowledged or synced store vanishes. No store that was computed from stale bytes reaches
+//!   a home.
 //! - Each block of a snapshot has the last store, or a mark.
 //! - No mapping outlives a restore.
 //! - At rest, an access waits only for a block of a dead pager.
-//! - A block is lost, or programs end, only after a death or after a home has taken something from their pager.
+//! - A block is lost, or programs end, only after a death or after a home has taken something from
+//!   their pager.
 //!
-//! Leaves out: real time, because a lease may end at any moment here; claims, and the first attach of a pager; programs on
-//! the server's machine, which pin blocks like requests; and the hold of a cut, which `crates/shm/tests/schedules` covers.
+//! Leaves out: real time, because a lease may end at any moment here; claims, and the first attach
+//! of a pager; programs on the server's machine, which pin blocks like requests; and the hold of a
+//! cut, which `crates/shm/tests/schedules` covers.
 
 mod checks;
 mod events;
@@ -101,20 +105,26 @@ pub enum Mistake {
     CutWithoutPoison,
 }
 
-/// Visits all states that follow each distribution of the blocks, and returns their number. The error has a shortest history
-/// that breaks a promise.
+/// Visits all states that follow each distribution of the blocks, and returns their number. The
+/// error has a shortest history that breaks a promise.
 pub fn explore(scenario: Scenario) -> Result<usize, String> {
-    let (mut histories, mut open, mut seen) = (Histories::default(), VecDeque::new(), HashSet::new());
+    let (mut histories, mut open, mut seen) =
+        (Histories::default(), VecDeque::new(), HashSet::new());
     for start in events::starts(scenario) {
         let (mut world, mut history) = (World::new(scenario), None);
         for event in start {
             history = histories.add(history, event);
-            world.apply(event).map_err(|error| histories.describe(&*error, history))?;
+            world
+                .apply(event)
+                .map_err(|error| histories.describe(&*error, history))?;
         }
         open.push_back((world, history));
     }
     while let Some((world, history)) = open.pop_front() {
-        for event in world.events().map_err(|error| histories.describe(&*error, history))? {
+        for event in world
+            .events()
+            .map_err(|error| histories.describe(&*error, history))?
+        {
             let mut next = world.clone();
             if let Err(error) = next.step(event) {
                 let history = histories.add(history, event);
@@ -139,7 +149,12 @@ fn walk_to_end(scenario: Scenario, random: &mut fastrand::Rng) -> Checked<u64> {
     for _ in 0..WALK_EVENTS_MAX {
         let events = world.events()?;
         let mut ticket = random.u32(..events.iter().map(Event::weight).sum::<u32>().max(1));
-        let wins = |event: &Event| ticket.checked_sub(event.weight()).map(|rest| ticket = rest).is_none();
+        let wins = |event: &Event| {
+            ticket
+                .checked_sub(event.weight())
+                .map(|rest| ticket = rest)
+                .is_none()
+        };
         match events.into_iter().find(wins) {
             Some(event) => world.step(event)?,
             None => return Ok((scenario.stores - world.left.stores).into()),
@@ -160,7 +175,9 @@ impl Histories {
 
     fn describe(&self, error: &dyn std::error::Error, history: Option<usize>) -> String {
         let places = std::iter::successors(history, |place| self.0[*place].0);
-        let events = places.fold(String::new(), |later, place| format!("\n  {:?}{later}", self.0[place].1));
+        let events = places.fold(String::new(), |later, place| {
+            format!("\n  {:?}{later}", self.0[place].1)
+        });
         format!("{error}, after:{events}")
     }
 }
@@ -181,7 +198,8 @@ impl Hasher for Fingerprint {
         for chunk in bytes.chunks(8) {
             let mut word = [0; 8];
             word[..chunk.len()].copy_from_slice(chunk);
-            let product = u128::from(self.0 ^ u64::from_le_bytes(word) ^ 0x243f_6a88_85a3_08d3) * 0x9e37_79b9_7f4a_7c15;
+            let product = u128::from(self.0 ^ u64::from_le_bytes(word) ^ 0x243f_6a88_85a3_08d3)
+                * 0x9e37_79b9_7f4a_7c15;
             self.0 = product as u64 ^ (product >> 64) as u64;
         }
     }

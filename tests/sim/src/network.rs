@@ -1,4 +1,5 @@
-//! One-way links between servers. Messages of a connection keep their order, and none arrives after its end.
+//! One-way links between servers. Messages of a connection keep their order, and none arrives after
+//! its end.
 
 use fastrand::Rng;
 use mcomp_consensus::RaftPeer;
@@ -15,7 +16,11 @@ pub(crate) struct Weather {
 }
 
 impl Weather {
-    pub(crate) const FAIR: Weather = Weather { cut: false, delay_ms: (0, 2), breaks: 0 };
+    pub(crate) const FAIR: Weather = Weather {
+        cut: false,
+        delay_ms: (0, 2),
+        breaks: 0,
+    };
 }
 
 /// Link from one server to another.
@@ -24,7 +29,8 @@ pub(crate) struct Link {
     pub(crate) weather: Weather,
     /// Number of the connection. Messages of earlier ones are dropped.
     pub(crate) connection: u64,
-    /// Sender and receiver as they were named when the connection was opened; `None` without a connection.
+    /// Sender and receiver as they were named when the connection was opened; `None` without a
+    /// connection.
     pub(crate) ends: Option<(RaftPeer, RaftPeer)>,
     /// Run of the receiver that has accepted the connection.
     pub(crate) life: u64,
@@ -34,7 +40,13 @@ pub(crate) struct Link {
 
 impl Link {
     pub(crate) fn new() -> Link {
-        Link { weather: Weather::FAIR, connection: 0, ends: None, life: 0, last_ms: 0 }
+        Link {
+            weather: Weather::FAIR,
+            connection: 0,
+            ends: None,
+            life: 0,
+            last_ms: 0,
+        }
     }
 
     /// Returns the arrival time of a message, or `None` if the connection breaks.

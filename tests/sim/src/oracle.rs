@@ -38,37 +38,73 @@ impl Oracle {
     /// Checks a server after it has applied an entry.
     pub(crate) fn look_at(&mut self, node: &Node) -> Result<(), String> {
         let state = node.state();
-        let QueryResult::Space(space) = state.query(&Query::Space) else { unreachable!("the space was asked for") };
-        let QueryResult::Consensus(report) = node.query(&Query::Consensus) else { unreachable!("as asked") };
+        let QueryResult::Space(space) = state.query(&Query::Space) else {
+            unreachable!("the space was asked for")
+        };
+        let QueryResult::Consensus(report) = node.query(&Query::Consensus) else {
+            unreachable!("as asked")
+        };
         let (position, own) = (state.members().position, node.peer());
         if node.leader() == Some(own) {
-            let first = *self.leaders.entry((state.log_id(), position.log_number, report.term)).or_insert(own);
-            ensure(first == own, || format!("{first:?} and {own:?} lead in term {}", report.term))?;
+            let first = *self
+                .leaders
+                .entry((state.log_id(), position.log_number, report.term))
+                .or_insert(own);
+            ensure(first == own, || {
+                format!("{first:?} and {own:?} lead in term {}", report.term)
+            })?;
         }
         // A founder may lose its disk before the first commit.
         let log_id = if state.index() > 1 { state.log_id() } else { 0 };
-        let digest =
-            [log_id, position.index, state.serial(), state.now_ms(), space.requested, space.sessions, space.leases];
-        let known = *self.digests.entry((position.log_number, state.index())).or_insert(digest);
-        ensure(known == digest, || format!("at {} one server has {known:?}, another {digest:?}", state.index()))
+        let digest = [
+            log_id,
+            position.index,
+            state.serial(),
+            state.now_ms(),
+            space.requested,
+            space.sessions,
+            space.leases,
+        ];
+        let known = *self
+            .digests
+            .entry((position.log_number, state.index()))
+            .or_insert(digest);
+        ensure(known == digest, || {
+            format!(
+                "at {} one server has {known:?}, another {digest:?}",
+                state.index()
+            )
+        })
     }
 
     /// Checks the reply to a command.
-    pub(crate) fn told(&mut self, ticket: CommandKey, told: &Result<CommandReply, CommandError>) -> Result<(), String> {
+    pub(crate) fn told(
+        &mut self,
+        ticket: CommandKey,
+        told: &Result<CommandReply, CommandError>,
+    ) -> Result<(), String> {
         let Ok(told) = told else { return Ok(()) };
         if ticket.number == 0 {
-            // A repeated request opens another session, and heartbeats are independent of each other.
+            // A repeated request opens another session, and heartbeats are independent of each
+            // other.
             return Ok(());
         }
         if let Some(first) = self.told.get(&ticket) {
-            // The command has ended its session with the stored replies. A repetition only learns that it was executed.
+            // The command has ended its session with the stored replies. A repetition only learns
+            // that it was executed.
             if self.tables.contains_key(&ticket) {
-                return ensure(told.index >= first.index, || format!("{ticket:?} was done at {first:?} and {told:?}"));
+                return ensure(told.index >= first.index, || {
+                    format!("{ticket:?} was done at {first:?} and {told:?}")
+                });
             }
-            return ensure(first == told, || format!("{ticket:?} was told {first:?}, and then {told:?}"));
+            return ensure(first == told, || {
+                format!("{ticket:?} was told {first:?}, and then {told:?}")
+            });
         }
         if let CommandResult::Locked { fence, .. } = told.result {
-            ensure(self.fences.insert(fence), || format!("the fence {fence} was given out twice"))?;
+            ensure(self.fences.insert(fence), || {
+                format!("the fence {fence} was given out twice")
+            })?;
         }
         if let Some(allocations) = self.tables.get(&ticket) {
             self.resets += 1;
@@ -96,14 +132,23 @@ impl Oracle {
         self.tables.insert(ticket, allocations);
     }
 
-    /// Whether the allocations without a session are those of the last restore. The clients leave no others.
-    pub(crate) fn found<'a>(&self, allocations: impl Iterator<Item = &'a Allocation>) -> Result<(), String> {
+    /// Whether the allocations without a session are those of the last restore. The clients leave
+    /// no others.
+    pub(crate) fn found<'a>(
+        &self,
+        allocations: impl Iterator<Item = &'a Allocation>,
+    ) -> Result<(), String> {
         type Part<'a> = (u64, u64, &'a Option<String>);
-        let part = |allocation: &'a Allocation| -> Part<'a> { (allocation.addr, allocation.size, &allocation.name) };
-        let mut found: Vec<Part<'_>> =
-            allocations.filter(|allocation| allocation.owner == Owner::Cluster).map(part).collect();
+        let part = |allocation: &'a Allocation| -> Part<'a> {
+            (allocation.addr, allocation.size, &allocation.name)
+        };
+        let mut found: Vec<Part<'_>> = allocations
+            .filter(|allocation| allocation.owner == Owner::Cluster)
+            .map(part)
+            .collect();
         let (index, restored) = &self.restored;
-        let mut wanted: Vec<Part<'_>> = restored.iter().map(|r| (r.addr, r.size, &r.name)).collect();
+        let mut wanted: Vec<Part<'_>> =
+            restored.iter().map(|r| (r.addr, r.size, &r.name)).collect();
         found.sort_unstable();
         wanted.sort_unstable();
         ensure(found == wanted || self.has_recovered, || {
@@ -116,11 +161,22 @@ impl Oracle {
         self.acknowledged = self.acknowledged.max(told.index);
     }
 
-    /// Records a lease that was granted or renewed by the entry at `index`, and requested at `asked_ms`.
-    pub(crate) fn leased(&mut self, addr: u64, lease: &Lease, lease_ms: u64, index: u64, asked_ms: u64) {
+    /// Records a lease that was granted or renewed by the entry at `index`, and requested at
+    /// `asked_ms`.
+    pub(crate) fn leased(
+        &mut self,
+        addr: u64,
+        lease: &Lease,
+        lease_ms: u64,
+        index: u64,
+        asked_ms: u64,
+    ) {
         let ends_ms = asked_ms as f64 + lease_ms as f64 / (1.0 + CLOCK_ERROR);
         // The reply may be late: the memory may have another holder, or may have been restored.
-        let is_known = self.leases.get(&addr).is_some_and(|(_, known, _)| *known >= index);
+        let is_known = self
+            .leases
+            .get(&addr)
+            .is_some_and(|(_, known, _)| *known >= index);
         if !is_known && index > self.restored.0 {
             self.leases.insert(addr, (lease.id, index, ends_ms));
         }
@@ -140,11 +196,20 @@ impl Oracle {
     }
 
     /// Checks an effect of the entry at `index` on a server.
-    pub(crate) fn effect(&mut self, index: u64, effect: &MemoryEffect, now_ms: u64) -> Result<(), String> {
-        let MemoryEffect::Unguard { addr } = effect else { return Ok(()) };
+    pub(crate) fn effect(
+        &mut self,
+        index: u64,
+        effect: &MemoryEffect,
+        now_ms: u64,
+    ) -> Result<(), String> {
+        let MemoryEffect::Unguard { addr } = effect else {
+            return Ok(());
+        };
         match self.leases.get(addr) {
             Some((id, granted, ends_ms)) if index > *granted => {
-                ensure(now_ms as f64 >= ends_ms - 1.0, || format!("lease {id} ended at {now_ms}, and not at {ends_ms}"))
+                ensure(now_ms as f64 >= ends_ms - 1.0, || {
+                    format!("lease {id} ended at {now_ms}, and not at {ends_ms}")
+                })
             }
             _ => Ok(()),
         }
@@ -152,10 +217,23 @@ impl Oracle {
 
     /// Checks the rejection of a command.
     pub(crate) fn rejected(&self, rejection: &CommandError) -> Result<(), String> {
-        let weather = [Status::Busy, Status::NoSession, Status::Full, Status::Locked, Status::ResultLost];
-        let late = [Status::NoLease, Status::NotFound, Status::Fenced, Status::Exists];
+        let weather = [
+            Status::Busy,
+            Status::NoSession,
+            Status::Full,
+            Status::Locked,
+            Status::ResultLost,
+        ];
+        let late = [
+            Status::NoLease,
+            Status::NotFound,
+            Status::Fenced,
+            Status::Exists,
+        ];
         let is_expected = weather.contains(&rejection.status) || late.contains(&rejection.status);
-        ensure(is_expected, || format!("a client was told {:?}: {rejection}", rejection.status))
+        ensure(is_expected, || {
+            format!("a client was told {:?}: {rejection}", rejection.status)
+        })
     }
 }
 

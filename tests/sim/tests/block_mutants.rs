@@ -1,5 +1,5 @@
-//! The simulation of a block detects each known bug within the first histories. `blocks.rs` checks that the correct
-//! version passes them.
+//! The simulation of a block detects each known bug within the first histories. `blocks.rs` checks
+//! that the correct version passes them.
 //!
 //! Two bugs occur so rarely that they have tests of their own (`crates/quorum/tests/lives.rs`).
 
@@ -11,7 +11,8 @@ use mcomp_sim::block::run;
 /// Maximum number of seeds until a failure.
 const TIMEOUT: u64 = 20_000;
 
-/// Checks that a seed fails under a mutant. A panic does not count, because it proves nothing about the checks.
+/// Checks that a seed fails under a mutant. A panic does not count, because it proves nothing about
+/// the checks.
 fn is_found(mutant: Mutant) {
     is_found_from(1, mutant);
 }
@@ -24,7 +25,10 @@ fn is_found_from(first: u64, mutant: Mutant) {
         (!wrong.contains("Unknown")).then_some((seed, wrong))
     });
     let (seed, wrong) = failure.unwrap_or_else(|| panic!("{mutant:?} passes {TIMEOUT} seeds"));
-    println!("{mutant:?}: seed {seed}: {}", wrong.chars().take(200).collect::<String>());
+    println!(
+        "{mutant:?}: seed {seed}: {}",
+        wrong.chars().take(200).collect::<String>()
+    );
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Many short histories of one replicated block. A failure prints the seed. `MCOMP_TEST_SEED` sets the first seed, and
-//! `MCOMP_TEST_SCALE` multiplies the number of histories.
+//! Many short histories of one replicated block. A failure prints the seed. `MCOMP_TEST_SEED` sets
+//! the first seed, and `MCOMP_TEST_SCALE` multiplies the number of histories.
 
 use std::time::Duration;
 
@@ -24,8 +24,31 @@ fn random_histories_of_a_block_are_linearizable() {
     }
     println!("{count} histories of a block: {total:?}");
     if count >= 1000 {
-        let Tally { replies, unknown, one_round, lost_rounds, retries, crashes, refills, cuts, moves } = total;
-        let happened = [replies, unknown, one_round, lost_rounds, retries, crashes, refills, cuts, moves];
-        assert!(happened.iter().all(|times| *times > 0), "something never happened: {total:?}");
+        let Tally {
+            replies,
+            unknown,
+            one_round,
+            lost_rounds,
+            retries,
+            crashes,
+            refills,
+            cuts,
+            moves,
+        } = total;
+        let happened = [
+            replies,
+            unknown,
+            one_round,
+            lost_rounds,
+            retries,
+            crashes,
+            refills,
+            cuts,
+            moves,
+        ];
+        assert!(
+            happened.iter().all(|times| *times > 0),
+            "something never happened: {total:?}"
+        );
     }
 }

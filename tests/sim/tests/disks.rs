@@ -16,13 +16,22 @@ use uuid::Uuid;
 
 use world::{World, allocate, location};
 
-/// Runs a story, and then each mutant of it. These must fail with a message that contains the given text.
+/// Runs a story, and then each mutant of it. These must fail with a message that contains the given
+/// text.
 fn check(story: fn(), mutants: &[(Mutant, &str)]) {
     story();
     for (mutant, expected) in mutants {
-        let Err(panic) = with(*mutant, || catch_unwind(story)) else { panic!("{mutant:?} is not detected") };
-        let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
-        assert!(message.is_some_and(|message| message.contains(expected)), "{mutant:?}: {message:?}");
+        let Err(panic) = with(*mutant, || catch_unwind(story)) else {
+            panic!("{mutant:?} is not detected")
+        };
+        let message = panic
+            .downcast_ref::<String>()
+            .map(String::as_str)
+            .or(panic.downcast_ref::<&str>().copied());
+        assert!(
+            message.is_some_and(|message| message.contains(expected)),
+            "{mutant:?}: {message:?}"
+        );
     }
 }
 
@@ -35,24 +44,47 @@ fn restart_and_heal(world: &mut World) {
 /// Moves a server to a new machine, up to the moment in which the target proposes the decision.
 fn begin_move(world: &mut World, server: u32) {
     let (all, target) = (world.all(), world.machines.len());
-    world.execute(&all, Command::Move { server, location: Some(location(target)) });
+    world.execute(
+        &all,
+        Command::Move {
+            server,
+            location: Some(location(target)),
+        },
+    );
     world.add_machine(server, location(target));
     world.heal();
     let memory = Uuid::from_u128(target as u128);
-    world.submit(target, Uuid::nil(), 0, Command::Join { server, memory, disk: 0, epoch: 0 });
+    world.submit(
+        target,
+        Uuid::nil(),
+        0,
+        Command::Join {
+            server,
+            memory,
+            disk: 0,
+            epoch: 0,
+        },
+    );
 }
 
-/// Server B of five votes for A, loses its disk, and is asked by another candidate of the same term.
+/// Server B of five votes for A, loses its disk, and is asked by another candidate of the same
+/// term.
 #[test]
 fn a_lost_vote_makes_no_second_leader() {
     let story = || {
         let mut world = World::new(5);
         let (old, a, b, c, e) = (0, 1, 2, 3, 4);
         let sessions = [(); 2].map(|()| world.session(&[old, a, b, c, e]));
-        // The leader is frozen. A wins the pre-vote and gets the vote of B. Its request to C is still on the way.
-        [(b, 8), (c, 8), (a, 16)].into_iter().for_each(|(at, ticks)| world.tick(at, ticks));
-        [(a, b), (a, c), (b, a), (c, a), (a, b), (b, a)].into_iter().for_each(|(from, to)| world.deliver(from, to));
-        // A is frozen. The old leader continues for a moment, and restarts. It elects a leader with B and E.
+        // The leader is frozen. A wins the pre-vote and gets the vote of B. Its request to C is
+        // still on the way.
+        [(b, 8), (c, 8), (a, 16)]
+            .into_iter()
+            .for_each(|(at, ticks)| world.tick(at, ticks));
+        [(a, b), (a, c), (b, a), (c, a), (a, b), (b, a)]
+            .into_iter()
+            .for_each(|(from, to)| world.deliver(from, to));
+        // A is frozen. The old leader continues for a moment, and restarts. It elects a leader with
+        // B and E.
         world.lose_disk(b);
         world.run(6, &[old, b, c, e]);
         world.restart(old);
@@ -66,12 +98,17 @@ fn a_lost_vote_makes_no_second_leader() {
         world.submit(a, sessions[1], 1, allocate("bob", 0));
         world.heal();
         let given = world.replies.iter().filter_map(|reply| match reply {
-            CommandResult::Allocation(allocation) => Some((allocation.addr, allocation.name.clone())),
+            CommandResult::Allocation(allocation) => {
+                Some((allocation.addr, allocation.name.clone()))
+            }
             _ => None,
         });
         let given: BTreeSet<_> = given.collect();
         let addresses: BTreeSet<u64> = given.iter().map(|(addr, _)| *addr).collect();
-        assert!(!given.is_empty() && addresses.len() == given.len(), "{given:?}");
+        assert!(
+            !given.is_empty() && addresses.len() == given.len(),
+            "{given:?}"
+        );
     };
     check(story, &[(Mutant::SameId, "two leaders")]);
 }
@@ -80,7 +117,10 @@ fn a_lost_vote_makes_no_second_leader() {
 #[test]
 fn a_disk_is_lost_while_an_added_server_catches_up() {
     let story = || {
-        for (n, messages) in [3, 4].into_iter().flat_map(|n| [0, 4, 8, 12, 40].map(|messages| (n, messages))) {
+        for (n, messages) in [3, 4]
+            .into_iter()
+            .flat_map(|n| [0, 4, 8, 12, 40].map(|messages| (n, messages)))
+        {
             let mut world = World::new(n);
             let old = world.all();
             let session = world.session(&old);
@@ -147,7 +187,12 @@ fn the_leader_loses_its_disk_as_soon_as_the_cluster_is_ready() {
     };
     check(
         story,
-        &[Mutant::ReadyWithLog, Mutant::ReadyAtLeader, Mutant::CommitNotStored].map(|mutant| (mutant, "stuck")),
+        &[
+            Mutant::ReadyWithLog,
+            Mutant::ReadyAtLeader,
+            Mutant::CommitNotStored,
+        ]
+        .map(|mutant| (mutant, "stuck")),
     );
 }
 
@@ -162,7 +207,13 @@ fn another_disk_is_lost_at_any_step_of_a_move() {
             restart_and_heal(&mut world);
         }
     };
-    check(story, &[(Mutant::RemoveHealthyFirst, "stuck"), (Mutant::LeaveAtOwnRemoval, "stuck")]);
+    check(
+        story,
+        &[
+            (Mutant::RemoveHealthyFirst, "stuck"),
+            (Mutant::LeaveAtOwnRemoval, "stuck"),
+        ],
+    );
 }
 
 #[test]
@@ -184,21 +235,41 @@ fn all_servers_move_in_turn_and_their_old_processes_end() {
 #[test]
 fn a_silent_voter_gives_its_vote_to_a_learner() {
     let mut world = World::new(4);
-    assert_eq!((world.report(0).voters, world.report(0).learners), (vec![0, 1, 2], vec![3]));
+    assert_eq!(
+        (world.report(0).voters, world.report(0).learners),
+        (vec![0, 1, 2], vec![3])
+    );
     world.run(290, &[0, 2, 3]);
-    assert_eq!((world.report(0).voters, world.report(0).is_ready), (vec![0, 1, 2], true));
+    assert_eq!(
+        (world.report(0).voters, world.report(0).is_ready),
+        (vec![0, 1, 2], true)
+    );
     world.run(20, &[0, 2, 3]);
-    assert_eq!((world.report(0).voters, world.report(0).is_ready), (vec![0, 2, 3], false));
+    assert_eq!(
+        (world.report(0).voters, world.report(0).is_ready),
+        (vec![0, 2, 3], false)
+    );
     world.heal();
     world.tick(1, 30);
-    assert_eq!(world.report(1).leader, None, "a learner forgets a silent leader");
+    assert_eq!(
+        world.report(1).leader,
+        None,
+        "a learner forgets a silent leader"
+    );
 }
 
 #[test]
 fn voters_spread_over_the_zones() {
-    let in_zone = |at, zone: &str| ServerLocation { zone: zone.into(), ..location(at) };
+    let in_zone = |at, zone: &str| ServerLocation {
+        zone: zone.into(),
+        ..location(at)
+    };
     let mut world = World::unfounded(
-        ["a", "a", "a", "a", "b", "b", "a"].into_iter().enumerate().map(|(at, zone)| in_zone(at, zone)).collect(),
+        ["a", "a", "a", "a", "b", "b", "a"]
+            .into_iter()
+            .enumerate()
+            .map(|(at, zone)| in_zone(at, zone))
+            .collect(),
     );
     world.heal();
     assert_eq!(world.report(0).voters, [0, 1, 2, 4, 5]);
@@ -221,7 +292,11 @@ fn voters_spread_over_the_zones() {
 fn until_first_snapshot() -> World {
     let mut world = World::unfounded((0..3).map(location).collect());
     let is_sent = |world: &World| {
-        world.links.get(&(0, 1)).and_then(|link| link.front()).is_some_and(|(_, message)| message.has_snapshot())
+        world
+            .links
+            .get(&(0, 1))
+            .and_then(|link| link.front())
+            .is_some_and(|(_, message)| message.has_snapshot())
     };
     (0..1000)
         .find(|_| {
@@ -235,7 +310,11 @@ fn until_first_snapshot() -> World {
 }
 
 fn assert_one_log(world: &World) {
-    let ids = world.machines.iter().map(|machine| machine.node.state().log_id()).filter(|id| *id != 0);
+    let ids = world
+        .machines
+        .iter()
+        .map(|machine| machine.node.state().log_id())
+        .filter(|id| *id != 0);
     assert_eq!(ids.collect::<BTreeSet<_>>().len(), 1, "two logs");
 }
 
@@ -274,11 +353,33 @@ fn the_log_of_a_lost_founder_arrives_late() {
 fn a_paused_source_votes_until_its_target_can() {
     let mut world = World::new(3);
     world.add_machine(2, location(3));
-    world.execute(&world.all(), Command::Move { server: 2, location: Some(location(3)) });
+    world.execute(
+        &world.all(),
+        Command::Move {
+            server: 2,
+            location: Some(location(3)),
+        },
+    );
     world.run(10, &world.all());
     world.run(30, &[0, 1]);
-    let attempt = world.machines[0].node.state().members().moving.as_ref().expect("a move").attempt;
-    world.submit(0, Uuid::nil(), 0, Command::DecideMove { server: 2, attempt, switches: true });
+    let attempt = world.machines[0]
+        .node
+        .state()
+        .members()
+        .moving
+        .as_ref()
+        .expect("a move")
+        .attempt;
+    world.submit(
+        0,
+        Uuid::nil(),
+        0,
+        Command::DecideMove {
+            server: 2,
+            attempt,
+            switches: true,
+        },
+    );
     world.run(5, &[0, 1]);
     assert_eq!(world.machines[0].node.state().members().leaving.len(), 1);
     world.lose_disk(1);
@@ -296,7 +397,10 @@ fn the_founder_is_lost_when_only_a_learner_has_heard_it() {
                 world.deliver(other, 0);
             }
         }
-        assert_eq!((world.report(0).leader, world.report(0).learners), (Some(0), vec![3]));
+        assert_eq!(
+            (world.report(0).leader, world.report(0).learners),
+            (Some(0), vec![3])
+        );
         world.settle(&[0, 3]);
         world.lose_disk(0);
         world.heal();
@@ -304,7 +408,8 @@ fn the_founder_is_lost_when_only_a_learner_has_heard_it() {
     check(story, &[(Mutant::LearnerFirst, "stuck")]);
 }
 
-/// Just after a change, one of two voters may lack committed entries. So only an operator may decide to continue.
+/// Just after a change, one of two voters may lack committed entries. So only an operator may
+/// decide to continue.
 #[test]
 fn one_of_two_waits_for_a_recovery() {
     let story = || {
@@ -313,7 +418,10 @@ fn one_of_two_waits_for_a_recovery() {
             world.execute(&[0, 1], allocate("kept", 0));
             world.lose_disk(lost);
             world.run(100, &[0, 1]);
-            assert!(world.leader().is_none() && world.machines[1 - lost].node.needs_recovery(), "it goes on alone");
+            assert!(
+                world.leader().is_none() && world.machines[1 - lost].node.needs_recovery(),
+                "it goes on alone"
+            );
             assert_eq!(world.recover(&[0, 1], 2), 1 - lost);
             world.heal();
             assert!(world.has_name(lost, "kept"));
@@ -345,12 +453,20 @@ fn the_founder_of_a_recovery_loses_its_disk() {
         let founder = world.recover(&all, 2);
         world.lose_disk(founder);
         world.run(30, &all);
-        assert!(world.machines.iter().all(|machine| machine.node.needs_recovery()));
+        assert!(
+            world
+                .machines
+                .iter()
+                .all(|machine| machine.node.needs_recovery())
+        );
         world.recover(&all, 3);
         world.heal();
         assert!(world.has_name(founder, "kept"), "an entry is lost");
     };
-    check(story, &[(Mutant::RecoverDeletesLogsFirst, "an entry is lost")]);
+    check(
+        story,
+        &[(Mutant::RecoverDeletesLogsFirst, "an entry is lost")],
+    );
 }
 
 #[test]
@@ -369,7 +485,10 @@ fn a_disk_that_has_missed_a_recovery_gets_a_new_id() {
 #[test]
 fn an_old_copy_of_a_disk_gets_a_new_id() {
     let mut world = World::new(3);
-    let (copy, before) = (world.machines[1].disk.clone(), world.machines[1].node.peer());
+    let (copy, before) = (
+        world.machines[1].disk.clone(),
+        world.machines[1].node.peer(),
+    );
     world.execute(&[0, 1, 2], allocate("kept", 0));
     world.machines[1].disk = copy;
     world.restart(1);

@@ -1,7 +1,8 @@
-//! No message of a peer, and no damage to a segment, triggers an assertion of the crates `quorum` and `coherence`.
+//! No message of a peer, and no damage to a segment, triggers an assertion of the crates `quorum`
+//! and `coherence`.
 //!
-//! Each history mixes valid calls of the own process with random messages. Most of their numbers are small, so that they
-//! fit the state and change it. The others are at the end of their range.
+//! Each history mixes valid calls of the own process with random messages. Most of their numbers
+//! are small, so that they fit the state and change it. The others are at the end of their range.
 
 use std::ops::Range;
 use std::panic::catch_unwind;
@@ -9,10 +10,11 @@ use std::panic::catch_unwind;
 use fastrand::Rng;
 use mcomp_coherence::{Blocks, Cache, Holders, Home, Need};
 use mcomp_quorum::{
-    Ballot, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, Origin, Rebuild, RecentResults,
-    Register, RegisterReply, RegisterRequest, Replica, ReplicaGroup, ReplicaReply, ReplicaRequest, Results, handle,
+    Ballot, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, Origin,
+    Rebuild, RecentResults, Register, RegisterReply, RegisterRequest, Replica, ReplicaGroup,
+    ReplicaReply, ReplicaRequest, Results, handle,
 };
-use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, PagerState, ToHome, ToPager, Transfer};
+use mcomp_wire::mapping::{Fetch, Message, Mode, PagerState, Recall, ToHome, ToPager, Transfer};
 
 use crate::no_bytes::{BlockTable, NoPages};
 use crate::seeds;
@@ -39,14 +41,18 @@ fn a_cache_survives_any_messages() {
     survives(cache_history);
 }
 
-/// Runs histories, each of which returns how often it has ended an operation, or made or taken a grant.
+/// Runs histories, each of which returns how often it has ended an operation, or made or taken a
+/// grant.
 fn survives(history: fn(&mut Rng) -> usize) {
     let (count, progress) = seeds::each(4_000, |at, first| {
         let seed = first + at;
         let ended = catch_unwind(|| history(&mut Rng::with_seed(seed)));
         ended.map_err(|_| format!("a panic; repeat with MCOMP_TEST_SEED={seed}"))
     });
-    assert!(progress.iter().sum::<usize>() as u64 >= count, "the messages hardly ever fit the state");
+    assert!(
+        progress.iter().sum::<usize>() as u64 >= count,
+        "the messages hardly ever fit the state"
+    );
 }
 
 fn number(rng: &mut Rng) -> u64 {
@@ -74,14 +80,26 @@ impl Object for Word {
 
 fn replica_history(rng: &mut Rng) -> usize {
     let replicas = if rng.bool() { 3 } else { 5 };
-    let group = ReplicaGroup { me: rng.u8(..replicas), replicas, incarnation: Incarnation(rng.u16(..4)) };
+    let group = ReplicaGroup {
+        me: rng.u8(..replicas),
+        replicas,
+        incarnation: Incarnation(rng.u16(..4)),
+    };
     let mut replica = InMemoryReplica::new(Register::new(Word(0)));
     let mut coordinator = Coordinator::new(group, 0);
     let mut rebuild = Rebuild::new(group);
     let mut ended = 0;
     for ticket in 0..STEPS {
-        let from = if rng.u8(..16) == 0 { rng.u8(..) } else { rng.u8(..replicas) };
-        let attempt = if rng.u8(..16) == 0 { number(rng) } else { coordinator.attempt() };
+        let from = if rng.u8(..16) == 0 {
+            rng.u8(..)
+        } else {
+            rng.u8(..replicas)
+        };
+        let attempt = if rng.u8(..16) == 0 {
+            number(rng)
+        } else {
+            coordinator.attempt()
+        };
         match rng.u8(..64) {
             0..8 => coordinator.write(&mut replica, ticket, op_id(rng), number(rng)),
             8..12 => coordinator.read(&mut replica, ticket),
@@ -99,7 +117,10 @@ fn replica_history(rng: &mut Rng) -> usize {
                 reply => coordinator.on_reply(&mut replica, from, attempt, reply),
             },
         }
-        ended += coordinator.take_effects().filter(|action| matches!(action, CoordinatorAction::Done(..))).count();
+        ended += coordinator
+            .take_effects()
+            .filter(|action| matches!(action, CoordinatorAction::Done(..)))
+            .count();
     }
     ended
 }
@@ -128,7 +149,10 @@ fn ballot(rng: &mut Rng) -> Ballot {
 }
 
 fn op_id(rng: &mut Rng) -> OpId {
-    OpId { session: number(rng), number: number(rng) }
+    OpId {
+        session: number(rng),
+        number: number(rng),
+    }
 }
 
 /// A value whose clock and results do not fit each other.
@@ -137,7 +161,11 @@ fn register(rng: &mut Rng) -> Register<Word> {
     for _ in 0..rng.u8(..16) {
         results.keep(op_id(rng), number(rng));
     }
-    let origin = Origin { parent: Ballot::from_bits(number(rng)), added: rng.u8(..), expired_parts: number(rng) };
+    let origin = Origin {
+        parent: Ballot::from_bits(number(rng)),
+        added: rng.u8(..),
+        expired_parts: number(rng),
+    };
     Register::kept(Word(number(rng)), number(rng), number(rng), results).with_origin(origin)
 }
 
@@ -149,7 +177,8 @@ fn home_history(rng: &mut Rng) -> usize {
     let mut grants = 0;
     for pin in 0..STEPS {
         let pager = PAGERS[rng.usize(..PAGERS.len())];
-        // A home must also survive the messages that follow a violation, because the pager may connect again.
+        // A home must also survive the messages that follow a violation, because the pager may
+        // connect again.
         match rng.u8(..40) {
             0 => home.connect(pager),
             1 => home.detach(pager, 0..BLOCKS, &mut table),
@@ -161,7 +190,12 @@ fn home_history(rng: &mut Rng) -> usize {
             }
             3 => home.pause(rng.u128(..8)),
             4 => home.withhold(rng.bool().then(|| valid_blocks(rng)).into_iter().collect()),
-            5 => home.pin(pin, (0..rng.u8(1..3)).map(|_| (valid_blocks(rng), need(rng))).collect()),
+            5 => home.pin(
+                pin,
+                (0..rng.u8(1..3))
+                    .map(|_| (valid_blocks(rng), need(rng)))
+                    .collect(),
+            ),
             6 => (0..rng.u64(..=pin)).for_each(|earlier| home.unpin(earlier, &mut table)),
             7 => damage(&mut table, rng),
             8..16 => _ = home.recall_acked(pager, &mut table),
@@ -176,13 +210,22 @@ fn home_history(rng: &mut Rng) -> usize {
             _ => {
                 let blocks = blocks(rng);
                 let needed = [None, Some(blocks.start), Some(number(rng))][rng.usize(..3)];
-                let fetch = Fetch { blocks, needed, mode: mode(rng), has_copy: rng.bool(), offset: rng.u16(..) };
+                let fetch = Fetch {
+                    blocks,
+                    needed,
+                    mode: mode(rng),
+                    has_copy: rng.bool(),
+                    offset: rng.u16(..),
+                };
                 _ = home.fetch(pager, fetch, &table);
             }
         }
         home.advance(&mut table);
         let messages = home.take_messages(pager, usize::MAX, u64::MAX);
-        grants += messages.iter().filter(|message| matches!(message, ToPager::Grant(_))).count();
+        grants += messages
+            .iter()
+            .filter(|message| matches!(message, ToPager::Grant(_)))
+            .count();
     }
     grants
 }
@@ -191,7 +234,13 @@ fn home_history(rng: &mut Rng) -> usize {
 fn damage(table: &mut BlockTable, rng: &mut Rng) {
     let block = rng.u64(..BLOCKS);
     match rng.u8(..4) {
-        0 => table.set_holders(block, Holders { pagers: rng.u128(..8) | rng.u128(..2) << 127, is_exclusive: rng.bool() }),
+        0 => table.set_holders(
+            block,
+            Holders {
+                pagers: rng.u128(..8) | rng.u128(..2) << 127,
+                is_exclusive: rng.bool(),
+            },
+        ),
         1 => table.set_pager_state([0, 1, 2, 127][rng.usize(..4)], pager_state(rng)),
         2 => table.lose(block),
         _ => table.unpoison(block),
@@ -210,26 +259,45 @@ fn cache_history(rng: &mut Rng) -> usize {
             6..8 => cache.confirm(),
             8..14 => {
                 let (needed, mode) = (rng.u64(..BLOCKS), mode(rng));
-                let blocks = if rng.bool() { cache.read_ahead(needed, mode) } else { rng.u64(..=needed)..BLOCKS };
+                let blocks = if rng.bool() {
+                    cache.read_ahead(needed, mode)
+                } else {
+                    rng.u64(..=needed)..BLOCKS
+                };
                 cache.fetch(needed, &blocks, mode, 0);
             }
             14 => _ = cache.end_fetch(number(rng)),
-            15..18 => _ = cache.recall(Recall { blocks: blocks(rng), keeps: mode(rng) }),
+            15..18 => {
+                _ = cache.recall(Recall {
+                    blocks: blocks(rng),
+                    keeps: mode(rng),
+                })
+            }
             18..24 => _ = cache.granted(&transfer(rng)),
             24 => {
                 cache.disconnect();
                 let Ok(()) = cache.suspend(&mut NoPages);
             }
-            25..29 => cache.return_saved(if rng.bool() { ToHome::Rejoin } else { ToHome::Detach }),
+            25..29 => cache.return_saved(if rng.bool() {
+                ToHome::Rejoin
+            } else {
+                ToHome::Detach
+            }),
             29 => {
-                if let Some(block) = valid_blocks(rng).find(|block| cache.mode(*block) == Mode::Write) {
+                if let Some(block) =
+                    valid_blocks(rng).find(|block| cache.mode(*block) == Mode::Write)
+                {
                     cache.allow_stores(block, &(0..BLOCKS));
                 }
             }
             _ => {
                 // A grant that fits the last fetch, whatever has happened to its blocks since.
                 if let Some(ToHome::Fetch(fetch)) = cache.exchange().0.last().cloned() {
-                    let grant = Transfer { blocks: fetch.blocks, mode: fetch.mode, has_bytes: !fetch.has_copy };
+                    let grant = Transfer {
+                        blocks: fetch.blocks,
+                        mode: fetch.mode,
+                        has_bytes: !fetch.has_copy,
+                    };
                     grants += usize::from(cache.granted(&grant).is_ok());
                 }
             }
@@ -239,7 +307,11 @@ fn cache_history(rng: &mut Rng) -> usize {
 }
 
 fn pager_state(rng: &mut Rng) -> PagerState {
-    [PagerState::Live, PagerState::Expired, PagerState::LeaseBroken][rng.usize(..3)]
+    [
+        PagerState::Live,
+        PagerState::Expired,
+        PagerState::LeaseBroken,
+    ][rng.usize(..3)]
 }
 
 fn need(rng: &mut Rng) -> Need {
@@ -247,7 +319,11 @@ fn need(rng: &mut Rng) -> Need {
 }
 
 fn transfer(rng: &mut Rng) -> Transfer {
-    Transfer { blocks: blocks(rng), mode: mode(rng), has_bytes: rng.bool() }
+    Transfer {
+        blocks: blocks(rng),
+        mode: mode(rng),
+        has_bytes: rng.bool(),
+    }
 }
 
 /// Blocks of a message. They may be empty, reversed, or outside of the memory.

@@ -1,17 +1,21 @@
-//! Many short histories of the metadata. A failure prints the seed. `MCOMP_TEST_SEED` sets the first seed, and
-//! `MCOMP_TEST_SCALE` multiplies the number of histories.
+//! Many short histories of the metadata. A failure prints the seed. `MCOMP_TEST_SEED` sets the
+//! first seed, and `MCOMP_TEST_SCALE` multiplies the number of histories.
 
 use mcomp_sim::{Mode, Tally, run, run_with_changes};
 
 use crate::seeds;
 
-/// Runs each seed in one mode, because the modes differ only after the faults. Returns the counts of events, if there are
-/// enough histories for all kinds of them.
+/// Runs each seed in one mode, because the modes differ only after the faults. Returns the counts
+/// of events, if there are enough histories for all kinds of them.
 fn total(count: u64, run: fn(u64, Mode) -> Result<Tally, String>) -> Option<Tally> {
     let (count, tallies) = seeds::each(count, |at, first| {
         // Each fourth seed has restores, and both modes need them.
         let seed = first + at;
-        let mode = if (seed / 4).is_multiple_of(2) { Mode::Safety } else { Mode::Liveness };
+        let mode = if (seed / 4).is_multiple_of(2) {
+            Mode::Safety
+        } else {
+            Mode::Liveness
+        };
         run(seed, mode)
     });
     let total: Tally = tallies.into_iter().sum();
@@ -21,21 +25,48 @@ fn total(count: u64, run: fn(u64, Mode) -> Result<Tally, String>) -> Option<Tall
 
 #[test]
 fn random_histories_keep_what_was_committed() {
-    let Some(Tally { replies, crashes, lost_disks, reads, cuts, leaders, images, .. }) = total(1_000, run) else {
+    let Some(Tally {
+        replies,
+        crashes,
+        lost_disks,
+        reads,
+        cuts,
+        leaders,
+        images,
+        ..
+    }) = total(1_000, run)
+    else {
         return;
     };
     let happened = [replies, crashes, lost_disks, reads, cuts, leaders, images];
-    assert!(!happened.contains(&0), "something never happened: {happened:?}");
+    assert!(
+        !happened.contains(&0),
+        "something never happened: {happened:?}"
+    );
 }
 
 #[test]
 fn lost_disks_beside_changes_never_leave_a_cluster_stuck() {
-    let Some(total) = total(200, run_with_changes) else { return };
+    let Some(total) = total(200, run_with_changes) else {
+        return;
+    };
     let faults = [total.lost_disks, total.frozen_candidates, total.recoveries];
     let additions = [total.additions, total.readditions];
-    let moves = [total.joined_moves, total.switched_moves, total.cancelled_moves, total.departures];
-    let removals =
-        [total.removals - total.checked_removals, total.checked_removals, total.removed_leaders, total.dead_removals];
+    let moves = [
+        total.joined_moves,
+        total.switched_moves,
+        total.cancelled_moves,
+        total.departures,
+    ];
+    let removals = [
+        total.removals - total.checked_removals,
+        total.checked_removals,
+        total.removed_leaders,
+        total.dead_removals,
+    ];
     let happened = [&faults[..], &additions, &moves, &removals].concat();
-    assert!(!happened.contains(&0), "something never happened: {total:?}");
+    assert!(
+        !happened.contains(&0),
+        "something never happened: {total:?}"
+    );
 }

@@ -1,5 +1,5 @@
-//! The simulation of the metadata detects each known bug within the first histories. `histories.rs` checks that the
-//! correct version passes them.
+//! The simulation of the metadata detects each known bug within the first histories. `histories.rs`
+//! checks that the correct version passes them.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -9,8 +9,8 @@ use mcomp_sim::{Mode, run};
 /// Maximum number of seeds until a failure.
 const TIMEOUT: u64 = 12_000;
 
-/// Returns the first seed from `first` on that fails under a mutant, in either mode. A panic is a failure, because the
-/// Raft library has assertions.
+/// Returns the first seed from `first` on that fails under a mutant, in either mode. A panic is a
+/// failure, because the Raft library has assertions.
 fn first_failure(mutant: Mutant, first: u64) -> Option<(u64, String)> {
     (first..first + TIMEOUT).find_map(|seed| {
         [Mode::Safety, Mode::Liveness].into_iter().find_map(|mode| {
@@ -25,8 +25,12 @@ fn first_failure(mutant: Mutant, first: u64) -> Option<(u64, String)> {
 }
 
 fn is_found(mutant: Mutant, first: u64) {
-    let (seed, wrong) = first_failure(mutant, first).unwrap_or_else(|| panic!("{mutant:?} passes {TIMEOUT} seeds"));
-    println!("{mutant:?}: seed {seed}: {}", wrong.chars().take(300).collect::<String>());
+    let (seed, wrong) =
+        first_failure(mutant, first).unwrap_or_else(|| panic!("{mutant:?} passes {TIMEOUT} seeds"));
+    println!(
+        "{mutant:?}: seed {seed}: {}",
+        wrong.chars().take(300).collect::<String>()
+    );
 }
 
 #[test]
@@ -46,6 +50,7 @@ fn a_read_of_an_old_state_is_found() {
 
 #[test]
 fn a_clock_that_goes_on_without_leading_is_found() {
-    // This needs a leader that is replaced while a lease is about to end. The search begins shortly before such a seed.
+    // This needs a leader that is replaced while a lease is about to end. The search begins shortly
+    // before such a seed.
     is_found(Mutant::EndlessClock, 10_230);
 }

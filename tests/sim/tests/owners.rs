@@ -1,14 +1,16 @@
 //! A call through a handle uses the memory of its allocation or fails, under all orders of events.
 //!
-//! One client opens an allocation and keeps using it, while a short log ends it and gives its memory to others. Any step
-//! may be delayed for ever: that is a paused client, a late server or a slow request. The real [`MetadataState`] makes
-//! the generations and the effects of the log. The steps of the client and the servers are modelled.
+//! One client opens an allocation and keeps using it, while a short log ends it and gives its
+//! memory to others. Any step may be delayed for ever: that is a paused client, a late server or a
+//! slow request. The real [`MetadataState`] makes the generations and the effects of the log. The
+//! steps of the client and the servers are modelled.
 //!
-//! The promises are those of [`Violation`]. Each rule of the design is needed for one of them; see [`Bug`].
+//! The promises are those of [`Violation`]. Each rule of the design is needed for one of them; see
+//! [`Bug`].
 //!
-//! Leaves out: restores, a new log, mappings and copies. Memory is sequentially consistent here; `crates/shm/tests/schedules`
-//! has the memory orders of a local read. A replicated block is one linearizable value; `crates/quorum/tests/owners.rs`
-//! has its rounds.
+//! Leaves out: restores, a new log, mappings and copies. Memory is sequentially consistent here;
+//! `crates/shm/tests/schedules` has the memory orders of a local read. A replicated block is one
+//! linearizable value; `crates/quorum/tests/owners.rs` has its rounds.
 //!
 //! [`MetadataState`]: mcomp_meta::MetadataState
 
@@ -76,14 +78,26 @@ enum Bug {
 #[test]
 fn calls_stay_in_their_allocation_without_replicas() {
     for scenario in Scenario::ALL {
-        assert_correct(scenario, &Single { log: Log::of(scenario), bug: Bug::None });
+        assert_correct(
+            scenario,
+            &Single {
+                log: Log::of(scenario),
+                bug: Bug::None,
+            },
+        );
     }
 }
 
 #[test]
 fn calls_stay_in_their_allocation_with_replicas() {
     for scenario in Scenario::ALL {
-        assert_correct(scenario, &Replicated { log: Log::of(scenario), bug: Bug::None });
+        assert_correct(
+            scenario,
+            &Replicated {
+                log: Log::of(scenario),
+                bug: Bug::None,
+            },
+        );
     }
 }
 
@@ -94,29 +108,73 @@ fn each_rule_of_a_single_server_is_needed() {
         (Bug::ZeroingIgnoresRequests, Violation::ForeignWrite),
         (Bug::ZeroCopyAdmittedOnce, Violation::ForeignRead),
         (Bug::EndedLoadedBeforeCopy, Violation::ForeignRead),
-        (Bug::EndedLoadedAfterConfirmation, Violation::SuccessAfterEnd),
+        (
+            Bug::EndedLoadedAfterConfirmation,
+            Violation::SuccessAfterEnd,
+        ),
         (Bug::EndedRaisedAfterZeroing, Violation::ForeignRead),
         (Bug::EndedIgnoresSnapshots, Violation::SuccessAfterEnd),
         (Bug::EndedLoweredByReplay, Violation::SuccessAfterEnd),
         (Bug::OldTableUsed, Violation::ForeignWrite),
-        (Bug::UnknownGenerationRejected, Violation::LiveAllocationRejected),
+        (
+            Bug::UnknownGenerationRejected,
+            Violation::LiveAllocationRejected,
+        ),
         (Bug::MemoryNotAwaited, Violation::ForeignRead),
     ] {
-        assert_found(bug, violation, &Single { log: Log::of(Scenario::Reuse), bug });
+        assert_found(
+            bug,
+            violation,
+            &Single {
+                log: Log::of(Scenario::Reuse),
+                bug,
+            },
+        );
     }
 }
 
 #[test]
 fn each_rule_of_replicas_is_needed() {
     for (bug, scenario, violation) in [
-        (Bug::MemoryNotAwaited, Scenario::Reuse, Violation::ForeignRead),
-        (Bug::AwaitNotConfirmed, Scenario::Reuse, Violation::ForeignRead),
-        (Bug::ReadsIgnoreBlockEntry, Scenario::Reuse, Violation::ForeignRead),
-        (Bug::WritesIgnoreBlockEntry, Scenario::Reuse, Violation::ForeignWrite),
-        (Bug::KnownLoadedAfterCheck, Scenario::Reuse, Violation::ForeignWrite),
-        (Bug::BlockComparedWithHandle, Scenario::Neighbours, Violation::LiveAllocationRejected),
+        (
+            Bug::MemoryNotAwaited,
+            Scenario::Reuse,
+            Violation::ForeignRead,
+        ),
+        (
+            Bug::AwaitNotConfirmed,
+            Scenario::Reuse,
+            Violation::ForeignRead,
+        ),
+        (
+            Bug::ReadsIgnoreBlockEntry,
+            Scenario::Reuse,
+            Violation::ForeignRead,
+        ),
+        (
+            Bug::WritesIgnoreBlockEntry,
+            Scenario::Reuse,
+            Violation::ForeignWrite,
+        ),
+        (
+            Bug::KnownLoadedAfterCheck,
+            Scenario::Reuse,
+            Violation::ForeignWrite,
+        ),
+        (
+            Bug::BlockComparedWithHandle,
+            Scenario::Neighbours,
+            Violation::LiveAllocationRejected,
+        ),
     ] {
-        assert_found(bug, violation, &Replicated { log: Log::of(scenario), bug });
+        assert_found(
+            bug,
+            violation,
+            &Replicated {
+                log: Log::of(scenario),
+                bug,
+            },
+        );
     }
 }
 
@@ -124,20 +182,45 @@ fn each_rule_of_replicas_is_needed() {
 fn shrinking_needs_a_new_generation() {
     let mutant = Mutant::ShrinkingKeepsGeneration;
     let log = || mutant::with(mutant, || Log::of(Scenario::Resize));
-    assert_found(mutant, Violation::ForeignWrite, &Single { log: log(), bug: Bug::None });
-    assert_found(mutant, Violation::ForeignWrite, &Replicated { log: log(), bug: Bug::None });
+    assert_found(
+        mutant,
+        Violation::ForeignWrite,
+        &Single {
+            log: log(),
+            bug: Bug::None,
+        },
+    );
+    assert_found(
+        mutant,
+        Violation::ForeignWrite,
+        &Replicated {
+            log: log(),
+            bug: Bug::None,
+        },
+    );
 }
 
-/// Asserts that no state has a violation, and that each kind of call both succeeds and is rejected somewhere.
+/// Asserts that no state has a violation, and that each kind of call both succeeds and is rejected
+/// somewhere.
 fn assert_correct<M: Model>(scenario: Scenario, model: &M) {
-    let explored = explore(model, |_| true).unwrap_or_else(|found| panic!("{scenario:?}: {found:#?}"));
+    let explored =
+        explore(model, |_| true).unwrap_or_else(|found| panic!("{scenario:?}: {found:#?}"));
     println!("{scenario:?}: {} states", explored.states);
-    assert_eq!(explored.outcomes.len(), 2 * M::KINDS.len(), "{scenario:?}: {:?}", explored.outcomes);
+    assert_eq!(
+        explored.outcomes.len(),
+        2 * M::KINDS.len(),
+        "{scenario:?}: {:?}",
+        explored.outcomes
+    );
 }
 
 /// Asserts that a wrong version has this violation, and prints its shortest history.
 fn assert_found(bug: impl std::fmt::Debug, violation: Violation, model: &impl Model) {
     let found = explore(model, |found| found == violation).err();
     let found = found.unwrap_or_else(|| panic!("{bug:?} has no {violation:?}"));
-    println!("{bug:?}: {:?} after: {}", found.violation, found.history.join("; "));
+    println!(
+        "{bug:?}: {:?} after: {}",
+        found.violation,
+        found.history.join("; ")
+    );
 }

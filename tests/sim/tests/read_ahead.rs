@@ -1,5 +1,5 @@
-//! A pager fetches many blocks at once for a scan, and few otherwise. The tests count messages between real caches and a
-//! real home.
+//! A pager fetches many blocks at once for a scan, and few otherwise. The tests count messages
+//! between real caches and a real home.
 
 use std::ops::Range;
 
@@ -15,7 +15,10 @@ fn a_scan_in_either_direction_takes_one_exchange_for_64_blocks() {
     for mode in [Mode::Read, Mode::Write] {
         let up = Cluster::new().access(0, 0..BLOCKS, mode);
         let down = Cluster::new().access(0, (0..BLOCKS).rev(), mode);
-        assert!(up.faults.max(down.faults) <= BLOCKS / 64, "{mode:?}: up {up:?}, down {down:?}");
+        assert!(
+            up.faults.max(down.faults) <= BLOCKS / 64,
+            "{mode:?}: up {up:?}, down {down:?}"
+        );
     }
 }
 
@@ -24,13 +27,17 @@ fn loads_of_every_second_block_take_one_exchange_for_64_blocks() {
     let columns = || (0..BLOCKS).step_by(2).chain((1..BLOCKS).step_by(2));
     let up = Cluster::new().access(0, columns(), Mode::Read);
     let down = Cluster::new().access(0, columns().map(|block| BLOCKS - 1 - block), Mode::Read);
-    assert!(up.faults.max(down.faults) <= BLOCKS / 64, "up {up:?}, down {down:?}");
+    assert!(
+        up.faults.max(down.faults) <= BLOCKS / 64,
+        "up {up:?}, down {down:?}"
+    );
 }
 
 #[test]
 fn interleaved_scans_do_not_disturb_each_other() {
     let quarter = BLOCKS / 4;
-    let blocks = (0..quarter).flat_map(|at| [at, 2 * quarter - 1 - at, 2 * quarter + at, BLOCKS - 1 - at]);
+    let blocks =
+        (0..quarter).flat_map(|at| [at, 2 * quarter - 1 - at, 2 * quarter + at, BLOCKS - 1 - at]);
     let cost = Cluster::new().access(0, blocks, Mode::Read);
     assert!(cost.faults <= BLOCKS / 64, "{cost:?}");
 }
@@ -42,10 +49,15 @@ fn random_accesses_move_hardly_more_than_they_need() {
         let run = |seed| {
             let mut blocks: Vec<u64> = (0..BLOCKS).collect();
             fastrand::Rng::with_seed(seed).shuffle(&mut blocks);
-            Cluster::new().access(0, blocks.into_iter().take(share as usize), mode).moved
+            Cluster::new()
+                .access(0, blocks.into_iter().take(share as usize), mode)
+                .moved
         };
         let (moved, needed) = ((0..runs).map(run).sum::<u64>(), runs * share);
-        assert!(moved <= needed + needed / 10, "{mode:?} of {needed} blocks has moved {moved}");
+        assert!(
+            moved <= needed + needed / 10,
+            "{mode:?} of {needed} blocks has moved {moved}"
+        );
     }
 }
 
@@ -64,8 +76,10 @@ fn a_stencil_moves_little_more_than_its_border() {
     for row in [1, 2, 3, 8, 20] {
         let mut cluster = Cluster::new();
         let mut sweep = || {
-            let parts: [(Range<u64>, Range<u64>); 2] =
-                [(0..middle, middle..middle + row), (middle..BLOCKS, middle - row..middle)];
+            let parts: [(Range<u64>, Range<u64>); 2] = [
+                (0..middle, middle..middle + row),
+                (middle..BLOCKS, middle - row..middle),
+            ];
             let mut moved = 0;
             for (pager, (own, border)) in (0..).zip(parts) {
                 moved += cluster.access(pager, border, Mode::Read).moved;
@@ -75,7 +89,12 @@ fn a_stencil_moves_little_more_than_its_border() {
         };
         // The first sweeps distribute the grid.
         let moved: Vec<u64> = (0..6).map(|_| sweep()).skip(2).collect();
-        assert!(moved.iter().all(|moved| (2 * row..=4 * row).contains(moved)), "rows of {row} blocks: {moved:?}");
+        assert!(
+            moved
+                .iter()
+                .all(|moved| (2 * row..=4 * row).contains(moved)),
+            "rows of {row} blocks: {moved:?}"
+        );
     }
 }
 
@@ -98,7 +117,11 @@ impl Cluster {
     fn new() -> Cluster {
         let mut home = Home::default();
         (0..2).for_each(|pager| home.connect(pager));
-        Cluster { home, table: BlockTable::new(BLOCKS), caches: Default::default() }
+        Cluster {
+            home,
+            table: BlockTable::new(BLOCKS),
+            caches: Default::default(),
+        }
     }
 
     fn access(&mut self, pager: PagerId, blocks: impl Iterator<Item = u64>, mode: Mode) -> Cost {
@@ -106,16 +129,26 @@ impl Cluster {
         for block in blocks {
             let cache = &mut self.caches[usize::from(pager)];
             if cache.mode(block) < mode {
-                cache.fetch(block, &common(&cache.read_ahead(block, mode), &(0..BLOCKS)), mode, 0);
+                cache.fetch(
+                    block,
+                    &common(&cache.read_ahead(block, mode), &(0..BLOCKS)),
+                    mode,
+                    0,
+                );
                 cost.faults += 1;
                 cost.moved += self.settle();
-                assert_eq!(self.caches[usize::from(pager)].mode(block), mode, "block {block}");
+                assert_eq!(
+                    self.caches[usize::from(pager)].mode(block),
+                    mode,
+                    "block {block}"
+                );
             }
         }
         cost
     }
 
-    /// Makes exchanges until all fetches have a reply. Returns the number of granted blocks with bytes.
+    /// Makes exchanges until all fetches have a reply. Returns the number of granted blocks with
+    /// bytes.
     fn settle(&mut self) -> u64 {
         let mut moved = 0;
         for _ in 0..100 {
@@ -128,7 +161,11 @@ impl Cluster {
     }
 
     fn exchange(&mut self, pager: PagerId) -> u64 {
-        let Cluster { home, table, caches } = self;
+        let Cluster {
+            home,
+            table,
+            caches,
+        } = self;
         let cache = &mut caches[usize::from(pager)];
         let Ok(()) = cache.reply_to_recalls(|_| true, &mut NoPages);
         for message in cache.exchange().0 {

@@ -6,11 +6,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use mcomp_test_support::scale::scaled;
 use mcomp_test_support::stop::StopOnDrop;
 
-/// Runs `count` histories times the scale. `history` gets a number that counts from 0, and the first seed.
-/// Returns how many there were, and what they tell.
-pub(crate) fn each<T: Send>(count: u64, history: impl Fn(u64, u64) -> Result<T, String> + Sync) -> (u64, Vec<T>) {
+/// Runs `count` histories times the scale. `history` gets a number that counts from 0, and the
+/// first seed. Returns how many there were, and what they tell.
+pub(crate) fn each<T: Send>(
+    count: u64,
+    history: impl Fn(u64, u64) -> Result<T, String> + Sync,
+) -> (u64, Vec<T>) {
     let count = scaled(count);
-    let first = std::env::var("MCOMP_TEST_SEED").map_or(1, |text| text.parse().expect("MCOMP_TEST_SEED is a number"));
+    let first = std::env::var("MCOMP_TEST_SEED")
+        .map_or(1, |text| text.parse().expect("MCOMP_TEST_SEED is a number"));
     // Relaxed: it only hands out numbers.
     let next = AtomicU64::new(0);
     let stop = AtomicBool::new(false);

@@ -1,7 +1,7 @@
 //! A server whose faults the test scripts.
 //!
-//! It has plain memory and stores the replies of sessions. For each request for memory, the script decides what happens.
-//! Leaves out secrets, TLS and the Unix socket.
+//! It has plain memory and stores the replies of sessions. For each request for memory, the script
+//! decides what happens. Leaves out secrets, TLS and the Unix socket.
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -9,11 +9,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
-use mcomp_net::{Endpoint, Listener, ReceiveBuffer, Stream, begin_frame, error_frame, finish_frame};
+use mcomp_net::{
+    Endpoint, Listener, ReceiveBuffer, Stream, begin_frame, error_frame, finish_frame,
+};
 use mcomp_wire::control::{self, Hello, Introduction, Welcome, features};
 use mcomp_wire::meta::{MembersReport, QueryResult};
 use mcomp_wire::replica::RetryId;
-use mcomp_wire::{AtomicReply, BLOCK_SIZE, Header, Kind, Request, Status, emit_reply_item, flags, limits};
+use mcomp_wire::{
+    AtomicReply, BLOCK_SIZE, Header, Kind, Request, Status, emit_reply_item, flags, limits,
+};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -26,7 +30,8 @@ pub enum Act {
     CloseBefore,
     /// Execute it, store the reply, and close the connection.
     CloseAfter,
-    /// Report that the server stops and has not executed it, close the connection, and forget all sessions.
+    /// Report that the server stops and has not executed it, close the connection, and forget all
+    /// sessions.
     Stop,
     /// Execute it and never reply.
     NoReply,
@@ -92,7 +97,8 @@ pub struct FakeState {
 }
 
 impl FakeServer {
-    /// Starts a server with this many blocks at a free port. It serves all requests until there is a script.
+    /// Starts a server with this many blocks at a free port. It serves all requests until there is
+    /// a script.
     pub fn start(blocks: u64) -> FakeServer {
         FakeServer::start_at("127.0.0.1:0", blocks, Handshake::Accept)
     }
@@ -121,7 +127,10 @@ impl FakeServer {
         });
         let of_thread = Arc::clone(&state);
         let accept = std::thread::spawn(move || of_thread.accept());
-        FakeServer { state, accept: Some(accept) }
+        FakeServer {
+            state,
+            accept: Some(accept),
+        }
     }
 
     /// Sets the script for all further requests for memory.
@@ -135,11 +144,16 @@ impl FakeServer {
         self.script(move |_| next.take().unwrap_or(Act::Serve));
     }
 
-    /// Simulates a restart: closes all connections, forgets all sessions, and has a new incarnation.
+    /// Simulates a restart: closes all connections, forgets all sessions, and has a new
+    /// incarnation.
     pub fn restart(&self) {
         self.state.incarnation.fetch_add(1, Ordering::Relaxed);
         self.state.sessions.lock().clear();
-        self.state.streams.lock().drain(..).for_each(|stream| stream.shutdown());
+        self.state
+            .streams
+            .lock()
+            .drain(..)
+            .for_each(|stream| stream.shutdown());
     }
 }
 
@@ -147,9 +161,15 @@ impl Drop for FakeServer {
     fn drop(&mut self) {
         self.state.listener.close();
         self.accept.take().unwrap().join().unwrap();
-        self.state.streams.lock().drain(..).for_each(|stream| stream.shutdown());
+        self.state
+            .streams
+            .lock()
+            .drain(..)
+            .for_each(|stream| stream.shutdown());
         let threads = std::mem::take(&mut *self.state.threads.lock());
-        threads.into_iter().for_each(|thread| thread.join().unwrap());
+        threads
+            .into_iter()
+            .for_each(|thread| thread.join().unwrap());
         // A script may hold this state in an `Arc`, which would keep both alive forever.
         let script = std::mem::replace(&mut *self.state.script.lock(), Box::new(|_| Act::Serve));
         drop(script);
@@ -161,7 +181,9 @@ impl FakeState {
         while let Ok(stream) = self.listener.accept() {
             self.streams.lock().push(stream.handle());
             let state = Arc::clone(&self);
-            self.threads.lock().push(std::thread::spawn(move || state.serve(stream)));
+            self.threads
+                .lock()
+                .push(std::thread::spawn(move || state.serve(stream)));
         }
     }
 
@@ -181,7 +203,9 @@ impl FakeState {
                 Kind::Bye => return,
                 Kind::Hello => match &self.handshake {
                     Handshake::Accept => self.shake_hands(header, body, &mut session),
-                    Handshake::Reject(status) => return send_last(stream, &rejection(header, *status)),
+                    Handshake::Reject(status) => {
+                        return send_last(stream, &rejection(header, *status));
+                    }
                     Handshake::Send(bytes) => return send_last(stream, bytes),
                 },
                 Kind::Query if self.list.lock().is_some() => self.send_list(header),
@@ -218,10 +242,21 @@ impl FakeState {
     }
 
     fn name_cluster(&self, hello: &Hello) -> Vec<u8> {
-        let Some((id, report)) = &*self.list.lock() else { return Vec::new() };
-        let introduction =
-            Introduction { cluster: hello.cluster.clone(), k: self.k, replicas: 1, address: self.address.clone() };
-        [&id.to_le_bytes()[..], &report.address_checksum().to_le_bytes(), &control::encode(&introduction)].concat()
+        let Some((id, report)) = &*self.list.lock() else {
+            return Vec::new();
+        };
+        let introduction = Introduction {
+            cluster: hello.cluster.clone(),
+            k: self.k,
+            replicas: 1,
+            address: self.address.clone(),
+        };
+        [
+            &id.to_le_bytes()[..],
+            &report.address_checksum().to_le_bytes(),
+            &control::encode(&introduction),
+        ]
+        .concat()
     }
 
     fn send_list(&self, header: Header) -> Vec<u8> {
@@ -241,7 +276,11 @@ impl FakeState {
         if header.restore_epoch != restore_epoch {
             return Some(rejection(header, Status::StaleEpoch));
         }
-        let known = self.sessions.lock().get(&session).and_then(|replies| replies.get(&header.request_id).cloned());
+        let known = self
+            .sessions
+            .lock()
+            .get(&session)
+            .and_then(|replies| replies.get(&header.request_id).cloned());
         match act {
             Act::CloseBefore => return None,
             Act::Reject(status) => return Some(rejection(header, status)),
@@ -256,18 +295,33 @@ impl FakeState {
         let request = Request::parse(header.kind, body).unwrap();
         if let (Act::RejectItems(status), Request::Batch(batch)) = (act, &request) {
             let mut items = Vec::new();
-            batch.requests().for_each(|item| emit_reply_item(item.kind(), &mut items, |_| status));
+            batch
+                .requests()
+                .for_each(|item| emit_reply_item(item.kind(), &mut items, |_| status));
             return Some(frame(header, &items));
         }
         let reply = known.unwrap_or_else(|| self.execute(&request));
         if request.modifies() {
-            self.sessions.lock().entry(session).or_default().insert(header.request_id, reply.clone());
+            self.sessions
+                .lock()
+                .entry(session)
+                .or_default()
+                .insert(header.request_id, reply.clone());
         }
         match act {
             Act::CloseAfter => None,
             Act::NoReply => Some(Vec::new()),
-            Act::WrongId => Some(frame(Header { request_id: header.request_id + 1, ..header }, &reply)),
-            Act::Truncate => Some(frame(header, reply.split_last().map_or(&[], |(_, rest)| rest))),
+            Act::WrongId => Some(frame(
+                Header {
+                    request_id: header.request_id + 1,
+                    ..header
+                },
+                &reply,
+            )),
+            Act::Truncate => Some(frame(
+                header,
+                reply.split_last().map_or(&[], |(_, rest)| rest),
+            )),
             _ => Some(frame(header, &reply)),
         }
     }
@@ -296,12 +350,22 @@ impl FakeState {
                 memory[self.at(addr)..][..len as usize].fill(byte);
                 Vec::new()
             }
-            Request::Atomic { addr, op, operand, expected } => {
+            Request::Atomic {
+                addr,
+                op,
+                operand,
+                expected,
+            } => {
                 let word = &mut memory[self.at(addr)..][..8];
                 let previous = u64::from_le_bytes((&*word).try_into().unwrap());
                 let new = op.apply(previous, operand, expected);
                 word.copy_from_slice(&new.unwrap_or(previous).to_le_bytes());
-                AtomicReply { previous, applied: new.is_some() }.emit().to_vec()
+                AtomicReply {
+                    previous,
+                    applied: new.is_some(),
+                }
+                .emit()
+                .to_vec()
             }
             Request::Batch(batch) => {
                 drop(memory);
@@ -330,12 +394,27 @@ fn frame(header: Header, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     let at = begin_frame(&mut out);
     out.extend_from_slice(body);
-    finish_frame(&mut out, at, Header { flags: flags::REPLY, body_crc: 0, ..header }, false);
+    finish_frame(
+        &mut out,
+        at,
+        Header {
+            flags: flags::REPLY,
+            body_crc: 0,
+            ..header
+        },
+        false,
+    );
     out
 }
 
 fn rejection(header: Header, status: Status) -> Vec<u8> {
     let mut out = Vec::new();
-    error_frame(&mut out, header.kind, header.request_id, status, "by script");
+    error_frame(
+        &mut out,
+        header.kind,
+        header.request_id,
+        status,
+        "by script",
+    );
     out
 }

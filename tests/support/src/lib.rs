@@ -1,4 +1,5 @@
-//! Code that the tests of several crates share. The product lists this crate only as a dev-dependency.
+//! Code that the tests of several crates share. The product lists this crate only as a
+//! dev-dependency.
 //!
 //! It imports neither the client nor the server, so that the tests of all crates can use it.
 

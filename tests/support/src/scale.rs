@@ -9,7 +9,8 @@ pub fn scaled(count: u64) -> u64 {
     Scale::from_env().times(count)
 }
 
-/// Number of times that 1 can be doubled within the scale: 0 below a scale of 2, and 3 at a scale of 10.
+/// Number of times that 1 can be doubled within the scale: 0 below a scale of 2, and 3 at a scale
+/// of 10.
 ///
 /// A model adds this to its depth, because its states grow exponentially with the depth.
 pub fn doublings() -> u32 {
@@ -21,9 +22,13 @@ struct Scale(f64);
 
 impl Scale {
     fn from_env() -> Scale {
-        let Some(text) = std::env::var_os(VARIABLE) else { return Scale(1.0) };
+        let Some(text) = std::env::var_os(VARIABLE) else {
+            return Scale(1.0);
+        };
         let scale = text.to_str().and_then(Scale::parse);
-        scale.unwrap_or_else(|| panic!("{VARIABLE}={text:?} is not a positive number; use one such as 0.5 or 10"))
+        scale.unwrap_or_else(|| {
+            panic!("{VARIABLE}={text:?} is not a positive number; use one such as 0.5 or 10")
+        })
     }
 
     fn parse(text: &str) -> Option<Scale> {
@@ -47,9 +52,19 @@ mod tests {
 
     #[test]
     fn counts_are_linear_and_depths_are_logarithmic() {
-        for (text, count, doublings) in [("0.001", 1, 0), ("0.2", 2, 0), ("1", 12, 0), ("2", 24, 1), ("10", 120, 3)] {
+        for (text, count, doublings) in [
+            ("0.001", 1, 0),
+            ("0.2", 2, 0),
+            ("1", 12, 0),
+            ("2", 24, 1),
+            ("10", 120, 3),
+        ] {
             let scale = Scale::parse(text).unwrap();
-            assert_eq!((scale.times(12), scale.doublings()), (count, doublings), "{text}");
+            assert_eq!(
+                (scale.times(12), scale.doublings()),
+                (count, doublings),
+                "{text}"
+            );
         }
     }
 

@@ -1,7 +1,8 @@
-//! Name, addresses, folder and mcomp.cfg of a temporary cluster, and their removal. The caller starts the servers.
+//! Name, addresses, folder and mcomp.cfg of a temporary cluster, and their removal. The caller
+//! starts the servers.
 //!
-//! Any number of such clusters can exist at once, in any processes and for any users. Each has a loopback address of its
-//! own, so its ports are fixed, and stay free while a server is down.
+//! Any number of such clusters can exist at once, in any processes and for any users. Each has a
+//! loopback address of its own, so its ports are fixed, and stay free while a server is down.
 
 mod janitor;
 
@@ -44,7 +45,13 @@ pub struct Shape {
 impl Shape {
     /// `n` servers with `k` of memory each, without replicas and snapshot processes.
     pub fn new(n: u32, k: impl ToString) -> Shape {
-        Shape { n, k: k.to_string(), replicas: 1, has_snapshotters: false, sections: String::new() }
+        Shape {
+            n,
+            k: k.to_string(),
+            replicas: 1,
+            has_snapshotters: false,
+            sections: String::new(),
+        }
     }
 
     /// Appends lines, for example a section `[limits]`.
@@ -55,7 +62,8 @@ impl Shape {
     }
 }
 
-/// Resources of one cluster. Dropping it removes the segments and the folder, so the servers must end first.
+/// Resources of one cluster. Dropping it removes the segments and the folder, so the servers must
+/// end first.
 #[derive(Debug)]
 pub struct ScratchCluster {
     /// Folder for mcomp.cfg and all other files.
@@ -80,10 +88,19 @@ impl ScratchCluster {
         let (ip, reservation) = reserve_ip()?;
         // The address alone is unique only in one network namespace.
         let name = format!("t{}-{:06x}", std::process::id(), ip.to_bits() & 0xff_ffff);
-        let dir = tempfile::Builder::new().prefix("mcomp-test-").tempdir_in(parent)?;
+        let dir = tempfile::Builder::new()
+            .prefix("mcomp-test-")
+            .tempdir_in(parent)?;
         let config_path = dir.path().join("mcomp.cfg");
         let janitor = Janitor::start(dir.path(), &segment_prefix(&name))?;
-        Ok(ScratchCluster { dir, name, ip, config_path, _reservation: reservation, _janitor: janitor })
+        Ok(ScratchCluster {
+            dir,
+            name,
+            ip,
+            config_path,
+            _reservation: reservation,
+            _janitor: janitor,
+        })
     }
 
     /// Address of server `id`.
@@ -98,7 +115,10 @@ impl ScratchCluster {
 
     /// Text of a mcomp.cfg for this cluster.
     pub fn config_text(&self, shape: &Shape) -> String {
-        let mut text = format!("[cluster]\nname = \"{}\"\nk = \"{}\"\nn = {}\n", self.name, shape.k, shape.n);
+        let mut text = format!(
+            "[cluster]\nname = \"{}\"\nk = \"{}\"\nn = {}\n",
+            self.name, shape.k, shape.n
+        );
         if shape.replicas > 1 {
             text += &format!("replicas = {}\n", shape.replicas);
         }
@@ -134,7 +154,11 @@ impl ScratchCluster {
     /// Removes all segments, also damaged ones and those in use.
     pub fn remove_segments(&self) {
         let prefix = segment_prefix(&self.name);
-        let paths = fs::read_dir(SHM).into_iter().flatten().flatten().map(|entry| entry.path());
+        let paths = fs::read_dir(SHM)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
         for path in paths.filter(|path| path.to_string_lossy().starts_with(&prefix)) {
             // A panic in `drop` would hide the failure of the test.
             let _ = fs::remove_file(path);
@@ -158,7 +182,8 @@ fn segment_prefix(cluster: &str) -> String {
     format!("{SHM}/mcomp.{cluster}.")
 }
 
-/// Chooses a random loopback address, and reserves it with a socket. The kernel ends the reservation with the process.
+/// Chooses a random loopback address, and reserves it with a socket. The kernel ends the
+/// reservation with the process.
 fn reserve_ip() -> io::Result<(Ipv4Addr, UdpSocket)> {
     for _ in 0..RESERVATION_ATTEMPTS {
         let [second, third, fourth, ..] = Uuid::new_v4().into_bytes();
@@ -169,7 +194,9 @@ fn reserve_ip() -> io::Result<(Ipv4Addr, UdpSocket)> {
             bound => return Ok((ip, bound?)),
         }
     }
-    Err(io::Error::other(format!("UDP port {SERVER_PORT} is in use on all addresses: stop the program that has it")))
+    Err(io::Error::other(format!(
+        "UDP port {SERVER_PORT} is in use on all addresses: stop the program that has it"
+    )))
 }
 
 #[cfg(test)]
@@ -179,7 +206,8 @@ mod tests {
     #[test]
     fn a_dropped_cluster_removes_only_its_own_files() {
         let [dropped, kept] = [(); 2].map(|()| ScratchCluster::create().unwrap());
-        let files = |cluster: &ScratchCluster| [cluster.segment_path(3), cluster.config_path().to_owned()];
+        let files =
+            |cluster: &ScratchCluster| [cluster.segment_path(3), cluster.config_path().to_owned()];
         let (removed, remaining) = (files(&dropped), files(&kept));
         for path in removed.iter().chain(&remaining) {
             fs::write(path, "").unwrap();

@@ -31,7 +31,8 @@ struct LiveWithButtons<'a> {
     allowed: &'a [Buttons],
 }
 
-/// Allocations as columns, which take a fraction of the bytes of objects. Each extent of a split allocation has a row.
+/// Allocations as columns, which take a fraction of the bytes of objects. Each extent of a split
+/// allocation has a row.
 #[derive(Default, Serialize)]
 struct Columns<'a> {
     revision: u64,
@@ -48,9 +49,16 @@ struct Columns<'a> {
 }
 
 impl ClusterDashboard {
-    pub(super) fn start(globals: &Globals, allowed: &[Buttons]) -> anyhow::Result<ClusterDashboard> {
+    pub(super) fn start(
+        globals: &Globals,
+        allowed: &[Buttons],
+    ) -> anyhow::Result<ClusterDashboard> {
         let monitor = Monitor::start(globals.config()?)?;
-        Ok(ClusterDashboard { monitor, globals: globals.clone(), allowed: allowed.to_vec() })
+        Ok(ClusterDashboard {
+            monitor,
+            globals: globals.clone(),
+            allowed: allowed.to_vec(),
+        })
     }
 
     /// Continues with the keys and settings of a reloaded mcomp.cfg.
@@ -63,7 +71,11 @@ impl ClusterDashboard {
             Action::Snapshot => {
                 let created = mcomp_snapshot::create(&self.globals.config()?, false, &mut |_| {})?;
                 let warning = created_warning(&created).map(|warning| format!("; {warning}"));
-                return Ok(format!("created {}{}", created.name, warning.unwrap_or_default()));
+                return Ok(format!(
+                    "created {}{}",
+                    created.name,
+                    warning.unwrap_or_default()
+                ));
             }
             Action::Kill(id) => ControlRequest::Kill(Role::Server(id)),
             Action::Freeze(id) => ControlRequest::Freeze(Role::Server(id)),
@@ -76,7 +88,10 @@ impl ClusterDashboard {
 
 impl Dashboard for ClusterDashboard {
     fn live(&self, seen: u64) -> String {
-        to_json(&LiveWithButtons { live: self.monitor.live(seen), allowed: &self.allowed })
+        to_json(&LiveWithButtons {
+            live: self.monitor.live(seen),
+            allowed: &self.allowed,
+        })
     }
 
     fn history(&self) -> String {
@@ -85,21 +100,38 @@ impl Dashboard for ClusterDashboard {
 
     fn allocations(&self) -> String {
         let catalog = self.monitor.catalog();
-        let mut columns = Columns { revision: catalog.revision, ..Columns::default() };
+        let mut columns = Columns {
+            revision: catalog.revision,
+            ..Columns::default()
+        };
         let mut owners = HashMap::new();
         for (index, range) in catalog.ranges.iter().enumerate() {
             let allocation = &catalog.allocations[range.allocation];
             columns.addr.push(range.addr);
             columns.size.push(range.size);
-            columns.name.push(allocation.name.as_deref().unwrap_or_default());
-            columns.owner.push(*owners.entry(catalog.owner(allocation.owner)).or_insert_with_key(|owner| {
-                columns.owners.push((*owner).to_owned());
-                columns.owners.len() - 1
-            }));
-            columns.leased.extend(allocation.lease.is_some().then_some(index));
+            columns
+                .name
+                .push(allocation.name.as_deref().unwrap_or_default());
+            columns.owner.push(
+                *owners
+                    .entry(catalog.owner(allocation.owner))
+                    .or_insert_with_key(|owner| {
+                        columns.owners.push((*owner).to_owned());
+                        columns.owners.len() - 1
+                    }),
+            );
+            columns
+                .leased
+                .extend(allocation.lease.is_some().then_some(index));
         }
-        for allocation in catalog.allocations.iter().filter(|allocation| allocation.is_split()) {
-            let rows = allocation.ranges().map(|(addr, _)| columns.addr.partition_point(|start| *start < addr));
+        for allocation in catalog
+            .allocations
+            .iter()
+            .filter(|allocation| allocation.is_split())
+        {
+            let rows = allocation
+                .ranges()
+                .map(|(addr, _)| columns.addr.partition_point(|start| *start < addr));
             columns.split.push(rows.collect());
         }
         to_json(&columns)
@@ -107,7 +139,10 @@ impl Dashboard for ClusterDashboard {
 
     fn allocation(&self, addr: u64) -> Option<String> {
         let catalog = self.monitor.catalog();
-        let range = catalog.overlapping(addr..addr.saturating_add(1)).first().filter(|found| found.addr == addr)?;
+        let range = catalog
+            .overlapping(addr..addr.saturating_add(1))
+            .first()
+            .filter(|found| found.addr == addr)?;
         let allocation = &catalog.allocations[range.allocation];
         let bytes = self.monitor.first_bytes(allocation, SHOWN_BYTES);
         Some(to_json(&json!({
@@ -125,13 +160,27 @@ impl Dashboard for ClusterDashboard {
             _ => (Buttons::Faults, "faults"),
         };
         if !self.allowed.contains(&needed) {
-            let text = format!("this gateway does not allow {word}: start it with `--allow {word}`");
-            return Err(ActionError { kind: "denied", is_unknown: false, text });
+            let text =
+                format!("this gateway does not allow {word}: start it with `--allow {word}`");
+            return Err(ActionError {
+                kind: "denied",
+                is_unknown: false,
+                text,
+            });
         }
         tracing::warn!(?action, "a client of the gateway has requested an action");
         self.execute(action).map_err(|error| {
-            let ErrorReport { kind, unknown, sentence, .. } = ErrorReport::of(&error);
-            ActionError { kind, is_unknown: unknown, text: sentence }
+            let ErrorReport {
+                kind,
+                unknown,
+                sentence,
+                ..
+            } = ErrorReport::of(&error);
+            ActionError {
+                kind,
+                is_unknown: unknown,
+                text: sentence,
+            }
         })
     }
 }

@@ -23,7 +23,8 @@ use crate::globals::Globals;
 
 /// A checked bundle.
 ///
-/// - The secret has the roles that the machine needs, and the certificate is valid now for its addresses.
+/// - The secret has the roles that the machine needs, and the certificate is valid now for its
+///   addresses.
 /// - `ids` is empty exactly for the bundle of clients.
 pub(super) struct Contents {
     pub(super) bundle: Bundle,
@@ -37,25 +38,35 @@ pub(super) struct Contents {
 
 impl Contents {
     /// Reads the bundle at `path`. Without one, or with `-`, it reads stdin.
-    pub(super) fn read(globals: &Globals, path: Option<&Path>, destination: &Destination) -> anyhow::Result<Contents> {
+    pub(super) fn read(
+        globals: &Globals,
+        path: Option<&Path>,
+        destination: &Destination,
+    ) -> anyhow::Result<Contents> {
         let (name, bytes) = match path.filter(|path| *path != Path::new("-")) {
             Some(path) => (path, read_file(globals, path)?),
             None => (Path::new("stdin"), read_stdin()?),
         };
-        Contents::check(&bytes, name, destination).with_context(|| format!("cannot use {}", name.display()))
+        Contents::check(&bytes, name, destination)
+            .with_context(|| format!("cannot use {}", name.display()))
     }
 
     /// The processes of its host, the servers first.
     pub(super) fn processes(&self) -> impl Iterator<Item = ClusterProcess> {
         let snapshotters = self.ids.iter().map(|id| ClusterProcess::Snapshotter(*id));
-        let all = self.ids.iter().map(|id| ClusterProcess::Server(*id)).chain(snapshotters);
+        let all = self
+            .ids
+            .iter()
+            .map(|id| ClusterProcess::Server(*id))
+            .chain(snapshotters);
         all.filter(|process| self.address(*process).is_some())
     }
 
-    /// Whether a process that has started with `installed` needs a restart for this bundle. A reload keeps its id, its entry and
-    /// the snapshot master.
+    /// Whether a process that has started with `installed` needs a restart for this bundle. A
+    /// reload keeps its id, its entry and the snapshot master.
     pub(super) fn needs_restart(&self, process: ClusterProcess, installed: &Config) -> bool {
-        let has_new_entry = installed.server(process.id()).ok() != self.config.server(process.id()).ok();
+        let has_new_entry =
+            installed.server(process.id()).ok() != self.config.server(process.id()).ok();
         let has_new_master = installed.snapshot().master != self.config.snapshot().master;
         has_new_entry || has_new_master && matches!(process, ClusterProcess::Snapshotter(_))
     }
@@ -75,16 +86,30 @@ impl Contents {
 
     fn check(bytes: &[u8], name: &Path, destination: &Destination) -> anyhow::Result<Contents> {
         let bundle = Bundle::parse(bytes).map_err(bad)?;
-        let keyring = Keyring::parse(&bundle.secret).map_err(|error| bad(format!("its secret is wrong: {error}")))?;
+        let keyring = Keyring::parse(&bundle.secret)
+            .map_err(|error| bad(format!("its secret is wrong: {error}")))?;
         let mut draft = Config::parse(&bundle.config, name, &Overrides::default())?.draft();
-        CREDENTIAL_KEYS.into_iter().zip(CREDENTIAL_FILES).for_each(|(key, file)| draft.set_text(key, file));
+        CREDENTIAL_KEYS
+            .into_iter()
+            .zip(CREDENTIAL_FILES)
+            .for_each(|(key, file)| draft.set_text(key, file));
         destination.adapt(&mut draft);
         let config_text = draft.to_string();
-        let config = Config::parse(&config_text, &destination.path().join(CONFIG_FILE), &Overrides::default())?;
+        let config = Config::parse(
+            &config_text,
+            &destination.path().join(CONFIG_FILE),
+            &Overrides::default(),
+        )?;
         segment_spec(&config, 0).sizes()?;
         let is_own = |id: &u32| Some(config.servers()[*id as usize].address.host()) == bundle.host;
         let ids = (0..config.n()).filter(is_own).collect();
-        let contents = Contents { bundle, keyring, config, config_text, ids };
+        let contents = Contents {
+            bundle,
+            keyring,
+            config,
+            config_text,
+            ids,
+        };
         contents.check_roles()?;
         contents.check_certificate(name)?;
         Ok(contents)
@@ -92,27 +117,47 @@ impl Contents {
 
     fn check_roles(&self) -> Result<(), CliError> {
         let roles = match &self.bundle.host {
-            Some(host) if self.ids.is_empty() => return Err(bad(format!("it lists no server on its host {host:?}"))),
+            Some(host) if self.ids.is_empty() => {
+                return Err(bad(format!("it lists no server on its host {host:?}")));
+            }
             Some(_) => Role::ALL,
             None => &[Role::Client],
         };
-        let missing = roles.iter().find(|role| self.keyring.of(**role).next().is_none());
-        missing.map_or(Ok(()), |role| Err(bad(format!("its secret has no key for the role {role}"))))
+        let missing = roles
+            .iter()
+            .find(|role| self.keyring.of(**role).next().is_none());
+        missing.map_or(Ok(()), |role| {
+            Err(bad(format!("its secret has no key for the role {role}")))
+        })
     }
 
     fn check_certificate(&self, name: &Path) -> anyhow::Result<()> {
         let tls = Tls::of_bundle(&self.bundle, name)?;
         // Each process is also a client of the others.
-        let mut uses = self.addresses().map(|address| Some(address.as_str())).chain([None]);
-        let Some(doubt) = uses.find_map(|address| tls.doubt(address, SystemTime::now())) else { return Ok(()) };
-        let clock = if matches!(doubt, CertificateProblem::Time(_)) { "check the clock, or " } else { "" };
-        Err(bad(format!("its certificate {doubt}: {clock}make a new one with `mcomp bundle`")).into())
+        let mut uses = self
+            .addresses()
+            .map(|address| Some(address.as_str()))
+            .chain([None]);
+        let Some(doubt) = uses.find_map(|address| tls.doubt(address, SystemTime::now())) else {
+            return Ok(());
+        };
+        let clock = if matches!(doubt, CertificateProblem::Time(_)) {
+            "check the clock, or "
+        } else {
+            ""
+        };
+        Err(bad(format!(
+            "its certificate {doubt}: {clock}make a new one with `mcomp bundle`"
+        ))
+        .into())
     }
 }
 
 fn read_stdin() -> Result<Vec<u8>, CliError> {
     if io::stdin().is_terminal() {
-        return Err(CliError::usage("there is no bundle: name its file, or send it to stdin"));
+        return Err(CliError::usage(
+            "there is no bundle: name its file, or send it to stdin",
+        ));
     }
     read_limited(io::stdin()).map_err(failed("read", "stdin".as_ref()))
 }
@@ -128,13 +173,23 @@ fn read_file(globals: &Globals, path: &Path) -> Result<Vec<u8>, CliError> {
         check_not_planted(path).map_err(failed("use", path))?;
     }
     let metadata = file.metadata().map_err(failed("read", path))?;
-    let mode = if metadata.is_file() { metadata.mode() & 0o7777 } else { 0 };
+    let mode = if metadata.is_file() {
+        metadata.mode() & 0o7777
+    } else {
+        0
+    };
     if mode & 0o002 != 0 {
-        let text = format!("{} has mode {mode:04o}, so any user may have changed it: copy it again", path.display());
+        let text = format!(
+            "{} has mode {mode:04o}, so any user may have changed it: copy it again",
+            path.display()
+        );
         return Err(CliError::new(Exit::NOT_PERMITTED, "denied", text));
     }
     if mode & 0o077 != 0 {
-        globals.note(format_args!("WARNING: other users have access to the keys in {}: remove it", path.display()));
+        globals.note(format_args!(
+            "WARNING: other users have access to the keys in {}: remove it",
+            path.display()
+        ));
     }
     read_limited(file).map_err(failed("read", path))
 }

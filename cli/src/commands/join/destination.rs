@@ -43,13 +43,21 @@ impl Destination {
     /// The folder `dir`, or else the one in which commands of this user look.
     pub(super) fn choose(dir: Option<&Path>) -> Result<Destination, CliError> {
         let file = match dir {
-            Some(dir) => std::path::absolute(dir).map_err(failed("use", dir))?.join(CONFIG_FILE),
+            Some(dir) => std::path::absolute(dir)
+                .map_err(failed("use", dir))?
+                .join(CONFIG_FILE),
             None if geteuid().is_root() => SYSTEM_FILE.into(),
-            None => Search::user_file().ok_or_else(|| CliError::usage("$HOME is not set: name a folder with --dir"))?,
+            None => Search::user_file()
+                .ok_or_else(|| CliError::usage("$HOME is not set: name a folder with --dir"))?,
         };
         let path = file.parent().expect("the file is in a folder").to_owned();
-        let passwd = (file == Path::new(SYSTEM_FILE)).then(|| fs::read_to_string("/etc/passwd").ok()).flatten();
-        Ok(Destination { path, service: passwd.and_then(|passwd| ids_of(SERVICE_USER, &passwd)) })
+        let passwd = (file == Path::new(SYSTEM_FILE))
+            .then(|| fs::read_to_string("/etc/passwd").ok())
+            .flatten();
+        Ok(Destination {
+            path,
+            service: passwd.and_then(|passwd| ids_of(SERVICE_USER, &passwd)),
+        })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -67,7 +75,8 @@ impl Destination {
     }
 
     pub(super) fn key_access(&self) -> Access {
-        self.service.map_or(Access::PRIVATE, |(_, group)| Access::of_group(group))
+        self.service
+            .map_or(Access::PRIVATE, |(_, group)| Access::of_group(group))
     }
 
     pub(super) fn open(&self) -> Result<KeyFolder, CliError> {
@@ -89,7 +98,9 @@ impl Destination {
 
     /// Creates the folder for data, which the user of the servers cannot do.
     pub(super) fn create_data_folder(&self) -> Result<(), CliError> {
-        let Some((user, group)) = self.service else { return Ok(()) };
+        let Some((user, group)) = self.service else {
+            return Ok(());
+        };
         let created = match DirBuilder::new().mode(0o750).create(DATA_FOLDER) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
             created => created.and_then(|()| lchown(DATA_FOLDER, Some(user), Some(group))),
@@ -101,17 +112,30 @@ impl Destination {
     pub(super) fn advice(&self) -> Option<String> {
         let file = self.path.join(CONFIG_FILE);
         if self.is_system() {
-            let users = if self.service.is_some() { "root and the group mcomp have" } else { "only root has" };
-            return Some(format!("{users} access; other users run `mcomp join` with the bundle of clients"));
+            let users = if self.service.is_some() {
+                "root and the group mcomp have"
+            } else {
+                "only root has"
+            };
+            return Some(format!(
+                "{users} access; other users run `mcomp join` with the bundle of clients"
+            ));
         }
         let is_found = Search::user_file().is_some_and(|found| found == file);
-        (!is_found).then(|| format!("programs find the cluster with MCOMP_CONFIG={}", shell_quoted(&file)))
+        (!is_found).then(|| {
+            format!(
+                "programs find the cluster with MCOMP_CONFIG={}",
+                shell_quoted(&file)
+            )
+        })
     }
 }
 
 /// The ids of a user and of its group in the text of /etc/passwd.
 fn ids_of(name: &str, passwd: &str) -> Option<(u32, u32)> {
-    let line = passwd.lines().find(|line| line.split(':').next() == Some(name))?;
+    let line = passwd
+        .lines()
+        .find(|line| line.split(':').next() == Some(name))?;
     let mut ids = line.split(':').skip(2).map(str::parse);
     Some((ids.next()?.ok()?, ids.next()?.ok()?))
 }

@@ -1,4 +1,5 @@
-//! Checks that a bundle fits this machine: its address, the installed files, and the processes that listen.
+//! Checks that a bundle fits this machine: its address, the installed files, and the processes that
+//! listen.
 
 use std::net::SocketAddr;
 
@@ -19,7 +20,8 @@ pub(super) fn check_host(contents: &Contents) -> anyhow::Result<()> {
     for address in contents.addresses() {
         if !address.resolve()?.into_iter().any(is_local) {
             let text = format!(
-                "the bundle is for {}, which is not an address of this machine: use the bundle of this host, or that of clients",
+                "the bundle is for {}, which is not an address of this machine: use the bundle of \
+                 this host, or that of clients",
                 address.host()
             );
             return Err(CliError::new(Exit::CONFIG, "config", text).into());
@@ -28,25 +30,38 @@ pub(super) fn check_host(contents: &Contents) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fails unless the bundle may replace the files of `folder`. Returns the installed configuration, if there is one.
-pub(super) fn check_files(folder: &KeyFolder, contents: &Contents) -> Result<Option<Config>, CliError> {
+/// Fails unless the bundle may replace the files of `folder`. Returns the installed configuration,
+/// if there is one.
+pub(super) fn check_files(
+    folder: &KeyFolder,
+    contents: &Contents,
+) -> Result<Option<Config>, CliError> {
     let occupied = |reason: &str| {
         let folder = folder.path().display();
         let text = format!(
-            "{folder} {reason}, and nothing was changed: use the newest bundle of this machine, or another folder with \
-             --dir. To leave that cluster, stop its processes here, run `mcomp purge` as their user, and move {folder} away"
+            "{folder} {reason}, and nothing was changed: use the newest bundle of this machine, \
+             or another folder with --dir. To leave that cluster, stop its processes here, run \
+             `mcomp purge` as their user, and move {folder} away"
         );
         CliError::new(Exit::CONFIG, "wrong_cluster", text)
     };
     let parse = |text: &str| Config::parse(text, contents.config.path(), &Overrides::default());
-    let installed = folder.read(CONFIG_FILE)?.map(|file| parse(&file.text)).transpose();
+    let installed = folder
+        .read(CONFIG_FILE)?
+        .map(|file| parse(&file.text))
+        .transpose();
     let installed = installed.map_err(|_| occupied("has an invalid mcomp.cfg"))?;
-    if let Some(reason) = installed.as_ref().and_then(|installed| other_cluster(installed, &contents.config)) {
+    if let Some(reason) = installed
+        .as_ref()
+        .and_then(|installed| other_cluster(installed, &contents.config))
+    {
         return Err(occupied(&reason));
     }
     if let Some(file) = folder.read(secret_file::NAME)? {
         let keyring = Keyring::parse(&file.text).map_err(|_| occupied("has an invalid secret"))?;
-        let has_same_authority = folder.read("ca.pem")?.is_some_and(|ca| ca.text == contents.bundle.ca);
+        let has_same_authority = folder
+            .read("ca.pem")?
+            .is_some_and(|ca| ca.text == contents.bundle.ca);
         if has_same_authority && !keyring.shares_key_with(&contents.keyring, Role::Client) {
             return Err(missed_rotation(folder));
         }
@@ -58,8 +73,8 @@ pub(super) fn check_files(folder: &KeyFolder, contents: &Contents) -> Result<Opt
 /// The keys do not tell which of two rotations is the later one.
 fn missed_rotation(folder: &KeyFolder) -> CliError {
     let text = format!(
-        "{} has the keys of another rotation, and nothing was changed: if this is the newest bundle of this machine, move only \
-         that file away, and repeat this command",
+        "{} has the keys of another rotation, and nothing was changed: if this is the newest \
+         bundle of this machine, move only that file away, and repeat this command",
         folder.path().join(secret_file::NAME).display()
     );
     CliError::new(Exit::CONFIG, "config", text)
@@ -68,26 +83,42 @@ fn missed_rotation(folder: &KeyFolder) -> CliError {
 /// The reason why servers of `installed` cannot continue with `new`.
 fn other_cluster(installed: &Config, new: &Config) -> Option<String> {
     if installed.name() != new.name() {
-        return Some(format!("belongs to cluster {}, not to {}", installed.name(), new.name()));
+        return Some(format!(
+            "belongs to cluster {}, not to {}",
+            installed.name(),
+            new.name()
+        ));
     }
     let fixed = |config: &Config| (config.k(), config.replicas(), config.metadata().dir.clone());
-    (fixed(installed) != fixed(new)).then(|| "has a cluster with another k, replicas or metadata.dir".to_owned())
+    (fixed(installed) != fixed(new))
+        .then(|| "has a cluster with another k, replicas or metadata.dir".to_owned())
 }
 
-/// The reason why the keys `new` are not a successor of `installed`. A rotation keeps the key in use.
+/// The reason why the keys `new` are not a successor of `installed`. A rotation keeps the key in
+/// use.
 fn other_keys(installed: &Keyring, new: &Keyring) -> Option<&'static str> {
-    let is_kept = |role: &Role| installed.of(*role).next().is_none_or(|key| new.of(*role).any(|new| new == key));
+    let is_kept = |role: &Role| {
+        installed
+            .of(*role)
+            .next()
+            .is_none_or(|key| new.of(*role).any(|new| new == key))
+    };
     match () {
         () if Role::ALL.iter().all(is_kept) => None,
         () if is_kept(&Role::Client) => Some("has the keys of a server, which the bundle lacks"),
-        () if installed.shares_key_with(new, Role::Client) => Some("has newer keys than the bundle"),
+        () if installed.shares_key_with(new, Role::Client) => {
+            Some("has newer keys than the bundle")
+        }
         () => Some("has the keys of another cluster"),
     }
 }
 
-/// Fails if another process has an address of the bundle, or if the bundle would leave a running server without its entry or
-/// its certificate.
-pub(super) fn check_addresses(contents: &Contents, installed: Option<&Config>) -> anyhow::Result<()> {
+/// Fails if another process has an address of the bundle, or if the bundle would leave a running
+/// server without its entry or its certificate.
+pub(super) fn check_addresses(
+    contents: &Contents,
+    installed: Option<&Config>,
+) -> anyhow::Result<()> {
     if contents.ids.is_empty() {
         return Ok(());
     }
@@ -96,27 +127,36 @@ pub(super) fn check_addresses(contents: &Contents, installed: Option<&Config>) -
     let is_bound = |address: SocketAddr| listening.iter().any(|socket| socket.is_bound_to(address));
     let is_in_use = |address: &HostPort| {
         let resolved = address.resolve().unwrap_or_default();
-        resolved.into_iter().any(|address| is_bound(address) && is_local(address))
+        resolved
+            .into_iter()
+            .any(|address| is_bound(address) && is_local(address))
     };
     let known = installed.map(Config::servers).unwrap_or_default();
     let is_known = |address: &HostPort| {
-        known.iter().any(|server| server.address == *address || server.snapshot.as_ref() == Some(address))
+        known
+            .iter()
+            .any(|server| server.address == *address || server.snapshot.as_ref() == Some(address))
     };
-    if let Some(address) = contents.addresses().find(|address| !is_known(address) && is_in_use(address)) {
+    if let Some(address) = contents
+        .addresses()
+        .find(|address| !is_known(address) && is_in_use(address))
+    {
         let text = format!(
-            "{address} is in use, perhaps by another cluster, and nothing was changed: stop that process, or give this host \
-             another port. `ss -ltnp` names the process"
+            "{address} is in use, perhaps by another cluster, and nothing was changed: stop that \
+             process, or give this host another port. `ss -ltnp` names the process"
         );
         return Err(CliError::new(Exit::TRY_AGAIN, "busy", text).into());
     }
     let is_kept = |id: u32, address: &HostPort| {
         contents.ids.contains(&id) && contents.config.servers()[id as usize].address == *address
     };
-    let mut dropped = (0..).zip(known).filter(|(id, server)| !is_kept(*id, &server.address));
+    let mut dropped = (0..)
+        .zip(known)
+        .filter(|(id, server)| !is_kept(*id, &server.address));
     if let Some((id, server)) = dropped.find(|(_, server)| is_in_use(&server.address)) {
         let text = format!(
-            "server {id} runs here at {}, but not according to the bundle, and nothing was changed: make a new bundle with \
-             `mcomp bundle`, or wait until that server has left",
+            "server {id} runs here at {}, but not according to the bundle, and nothing was \
+             changed: make a new bundle with `mcomp bundle`, or wait until that server has left",
             server.address
         );
         return Err(CliError::new(Exit::TRY_AGAIN, "busy", text).into());
@@ -126,10 +166,14 @@ pub(super) fn check_addresses(contents: &Contents, installed: Option<&Config>) -
 
 /// A warning if a server of a new installation would continue with old metadata.
 pub(super) fn old_metadata(contents: &Contents) -> Option<String> {
-    let file = contents.ids.iter().map(|id| contents.config.metadata_file(*id)).find(|file| file.exists())?;
+    let file = contents
+        .ids
+        .iter()
+        .map(|id| contents.config.metadata_file(*id))
+        .find(|file| file.exists())?;
     Some(format!(
-        "WARNING: the server continues with {}. If that is of an earlier cluster with this name, stop the server, run \
-         `mcomp purge` as its user, and repeat this command",
+        "WARNING: the server continues with {}. If that is of an earlier cluster with this name, \
+         stop the server, run `mcomp purge` as its user, and repeat this command",
         file.display()
     ))
 }

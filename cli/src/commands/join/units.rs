@@ -1,7 +1,8 @@
 //! The systemd units of a host.
 //!
-//! A host with one server runs `mcomp-server` and `mcomp-snapshotter`. One with several runs `mcomp-server@ID` and
-//! `mcomp-snapshotter@ID`. A change between the two restarts the first server, which keeps its memory.
+//! A host with one server runs `mcomp-server` and `mcomp-snapshotter`. One with several runs
+//! `mcomp-server@ID` and `mcomp-snapshotter@ID`. A change between the two restarts the first
+//! server, which keeps its memory.
 //!
 //! systemd limits the time of each start and stop.
 
@@ -35,14 +36,27 @@ impl Units {
         // A plain unit finds its id by the addresses of the machine.
         let needs_ids = contents.config.server_ids_local(is_local).len() > 1;
         let name = |process: ClusterProcess| {
-            let instance = if needs_ids { format!("@{}", process.id()) } else { String::new() };
+            let instance = if needs_ids {
+                format!("@{}", process.id())
+            } else {
+                String::new()
+            };
             format!("mcomp-{}{instance}", process.subcommand())
         };
         let wanted: Vec<String> = contents.processes().map(name).collect();
-        let obsolete = enabled().into_iter().filter(|unit| !wanted.is_empty() && !wanted.contains(unit)).collect();
-        let is_changed = |process: &ClusterProcess| installed.is_some_and(|old| contents.needs_restart(*process, old));
+        let obsolete = enabled()
+            .into_iter()
+            .filter(|unit| !wanted.is_empty() && !wanted.contains(unit))
+            .collect();
+        let is_changed = |process: &ClusterProcess| {
+            installed.is_some_and(|old| contents.needs_restart(*process, old))
+        };
         let changed = contents.processes().filter(is_changed).map(name).collect();
-        Some(Units { wanted, changed, obsolete })
+        Some(Units {
+            wanted,
+            changed,
+            obsolete,
+        })
     }
 
     /// The units that [`Units::start`] starts.
@@ -56,17 +70,24 @@ impl Units {
         if running.is_empty() {
             return Ok(());
         }
-        let text =
-            format!("another cluster runs here, and nothing was changed: stop it with `systemctl stop {running}`");
+        let text = format!(
+            "another cluster runs here, and nothing was changed: stop it with `systemctl stop \
+             {running}`"
+        );
         Err(CliError::new(Exit::TRY_AGAIN, "busy", text))
     }
 
     /// Enables and starts the units. Running ones are reloaded or restarted if they have new files.
     pub(super) fn start(&self, has_new_files: bool) -> Result<(), CliError> {
         let gateway = GATEWAY.to_owned();
-        let stale = if has_new_files { running(self.wanted.iter().chain([&gateway]))? } else { Vec::new() };
-        let (to_restart, to_reload): (Vec<_>, Vec<_>) =
-            stale.into_iter().partition(|unit| self.changed.contains(unit));
+        let stale = if has_new_files {
+            running(self.wanted.iter().chain([&gateway]))?
+        } else {
+            Vec::new()
+        };
+        let (to_restart, to_reload): (Vec<_>, Vec<_>) = stale
+            .into_iter()
+            .partition(|unit| self.changed.contains(unit));
         systemctl(&["disable", "--now"], &self.obsolete)?;
         systemctl(&["restart"], &to_restart)?;
         systemctl(&["enable", "--now"], &self.wanted)?;
@@ -81,7 +102,14 @@ fn enabled() -> Vec<String> {
         ["mcomp-server", "mcomp-snapshotter"].contains(&template)
     };
     let links = fs::read_dir(ENABLED_UNITS).into_iter().flatten().flatten();
-    let units = links.filter_map(|link| Some(link.file_name().to_str()?.strip_suffix(".service")?.to_owned()));
+    let units = links.filter_map(|link| {
+        Some(
+            link.file_name()
+                .to_str()?
+                .strip_suffix(".service")?
+                .to_owned(),
+        )
+    });
     units.filter(is_of_package).collect()
 }
 
@@ -89,7 +117,10 @@ fn enabled() -> Vec<String> {
 fn running<'a>(units: impl Iterator<Item = &'a String>) -> Result<Vec<String>, CliError> {
     let mut running = Vec::new();
     for unit in units {
-        let pid = systemctl(&["show", "--value", "--property=MainPID"], std::slice::from_ref(unit))?;
+        let pid = systemctl(
+            &["show", "--value", "--property=MainPID"],
+            std::slice::from_ref(unit),
+        )?;
         if pid.trim().parse::<u32>().is_ok_and(|pid| pid != 0) {
             running.push(unit.clone());
         }
@@ -105,7 +136,11 @@ fn systemctl(arguments: &[&str], units: &[String]) -> Result<String, CliError> {
     let mut command = Command::new("systemctl");
     // In a chroot, systemctl would otherwise succeed without any effect.
     command.env("SYSTEMD_OFFLINE", "0").stdin(Stdio::null());
-    let output = command.args(arguments).args(units).output().map_err(|error| CliError::io("run systemctl", &error))?;
+    let output = command
+        .args(arguments)
+        .args(units)
+        .output()
+        .map_err(|error| CliError::io("run systemctl", &error))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
@@ -114,7 +149,10 @@ fn systemctl(arguments: &[&str], units: &[String]) -> Result<String, CliError> {
         "`systemctl {} {}` failed: {}; see `journalctl -u 'mcomp-*'`, and repeat that command",
         arguments.join(" "),
         units.join(" "),
-        reason.lines().find(|line| !line.starts_with("Created symlink")).unwrap_or_default()
+        reason
+            .lines()
+            .find(|line| !line.starts_with("Created symlink"))
+            .unwrap_or_default()
     );
     Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
 }

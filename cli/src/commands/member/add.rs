@@ -7,7 +7,9 @@ use mcomp_client::{Cluster, Error, Options, ServerStatus, Space};
 use mcomp_config::{Config, HostPort, format_size};
 use serde_json::json;
 
-use super::{POLL_INTERVAL, StallTimer, check_same_cluster, check_serving, connect, rebuilt_fraction, state};
+use super::{
+    POLL_INTERVAL, StallTimer, check_same_cluster, check_serving, connect, rebuilt_fraction, state,
+};
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 use crate::output::{self, progress};
@@ -25,7 +27,13 @@ pub(super) fn add(globals: &Globals, address: &HostPort, no_wait: bool) -> anyho
         check_serving(&cluster, &report, 0..id, "blocks move between them")?;
         let versions = check_new(&config, &report, id, address)?.versions;
         check_same_cluster(&cluster, &stranger_at(&config, id, address)?, id)?;
-        cluster.session()?.add_server(id, address.as_str(), versions, config.replicas(), report.epoch)?;
+        cluster.session()?.add_server(
+            id,
+            address.as_str(),
+            versions,
+            config.replicas(),
+            report.epoch,
+        )?;
     }
     let in_time = no_wait || wait(globals, &cluster, id, address)?;
     let done = in_time && members_of(&cluster)?.shape.n > id;
@@ -35,25 +43,39 @@ pub(super) fn add(globals: &Globals, address: &HostPort, no_wait: bool) -> anyho
         true => output::json(&json!({
             "outcome": "ok", "server": id, "address": address.as_str(), "n": id + 1, "space": space, "done": done,
         }))?,
-        false if done => output::line(format_args!("server {id} is at {address}: {} servers, {size}", id + 1))?,
-        false => output::line(format_args!("server {id} is being added at {address}: see `mcomp member ls`"))?,
+        false if done => output::line(format_args!(
+            "server {id} is at {address}: {} servers, {size}",
+            id + 1
+        ))?,
+        false => output::line(format_args!(
+            "server {id} is being added at {address}: see `mcomp member ls`"
+        ))?,
     }
     Ok(if in_time { Exit::DONE } else { Exit::NEGATIVE })
 }
 
 /// The id of the server, and whether the request to add it is still to be sent.
 fn id_for(report: &MembersReport, address: &HostPort) -> anyhow::Result<(u32, bool)> {
-    let at = report.servers.iter().position(|record| record.location.address == address.as_str()).map(|id| id as u32);
+    let at = report
+        .servers
+        .iter()
+        .position(|record| record.location.address == address.as_str())
+        .map(|id| id as u32);
     if let Some(id) = at {
         // The server was added before, but the change may not be complete.
         return match id >= report.first_servers {
             true => Ok((id, false)),
-            false => Err(CliError::usage(format!("{address} is the address of server {id}")).into()),
+            false => {
+                Err(CliError::usage(format!("{address} is the address of server {id}")).into())
+            }
         };
     }
     let has_connected = report.members.contains_key(&report.shape.n);
     if report.shape.step > 0 && has_connected {
-        let text = format!("server {} is being added: wait until it is complete", report.shape.n);
+        let text = format!(
+            "server {} is being added: wait until it is complete",
+            report.shape.n
+        );
         return Err(CliError::new(Exit::TRY_AGAIN, "locked", text).into());
     }
     // If the last added server has not connected yet, this command gives it another address.
@@ -62,11 +84,21 @@ fn id_for(report: &MembersReport, address: &HostPort) -> anyhow::Result<(u32, bo
 
 /// A client whose server `id` is the process at `address`.
 fn stranger_at(config: &Config, id: u32, address: &HostPort) -> anyhow::Result<Cluster> {
-    let too_many = || CliError::usage(format!("a cluster of this size cannot have {} servers", id + 1));
+    let too_many = || {
+        CliError::usage(format!(
+            "a cluster of this size cannot have {} servers",
+            id + 1
+        ))
+    };
     let space = Space::new(config.k(), id + 1).ok_or_else(too_many)?;
     // The client asks only the last of these addresses.
     let servers = vec![address.to_string(); id as usize + 1];
-    Ok(Cluster::with_options(Options { space, servers, has_fixed_servers: true, ..Options::from_config(config) })?)
+    Ok(Cluster::with_options(Options {
+        space,
+        servers,
+        has_fixed_servers: true,
+        ..Options::from_config(config)
+    })?)
 }
 
 /// Fails unless a process of this cluster runs as server `id` at `address`. Returns its status.
@@ -83,8 +115,12 @@ pub(super) fn check_new(
     let mut was_old = false;
     let error = loop {
         let error = match stranger.dedicated(id) {
-            Ok(connection) if !has_old_memory(connection.welcome().segment) => return Ok(stranger.status(id)?),
-            Ok(_) => "it has the memory from before its removal, which `mcomp purge` deletes".to_owned(),
+            Ok(connection) if !has_old_memory(connection.welcome().segment) => {
+                return Ok(stranger.status(id)?);
+            }
+            Ok(_) => {
+                "it has the memory from before its removal, which `mcomp purge` deletes".to_owned()
+            }
             Err(error) if was_old => error.to_string(),
             Err(error) => break error.to_string(),
         };
@@ -95,8 +131,8 @@ pub(super) fn check_new(
         std::thread::sleep(POLL_INTERVAL);
     };
     let text = format!(
-        "server {id} is not ready at {address}: {error}. First start `mcomp server --id {id}` there, with an mcomp.cfg \
-         that lists it as the last of n = {} servers",
+        "server {id} is not ready at {address}: {error}. First start `mcomp server --id {id}` \
+         there, with an mcomp.cfg that lists it as the last of n = {} servers",
         id + 1
     );
     Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
@@ -117,30 +153,45 @@ pub(super) fn members_of(cluster: &Cluster) -> Result<MembersReport, Error> {
     }
 }
 
-/// Waits until all servers are ready with the new address space. Returns false if nothing changes for the time limit.
+/// Waits until all servers are ready with the new address space. Returns false if nothing changes
+/// for the time limit.
 fn wait(globals: &Globals, cluster: &Cluster, id: u32, address: &HostPort) -> anyhow::Result<bool> {
     let mut bar = progress::share(globals);
     let mut timer = StallTimer::new(globals);
     loop {
         let report = members_of(cluster)?;
         if report.address(id) != Some(address.as_str()) {
-            let text =
-                format!("another command has replaced or removed server {id} at {address}: see `mcomp member ls`");
+            let text = format!(
+                "another command has replaced or removed server {id} at {address}: see `mcomp \
+                 member ls`"
+            );
             return Err(CliError::new(Exit::TRY_AGAIN, "given_up", text).into());
         }
         let statuses = cluster.statuses();
         // A late server is ready with the size of an earlier step, and has another restart ahead.
         let has_grown = |status: &ServerStatus| status.is_ready() && status.cluster_size.n > id;
-        let is_ready = statuses.iter().all(|status| status.as_ref().is_ok_and(has_grown));
-        let states: Vec<String> = statuses.into_iter().map(|status| state(status.ok())).collect();
+        let is_ready = statuses
+            .iter()
+            .all(|status| status.as_ref().is_ok_and(has_grown));
+        let states: Vec<String> = statuses
+            .into_iter()
+            .map(|status| state(status.ok()))
+            .collect();
         // The server itself reports its zone and its snapshot process, together with its versions.
-        let is_described = report.servers.get(id as usize).is_some_and(|record| record.versions.is_some());
+        let is_described = report
+            .servers
+            .get(id as usize)
+            .is_some_and(|record| record.versions.is_some());
         if report.shape.n > id && is_ready && is_described {
             return Ok(true);
         }
-        let waiting = states.iter().enumerate().find(|(_, state)| *state != ServerStatus::SERVING);
-        let (server, server_state) =
-            waiting.map_or((id as usize, "waiting"), |(server, state)| (server, state.as_str()));
+        let waiting = states
+            .iter()
+            .enumerate()
+            .find(|(_, state)| *state != ServerStatus::SERVING);
+        let (server, server_state) = waiting.map_or((id as usize, "waiting"), |(server, state)| {
+            (server, state.as_str())
+        });
         let state = format!("server {server}: {server_state}");
         bar(&state, rebuilt_fraction(server_state));
         if timer.has_expired(&state) {

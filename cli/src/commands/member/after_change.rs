@@ -1,4 +1,5 @@
-//! The last step of `mcomp member add`, `replace` and `remove`: the warning of zones, and the list in the folder of `mcomp init`.
+//! The last step of `mcomp member add`, `replace` and `remove`: the warning of zones, and the list
+//! in the folder of `mcomp init`.
 //!
 //! The change is committed by then, so a failure here is only a note.
 
@@ -20,7 +21,9 @@ const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Takes the exit code of the change, and returns it.
 pub(super) fn finish(globals: &Globals, exit: Exit, no_wait: bool) -> Exit {
     if let Err(error) = check(globals, exit == Exit::DONE && !no_wait) {
-        globals.note(format_args!("the new list of servers was not checked: {error}; run `mcomp health`"));
+        globals.note(format_args!(
+            "the new list of servers was not checked: {error}; run `mcomp health`"
+        ));
     }
     exit
 }
@@ -33,7 +36,9 @@ fn check(globals: &Globals, is_done: bool) -> anyhow::Result<()> {
         std::thread::sleep(POLL_INTERVAL / 4);
         report = cluster.members()?;
     }
-    zone_warning(&future_topology(&config, &report)).into_iter().for_each(|warning| globals.note(warning));
+    zone_warning(&future_topology(&config, &report))
+        .into_iter()
+        .for_each(|warning| globals.note(warning));
     #[cfg(feature = "tls")]
     if report.servers.iter().all(is_described) {
         cluster.renew_servers()?;
@@ -50,11 +55,27 @@ fn is_described(record: &ServerRecord) -> bool {
 /// The zones after the move in progress. The leader has yet to choose the voters for them.
 fn future_topology(config: &Config, report: &MembersReport) -> Topology {
     let zone = |(id, record): (u32, &ServerRecord)| {
-        let record =
-            report.moving.as_ref().filter(|moving| moving.server == id).map_or(record, |moving| &moving.target);
-        let address = record.location.address.parse::<HostPort>().ok().filter(|_| !is_described(record));
-        let listed = config.servers().iter().find(|server| Some(&server.address) == address.as_ref());
-        listed.map_or(&record.location.zone, |server| &server.zone).clone()
+        let record = report
+            .moving
+            .as_ref()
+            .filter(|moving| moving.server == id)
+            .map_or(record, |moving| &moving.target);
+        let address = record
+            .location
+            .address
+            .parse::<HostPort>()
+            .ok()
+            .filter(|_| !is_described(record));
+        let listed = config
+            .servers()
+            .iter()
+            .find(|server| Some(&server.address) == address.as_ref());
+        listed
+            .map_or(&record.location.zone, |server| &server.zone)
+            .clone()
     };
-    Topology { zones: (0..).zip(&report.servers).map(zone).collect(), ..Topology::listed(config) }
+    Topology {
+        zones: (0..).zip(&report.servers).map(zone).collect(),
+        ..Topology::listed(config)
+    }
 }

@@ -11,22 +11,42 @@ use crate::exit::Exit;
 use crate::globals::Globals;
 use crate::output::{self, table};
 
-const HEADERS: [&str; 9] =
-    ["SERVER", "ADDRESS", "STATE", "ZONE", "ROLE", "DISK", "INCARNATION", "SEGMENT ID", "VERSIONS"];
+const HEADERS: [&str; 9] = [
+    "SERVER",
+    "ADDRESS",
+    "STATE",
+    "ZONE",
+    "ROLE",
+    "DISK",
+    "INCARNATION",
+    "SEGMENT ID",
+    "VERSIONS",
+];
 
 pub(super) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let cluster = globals.cluster_of(&config)?;
     let statuses = cluster.statuses();
     let consensus = request_consensus(&cluster, &statuses);
-    let has_leader = consensus.as_ref().is_some_and(|consensus| consensus.leader.is_some());
+    let has_leader = consensus
+        .as_ref()
+        .is_some_and(|consensus| consensus.leader.is_some());
     // The leader may have died just now.
-    let report = has_leader.then(|| cluster.members().ok()).flatten().map_or_else(|| cluster.renew_servers(), Ok)?;
+    let report = has_leader
+        .then(|| cluster.members().ok())
+        .flatten()
+        .map_or_else(|| cluster.renew_servers(), Ok)?;
     let row = |server: u32| Row {
         server,
         report: &report,
-        state: state(statuses.get(server as usize).and_then(|status| status.clone().ok())),
-        role: consensus.as_ref().and_then(|consensus| role(consensus, server)),
+        state: state(
+            statuses
+                .get(server as usize)
+                .and_then(|status| status.clone().ok()),
+        ),
+        role: consensus
+            .as_ref()
+            .and_then(|consensus| role(consensus, server)),
     };
     let rows = (0..report.servers.len() as u32).map(row);
     if globals.json {
@@ -48,10 +68,22 @@ pub(super) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// The Raft status of a server that has replied. Other servers learn of a change after the leader, so that one comes first.
-fn request_consensus(cluster: &Cluster, statuses: &[Result<ServerStatus, Error>]) -> Option<ConsensusReport> {
-    let ask = |server: u32| statuses.get(server as usize)?.as_ref().ok().and_then(|_| cluster.consensus(server).ok());
-    let first = (0..statuses.len() as u32).filter_map(ask).find(|report| !report.voters.is_empty())?;
+/// The Raft status of a server that has replied. Other servers learn of a change after the leader,
+/// so that one comes first.
+fn request_consensus(
+    cluster: &Cluster,
+    statuses: &[Result<ServerStatus, Error>],
+) -> Option<ConsensusReport> {
+    let ask = |server: u32| {
+        statuses
+            .get(server as usize)?
+            .as_ref()
+            .ok()
+            .and_then(|_| cluster.consensus(server).ok())
+    };
+    let first = (0..statuses.len() as u32)
+        .filter_map(ask)
+        .find(|report| !report.voters.is_empty())?;
     Some(first.leader.and_then(ask).unwrap_or(first))
 }
 
@@ -100,7 +132,9 @@ impl Row<'_> {
         let member = self.member();
         let state = match self.moves_to() {
             Some(address) => format!("{}, moving to {address}", self.state),
-            None if adding(self.report) == Some(self.server) => format!("{}, being added", self.state),
+            None if adding(self.report) == Some(self.server) => {
+                format!("{}, being added", self.state)
+            }
             None => self.state.clone(),
         };
         let cells = [
@@ -112,9 +146,13 @@ impl Row<'_> {
             self.disk(),
             member.map(|member| member.incarnation.to_string()),
             member.map(|member| member.memory.to_string()),
-            self.versions().map(|VersionRange { min, max }| format!("{min}-{max}")),
+            self.versions()
+                .map(|VersionRange { min, max }| format!("{min}-{max}")),
         ];
-        cells.iter().map(|cell| printable::line(cell.as_deref().unwrap_or("-")).to_string()).collect()
+        cells
+            .iter()
+            .map(|cell| printable::line(cell.as_deref().unwrap_or("-")).to_string())
+            .collect()
     }
 
     fn member(&self) -> Option<&Member> {
@@ -123,7 +161,9 @@ impl Row<'_> {
 
     /// As text, because JSON numbers lose the low bits of a random u64.
     fn disk(&self) -> Option<String> {
-        self.report.servers[self.server as usize].disk.map(|disk| format!("{disk:016x}"))
+        self.report.servers[self.server as usize]
+            .disk
+            .map(|disk| format!("{disk:016x}"))
     }
 
     fn versions(&self) -> Option<VersionRange> {

@@ -1,6 +1,8 @@
-//! The bundle for the new host of `mcomp member add` and `replace`, and the list of servers in the folder of `mcomp init`.
+//! The bundle for the new host of `mcomp member add` and `replace`, and the list of servers in the
+//! folder of `mcomp init`.
 //!
-//! Both exist only where the authority is. Elsewhere, an operator prepares the files of the new host by hand.
+//! Both exist only where the authority is. Elsewhere, an operator prepares the files of the new
+//! host by hand.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -27,16 +29,22 @@ struct NewServer<'a> {
     zone: Option<&'a str>,
 }
 
-/// Writes the bundle of a server that is to be added, and waits until it runs. The cluster is unchanged until then.
+/// Writes the bundle of a server that is to be added, and waits until it runs. The cluster is
+/// unchanged until then.
 pub(super) fn prepare_addition(
     globals: &Globals,
     address: &HostPort,
     zone: &ZoneFlag,
     no_wait: bool,
 ) -> anyhow::Result<()> {
-    let new = NewServer { address, zone: zone.zone.as_deref() };
+    let new = NewServer {
+        address,
+        zone: zone.zone.as_deref(),
+    };
     let config = globals.config()?;
-    let Some(maker) = maker(&config, new)? else { return Ok(()) };
+    let Some(maker) = maker(&config, new)? else {
+        return Ok(());
+    };
     let (cluster, report) = connect(&config)?;
     let present = cluster.config_with_servers(&config);
     let id = report.shape.n;
@@ -46,11 +54,18 @@ pub(super) fn prepare_addition(
         return Ok(());
     }
     let command = write_bundle(globals, &maker, &config, &present, id, new)?;
-    let deadline = Instant::now() + if no_wait { Duration::ZERO } else { globals.timeout.unwrap_or(JOIN_TIMEOUT) };
+    let deadline = Instant::now()
+        + if no_wait {
+            Duration::ZERO
+        } else {
+            globals.timeout.unwrap_or(JOIN_TIMEOUT)
+        };
     while runs().is_err() {
         if Instant::now() >= deadline {
-            let text =
-                format!("server {id} does not reply at {}: run `{command}`, and repeat this command", new.address);
+            let text = format!(
+                "server {id} does not reply at {}: run `{command}`, and repeat this command",
+                new.address
+            );
             return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into());
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -58,12 +73,22 @@ pub(super) fn prepare_addition(
     Ok(())
 }
 
-/// Writes the bundle of the host to which server `id` is to move. The move itself waits for that host. Returns
-/// whether there is a bundle.
-pub(super) fn prepare_move(globals: &Globals, id: u32, address: &HostPort, zone: &ZoneFlag) -> anyhow::Result<bool> {
-    let new = NewServer { address, zone: zone.zone.as_deref() };
+/// Writes the bundle of the host to which server `id` is to move. The move itself waits for that
+/// host. Returns whether there is a bundle.
+pub(super) fn prepare_move(
+    globals: &Globals,
+    id: u32,
+    address: &HostPort,
+    zone: &ZoneFlag,
+) -> anyhow::Result<bool> {
+    let new = NewServer {
+        address,
+        zone: zone.zone.as_deref(),
+    };
     let config = globals.config()?;
-    let Some(maker) = maker(&config, new)? else { return Ok(false) };
+    let Some(maker) = maker(&config, new)? else {
+        return Ok(false);
+    };
     let present = connect(&config)?.0.config_with_servers(&config);
     let is_new = id < present.n() && !has_address(&present, new.address);
     if is_new {
@@ -72,23 +97,36 @@ pub(super) fn prepare_move(globals: &Globals, id: u32, address: &HostPort, zone:
     Ok(is_new)
 }
 
-/// Writes the present servers to mcomp.cfg and client.bundle in the folder of `mcomp init`, which would otherwise lose their last
-/// seeds some day. An mcomp.cfg with comments or another layout stays.
-pub(super) fn update_list(globals: &Globals, config: &Config, present: &Config) -> anyhow::Result<()> {
+/// Writes the present servers to mcomp.cfg and client.bundle in the folder of `mcomp init`, which
+/// would otherwise lose their last seeds some day. An mcomp.cfg with comments or another layout
+/// stays.
+pub(super) fn update_list(
+    globals: &Globals,
+    config: &Config,
+    present: &Config,
+) -> anyhow::Result<()> {
     let draft = bundle::present_draft(config, present);
     if draft.servers == config.servers() {
         return Ok(());
     }
-    let Some(maker) = BundleMaker::find(config)? else { return Ok(()) };
+    let Some(maker) = BundleMaker::find(config)? else {
+        return Ok(());
+    };
     bundle::check(&draft, config.path())?;
     maker.update_client(&draft.servers)?;
     if fs::read_to_string(config.path()).is_ok_and(|text| text == config.draft().to_string()) {
-        let name = config.path().file_name().unwrap_or_default().to_string_lossy();
-        maker.folder().write(&name, &draft.to_string(), Access::PUBLIC)?;
+        let name = config
+            .path()
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy();
+        maker
+            .folder()
+            .write(&name, &draft.to_string(), Access::PUBLIC)?;
     }
     globals.note(
-        "other machines find the cluster only while their files list one of its servers: run `mcomp bundle`, and \
-         `mcomp join` on each",
+        "other machines find the cluster only while their files list one of its servers: run \
+         `mcomp bundle`, and `mcomp join` on each",
     );
     Ok(())
 }
@@ -96,17 +134,22 @@ pub(super) fn update_list(globals: &Globals, config: &Config, present: &Config) 
 fn maker(config: &Config, new: NewServer<'_>) -> anyhow::Result<Option<BundleMaker>> {
     let maker = BundleMaker::find(config)?;
     if maker.is_none() && new.zone.is_some() {
-        let text = "--zone needs the folder of `mcomp init`: write the zone into the mcomp.cfg of the new server";
+        let text = "--zone needs the folder of `mcomp init`: write the zone into the mcomp.cfg of \
+                    the new server";
         return Err(CliError::usage(text).into());
     }
     Ok(maker)
 }
 
 fn has_address(config: &Config, address: &HostPort) -> bool {
-    config.servers().iter().any(|server| server.address == *address)
+    config
+        .servers()
+        .iter()
+        .any(|server| server.address == *address)
 }
 
-/// Writes the bundle in which server `id` is the new one. Prints and returns the command that installs it.
+/// Writes the bundle in which server `id` is the new one. Prints and returns the command that
+/// installs it.
 fn write_bundle(
     globals: &Globals,
     maker: &BundleMaker,
@@ -125,20 +168,35 @@ fn write_bundle(
     let host = new.address.host();
     let command = bundle::join_command(&host, &maker.write(&draft, &host, CERTIFICATE_DAYS)?);
     // The operator can still choose another host.
-    zone_warning(&Topology::listed(&future)).into_iter().for_each(|warning| globals.note(warning));
-    globals.note(format_args!("install mcomp on the host of server {id}, and run: {command}"));
+    zone_warning(&Topology::listed(&future))
+        .into_iter()
+        .for_each(|warning| globals.note(warning));
+    globals.note(format_args!(
+        "install mcomp on the host of server {id}, and run: {command}"
+    ));
     Ok(command)
 }
 
-/// The entry of mcomp.cfg with the new address. Without one, a new entry in the zone of the other servers of its host.
-fn entry(listed: &Config, present: &Config, id: u32, new: NewServer<'_>) -> Result<ServerEntry, CliError> {
-    let sibling = present.servers().iter().find(|server| server.address.host() == new.address.host());
+/// The entry of mcomp.cfg with the new address. Without one, a new entry in the zone of the other
+/// servers of its host.
+fn entry(
+    listed: &Config,
+    present: &Config,
+    id: u32,
+    new: NewServer<'_>,
+) -> Result<ServerEntry, CliError> {
+    let sibling = present
+        .servers()
+        .iter()
+        .find(|server| server.address.host() == new.address.host());
     let zone = new.zone.or(sibling.map(|sibling| sibling.zone.as_str()));
     let zone = zone.map_or_else(|| new.address.default_zone(), str::to_owned);
     let entry = bundle::listed_entry(listed, id, bundle::new_entry(new.address.clone(), zone)?);
     if new.zone.is_some_and(|zone| zone != entry.zone) {
-        let text =
-            format!("mcomp.cfg has {} in zone {}: change it there, or leave out --zone", entry.address, entry.zone);
+        let text = format!(
+            "mcomp.cfg has {} in zone {}: change it there, or leave out --zone",
+            entry.address, entry.zone
+        );
         return Err(CliError::usage(text));
     }
     Ok(entry)

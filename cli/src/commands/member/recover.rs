@@ -1,7 +1,8 @@
 //! `mcomp member recover`: begins a new metadata log from the best one that is left.
 //!
-//! The command first only looks at all servers. Then all leave their logs, and the one with the best log founds the next one.
-//! It uses connections of its own, because the servers may disagree about their number.
+//! The command first only looks at all servers. Then all leave their logs, and the one with the
+//! best log founds the next one. It uses connections of its own, because the servers may disagree
+//! about their number.
 
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
@@ -41,73 +42,139 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
     let (mut processes, failures) = look(&config)?;
     let newest = newest_list(&processes, &failures)?.clone();
     let servers = check_complete(&processes, &newest, &failures, gone)?;
-    let looks: Vec<LogReport> = processes.iter().map(|process| process.report.clone()).collect();
+    let looks: Vec<LogReport> = processes
+        .iter()
+        .map(|process| process.report.clone())
+        .collect();
     let is_server = |report: &LogReport| {
         let chosen = process_of(report.server, &newest, &looks).filter(|_| report.server < servers);
         chosen.is_some_and(|chosen| chosen.location == report.location)
     };
     // A process that only waits for its move or its addition continues to wait.
-    let has_part = |report: &LogReport| report.end.index > 0 || report.memory.contents != Contents::Empty;
+    let has_part =
+        |report: &LogReport| report.end.index > 0 || report.memory.contents != Contents::Empty;
     processes.retain(|process| is_server(&process.report) || has_part(&process.report));
     let log_number = next_log_number(&processes)?;
-    let is_empty = processes.iter().all(|process| process.report.end.index == 0);
+    let is_empty = processes
+        .iter()
+        .all(|process| process.report.end.index == 0);
     if !yes && io::stdin().is_terminal() {
-        let log = if is_empty { "an empty log, without allocations" } else { "the best log that is left" };
-        confirmation::ask(&format!("Continue cluster {} with {log}?", config.name()), "nothing was changed")?;
+        let log = if is_empty {
+            "an empty log, without allocations"
+        } else {
+            "the best log that is left"
+        };
+        confirmation::ask(
+            &format!("Continue cluster {} with {log}?", config.name()),
+            "nothing was changed",
+        )?;
     }
     for process in &mut processes {
-        process.step(&RecoverStep::Leave { log_number, is_empty })?;
+        process.step(&RecoverStep::Leave {
+            log_number,
+            is_empty,
+        })?;
     }
-    let reports: Vec<LogReport> = processes.iter().map(|process| process.report.clone()).collect();
+    let reports: Vec<LogReport> = processes
+        .iter()
+        .map(|process| process.report.clone())
+        .collect();
     let rank = |at: &usize| (reports[*at].end, is_server(&reports[*at]));
-    let founder = (0..reports.len()).rev().max_by_key(rank).expect("a server has replied");
+    let founder = (0..reports.len())
+        .rev()
+        .max_by_key(rank)
+        .expect("a server has replied");
     let server = reports[founder].server;
     let last = reports[founder].end.index;
-    let follow = RecoverStep::Follow { server, address: reports[founder].location.address.clone() };
-    processes.iter_mut().try_for_each(|process| process.step(&follow))?;
+    let follow = RecoverStep::Follow {
+        server,
+        address: reports[founder].location.address.clone(),
+    };
+    processes
+        .iter_mut()
+        .try_for_each(|process| process.step(&follow))?;
     processes[founder].step(&RecoverStep::Found(reports.clone()))?;
     await_processes(globals, &config, &reports, is_server)?;
     if !gone.is_empty() {
-        globals.note("stop the servers that are gone, if they run: a majority of them would continue the old log");
+        globals.note(
+            "stop the servers that are gone, if they run: a majority of them would continue the \
+             old log",
+        );
     }
-    let applied = reports.iter().map(|report| report.memory.applied).max().unwrap_or(0);
-    print(globals, log_number, (!is_empty).then_some(server), last, applied.saturating_sub(last))?;
+    let applied = reports
+        .iter()
+        .map(|report| report.memory.applied)
+        .max()
+        .unwrap_or(0);
+    print(
+        globals,
+        log_number,
+        (!is_empty).then_some(server),
+        last,
+        applied.saturating_sub(last),
+    )?;
     Ok(Exit::DONE)
 }
 
 impl Process {
     fn open(config: &Config, server: u32, address: &str) -> anyhow::Result<Process> {
-        let hello =
-            Hello { features: features::CLUSTER_ID, ..Hello::new(config.name(), Role::Admin, server, config.k()) };
+        let hello = Hello {
+            features: features::CLUSTER_ID,
+            ..Hello::new(config.name(), Role::Admin, server, config.k())
+        };
         let keyring = config.secret_file().map(in_effect::keyring).transpose()?;
-        let tls = config.tls().map(|files| in_effect::tls(&files.ca, &files.cert, &files.key)).transpose()?;
+        let tls = config
+            .tls()
+            .map(|files| in_effect::tls(&files.ca, &files.cert, &files.key))
+            .transpose()?;
         let owner = mcomp_shm::segment_owner(config.name(), server);
         let server_users: Vec<u32> = config.server_user().into_iter().chain(owner).collect();
-        let credentials = Credentials { keyring: keyring.as_ref(), tls: tls.as_ref(), server_users: &server_users };
-        let timeouts = Timeouts { connect: config.client().connect_timeout, request: config.client().timeout };
-        let mut connection = Dialer::new(hello, credentials, timeouts).open(&PeerAddress::new(address))?;
+        let credentials = Credentials {
+            keyring: keyring.as_ref(),
+            tls: tls.as_ref(),
+            server_users: &server_users,
+        };
+        let timeouts = Timeouts {
+            connect: config.client().connect_timeout,
+            request: config.client().timeout,
+        };
+        let mut connection =
+            Dialer::new(hello, credentials, timeouts).open(&PeerAddress::new(address))?;
         let report = connection.call(Kind::Recover, &RecoverStep::Look)?;
         let QueryResult::Members(list) = connection.call(Kind::Query, &Query::LocalMembers)? else {
             anyhow::bail!("its reply is not a list of servers");
         };
         connection.set_request_timeout(STEP_TIMEOUT)?;
-        Ok(Process { connection, report, list })
+        Ok(Process {
+            connection,
+            report,
+            list,
+        })
     }
 
     fn step(&mut self, step: &RecoverStep) -> Result<(), CliError> {
         let server = self.report.server;
-        let failed =
-            |error| unavailable(format!("the recovery has failed at server {server}: {error}; repeat the command"));
+        let failed = |error| {
+            unavailable(format!(
+                "the recovery has failed at server {server}: {error}; repeat the command"
+            ))
+        };
         let report = self.connection.call(Kind::Recover, step).map_err(failed)?;
-        self.report = LogReport { former_disk: self.report.former_disk, ..report };
+        self.report = LogReport {
+            former_disk: self.report.former_disk,
+            ..report
+        };
         Ok(())
     }
 }
 
-/// Asks each address of mcomp.cfg and of the servers' lists. Returns the processes by server id, and the failures.
+/// Asks each address of mcomp.cfg and of the servers' lists. Returns the processes by server id,
+/// and the failures.
 fn look(config: &Config) -> Result<(Vec<Process>, Failures), CliError> {
-    let mut open: Vec<(u32, String)> =
-        (0..).zip(config.servers()).map(|(id, entry)| (id, entry.address.to_string())).collect();
+    let mut open: Vec<(u32, String)> = (0..)
+        .zip(config.servers())
+        .map(|(id, entry)| (id, entry.address.to_string()))
+        .collect();
     let mut asked = BTreeSet::new();
     let mut processes = Vec::<Process>::new();
     let mut failures = Vec::new();
@@ -116,28 +183,50 @@ fn look(config: &Config) -> Result<(Vec<Process>, Failures), CliError> {
             continue;
         }
         match Process::open(config, server, &address) {
-            Ok(process) if processes.iter().any(|known| known.report.disk == process.report.disk) => {}
+            Ok(process)
+                if processes
+                    .iter()
+                    .any(|known| known.report.disk == process.report.disk) => {}
             Ok(process) => {
-                open.extend(process.list.processes().map(|(id, _, record)| (id, record.location.address.clone())));
+                open.extend(
+                    process
+                        .list
+                        .processes()
+                        .map(|(id, _, record)| (id, record.location.address.clone())),
+                );
                 processes.push(process);
             }
             Err(error) => failures.push((server, format!("{error:#}"))),
         }
     }
     let cluster_id = |process: &Process| process.connection.handshake().welcome.cluster_id();
-    if processes.iter().filter_map(cluster_id).collect::<BTreeSet<_>>().len() > 1 {
-        let text = "the servers belong to different clusters with the same name: compare their mcomp.cfg";
+    if processes
+        .iter()
+        .filter_map(cluster_id)
+        .collect::<BTreeSet<_>>()
+        .len()
+        > 1
+    {
+        let text =
+            "the servers belong to different clusters with the same name: compare their mcomp.cfg";
         return Err(CliError::new(Exit::CONFIG, "config", text));
     }
     processes.sort_by_key(|process| process.report.server);
     Ok((processes, failures))
 }
 
-fn newest_list<'a>(processes: &'a [Process], failures: &Failures) -> Result<&'a MembersReport, CliError> {
-    processes.iter().map(|process| &process.list).max_by_key(|list| list.position).ok_or_else(|| {
-        let reason = failures.last().map_or("", |(_, reason)| reason);
-        unavailable(format!("no server replies: {reason}; start the servers"))
-    })
+fn newest_list<'a>(
+    processes: &'a [Process],
+    failures: &Failures,
+) -> Result<&'a MembersReport, CliError> {
+    processes
+        .iter()
+        .map(|process| &process.list)
+        .max_by_key(|list| list.position)
+        .ok_or_else(|| {
+            let reason = failures.last().map_or("", |(_, reason)| reason);
+            unavailable(format!("no server replies: {reason}; start the servers"))
+        })
 }
 
 /// Fails unless each server has replied or is `gone`. Returns the number of servers.
@@ -147,37 +236,66 @@ fn check_complete(
     failures: &Failures,
     gone: &[u32],
 ) -> Result<u32, CliError> {
-    let reports: Vec<LogReport> = processes.iter().map(|process| process.report.clone()).collect();
-    let last = reports.iter().map(|report| report.end).max().unwrap_or_default().index;
+    let reports: Vec<LogReport> = processes
+        .iter()
+        .map(|process| process.report.clone())
+        .collect();
+    let last = reports
+        .iter()
+        .map(|report| report.end)
+        .max()
+        .unwrap_or_default()
+        .index;
     let later = newest_memory(&reports).filter(|memory| memory.has_later_size(newest, last));
     let servers = later.map_or(newest.shape, |memory| memory.size).servers();
     let replies = |id: u32| process_of(id, newest, &reports).is_some();
     if let Some(id) = gone.iter().find(|id| **id >= servers || replies(**id)) {
-        return Err(CliError::usage(format!("server {id} replies, or does not exist: leave out --gone {id}")));
+        return Err(CliError::usage(format!(
+            "server {id} replies, or does not exist: leave out --gone {id}"
+        )));
     }
     if (0..servers).all(|id| gone.contains(&id)) {
         return Err(CliError::usage(
             "no server would be left: start one of those that --gone names, and leave out its id",
         ));
     }
-    let Some(id) = (0..servers).find(|id| !replies(*id) && !gone.contains(id)) else { return Ok(servers) };
-    let reason =
-        failures.iter().find(|(server, _)| *server == id).map_or("its address is unknown", |(_, reason)| reason);
+    let Some(id) = (0..servers).find(|id| !replies(*id) && !gone.contains(id)) else {
+        return Ok(servers);
+    };
+    let reason = failures
+        .iter()
+        .find(|(server, _)| *server == id)
+        .map_or("its address is unknown", |(_, reason)| reason);
     Err(unavailable(format!(
-        "server {id} may have the best log, and does not reply: {reason}; start it, or give up its log with --gone {id}"
+        "server {id} may have the best log, and does not reply: {reason}; start it, or give up \
+         its log with --gone {id}"
     )))
 }
 
 /// The number of the new log. Fails if the present one works, and no server waits for a later one.
 fn next_log_number(processes: &[Process]) -> Result<u64, CliError> {
     let reports = || processes.iter().map(|process| &process.report);
-    let present = reports().map(|report| report.end.log_number).max().unwrap_or(0);
-    let awaited = reports().map(|report| report.min_log_number).max().unwrap_or(0);
-    if awaited <= present && reports().any(|report| report.has_leader && report.end.log_number == present) {
-        return Err(CliError::usage("the metadata has a leader, so there is nothing to recover: see `mcomp health`"));
+    let present = reports()
+        .map(|report| report.end.log_number)
+        .max()
+        .unwrap_or(0);
+    let awaited = reports()
+        .map(|report| report.min_log_number)
+        .max()
+        .unwrap_or(0);
+    if awaited <= present
+        && reports().any(|report| report.has_leader && report.end.log_number == present)
+    {
+        return Err(CliError::usage(
+            "the metadata has a leader, so there is nothing to recover: see `mcomp health`",
+        ));
     }
-    // Servers that are gone, and running programs, may know a higher number than any log that is left.
-    let by_clock = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    // Servers that are gone, and running programs, may know a higher number than any log that is
+    // left.
+    let by_clock = SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .as_secs();
     Ok(present.max(awaited).max(1).saturating_add(1).max(by_clock))
 }
 
@@ -188,26 +306,39 @@ fn await_processes(
     left: &[LogReport],
     is_server: impl Fn(&LogReport) -> bool,
 ) -> Result<(), CliError> {
-    let (servers, others): (Vec<&LogReport>, Vec<_>) = left.iter().partition(|report| is_server(report));
+    let (servers, others): (Vec<&LogReport>, Vec<_>) =
+        left.iter().partition(|report| is_server(report));
     let deadline = Instant::now() + STEP_TIMEOUT;
-    if let Some(late) = servers.iter().find(|report| !follows_by(config, report, true, deadline)) {
-        return Err(unavailable(format!("server {} does not follow the new log yet: see `mcomp health`", late.server)));
+    if let Some(late) = servers
+        .iter()
+        .find(|report| !follows_by(config, report, true, deadline))
+    {
+        return Err(unavailable(format!(
+            "server {} does not follow the new log yet: see `mcomp health`",
+            late.server
+        )));
     }
     let deadline = Instant::now() + FORMER_TIMEOUT;
-    for LogReport { server, location, .. } in
-        others.iter().filter(|report| !follows_by(config, report, false, deadline))
+    for LogReport {
+        server, location, ..
+    } in others
+        .iter()
+        .filter(|report| !follows_by(config, report, false, deadline))
     {
-        globals.note(format_args!("the process at {} is no longer server {server}: stop it", location.address));
+        globals.note(format_args!(
+            "the process at {} is no longer server {server}: stop it",
+            location.address
+        ));
     }
     Ok(())
 }
 
-/// Whether a process follows the new log before the deadline. A server may restart before, if the log has other servers than
-/// its mcomp.cfg. A former process may end.
+/// Whether a process follows the new log before the deadline. A server may restart before, if the
+/// log has other servers than its mcomp.cfg. A former process may end.
 fn follows_by(config: &Config, left: &LogReport, is_server: bool, deadline: Instant) -> bool {
     let follows = |now: &LogReport| {
-        let has_applied =
-            !matches!(now.memory.contents, Contents::Open(_)) || now.memory.restore_epoch > left.memory.restore_epoch;
+        let has_applied = !matches!(now.memory.contents, Contents::Open(_))
+            || now.memory.restore_epoch > left.memory.restore_epoch;
         now.end.log_number >= left.min_log_number && (!is_server || now.has_leader && has_applied)
     };
     loop {
@@ -221,22 +352,28 @@ fn follows_by(config: &Config, left: &LogReport, is_server: bool, deadline: Inst
 }
 
 /// Prints the result. `source` is the server with the best log, and `last` its last entry.
-fn print(globals: &Globals, log_number: u64, source: Option<u32>, last: u64, lost: u64) -> anyhow::Result<()> {
+fn print(
+    globals: &Globals,
+    log_number: u64,
+    source: Option<u32>,
+    last: u64,
+    lost: u64,
+) -> anyhow::Result<()> {
     if globals.json {
         return Ok(output::json(&json!({
             "outcome": "ok", "log_number": log_number, "from_server": source, "last_entry": last, "lost_entries": lost,
         }))?);
     }
     match source {
-        Some(server) => {
-            output::line(format_args!("the metadata continues with the log of server {server}, up to entry {last}"))?
-        }
+        Some(server) => output::line(format_args!(
+            "the metadata continues with the log of server {server}, up to entry {last}"
+        ))?,
         None => output::line("no log was left: the metadata begins without allocations")?,
     }
     if lost > 0 {
         output::line(format_args!(
-            "entries {} to {} are lost, and were applied to the memory: their allocations are unknown, and names may have \
-             other contents",
+            "entries {} to {} are lost, and were applied to the memory: their allocations are \
+             unknown, and names may have other contents",
             last + 1,
             last + lost
         ))?;

@@ -1,7 +1,7 @@
 //! `mcomp member remove`: removes the last server, and with it the end of the address space.
 //!
-//! The servers do all the work after the first entry (`crates/meta/src/removal.rs`). So the command may be interrupted, and a
-//! repetition only waits.
+//! The servers do all the work after the first entry (`crates/meta/src/removal.rs`). So the command
+//! may be interrupted, and a repetition only waits.
 
 use mcomp_client::meta::MembersReport;
 use mcomp_client::{Cluster, Error, ServerStatus};
@@ -9,49 +9,76 @@ use mcomp_config::format_size;
 use serde_json::json;
 
 use super::add::members_of;
-use super::{POLL_INTERVAL, StallTimer, check_serving, connect, problem_of, rebuilt_fraction, state};
+use super::{
+    POLL_INTERVAL, StallTimer, check_serving, connect, problem_of, rebuilt_fraction, state,
+};
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 use crate::output::{self, progress};
 
-pub(super) fn remove(globals: &Globals, id: Option<u32>, discard: bool, no_wait: bool) -> anyhow::Result<Exit> {
+pub(super) fn remove(
+    globals: &Globals,
+    id: Option<u32>,
+    discard: bool,
+    no_wait: bool,
+) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let (cluster, report) = connect(&config)?;
     let statuses = cluster.statuses();
-    let id = id.or_else(|| unfinished_removal(&report, &statuses)).unwrap_or(report.shape.servers() - 1);
+    let id = id
+        .or_else(|| unfinished_removal(&report, &statuses))
+        .unwrap_or(report.shape.servers() - 1);
     let mut in_time = true;
     if !is_removed(&report, id) {
         if id + 1 == report.shape.servers() && id >= config.replicas() {
             check_servers(&cluster, &report, config.replicas(), discard)?;
         }
         if discard || report.open_removal().is_none_or(|check| check.server != id) {
-            cluster.session()?.remove_server(id, config.replicas(), discard, report.epoch)?;
+            cluster
+                .session()?
+                .remove_server(id, config.replicas(), discard, report.epoch)?;
         }
         in_time = await_check(globals, &cluster, id)?;
     }
     // Without replicas, a server that is down has no part in the removal.
-    let is_awaited = |server: &u32| config.replicas() > 1 || statuses.get(*server as usize).is_some_and(is_serving);
-    let awaited: Vec<u32> = (0..id.min(report.shape.servers())).filter(is_awaited).collect();
+    let is_awaited = |server: &u32| {
+        config.replicas() > 1 || statuses.get(*server as usize).is_some_and(is_serving)
+    };
+    let awaited: Vec<u32> = (0..id.min(report.shape.servers()))
+        .filter(is_awaited)
+        .collect();
     in_time = in_time && (no_wait || await_end(globals, &cluster, id, &awaited)?);
     let report = members_of(&cluster)?;
     let done = in_time && (!no_wait || blocker(&cluster, &report, id, &awaited).is_none());
     let n = report.shape.n.min(id);
     let space = u64::from(n) * config.k();
     match globals.json {
-        true => output::json(&json!({ "outcome": "ok", "server": id, "n": n, "space": space, "done": done }))?,
-        false if done => output::line(format_args!("server {id} is removed: {n} servers, {}", format_size(space)))?,
-        false => output::line(format_args!("server {id} is being removed: `mcomp member remove {id}` waits for that"))?,
+        true => output::json(
+            &json!({ "outcome": "ok", "server": id, "n": n, "space": space, "done": done }),
+        )?,
+        false if done => output::line(format_args!(
+            "server {id} is removed: {n} servers, {}",
+            format_size(space)
+        ))?,
+        false => output::line(format_args!(
+            "server {id} is being removed: `mcomp member remove {id}` waits for that"
+        ))?,
     }
     if done && is_leaving(&report, id) {
-        globals.note(format_args!("a server is down: keep the process of server {id} running until it ends by itself"));
+        globals.note(format_args!(
+            "a server is down: keep the process of server {id} running until it ends by itself"
+        ));
     }
     if config.replicas() == 1 && statuses.get(id as usize).is_some_and(Result::is_err) {
         globals.note(format_args!(
-            "server {id} is down, and may serve its old memory after a start: disable its units, and run `mcomp purge` there"
+            "server {id} is down, and may serve its old memory after a start: disable its units, \
+             and run `mcomp purge` there"
         ));
     }
     if config.n() > id {
-        globals.note_on_terminal(format_args!("remove the server from mcomp.cfg on all machines: n = {n}"));
+        globals.note_on_terminal(format_args!(
+            "remove the server from mcomp.cfg on all machines: n = {n}"
+        ));
     }
     Ok(if in_time { Exit::DONE } else { Exit::NEGATIVE })
 }
@@ -61,12 +88,21 @@ fn is_removed(report: &MembersReport, id: u32) -> bool {
 }
 
 fn is_serving(status: &Result<ServerStatus, Error>) -> bool {
-    status.as_ref().is_ok_and(|status| status.state == ServerStatus::SERVING)
+    status
+        .as_ref()
+        .is_ok_and(|status| status.state == ServerStatus::SERVING)
 }
 
 /// The server of a removal that is in progress. A repeated command must not remove the next one.
-fn unfinished_removal(report: &MembersReport, statuses: &[Result<ServerStatus, Error>]) -> Option<u32> {
-    let id = report.removed.last().map(|removed| removed.server).filter(|id| is_removed(report, *id))?;
+fn unfinished_removal(
+    report: &MembersReport,
+    statuses: &[Result<ServerStatus, Error>],
+) -> Option<u32> {
+    let id = report
+        .removed
+        .last()
+        .map(|removed| removed.server)
+        .filter(|id| is_removed(report, *id))?;
     let is_at_work = |status: &ServerStatus| status.cluster_size != report.shape;
     (is_leaving(report, id) || statuses.iter().flatten().any(is_at_work)).then_some(id)
 }
@@ -76,20 +112,28 @@ fn is_leaving(report: &MembersReport, id: u32) -> bool {
 }
 
 /// Fails unless the servers can check the memory of the last one, and rebuild its replicas.
-fn check_servers(cluster: &Cluster, report: &MembersReport, replicas: u32, discard: bool) -> Result<(), CliError> {
+fn check_servers(
+    cluster: &Cluster,
+    report: &MembersReport,
+    replicas: u32,
+    discard: bool,
+) -> Result<(), CliError> {
     let last = report.shape.servers() - 1;
     if replicas > 1 {
         return check_serving(cluster, report, 0..last, "blocks move between them");
     }
-    let Some(problem) = problem_of(report, Some(&cluster.status(last))).filter(|_| !discard) else { return Ok(()) };
+    let Some(problem) = problem_of(report, Some(&cluster.status(last))).filter(|_| !discard) else {
+        return Ok(());
+    };
     let text = format!(
-        "server {last} is {problem}, so its blocks cannot be checked: start it, or give them up with --discard"
+        "server {last} is {problem}, so its blocks cannot be checked: start it, or give them up \
+         with --discard"
     );
     Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
 }
 
-/// Waits until the servers have looked for written blocks, and fails unless that has removed the server. Returns false if
-/// nothing changes for the time limit.
+/// Waits until the servers have looked for written blocks, and fails unless that has removed the
+/// server. Returns false if nothing changes for the time limit.
 fn await_check(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<bool> {
     let mut bar = progress::share(globals);
     let mut timer = StallTimer::new(globals);
@@ -110,17 +154,26 @@ fn await_check(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<
         Some(addr) => (
             Exit::NEGATIVE,
             format!(
-                "server {id} has a written block at address {addr}, or a program maps it: copy the bytes and fill them with zeros, \
-             or give them up with --discard"
+                "server {id} has a written block at address {addr}, or a program maps it: copy \
+                 the bytes and fill them with zeros, or give them up with --discard"
             ),
         ),
-        None => (Exit::TRY_AGAIN, format!("the members have changed during the removal of server {id}: try again")),
+        None => (
+            Exit::TRY_AGAIN,
+            format!("the members have changed during the removal of server {id}: try again"),
+        ),
     };
     Err(CliError::new(exit, "locked", text).into())
 }
 
-/// Waits until the cluster is ready without the server. Returns false if nothing changes for the time limit.
-fn await_end(globals: &Globals, cluster: &Cluster, id: u32, awaited: &[u32]) -> anyhow::Result<bool> {
+/// Waits until the cluster is ready without the server. Returns false if nothing changes for the
+/// time limit.
+fn await_end(
+    globals: &Globals,
+    cluster: &Cluster,
+    id: u32,
+    awaited: &[u32],
+) -> anyhow::Result<bool> {
     let mut bar = progress::share(globals);
     let mut timer = StallTimer::new(globals);
     while let Some((server, state)) = blocker(cluster, &members_of(cluster)?, id, awaited) {
@@ -135,13 +188,24 @@ fn await_end(globals: &Globals, cluster: &Cluster, id: u32, awaited: &[u32]) -> 
 }
 
 /// A server that has not finished its part, with its state.
-fn blocker(cluster: &Cluster, report: &MembersReport, id: u32, awaited: &[u32]) -> Option<(u32, String)> {
+fn blocker(
+    cluster: &Cluster,
+    report: &MembersReport,
+    id: u32,
+    awaited: &[u32],
+) -> Option<(u32, String)> {
     let are_all = awaited.len() as u32 == report.shape.servers();
     // A late server is ready with the former size, and has a restart ahead.
-    let is_done = |status: &ServerStatus| status.cluster_size == report.shape && (status.is_ready() || !are_all);
-    let mut statuses = awaited.iter().map(|server| (*server, cluster.status(*server).ok()));
+    let is_done = |status: &ServerStatus| {
+        status.cluster_size == report.shape && (status.is_ready() || !are_all)
+    };
+    let mut statuses = awaited
+        .iter()
+        .map(|server| (*server, cluster.status(*server).ok()));
     let busy = statuses.find(|(_, status)| !status.as_ref().is_some_and(is_done));
     let busy = busy.map(|(server, status)| (server, state(status)));
     // The removed process leaves only when all servers have stored the voters.
-    busy.or_else(|| (are_all && is_leaving(report, id)).then(|| (id, "leaving the metadata".to_owned())))
+    busy.or_else(|| {
+        (are_all && is_leaving(report, id)).then(|| (id, "leaving the metadata".to_owned()))
+    })
 }

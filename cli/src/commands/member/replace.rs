@@ -1,6 +1,7 @@
 //! `mcomp member replace`: announces the move of a server, and watches it.
 //!
-//! The servers do the rest. So a command that is killed leaves a move that ends by itself. Only SIGINT cancels the move.
+//! The servers do the rest. So a command that is killed leaves a move that ends by itself. Only
+//! SIGINT cancels the move.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,26 +15,35 @@ use serde_json::json;
 use signal_hook::consts::SIGINT;
 use signal_hook::iterator::Signals;
 
-use super::{POLL_INTERVAL, StallTimer, check_same_cluster, check_serving, connect, rebuilt_fraction, state};
+use super::{
+    POLL_INTERVAL, StallTimer, check_same_cluster, check_serving, connect, rebuilt_fraction, state,
+};
 use crate::exit::{CliError, Exit};
 use crate::flags::ReplaceArgs;
 use crate::globals::Globals;
 use crate::output::{self, progress};
 
-/// Time for which the command waits for programs that map the memory in place, after all else is copied.
+/// Time for which the command waits for programs that map the memory in place, after all else is
+/// copied.
 const IN_PLACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the status of the target, which may not run yet.
 const TARGET_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// `has_bundle` says that the operator was told to join the new host.
-pub(super) fn replace(globals: &Globals, args: &ReplaceArgs, has_bundle: bool) -> anyhow::Result<Exit> {
+pub(super) fn replace(
+    globals: &Globals,
+    args: &ReplaceArgs,
+    has_bundle: bool,
+) -> anyhow::Result<Exit> {
     let id = args.id;
     let address = args.address.as_str();
     let listed = globals.config()?;
     let (cluster, report) = connect(&listed)?;
     let config = cluster.config_with_servers(&listed);
     config.server(id)?;
-    if let Some(other) = (0..config.n()).find(|other| *other != id && report.address(*other) == Some(address)) {
+    if let Some(other) =
+        (0..config.n()).find(|other| *other != id && report.address(*other) == Some(address))
+    {
         return Err(CliError::usage(format!("{address} is the address of server {other}")).into());
     }
     let mut watch = Watch::new(globals, args, &config, cluster)?;
@@ -48,7 +58,11 @@ pub(super) fn replace(globals: &Globals, args: &ReplaceArgs, has_bundle: bool) -
     if is_in_time && !args.no_wait && watch.is_announced {
         watch.note_next_steps(&config);
     }
-    Ok(if is_in_time { Exit::DONE } else { Exit::NEGATIVE })
+    Ok(if is_in_time {
+        Exit::DONE
+    } else {
+        Exit::NEGATIVE
+    })
 }
 
 /// One move as the command sees it.
@@ -71,8 +85,17 @@ struct Watch<'a> {
 type State = (String, f64);
 
 impl<'a> Watch<'a> {
-    fn new(globals: &'a Globals, args: &'a ReplaceArgs, config: &Config, cluster: Cluster) -> anyhow::Result<Self> {
-        let mut options = Options { role: Role::Admin, has_fixed_servers: true, ..Options::from_config(config) };
+    fn new(
+        globals: &'a Globals,
+        args: &'a ReplaceArgs,
+        config: &Config,
+        cluster: Cluster,
+    ) -> anyhow::Result<Self> {
+        let mut options = Options {
+            role: Role::Admin,
+            has_fixed_servers: true,
+            ..Options::from_config(config)
+        };
         options.servers[args.id as usize] = args.address.to_string();
         options.timeout = TARGET_TIMEOUT;
         options.connect_timeout = TARGET_TIMEOUT;
@@ -82,7 +105,8 @@ impl<'a> Watch<'a> {
             cluster,
             target: Cluster::with_options(options)?,
             has_replicas: config.replicas() > 1,
-            interrupts: Signals::new([SIGINT]).map_err(|error| CliError::io("listen for signals", &error))?,
+            interrupts: Signals::new([SIGINT])
+                .map_err(|error| CliError::io("listen for signals", &error))?,
             is_announced: false,
             noted: BTreeSet::new(),
             mapped_since: None,
@@ -93,9 +117,10 @@ impl<'a> Watch<'a> {
     fn check(&self, report: &MembersReport) -> anyhow::Result<()> {
         let id = self.args.id;
         if self.has_replicas && self.args.discard {
-            return Err(
-                CliError::usage("--discard is for servers without replicas: the others rebuild this one").into()
-            );
+            return Err(CliError::usage(
+                "--discard is for servers without replicas: the others rebuild this one",
+            )
+            .into());
         }
         let is_announced = report.target_address(id).is_some() && !self.args.discard;
         if is_announced {
@@ -111,16 +136,24 @@ impl<'a> Watch<'a> {
             )?);
         }
         let state = state(self.cluster.status(id).ok());
-        let has_memory = [ServerStatus::SERVING, ServerStatus::WITHOUT_LOG, ServerStatus::MOVING].contains(&&*state);
+        let has_memory = [
+            ServerStatus::SERVING,
+            ServerStatus::WITHOUT_LOG,
+            ServerStatus::MOVING,
+        ]
+        .contains(&&*state);
         match (has_memory, self.args.discard) {
             (true, true) => {
-                let text = format!("server {id} is {state}, so its memory can move with it: leave out --discard");
+                let text = format!(
+                    "server {id} is {state}, so its memory can move with it: leave out --discard"
+                );
                 Err(CliError::usage(text).into())
             }
             (false, false) => {
                 let text = format!(
-                    "server {id} is {state}, and no other server has its memory: wait until it is serving; if its machine \
-                     is gone for good, pass --discard, and then restore a snapshot"
+                    "server {id} is {state}, and no other server has its memory: wait until it is \
+                     serving; if its machine is gone for good, pass --discard, and then restore a \
+                     snapshot"
                 );
                 Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
             }
@@ -136,18 +169,27 @@ impl<'a> Watch<'a> {
         if !has_bundle {
             // The person must start the new server, so this is printed also without a progress bar.
             self.note(format!(
-                "server {id} moves to {address}: start `mcomp server --id {id}` there, if it does not run"
+                "server {id} moves to {address}: start `mcomp server --id {id}` there, if it does \
+                 not run"
             ));
         }
         if self.args.discard {
-            self.note(format!("make sure that the old process of server {id} does not run: its writes would be lost"));
+            self.note(format!(
+                "make sure that the old process of server {id} does not run: its writes would be \
+                 lost"
+            ));
         } else if !self.has_replicas {
-            let mappings = self.cluster.mappings(id).map(|report| report.mappings).unwrap_or_default();
+            let mappings = self
+                .cluster
+                .mappings(id)
+                .map(|report| report.mappings)
+                .unwrap_or_default();
             for mapping in mappings.iter().filter(|mapping| mapping.is_in_place) {
                 let pid = mapping.pid;
                 let machine = &mapping.machine;
                 self.note(format!(
-                    "process {pid} on machine {machine} maps the memory in place: the move waits for it"
+                    "process {pid} on machine {machine} maps the memory in place: the move waits \
+                     for it"
                 ));
             }
         }
@@ -156,11 +198,17 @@ impl<'a> Watch<'a> {
 
     /// Cancels the move of the server in this list, if there is one. The switch may come first.
     fn cancel(&self, report: &MembersReport) -> Result<(), Error> {
-        let moving = report.moving.as_ref().filter(|moving| moving.server == self.args.id);
-        moving.map_or(Ok(()), |moving| self.cluster.cancel_move(moving.server, moving.attempt))
+        let moving = report
+            .moving
+            .as_ref()
+            .filter(|moving| moving.server == self.args.id);
+        moving.map_or(Ok(()), |moving| {
+            self.cluster.cancel_move(moving.server, moving.attempt)
+        })
     }
 
-    /// Waits until the server has moved and has its memory. Returns false if nothing changes for the time limit.
+    /// Waits until the server has moved and has its memory. Returns false if nothing changes for
+    /// the time limit.
     fn wait(&mut self) -> anyhow::Result<bool> {
         let mut bar = progress::share(self.globals);
         let mut timer = StallTimer::new(self.globals);
@@ -175,7 +223,9 @@ impl<'a> Watch<'a> {
                 }
                 Err(error) => return Err(error.into()),
             };
-            let Some((text, fraction)) = state else { return Ok(true) };
+            let Some((text, fraction)) = state else {
+                return Ok(true);
+            };
             bar(&text, fraction);
             if timer.has_expired(&text) {
                 return Ok(false);
@@ -193,7 +243,9 @@ impl<'a> Watch<'a> {
             self.cancel(&report)?;
         }
         let text = match self.cluster.members()?.address(id).unwrap_or_default() {
-            present if present == address => format!("server {id} is at {address} already: see `mcomp member ls`"),
+            present if present == address => {
+                format!("server {id} is at {address} already: see `mcomp member ls`")
+            }
             present => format!("the move is cancelled: server {id} stays at {present}"),
         };
         Ok(CliError::new(Exit::of_signal(SIGINT), "interrupted", text))
@@ -207,13 +259,19 @@ impl<'a> Watch<'a> {
         if present == address {
             return Ok(self.after_switch(report));
         }
-        let Some(moving) = report.moving.as_ref().filter(|_| report.target_address(id) == Some(address)) else {
+        let Some(moving) = report
+            .moving
+            .as_ref()
+            .filter(|_| report.target_address(id) == Some(address))
+        else {
             let text = match self.is_announced {
                 true => format!(
-                    "the move to {address} was cancelled by another command, or because the target did not take over in \
-                     time: server {id} stays at {present}"
+                    "the move to {address} was cancelled by another command, or because the \
+                     target did not take over in time: server {id} stays at {present}"
                 ),
-                false => format!("the move cannot be cancelled any more: server {id} is at {present}"),
+                false => {
+                    format!("the move cannot be cancelled any more: server {id} is at {present}")
+                }
             };
             return Err(CliError::new(Exit::TRY_AGAIN, "given_up", text).into());
         };
@@ -222,30 +280,48 @@ impl<'a> Watch<'a> {
         } else if self.args.discard {
             self.cluster.discard_source(id, moving.attempt)?;
         }
-        let copy = if self.has_replicas || self.args.discard { None } else { self.look_at_copy(moving.attempt)? };
+        let copy = if self.has_replicas || self.args.discard {
+            None
+        } else {
+            self.look_at_copy(moving.attempt)?
+        };
         Ok(copy.or_else(|| Some((format!("waiting for server {id} at {address}"), 0.0))))
     }
 
-    /// Says why a target that runs cannot join. The target of the only server founds a cluster of its own first.
+    /// Says why a target that runs cannot join. The target of the only server founds a cluster of
+    /// its own first.
     fn note_rejected_target(&mut self) {
         let id = self.args.id;
         let reason = match self.target.status(id) {
             Err(Error::Unavailable(_) | Error::Timeout(_) | Error::Busy(_)) => None,
             Err(error) => Some(error.to_string()),
             Ok(_) if self.cluster.server_count() == 1 => None,
-            Ok(_) => check_same_cluster(&self.cluster, &self.target, id).err().map(|error| error.to_string()),
+            Ok(_) => check_same_cluster(&self.cluster, &self.target, id)
+                .err()
+                .map(|error| error.to_string()),
         };
-        reason.into_iter().for_each(|reason| self.note(format!("the move waits: {reason}")));
+        reason
+            .into_iter()
+            .for_each(|reason| self.note(format!("the move waits: {reason}")));
     }
 
     /// The state of the copy, if it has begun.
     fn look_at_copy(&mut self, attempt: u64) -> Result<Option<State>, CliError> {
         let id = self.args.id;
-        let progress_at =
-            |cluster: &Cluster| cluster.status(id).ok()?.moving.filter(|moving| moving.attempt == attempt);
-        let [source, target] = [&self.cluster, &self.target].map(|cluster| progress_at(cluster).unwrap_or_default());
+        let progress_at = |cluster: &Cluster| {
+            cluster
+                .status(id)
+                .ok()?
+                .moving
+                .filter(|moving| moving.attempt == attempt)
+        };
+        let [source, target] =
+            [&self.cluster, &self.target].map(|cluster| progress_at(cluster).unwrap_or_default());
         self.check_in_place(&source)?;
-        for blocker in [&source.blocker, &target.blocker].into_iter().filter(|blocker| !blocker.is_empty()) {
+        for blocker in [&source.blocker, &target.blocker]
+            .into_iter()
+            .filter(|blocker| !blocker.is_empty())
+        {
             self.note(format!("the move waits: {blocker}"));
         }
         if source.phase == MovePhase::Waiting {
@@ -254,20 +330,26 @@ impl<'a> Watch<'a> {
         let total = format_size(source.total_bytes);
         self.note(format!("copying {total} while the server serves"));
         let copied = format_size(source.copied_bytes.min(source.total_bytes));
-        Ok(Some((format!("{}: {copied} of {total}", source.phase), source.fraction())))
+        Ok(Some((
+            format!("{}: {copied} of {total}", source.phase),
+            source.fraction(),
+        )))
     }
 
     fn check_in_place(&mut self, source: &MoveProgress) -> Result<(), CliError> {
         let is_mapped = !source.in_place.is_empty() && !source.blocker.is_empty();
         self.mapped_since = is_mapped.then(|| self.mapped_since.unwrap_or_else(Instant::now));
-        if self.mapped_since.is_none_or(|since| since.elapsed() < IN_PLACE_TIMEOUT) {
+        if self
+            .mapped_since
+            .is_none_or(|since| since.elapsed() < IN_PLACE_TIMEOUT)
+        {
             return Ok(());
         }
         let id = self.args.id;
         let present = self.cluster.address(self.args.id);
         let text = format!(
-            "server {id} has not moved, because {}: the move continues when the mapping ends, and `mcomp member replace \
-             {id} {present}` cancels it",
+            "server {id} has not moved, because {}: the move continues when the mapping ends, and \
+             `mcomp member replace {id} {present}` cancels it",
             source.blocker
         );
         Err(CliError::new(Exit::TRY_AGAIN, "busy", text))
@@ -278,7 +360,10 @@ impl<'a> Watch<'a> {
         let id = self.args.id;
         let state = state(self.cluster.status(id).ok());
         if state == ServerStatus::MEMORY_LOST && !self.has_replicas {
-            self.note(format!("the memory of server {id} is lost: {}", mcomp_wire::Remedy::RestoreOrAcceptLoss(id)));
+            self.note(format!(
+                "the memory of server {id} is lost: {}",
+                mcomp_wire::Remedy::RestoreOrAcceptLoss(id)
+            ));
             return None;
         }
         if state != ServerStatus::SERVING {
@@ -286,15 +371,32 @@ impl<'a> Watch<'a> {
             return Some((state, fraction));
         }
         let has_left = report.leaving.iter().all(|(server, _)| *server != id);
-        if has_left && (!self.is_announced || self.cluster.consensus(id).is_ok_and(|consensus| consensus.is_ready)) {
-            return None;
-        }
-        if let Some(down) = self.cluster.statuses().iter().position(Result::is_err).filter(|down| *down != id as usize)
+        if has_left
+            && (!self.is_announced
+                || self
+                    .cluster
+                    .consensus(id)
+                    .is_ok_and(|consensus| consensus.is_ready))
         {
-            self.note(format!("server {down} is unreachable: keep the old process running until it ends by itself"));
             return None;
         }
-        Some(("waiting until the cluster is ready without the old process".to_owned(), 1.0))
+        if let Some(down) = self
+            .cluster
+            .statuses()
+            .iter()
+            .position(Result::is_err)
+            .filter(|down| *down != id as usize)
+        {
+            self.note(format!(
+                "server {down} is unreachable: keep the old process running until it ends by \
+                 itself"
+            ));
+            return None;
+        }
+        Some((
+            "waiting until the cluster is ready without the old process".to_owned(),
+            1.0,
+        ))
     }
 
     fn print(&self, is_in_time: bool) -> anyhow::Result<()> {
@@ -304,20 +406,29 @@ impl<'a> Watch<'a> {
         let epoch = report.epoch;
         let incarnation = report.members.get(&id).map(|member| member.incarnation);
         let done = is_in_time && report.address(id) == Some(address);
-        let moving = if done && self.is_announced { self.cluster.status(id).ok() } else { None };
+        let moving = if done && self.is_announced {
+            self.cluster.status(id).ok()
+        } else {
+            None
+        };
         let moving = moving.and_then(|status| status.moving);
-        let pause_ms = moving.as_ref().and_then(|moving| moving.pause_us).map(|us| us as f64 / 1000.0);
+        let pause_ms = moving
+            .as_ref()
+            .and_then(|moving| moving.pause_us)
+            .map(|us| us as f64 / 1000.0);
         let copied_bytes = moving.map(|moving| moving.copied_bytes);
         match (self.globals.json, pause_ms) {
             (true, _) => output::json(&json!({
                 "outcome": "ok", "server": id, "address": address, "epoch": epoch, "incarnation": incarnation,
                 "done": done, "pause_ms": pause_ms, "copied_bytes": copied_bytes,
             }))?,
-            (false, Some(ms)) => {
-                output::line(format_args!("server {id} is at {address}, after a pause of {ms:.0} ms"))?
-            }
+            (false, Some(ms)) => output::line(format_args!(
+                "server {id} is at {address}, after a pause of {ms:.0} ms"
+            ))?,
             (false, None) if done => output::line(format_args!("server {id} is at {address}"))?,
-            (false, None) => output::line(format_args!("server {id} moves to {address}: see `mcomp member ls`"))?,
+            (false, None) => output::line(format_args!(
+                "server {id} moves to {address}: see `mcomp member ls`"
+            ))?,
         }
         Ok(())
     }
@@ -326,19 +437,29 @@ impl<'a> Watch<'a> {
     fn note_next_steps(&mut self, before: &Config) {
         let id = self.args.id;
         if !self.has_replicas && !self.args.discard {
-            self.note("keep the old machine running until its server ends by itself, after limits.retry_window".into());
+            self.note(
+                "keep the old machine running until its server ends by itself, after \
+                 limits.retry_window"
+                    .into(),
+            );
         }
         let snapshotters = ClusterStatus::request(before, &self.cluster).snapshotters;
-        let running: Vec<u32> =
-            snapshotters.iter().filter(|process| process.status.is_ok()).map(|process| process.id).collect();
+        let running: Vec<u32> = snapshotters
+            .iter()
+            .filter(|process| process.status.is_ok())
+            .map(|process| process.id)
+            .collect();
         if !running.is_empty() && !running.contains(&id) {
             self.note(format!(
-                "server {id} has no snapshot process yet: start `mcomp snapshotter --id {id}` on its machine"
+                "server {id} has no snapshot process yet: start `mcomp snapshotter --id {id}` on \
+                 its machine"
             ));
         }
         if !running.is_empty() && id == before.snapshot().master {
             self.note(
-                "the snapshots of the master stay on the old machine: copy its snapshot.dir to the new one".into(),
+                "the snapshots of the master stay on the old machine: copy its snapshot.dir to \
+                 the new one"
+                    .into(),
             );
         }
     }

@@ -1,4 +1,5 @@
-//! `mcomp member upgrade`: raises the cluster version. The state machine decides whether all servers can run the next one.
+//! `mcomp member upgrade`: raises the cluster version. The state machine decides whether all
+//! servers can run the next one.
 
 use mcomp_client::Cluster;
 use mcomp_client::meta::MembersReport;
@@ -19,26 +20,45 @@ pub(super) fn upgrade(globals: &Globals) -> anyhow::Result<Exit> {
         cluster.session()?.upgrade(version)?;
     }
     match globals.json {
-        true => output::json(&json!({ "outcome": "ok", "version": version, "previous": previous }))?,
-        false if version == previous => output::line(format_args!("the cluster version is already at {version}"))?,
-        false => output::line(format_args!("the cluster version is now {version}: earlier releases no longer start"))?,
+        true => {
+            output::json(&json!({ "outcome": "ok", "version": version, "previous": previous }))?
+        }
+        false if version == previous => {
+            output::line(format_args!("the cluster version is already at {version}"))?
+        }
+        false => output::line(format_args!(
+            "the cluster version is now {version}: earlier releases no longer start"
+        ))?,
     }
     Ok(Exit::DONE)
 }
 
-/// Whether a server can run a higher version. Its record may not have that yet, if it has just started.
+/// Whether a server can run a higher version. Its record may not have that yet, if it has just
+/// started.
 fn has_newer_server(cluster: &Cluster, report: &MembersReport) -> bool {
-    let recorded = report.processes().filter_map(|(_, _, record)| record.versions);
-    let running = cluster.statuses().into_iter().flatten().map(|status| status.versions);
-    recorded.chain(running).any(|versions| versions.max > report.version)
+    let recorded = report
+        .processes()
+        .filter_map(|(_, _, record)| record.versions);
+    let running = cluster
+        .statuses()
+        .into_iter()
+        .flatten()
+        .map(|status| status.versions);
+    recorded
+        .chain(running)
+        .any(|versions| versions.max > report.version)
 }
 
-/// Fails unless each server runs the release of its record. A server that is down may be about to return to the old one.
+/// Fails unless each server runs the release of its record. A server that is down may be about to
+/// return to the old one.
 fn check_all_reply(cluster: &Cluster, report: &MembersReport) -> anyhow::Result<()> {
     for (status, record) in cluster.statuses().into_iter().zip(&report.servers) {
         let status = status?;
         if record.versions != Some(status.versions) {
-            let text = format!("the log does not have the versions of server {} yet: try again", status.id);
+            let text = format!(
+                "the log does not have the versions of server {} yet: try again",
+                status.id
+            );
             return Err(CliError::new(Exit::TRY_AGAIN, "busy", text).into());
         }
     }

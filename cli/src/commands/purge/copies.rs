@@ -1,7 +1,8 @@
-//! Deletes the copies of objects that `mcomp.get` of the Python package keeps in /dev/shm, except those in use.
+//! Deletes the copies of objects that `mcomp.get` of the Python package keeps in /dev/shm, except
+//! those in use.
 //!
-//! A copy holds no data of its own, so it is deleted also while servers run. Each of its users has a shared lock on it.
-//! `python/python/mcomp/_copies.py` has the names and the rules.
+//! A copy holds no data of its own, so it is deleted also while servers run. Each of its users has
+//! a shared lock on it. `python/python/mcomp/_copies.py` has the names and the rules.
 
 use std::fs::{self, File};
 use std::io;
@@ -30,9 +31,16 @@ pub(super) fn purge(cluster: &str) -> Result<Vec<ObjectCopy>, CliError> {
     let mut deleted = Vec::new();
     for entry in fs::read_dir(FOLDER).map_err(unreadable)? {
         let entry = entry.map_err(unreadable)?;
-        let is_copy = entry.file_name().to_str().is_some_and(|name| name.starts_with(&prefix));
+        let is_copy = entry
+            .file_name()
+            .to_str()
+            .is_some_and(|name| name.starts_with(&prefix));
         // Another user may have taken such a name.
-        if !is_copy || !entry.metadata().is_ok_and(|found| found.is_file() && found.uid() == user) {
+        if !is_copy
+            || !entry
+                .metadata()
+                .is_ok_and(|found| found.is_file() && found.uid() == user)
+        {
             continue;
         }
         let path = entry.path();

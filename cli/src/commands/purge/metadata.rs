@@ -1,8 +1,8 @@
-//! Deletes the metadata files of a cluster on this machine, except those that a running server has open. Saved memory
-//! counts as such a file.
+//! Deletes the metadata files of a cluster on this machine, except those that a running server has
+//! open. Saved memory counts as such a file.
 //!
-//! The whole file name must match, so a purge of `demo` leaves the files of `demo2`. A running server holds a lock on its
-//! file, and the purge takes that lock before it deletes the file.
+//! The whole file name must match, so a purge of `demo` leaves the files of `demo2`. A running
+//! server holds a lock on its file, and the purge takes that lock before it deletes the file.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -29,7 +29,9 @@ pub(super) struct MetadataFile {
 impl MetadataFile {
     /// Whether the file has saved memory.
     pub(super) fn is_memory(&self) -> bool {
-        self.path.extension().is_some_and(|extension| SAVED.iter().any(|saved| extension == *saved))
+        self.path
+            .extension()
+            .is_some_and(|extension| SAVED.iter().any(|saved| extension == *saved))
     }
 }
 
@@ -63,15 +65,27 @@ pub(super) fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
     let mut found = Vec::new();
     for entry in entries {
         let path = entry.map_err(unreadable)?.path();
-        // A write-ahead log without its database would tell the next server that the cluster is not new.
-        let is_orphan = path.extension() == Some("journal".as_ref()) && !path.with_extension("redb").exists();
-        let database = if is_orphan { path.with_extension("redb") } else { path.clone() };
-        let id = database.file_name().and_then(|name| id_of(name.to_str()?, config.name()));
+        // A write-ahead log without its database would tell the next server that the cluster is not
+        // new.
+        let is_orphan =
+            path.extension() == Some("journal".as_ref()) && !path.with_extension("redb").exists();
+        let database = if is_orphan {
+            path.with_extension("redb")
+        } else {
+            path.clone()
+        };
+        let id = database
+            .file_name()
+            .and_then(|name| id_of(name.to_str()?, config.name()));
         // Symbolic links are skipped, because their targets may belong to others.
         if let (Some(id), Ok(facts)) = (id, path.symlink_metadata())
             && facts.is_file()
         {
-            found.push(MetadataFile { id, path, bytes: facts.len() });
+            found.push(MetadataFile {
+                id,
+                path,
+                bytes: facts.len(),
+            });
         }
     }
     found.sort_by_key(|file| (file.id, !file.is_memory()));
@@ -80,15 +94,24 @@ pub(super) fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
 
 /// Id of the server in a file name. mcomp.cfg may not list that server any more.
 fn id_of(name: &str, cluster: &str) -> Option<u32> {
-    let (id, extension) = name.strip_prefix(cluster)?.strip_prefix('.')?.split_once('.')?;
+    let (id, extension) = name
+        .strip_prefix(cluster)?
+        .strip_prefix('.')?
+        .split_once('.')?;
     let is_known = extension == "redb" || SAVED.contains(&extension);
-    id.parse().ok().filter(|number: &u32| is_known && number.to_string() == id)
+    id.parse()
+        .ok()
+        .filter(|number: &u32| is_known && number.to_string() == id)
 }
 
 fn remove(metadata: &MetadataFile) -> Result<(), CliError> {
     let path = metadata.path.display();
     let failed = |error| CliError::io(format_args!("delete {path}"), &error);
-    let file = File::options().read(true).write(true).open(&metadata.path).map_err(failed)?;
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .open(&metadata.path)
+        .map_err(failed)?;
     match file.try_lock() {
         Ok(()) if metadata.is_memory() => std::fs::remove_file(&metadata.path).map_err(failed),
         Ok(()) => {
@@ -99,7 +122,10 @@ fn remove(metadata: &MetadataFile) -> Result<(), CliError> {
             Ok(())
         }
         Err(TryLockError::WouldBlock) => {
-            let text = format!("{path} is open in server {}: stop that server first", metadata.id);
+            let text = format!(
+                "{path} is open in server {}: stop that server first",
+                metadata.id
+            );
             Err(CliError::new(Exit::TRY_AGAIN, "busy", text))
         }
         Err(TryLockError::Error(error)) => Err(failed(error)),
@@ -115,22 +141,48 @@ mod tests {
     #[test]
     fn only_unused_files_of_the_cluster_are_deleted() {
         let folder = tempfile::tempdir().unwrap();
-        let text = "cluster = { name = 'demo', k = '4KiB', n = 1 }\n[[server]]\naddress = '127.0.0.1:1'\n";
-        let config = Config::parse(text, &folder.path().join("mcomp.cfg"), &Overrides::default()).unwrap();
-        assert!(purge(&config, |_| true).unwrap().0.is_empty(), "there is no folder");
+        let text =
+            "cluster = { name = 'demo', k = '4KiB', n = 1 }\n[[server]]\naddress = '127.0.0.1:1'\n";
+        let config = Config::parse(
+            text,
+            &folder.path().join("mcomp.cfg"),
+            &Overrides::default(),
+        )
+        .unwrap();
+        assert!(
+            purge(&config, |_| true).unwrap().0.is_empty(),
+            "there is no folder"
+        );
         let dir = &config.metadata().dir;
         std::fs::create_dir(dir).unwrap();
-        let names = ["demo.0.redb", "demo.1.redb", "demo.2.redb", "demo.01.redb", "demo2.0.redb", "demo.0.redb.old"];
-        names.iter().for_each(|name| std::fs::write(dir.join(name), "bytes").unwrap());
+        let names = [
+            "demo.0.redb",
+            "demo.1.redb",
+            "demo.2.redb",
+            "demo.01.redb",
+            "demo2.0.redb",
+            "demo.0.redb.old",
+        ];
+        names
+            .iter()
+            .for_each(|name| std::fs::write(dir.join(name), "bytes").unwrap());
         std::os::unix::fs::symlink(dir.join("demo2.0.redb"), dir.join("demo.7.redb")).unwrap();
         std::fs::write(dir.join("demo.0.journal"), "new").unwrap();
         std::fs::write(dir.join("demo.3.journal"), "old").unwrap();
         let served = File::open(dir.join("demo.1.redb")).unwrap();
         served.lock().unwrap();
         let (removed, rejected) = purge(&config, |id| id != 2).unwrap();
-        let of = |files: &[&MetadataFile]| files.iter().map(|file| (file.id, file.bytes)).collect::<Vec<_>>();
+        let of = |files: &[&MetadataFile]| {
+            files
+                .iter()
+                .map(|file| (file.id, file.bytes))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(of(&removed.iter().collect::<Vec<_>>()), [(0, 5), (3, 3)]);
-        assert_eq!(of(&rejected.iter().map(|(file, _)| file).collect::<Vec<_>>()), [(1, 5)]);
+        assert_eq!(
+            of(&rejected.iter().map(|(file, _)| file).collect::<Vec<_>>()),
+            [(1, 5)]
+        );
         assert_eq!(rejected[0].1.exit, Exit::TRY_AGAIN);
         assert!(!dir.join("demo.0.redb").exists() && !dir.join("demo.0.journal").exists());
         assert!(names[1..].iter().all(|name| dir.join(name).exists()));

@@ -12,8 +12,14 @@ use crate::flags::RestoreArgs;
 use crate::globals::Globals;
 use crate::output::{self, progress};
 
-/// Restores the names that begin with `prefix`, and prints their new names. `--dry-run` only checks their bytes.
-pub(super) fn run(globals: &Globals, args: &RestoreArgs, dataset: &Dataset, prefix: &str) -> anyhow::Result<Exit> {
+/// Restores the names that begin with `prefix`, and prints their new names. `--dry-run` only checks
+/// their bytes.
+pub(super) fn run(
+    globals: &Globals,
+    args: &RestoreArgs,
+    dataset: &Dataset,
+    prefix: &str,
+) -> anyhow::Result<Exit> {
     let restore = PrefixRestore::prepare(dataset, prefix, args.to.as_deref().unwrap_or(prefix))?;
     match args.dry_run {
         true => restore.verify(&mut progress::bar("Checking", globals))?,
@@ -30,8 +36,14 @@ pub(super) fn run(globals: &Globals, args: &RestoreArgs, dataset: &Dataset, pref
         }))?;
         return Ok(Exit::DONE);
     }
-    names.iter().try_for_each(|name| output::line(printable::line(name)))?;
-    let verb = if args.dry_run { "would restore" } else { "restored" };
+    names
+        .iter()
+        .try_for_each(|name| output::line(printable::line(name)))?;
+    let verb = if args.dry_run {
+        "would restore"
+    } else {
+        "restored"
+    };
     let count = output::count(names.len(), "name");
     let size = format_size(restore.bytes());
     globals.note_on_terminal(format_args!("{verb} {count} with {size}"));
@@ -40,9 +52,18 @@ pub(super) fn run(globals: &Globals, args: &RestoreArgs, dataset: &Dataset, pref
 
 fn run_guarded(globals: &Globals, restore: &PrefixRestore<'_>) -> anyhow::Result<()> {
     let cluster = globals.cluster()?;
-    let session = globals.repl.clone().unwrap_or_else(|| RenewedSession::new(cluster.clone()).into());
+    let session = globals
+        .repl
+        .clone()
+        .unwrap_or_else(|| RenewedSession::new(cluster.clone()).into());
     let _guard = InterruptGuard::new(globals, || {
-        "the restore was interrupted, and has replaced all of its names or none: run it again".to_owned()
+        "the restore was interrupted, and has replaced all of its names or none: run it again"
+            .to_owned()
     })?;
-    Ok(restore.run(&cluster, &session, &Cancellation::default(), &mut progress::bar("Restoring", globals))?)
+    Ok(restore.run(
+        &cluster,
+        &session,
+        &Cancellation::default(),
+        &mut progress::bar("Restoring", globals),
+    )?)
 }

@@ -1,6 +1,8 @@
-//! The start of the keeper. It is the same command line with `--keeper`, so it finds the same cluster.
+//! The start of the keeper. It is the same command line with `--keeper`, so it finds the same
+//! cluster.
 //!
-//! Its standard streams lead to `mcomp run`. It prints its messages, a zero byte, and the exit code of its start.
+//! Its standard streams lead to `mcomp run`. It prints its messages, a zero byte, and the exit code
+//! of its start.
 
 use std::ffi::CString;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -19,7 +21,8 @@ use crate::flags::RunArgs;
 use crate::globals::Globals;
 use crate::{arguments, forward, report};
 
-/// Starts the keeper, and prints its messages. Any result except [`Exit::DONE`] means that it has ended.
+/// Starts the keeper, and prints its messages. Any result except [`Exit::DONE`] means that it has
+/// ended.
 pub(super) fn start(args: &RunArgs, name: &str) -> Result<Exit, CliError> {
     let start = || -> io::Result<Exit> {
         // Tools that look for the program by its command line must not find the keeper.
@@ -27,7 +30,10 @@ pub(super) fn start(args: &RunArgs, name: &str) -> Result<Exit, CliError> {
         words.truncate(words.len() - args.command.len());
         words.pop_if(|word| word == "--");
         words.extend(["--keeper", name, "--", "-"].map(Into::into));
-        let words: Vec<_> = words.into_iter().map(|word| CString::new(word.into_vec())).collect::<Result<_, _>>()?;
+        let words: Vec<_> = words
+            .into_iter()
+            .map(|word| CString::new(word.into_vec()))
+            .collect::<Result<_, _>>()?;
         let (near, far) = UnixStream::pair()?;
         let program = arguments::executable()?;
         mcomp_process::spawn_detached(
@@ -42,7 +48,9 @@ pub(super) fn start(args: &RunArgs, name: &str) -> Result<Exit, CliError> {
         output.read_until(0, &mut messages)?;
         // A closed stderr is no error.
         let _ = io::stderr().write_all(messages.strip_suffix(&[0]).unwrap_or(&messages));
-        output.read_exact(&mut code).map(|()| Exit::from_code(code[0]))
+        output
+            .read_exact(&mut code)
+            .map(|()| Exit::from_code(code[0]))
     };
     start().map_err(|error| CliError::io("start the keeper", &error))
 }
@@ -54,7 +62,9 @@ pub(super) fn serve(globals: &Globals, args: &RunArgs, name: &str) -> Exit {
         Err(error) => (None, report::finish(globals, Err(error))),
     };
     // Without `mcomp run`, no process comes.
-    let _ = io::stdout().write_all(&[0, exit.code()]).and_then(|()| io::stdout().flush());
+    let _ = io::stdout()
+        .write_all(&[0, exit.code()])
+        .and_then(|()| io::stdout().flush());
     keeper.inspect(|keeper| keeper.wait_for_end());
     exit
 }
@@ -67,16 +77,24 @@ fn listen(globals: &Globals, args: &RunArgs, name: &str) -> anyhow::Result<Arc<K
     let mut client = Options::from_config(&config);
     if client.replicas > 1 {
         let replicas = client.replicas;
-        return Err(
-            refused(format!("memory with {replicas} replicas cannot be mapped: use a cluster without them")).into()
-        );
+        return Err(refused(format!(
+            "memory with {replicas} replicas cannot be mapped: use a cluster without them"
+        ))
+        .into());
     }
     if std::env::var_os("MCOMP_PROGRAM").is_none() {
         client.pager_program = arguments::executable()?;
     }
     let give_up = config.mapping().give_up;
     let is_verbose = globals.verbose > 0;
-    let keeper = Keeper::new(KeeperOptions { client, heap_bytes: args.heap, give_up, is_verbose })?;
-    keeper.listen(name).map_err(|error| CliError::io("listen for the programs", &error))?;
+    let keeper = Keeper::new(KeeperOptions {
+        client,
+        heap_bytes: args.heap,
+        give_up,
+        is_verbose,
+    })?;
+    keeper
+        .listen(name)
+        .map_err(|error| CliError::io("listen for the programs", &error))?;
     Ok(keeper)
 }

@@ -15,14 +15,25 @@ const VARIABLE: &str = "MCOMP_PRELOAD";
 pub(super) fn find() -> Result<PathBuf, CliError> {
     let found = match std::env::var_os(VARIABLE).filter(|path| !path.is_empty()) {
         Some(path) => Path::new(&path).canonicalize().map_err(|error| {
-            refused(format!("cannot find {} ({error}): set {VARIABLE} to the path of {FILE}", path.display()))
+            refused(format!(
+                "cannot find {} ({error}): set {VARIABLE} to the path of {FILE}",
+                path.display()
+            ))
         })?,
-        None => beside(&arguments::executable().map_err(|error| CliError::io("find this command", &error))?)?,
+        None => beside(
+            &arguments::executable().map_err(|error| CliError::io("find this command", &error))?,
+        )?,
     };
     // The dynamic linker would only warn, and run the program without the library.
-    if found.as_os_str().as_bytes().iter().any(|byte| b": $".contains(byte)) {
+    if found
+        .as_os_str()
+        .as_bytes()
+        .iter()
+        .any(|byte| b": $".contains(byte))
+    {
         let message = format!(
-            "{} cannot be preloaded: copy it to a path without spaces, colons and dollar signs, and set {VARIABLE}",
+            "{} cannot be preloaded: copy it to a path without spaces, colons and dollar signs, \
+             and set {VARIABLE}",
             found.display()
         );
         return Err(refused(message));
@@ -32,17 +43,30 @@ pub(super) fn find() -> Result<PathBuf, CliError> {
 
 fn beside(command: &Path) -> Result<PathBuf, CliError> {
     let folder = command.parent().unwrap_or(command);
-    let installed = folder.parent().unwrap_or(folder).join("lib/mcomp").join(FILE);
-    if let Some(found) = [folder.join(FILE), installed.clone()].into_iter().find(|path| path.is_file()) {
+    let installed = folder
+        .parent()
+        .unwrap_or(folder)
+        .join("lib/mcomp")
+        .join(FILE);
+    if let Some(found) = [folder.join(FILE), installed.clone()]
+        .into_iter()
+        .find(|path| path.is_file())
+    {
         return Ok(found);
     }
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("the workspace");
     let target = source.join("target");
-    let [manifest, built, target, installed] =
-        [source.join("Cargo.toml"), target.join("release").join(FILE), target, installed]
-            .map(|path| shell_quoted(&path));
+    let [manifest, built, target, installed] = [
+        source.join("Cargo.toml"),
+        target.join("release").join(FILE),
+        target,
+        installed,
+    ]
+    .map(|path| shell_quoted(&path));
     Err(refused(format!(
-        "{FILE} is not installed: run `cargo build --release --locked -p mcomp-preload --manifest-path {manifest} \
-         --target-dir {target} && install -D {built} {installed}`"
+        "{FILE} is not installed: run `cargo build --release --locked -p mcomp-preload \
+         --manifest-path {manifest} --target-dir {target} && install -D {built} {installed}`"
     )))
 }

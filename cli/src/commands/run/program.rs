@@ -1,4 +1,5 @@
-//! The refusal of programs that the preloaded library cannot reach. Scripts have the format of execve(2).
+//! The refusal of programs that the preloaded library cannot reach. Scripts have the format of
+//! execve(2).
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -20,11 +21,14 @@ const HEAD_BYTES: usize = 256;
 /// A program that cannot be found or read passes, because its start gives the error.
 pub(super) fn check(program: &OsStr) -> Result<(), CliError> {
     let chain = std::iter::successors(search(program), |script| interpreter_of(script));
-    let Some(path) = chain.take(SCRIPTS_MAX).last() else { return Ok(()) };
+    let Some(path) = chain.take(SCRIPTS_MAX).last() else {
+        return Ok(());
+    };
     match path.as_cow_c_str().ok().and_then(|path| Blocker::of(&path)) {
-        Some(Blocker { kind, remedy }) => {
-            Err(refused(format!("{} is {kind}, so mcomp cannot catch its calls: {remedy}", path.display())))
-        }
+        Some(Blocker { kind, remedy }) => Err(refused(format!(
+            "{} is {kind}, so mcomp cannot catch its calls: {remedy}",
+            path.display()
+        ))),
         None => Ok(()),
     }
 }
@@ -32,7 +36,10 @@ pub(super) fn check(program: &OsStr) -> Result<(), CliError> {
 pub(super) fn check_library(path: &Path) -> Result<(), CliError> {
     match path.as_cow_c_str().is_ok_and(|path| is_native(&path)) {
         true => Ok(()),
-        false => Err(refused(format!("{} is no readable library for this machine: install it again", path.display()))),
+        false => Err(refused(format!(
+            "{} is no readable library for this machine: install it again",
+            path.display()
+        ))),
     }
 }
 
@@ -48,7 +55,12 @@ fn search(program: &OsStr) -> Option<PathBuf> {
 
 fn interpreter_of(script: &Path) -> Option<PathBuf> {
     let mut head = [0; HEAD_BYTES];
-    let len = script.is_file().then(|| File::open(script))?.ok()?.read_at(&mut head, 0).ok()?;
+    let len = script
+        .is_file()
+        .then(|| File::open(script))?
+        .ok()?
+        .read_at(&mut head, 0)
+        .ok()?;
     let line = head[..len].strip_prefix(b"#!")?.trim_ascii_start();
     Some(OsStr::from_bytes(line.split(u8::is_ascii_whitespace).next()?).into())
 }

@@ -5,11 +5,13 @@ use std::path::Path;
 
 use indicatif::BinaryBytes;
 use mcomp_config::format_size;
-use mcomp_snapshot::file::{Chain, FileError, FileKeys, Mac, Meta, SnapshotEntry, SnapshotFile, SnapshotState};
+use mcomp_snapshot::file::{
+    Chain, FileError, FileKeys, Mac, Meta, SnapshotEntry, SnapshotFile, SnapshotState,
+};
 use mcomp_wire::printable;
 use serde_json::{Value, json};
 
-use super::{poisoned_text, missing_text};
+use super::{missing_text, poisoned_text};
 use crate::output::{count, table};
 
 /// Table of snapshots, with the newest at the end, next to the prompt.
@@ -30,7 +32,11 @@ pub(super) fn list_table(entries: &[SnapshotEntry], keys: Option<&FileKeys>) -> 
     table(&headers, entries.iter().map(|entry| row(entry, keys)))
 }
 
-pub(super) fn list_json(folder: &Path, entries: &[SnapshotEntry], keys: Option<&FileKeys>) -> Value {
+pub(super) fn list_json(
+    folder: &Path,
+    entries: &[SnapshotEntry],
+    keys: Option<&FileKeys>,
+) -> Value {
     json!({
         "outcome": "ok",
         "folder": folder,
@@ -41,7 +47,10 @@ pub(super) fn list_json(folder: &Path, entries: &[SnapshotEntry], keys: Option<&
 /// The saved names of a file, each with its size in bytes.
 pub(super) fn names(snapshot: &SnapshotFile) -> Result<BTreeMap<String, u64>, FileError> {
     let table = snapshot.allocation_table()?.unwrap_or_default();
-    Ok(table.into_iter().filter_map(|saved| Some((saved.name?, saved.size))).collect())
+    Ok(table
+        .into_iter()
+        .filter_map(|saved| Some((saved.name?, saved.size)))
+        .collect())
 }
 
 /// Description of one file as text.
@@ -59,20 +68,52 @@ pub(super) fn show_text(
         ("kind", kind(meta).to_owned()),
         ("made by", maker(meta).to_owned()),
         ("time (UTC)", time(meta)),
-        ("cluster", format!("{}, id {}", meta.cluster, cluster_id(meta))),
-        ("memory", format!("{} = {}", n_by_k(meta), format_size(meta.space_bytes()))),
+        (
+            "cluster",
+            format!("{}, id {}", meta.cluster, cluster_id(meta)),
+        ),
+        (
+            "memory",
+            format!("{} = {}", n_by_k(meta), format_size(meta.space_bytes())),
+        ),
         ("cut", meta.cut.to_string()),
-        ("epochs", format!("cut {}, restore {}", meta.cut_epoch, meta.restore_epoch)),
-        ("chunks", format!("{} with {} of memory", snapshot.chunks().len(), BinaryBytes(snapshot.memory_bytes()))),
+        (
+            "epochs",
+            format!("cut {}, restore {}", meta.cut_epoch, meta.restore_epoch),
+        ),
+        (
+            "chunks",
+            format!(
+                "{} with {} of memory",
+                snapshot.chunks().len(),
+                BinaryBytes(snapshot.memory_bytes())
+            ),
+        ),
         ("allocated", allocations(snapshot)),
-        ("stored", format!("{}{}", BinaryBytes(snapshot.stored_bytes()), ratio_words(snapshot))),
+        (
+            "stored",
+            format!(
+                "{}{}",
+                BinaryBytes(snapshot.stored_bytes()),
+                ratio_words(snapshot)
+            ),
+        ),
         ("file size", BinaryBytes(snapshot.file_bytes()).to_string()),
     ];
-    facts.extend(missing_text(snapshot.missing(), snapshot.missing().len()).map(|text| ("missing", text)));
+    facts.extend(
+        missing_text(snapshot.missing(), snapshot.missing().len()).map(|text| ("missing", text)),
+    );
     facts.extend(poisoned_text(snapshot.poison().blocks()).map(|text| ("marks", text)));
-    facts.extend(meta.parent.map(|parent| ("builds on", format!("cut {} of epoch {}", parent.cut, parent.epoch))));
-    let mut lines: Vec<String> =
-        facts.into_iter().map(|(name, value)| printable::line(&format!("{name:<12}{value}"))).collect();
+    facts.extend(meta.parent.map(|parent| {
+        (
+            "builds on",
+            format!("cut {} of epoch {}", parent.cut, parent.epoch),
+        )
+    }));
+    let mut lines: Vec<String> = facts
+        .into_iter()
+        .map(|(name, value)| printable::line(&format!("{name:<12}{value}")))
+        .collect();
     lines.push(String::new());
     lines.push(servers_table(meta));
     if let Ok(chain) = chain
@@ -83,7 +124,12 @@ pub(super) fn show_text(
     }
     if !names.is_empty() {
         lines.push(String::new());
-        lines.push(table(&["NAME", "SIZE"], names.iter().map(|(name, size)| vec![name.clone(), format_size(*size)])));
+        lines.push(table(
+            &["NAME", "SIZE"],
+            names
+                .iter()
+                .map(|(name, size)| vec![name.clone(), format_size(*size)]),
+        ));
     }
     lines.join("\n")
 }
@@ -124,13 +170,22 @@ pub(super) fn show_json(
 }
 
 fn poisoned_json(snapshot: &SnapshotFile) -> Vec<Value> {
-    snapshot.poison().runs().iter().map(|run| json!({ "addr": run.start, "len": run.end - run.start })).collect()
+    snapshot
+        .poison()
+        .runs()
+        .iter()
+        .map(|run| json!({ "addr": run.start, "len": run.end - run.start }))
+        .collect()
 }
 
 fn allocations(snapshot: &SnapshotFile) -> String {
     match snapshot.allocations() {
         None => "unknown: the metadata was unavailable".to_owned(),
-        Some(number) => format!("{}, up to {:#x}", count(number as usize, "allocation"), snapshot.allocations_end()),
+        Some(number) => format!(
+            "{}, up to {:#x}",
+            count(number as usize, "allocation"),
+            snapshot.allocations_end()
+        ),
     }
 }
 
@@ -146,11 +201,15 @@ fn row(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Vec<String> {
         of_meta(|meta| meta.cluster.clone()),
         of_meta(cluster_id),
         of_meta(n_by_k),
-        snapshot.as_ref().map_or_else(unknown, |snapshot| BinaryBytes(snapshot.memory_bytes()).to_string()),
+        snapshot.as_ref().map_or_else(unknown, |snapshot| {
+            BinaryBytes(snapshot.memory_bytes()).to_string()
+        }),
         BinaryBytes(entry.size_bytes).to_string(),
         snapshot.map_or_else(unknown, |snapshot| signed(snapshot.mac(keys)).to_owned()),
         match (&entry.state, entry.poisoned_blocks) {
-            (SnapshotState::Complete, Some(blocks @ 1..)) => count(blocks as usize, "poisoned block"),
+            (SnapshotState::Complete, Some(blocks @ 1..)) => {
+                count(blocks as usize, "poisoned block")
+            }
             (SnapshotState::Complete, _) => "complete".to_owned(),
             (SnapshotState::Broken(why), _) => format!("broken: {why}"),
         },
@@ -245,7 +304,9 @@ fn extend(value: &mut Value, more: Value) {
 
 fn chain_state(chain: &Result<Chain, FileError>) -> String {
     match chain {
-        Ok(chain) if chain.files().len() > 1 => format!("complete, a chain of {} files", chain.files().len()),
+        Ok(chain) if chain.files().len() > 1 => {
+            format!("complete, a chain of {} files", chain.files().len())
+        }
         Ok(_) => "complete".to_owned(),
         Err(error) => format!("broken: {error}"),
     }
@@ -266,7 +327,10 @@ fn servers_table(meta: &Meta) -> String {
             held,
         ]
     });
-    table(&["SERVER", "ADDRESSES", "SEGMENT", "CUT EPOCH", "HOLDS"], rows)
+    table(
+        &["SERVER", "ADDRESSES", "SEGMENT", "CUT EPOCH", "HOLDS"],
+        rows,
+    )
 }
 
 fn chain_table(chain: &Chain, keys: Option<&FileKeys>) -> String {
@@ -280,27 +344,49 @@ fn chain_table(chain: &Chain, keys: Option<&FileKeys>) -> String {
             signed(file.mac(keys)).to_owned(),
         ]
     });
-    table(&["CHAIN, NEWEST FIRST", "KIND", "TIME (UTC)", "MEMORY", "FILE", "SIGNED"], rows)
+    table(
+        &[
+            "CHAIN, NEWEST FIRST",
+            "KIND",
+            "TIME (UTC)",
+            "MEMORY",
+            "FILE",
+            "SIGNED",
+        ],
+        rows,
+    )
 }
 
 fn file_name(path: &Path) -> String {
-    path.file_name().unwrap_or(path.as_os_str()).to_string_lossy().into_owned()
+    path.file_name()
+        .unwrap_or(path.as_os_str())
+        .to_string_lossy()
+        .into_owned()
 }
 
 fn kind(meta: &Meta) -> &'static str {
-    if meta.is_full() { "full" } else { "incremental" }
+    if meta.is_full() {
+        "full"
+    } else {
+        "incremental"
+    }
 }
 
 /// The schedule deletes its own snapshots. Those of a command stay.
 fn maker(meta: &Meta) -> &'static str {
-    if meta.is_scheduled { "schedule" } else { "command" }
+    if meta.is_scheduled {
+        "schedule"
+    } else {
+        "command"
+    }
 }
 
 fn time(meta: &Meta) -> String {
     meta.created().strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
-/// The id tells two clusters of one name apart. It is a text, because JSON numbers have only 53 bits in many readers.
+/// The id tells two clusters of one name apart. It is a text, because JSON numbers have only 53
+/// bits in many readers.
 fn cluster_id(meta: &Meta) -> String {
     format!("{:016x}", meta.cluster_id)
 }
@@ -338,10 +424,21 @@ mod tests {
             poisoned_blocks: None,
         };
         let text = list_table(std::slice::from_ref(&entry), None);
-        assert!(text.lines().nth(1).is_some_and(|line| line.starts_with("demo.mcs  ?")), "{text}");
+        assert!(
+            text.lines()
+                .nth(1)
+                .is_some_and(|line| line.starts_with("demo.mcs  ?")),
+            "{text}"
+        );
         assert!(text.ends_with("broken: its header is damaged"), "{text}");
         let json = entry_json(&entry, None);
-        assert_eq!((&json["state"], &json["file_bytes"]), (&json!("broken"), &json!(3)));
-        assert_eq!((&json["signed"], &json["mac"]), (&Value::Null, &Value::Null));
+        assert_eq!(
+            (&json["state"], &json["file_bytes"]),
+            (&json!("broken"), &json!(3))
+        );
+        assert_eq!(
+            (&json["signed"], &json["mac"]),
+            (&Value::Null, &Value::Null)
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! Lines of text for a terminal: columns of a fixed width, small charts, and one style for each line.
+//! Lines of text for a terminal: columns of a fixed width, small charts, and one style for each
+//! line.
 //!
-//! Widths count the cells of a terminal. Unsafe characters are escaped, because clients choose the names that are shown.
+//! Widths count the cells of a terminal. Unsafe characters are escaped, because clients choose the
+//! names that are shown.
 
 use std::iter;
 
@@ -25,7 +27,10 @@ pub(super) struct Line {
 
 impl Line {
     pub(super) fn new(style: Style, text: impl Into<String>) -> Line {
-        Line { style, text: text.into() }
+        Line {
+            style,
+            text: text.into(),
+        }
     }
 
     /// The text in at most `width` cells.
@@ -47,7 +52,9 @@ impl Line {
 
 /// Texts side by side, each in its width, with a space between them.
 pub(super) fn columns<const N: usize>(texts: [impl AsRef<str>; N], widths: [usize; N]) -> String {
-    let cells: Vec<String> = iter::zip(texts, widths).map(|(text, width)| fit(text.as_ref(), width)).collect();
+    let cells: Vec<String> = iter::zip(texts, widths)
+        .map(|(text, width)| fit(text.as_ref(), width))
+        .collect();
     cells.join(" ")
 }
 
@@ -61,14 +68,19 @@ pub(super) fn sparkline(values: &[u64], width: usize) -> [String; 2] {
             let height = (u128::from(value) * 16 / u128::from(max)) as usize;
             EIGHTHS[height.saturating_sub(below).min(8)]
         });
-        iter::repeat_n(' ', width - values.len()).chain(bars).collect()
+        iter::repeat_n(' ', width - values.len())
+            .chain(bars)
+            .collect()
     })
 }
 
 /// Fills `text` with spaces, or cuts it and marks that, so that it takes `width` cells.
 fn fit(text: &str, width: usize) -> String {
     let text = printable::line(text.trim_end());
-    let letters = || text.chars().filter_map(|letter| Some((letter, letter.width()?)));
+    let letters = || {
+        text.chars()
+            .filter_map(|letter| Some((letter, letter.width()?)))
+    };
     let is_cut = width > 0 && letters().map(|(_, cells)| cells).sum::<usize>() > width;
     let mut fitted = String::new();
     let mut left = width - usize::from(is_cut);
@@ -91,7 +103,10 @@ mod tests {
 
     #[test]
     fn columns_keep_their_width() {
-        assert_eq!(columns(["a", "too long", "日本語", "\x1b[2J\n"], [2, 3, 5, 10]), r"a  to… 日本… \u{1b}[2J ");
+        assert_eq!(
+            columns(["a", "too long", "日本語", "\x1b[2J\n"], [2, 3, 5, 10]),
+            r"a  to… 日本… \u{1b}[2J "
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Layout of `mcomp top`. Each state has a sign or a word of its own, so the picture needs no colours.
+//! Layout of `mcomp top`. Each state has a sign or a word of its own, so the picture needs no
+//! colours.
 
 use std::collections::BTreeSet;
 use std::iter;
@@ -33,7 +34,12 @@ pub(super) struct Screen<'a> {
 
 impl<'a> Screen<'a> {
     pub(super) fn new(monitor: &Monitor, live: &'a Live, first: usize) -> Screen<'a> {
-        Screen { live, catalog: monitor.catalog(), history: monitor.history(), first }
+        Screen {
+            live,
+            catalog: monitor.catalog(),
+            history: monitor.history(),
+            first,
+        }
     }
 
     /// The whole picture as plain text.
@@ -51,14 +57,30 @@ impl<'a> Screen<'a> {
         lines.push(Line::default());
         let room = height.saturating_sub(lines.len() + MIN_LINES_BELOW).max(2);
         lines.extend(self.servers(width).take(room));
-        lines.extend([Line::default(), Line::new(Style::Dim, LEGEND), Line::default()]);
+        lines.extend([
+            Line::default(),
+            Line::new(Style::Dim, LEGEND),
+            Line::default(),
+        ]);
         lines.extend(self.lists(width));
         lines
     }
 
     fn head(&self) -> Vec<Line> {
-        let Live { cluster, health, summary, k, servers, allocated_bytes, .. } = self.live;
-        let style = if health.health == Level::Ok { Style::Bold } else { Style::Inverse };
+        let Live {
+            cluster,
+            health,
+            summary,
+            k,
+            servers,
+            allocated_bytes,
+            ..
+        } = self.live;
+        let style = if health.health == Level::Ok {
+            Style::Bold
+        } else {
+            Style::Inverse
+        };
         let verdict = Line::new(style, format!("{}  {summary}", health.health.word()));
 
         let allocated = HumanBytes(*allocated_bytes);
@@ -67,35 +89,65 @@ impl<'a> Screen<'a> {
         if self.live.is_catalog_old {
             usage += " (cannot be updated now)";
         }
-        let machines: BTreeSet<&str> =
-            servers.iter().flat_map(|server| &server.mapped).map(|range| &*range.machine).collect();
+        let machines: BTreeSet<&str> = servers
+            .iter()
+            .flat_map(|server| &server.mapped)
+            .map(|range| &*range.machine)
+            .collect();
         if !machines.is_empty() {
             usage += &format!(", mapped on {}", Vec::from_iter(machines).join(", "));
         }
 
-        let mut lines = vec![verdict, Line::new(Style::Plain, usage), Line::new(Style::Plain, health.members.phrase())];
-        lines.extend(health.members.change_lines().map(|line| Line::new(Style::Bold, line)));
+        let mut lines = vec![
+            verdict,
+            Line::new(Style::Plain, usage),
+            Line::new(Style::Plain, health.members.phrase()),
+        ];
+        lines.extend(
+            health
+                .members
+                .change_lines()
+                .map(|line| Line::new(Style::Bold, line)),
+        );
         for problem in health.problems.iter().take(MAX_PROBLEMS) {
-            lines.push(Line::new(Style::Plain, format!("server {}: {}", problem.server, problem.text)));
+            lines.push(Line::new(
+                Style::Plain,
+                format!("server {}: {}", problem.server, problem.text),
+            ));
             lines.push(Line::new(Style::Plain, format!("  {}", problem.remedy)));
         }
-        lines.extend(health.pagers.line().map(|line| Line::new(Style::Plain, line)));
+        lines.extend(
+            health
+                .pagers
+                .line()
+                .map(|line| Line::new(Style::Plain, line)),
+        );
         lines
     }
 
     /// Each rate, above its history.
     fn rates(&self, width: usize) -> [Line; 3] {
-        let Rates { written, read, requests, p99_us } = self.live.rates;
+        let Rates {
+            written,
+            read,
+            requests,
+            p99_us,
+        } = self.live.rates;
         let titles = [
             format!("write {}/s", HumanBytes(written)),
             format!("read {}/s", HumanBytes(read)),
             format!("{} requests/s", HumanCount(requests)),
-            if p99_us == 0 { "p99 –".to_owned() } else { format!("p99 {p99_us} µs") },
+            if p99_us == 0 {
+                "p99 –".to_owned()
+            } else {
+                format!("p99 {p99_us} µs")
+            },
         ];
         let width = width.saturating_sub(3) / 4;
         let charts = [0, 1, 2, 3].map(|index| {
             let points = self.history.points.iter();
-            let values = points.map(|point| [point.written, point.read, point.requests, point.p99_us][index]);
+            let values = points
+                .map(|point| [point.written, point.read, point.requests, point.p99_us][index]);
             sparkline(&values.collect::<Vec<_>>(), width)
         });
         let [top, bottom] = [0, 1].map(|row| charts.each_ref().map(|chart| chart[row].clone()));
@@ -114,10 +166,17 @@ impl<'a> Screen<'a> {
                 HumanCount(server.rates.requests).to_string(),
                 self.map(id, server, map_width as u64),
             ];
-            let style = if server.state == ServerStatus::SERVING { Style::Plain } else { Style::Bold };
+            let style = if server.state == ServerStatus::SERVING {
+                Style::Plain
+            } else {
+                Style::Bold
+            };
             Line::new(style, columns(cells, widths))
         };
-        let header = Line::new(Style::Dim, columns(["ID", "STATE", "COPIES", "REQUESTS/S", "MEMORY"], widths));
+        let header = Line::new(
+            Style::Dim,
+            columns(["ID", "STATE", "COPIES", "REQUESTS/S", "MEMORY"], widths),
+        );
         iter::once(header).chain((0..).zip(&self.live.servers).skip(self.first).map(row))
     }
 
@@ -126,12 +185,19 @@ impl<'a> Screen<'a> {
         let k = self.live.k;
         let slices = server.heat.len() as u64;
         let sign = |cell: u64| {
-            let heat = &server.heat[(cell * slices / width) as usize..((cell + 1) * slices).div_ceil(width) as usize];
+            let heat = &server.heat
+                [(cell * slices / width) as usize..((cell + 1) * slices).div_ceil(width) as usize];
             let [from, to] = [cell, cell + 1].map(|cell| id * k + k.min(cell * k.div_ceil(width)));
             match self.catalog.overlapping(from..to) {
                 _ if !server.is_usable => '╳',
                 _ if heat.iter().any(|heat| *heat >= MIN_HEAT) => '█',
-                _ if server.mapped.iter().any(|range| range.addr < to && from < range.end) => '▒',
+                _ if server
+                    .mapped
+                    .iter()
+                    .any(|range| range.addr < to && from < range.end) =>
+                {
+                    '▒'
+                }
                 [] => '·',
                 _ => '░',
             }
@@ -141,32 +207,47 @@ impl<'a> Screen<'a> {
 
     /// Locks and leases on the left, snapshots on the right.
     fn lists(&self, width: usize) -> impl Iterator<Item = Line> {
-        let widths = [width.saturating_sub(SNAPSHOTS_WIDTH + 2), 0, SNAPSHOTS_WIDTH];
+        let widths = [
+            width.saturating_sub(SNAPSHOTS_WIDTH + 2),
+            0,
+            SNAPSHOTS_WIDTH,
+        ];
         let held = self.held(widths[0]);
         let snapshots = self.snapshots();
         (0..held.len().max(snapshots.len())).map(move |row| {
-            let [left, right] = [&held, &snapshots].map(|list| list.get(row).map_or("", String::as_str));
+            let [left, right] =
+                [&held, &snapshots].map(|list| list.get(row).map_or("", String::as_str));
             let style = if row == 0 { Style::Dim } else { Style::Plain };
             Line::new(style, columns([left, "", right], widths))
         })
     }
 
     fn held(&self, width: usize) -> Vec<String> {
-        let rows = self.live.held.iter().map(|held| [&*held.name, &held.state, &held.holder]);
+        let rows = self
+            .live
+            .held
+            .iter()
+            .map(|held| [&*held.name, &held.state, &held.holder]);
         let rows = iter::once(["LOCK OR LEASE", "STATE", "HOLDER"]).chain(rows);
         rows.map(|cells| columns(cells, [16, 14, width])).collect()
     }
 
     fn snapshots(&self) -> Vec<String> {
         let rows = self.live.snapshots.iter().map(|snapshot| {
-            let age_ms = (self.live.now_ms - snapshot.created_us / 1000).max(0).cast_unsigned();
+            let age_ms = (self.live.now_ms - snapshot.created_us / 1000)
+                .max(0)
+                .cast_unsigned();
             let kind = match (snapshot.complete, snapshot.full) {
                 (false, _) => "broken",
                 (true, true) => "full",
                 (true, false) => "incr",
             };
             let age = format!("{:#} ago", HumanDuration(Duration::from_millis(age_ms)));
-            [age, kind.to_owned(), HumanBytes(snapshot.file_bytes).to_string()]
+            [
+                age,
+                kind.to_owned(),
+                HumanBytes(snapshot.file_bytes).to_string(),
+            ]
         });
         let rows = iter::once(["SNAPSHOT", "KIND", "SIZE"].map(str::to_owned)).chain(rows);
         rows.map(|cells| columns(cells, [8, 6, 11])).collect()

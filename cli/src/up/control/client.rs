@@ -1,4 +1,5 @@
-//! The client of the control socket, for `mcomp up --restart`, `kill`, `freeze`, `thaw` and `start`.
+//! The client of the control socket, for `mcomp up --restart`, `kill`, `freeze`, `thaw` and
+//! `start`.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -31,8 +32,8 @@ pub(in crate::up) struct ControlClient<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::up) struct ControlCommand {
     pub(in crate::up) request: ControlRequest,
-    /// If false, the process is from mcomp.cfg. It may not be a child of `mcomp up`, such as a server that was added, and is
-    /// skipped then.
+    /// If false, the process is from mcomp.cfg. It may not be a child of `mcomp up`, such as a
+    /// server that was added, and is skipped then.
     pub(in crate::up) is_named: bool,
 }
 
@@ -59,7 +60,9 @@ impl ControlClient<'_> {
                     self.globals.note(format_args!("mcomp up: {error}"));
                 }
                 ControlReply::Fail { kind, error, exit } => {
-                    return Err(CliError::new(Exit::from_code(exit), known_kind(&kind), error).into());
+                    return Err(
+                        CliError::new(Exit::from_code(exit), known_kind(&kind), error).into(),
+                    );
                 }
             }
         }
@@ -67,19 +70,30 @@ impl ControlClient<'_> {
     }
 
     /// Sends one request, and returns its result.
-    pub(in crate::up) fn request(&self, request: ControlRequest) -> Result<ControlResult, CliError> {
-        match send_one(&mut connect(self.config, self.start)?, &request, self.timeout)? {
+    pub(in crate::up) fn request(
+        &self,
+        request: ControlRequest,
+    ) -> Result<ControlResult, CliError> {
+        match send_one(
+            &mut connect(self.config, self.start)?,
+            &request,
+            self.timeout,
+        )? {
             ControlReply::Ok(result) => Ok(result),
-            ControlReply::Fail { kind, error, exit } => {
-                Err(CliError::new(Exit::from_code(exit), known_kind(&kind), error))
-            }
+            ControlReply::Fail { kind, error, exit } => Err(CliError::new(
+                Exit::from_code(exit),
+                known_kind(&kind),
+                error,
+            )),
         }
     }
 
     /// The next server may be stopped only when this one is ready.
     fn wait_until_ready(&self, id: u32) -> Result<(), CliError> {
         wait_for_server(self.config, id).map_err(|problem| {
-            let text = format!("server {id} runs, but is not ready, so the next one was not stopped: {problem}");
+            let text = format!(
+                "server {id} runs, but is not ready, so the next one was not stopped: {problem}"
+            );
             CliError::new(Exit::TRY_AGAIN, "busy", text)
         })
     }
@@ -88,39 +102,71 @@ impl ControlClient<'_> {
 fn connect(config: &Config, start: &str) -> Result<LineStream, CliError> {
     let name = socket_of(config);
     let deadline = Instant::now() + CONNECT_TIMEOUT;
-    let connected = socket_name::connect(&name, |user| user == own_user(), deadline, &Cancellation::default());
-    connected.map(LineStream::new).map_err(|error| match error.kind() {
-        io::ErrorKind::ConnectionRefused => {
-            let text = format!("this user runs no `mcomp up` of cluster {} here: {start} starts it", config.name());
-            CliError::new(Exit::UNAVAILABLE, "unavailable", text)
-        }
-        io::ErrorKind::WouldBlock => {
-            let text = format!("the `mcomp up` at @{name} does not accept connections: it may be frozen");
-            CliError::new(Exit::TRY_AGAIN, "busy", text)
-        }
-        _ => CliError::io(format_args!("connect to @{name}"), &error),
-    })
+    let connected = socket_name::connect(
+        &name,
+        |user| user == own_user(),
+        deadline,
+        &Cancellation::default(),
+    );
+    connected
+        .map(LineStream::new)
+        .map_err(|error| match error.kind() {
+            io::ErrorKind::ConnectionRefused => {
+                let text = format!(
+                    "this user runs no `mcomp up` of cluster {} here: {start} starts it",
+                    config.name()
+                );
+                CliError::new(Exit::UNAVAILABLE, "unavailable", text)
+            }
+            io::ErrorKind::WouldBlock => {
+                let text = format!(
+                    "the `mcomp up` at @{name} does not accept connections: it may be frozen"
+                );
+                CliError::new(Exit::TRY_AGAIN, "busy", text)
+            }
+            _ => CliError::io(format_args!("connect to @{name}"), &error),
+        })
 }
 
 /// Sends one request. Without a reply, its outcome is unknown.
-fn send_one(lines: &mut LineStream, request: &ControlRequest, timeout: Duration) -> Result<ControlReply, CliError> {
+fn send_one(
+    lines: &mut LineStream,
+    request: &ControlRequest,
+    timeout: Duration,
+) -> Result<ControlReply, CliError> {
     let unknown = |text: String| CliError::new(Exit::UNKNOWN, "unknown", text);
-    lines.send(request).map_err(|error| unknown(format!("the request may not have arrived: {error}")))?;
+    lines
+        .send(request)
+        .map_err(|error| unknown(format!("the request may not have arrived: {error}")))?;
     match lines.next(Instant::now() + timeout) {
         Ok(Some(line)) => serde_json::from_slice(&line)
             .map_err(|error| unknown(format!("the reply of `mcomp up` is not valid: {error}"))),
         Ok(None) => Err(unknown("`mcomp up` ended before its reply".to_owned())),
         Err(_) => {
             let after = timeout.as_secs_f64();
-            Err(unknown(format!("`mcomp up` did not reply within {after} s: check the processes with `mcomp status`")))
+            Err(unknown(format!(
+                "`mcomp up` did not reply within {after} s: check the processes with `mcomp \
+                 status`"
+            )))
         }
     }
 }
 
 /// The stable word of a reply, if this version knows it.
 fn known_kind(kind: &str) -> &'static str {
-    const KINDS: [&str; 7] = ["usage", "busy", "io", "start", "unavailable", "interrupted", "denied"];
-    KINDS.into_iter().find(|known| *known == kind).unwrap_or("refused")
+    const KINDS: [&str; 7] = [
+        "usage",
+        "busy",
+        "io",
+        "start",
+        "unavailable",
+        "interrupted",
+        "denied",
+    ];
+    KINDS
+        .into_iter()
+        .find(|known| *known == kind)
+        .unwrap_or("refused")
 }
 
 fn print(globals: &Globals, result: &ControlResult) -> io::Result<()> {

@@ -33,38 +33,56 @@ pub(in crate::up) enum ControlError {
 }
 
 impl ControlError {
-    /// The error for `role`. `command` returns an `mcomp` command with the arguments for this cluster.
+    /// The error for `role`. `command` returns an `mcomp` command with the arguments for this
+    /// cluster.
     pub(in crate::up) fn for_role(self, role: Role, command: impl Fn(&str) -> String) -> CliError {
         let argument = role.argument();
         match self {
             ControlError::NotFound { ids } => CliError::usage(not_found(role, &ids)),
-            ControlError::Program { path, source } => {
-                CliError::io(format_args!("start {role} as {}, so it was not changed", path.display()), &source)
-            }
+            ControlError::Program { path, source } => CliError::io(
+                format_args!("start {role} as {}, so it was not changed", path.display()),
+                &source,
+            ),
             ControlError::Frozen { pid } => {
                 let thaw = command(&format!("thaw {argument}"));
-                let text = format!("{role} (pid {pid}) is frozen, so it was not changed: {thaw} resumes it");
+                let text = format!(
+                    "{role} (pid {pid}) is frozen, so it was not changed: {thaw} resumes it"
+                );
                 CliError::new(Exit::TRY_AGAIN, "busy", text)
             }
             ControlError::Dead => {
                 let start = command(&format!("start {argument}"));
-                CliError::new(Exit::UNAVAILABLE, "unavailable", format!("{role} is dead: {start} starts it again"))
+                CliError::new(
+                    Exit::UNAVAILABLE,
+                    "unavailable",
+                    format!("{role} is dead: {start} starts it again"),
+                )
             }
-            ControlError::NoReaction { pid, signal } => {
-                CliError::new(Exit::TRY_AGAIN, "busy", no_reaction(role, pid, signal, command))
+            ControlError::NoReaction { pid, signal } => CliError::new(
+                Exit::TRY_AGAIN,
+                "busy",
+                no_reaction(role, pid, signal, command),
+            ),
+            ControlError::Stopping => {
+                CliError::new(Exit::TRY_AGAIN, "interrupted", "`mcomp up` is stopping")
             }
-            ControlError::Stopping => CliError::new(Exit::TRY_AGAIN, "interrupted", "`mcomp up` is stopping"),
             ControlError::Launch(error) => launch_failure(role, error),
         }
     }
 }
 
 fn not_found(role: Role, ids: &[u32]) -> String {
-    let (singular, plural) =
-        if role.is_server() { ("server", "servers") } else { ("snapshot process", "snapshot processes") };
+    let (singular, plural) = if role.is_server() {
+        ("server", "servers")
+    } else {
+        ("snapshot process", "snapshot processes")
+    };
     match ids.is_empty() {
         true => format!("{role} does not run here: this `mcomp up` has no {plural}"),
-        false => format!("{role} does not run here: this `mcomp up` has {}", id_list(ids, singular, plural)),
+        false => format!(
+            "{role} does not run here: this `mcomp up` has {}",
+            id_list(ids, singular, plural)
+        ),
     }
 }
 
@@ -74,30 +92,37 @@ fn no_reaction(role: Role, pid: u32, signal: Signal, command: impl Fn(&str) -> S
         Signal::TERM => {
             let kill = command(&format!("kill {}", role.argument()));
             format!(
-                "{role} (pid {pid}) did not stop within {after} s, and was not killed: check why it waits, or run {kill} \
-                 and try again; its memory stays"
+                "{role} (pid {pid}) did not stop within {after} s, and was not killed: check why \
+                 it waits, or run {kill} and try again; its memory stays"
             )
         }
         _ => format!(
-            "{role} (pid {pid}) did not react to a signal within {after} s: it waits for the kernel, for example for a \
-             disk, and will react later"
+            "{role} (pid {pid}) did not react to a signal within {after} s: it waits for the \
+             kernel, for example for a disk, and will react later"
         ),
     }
 }
 
 /// The error if the new process did not become ready. The old one has ended.
 fn launch_failure(role: Role, error: LaunchError) -> CliError {
-    let memory = if role.is_server() { "; the memory stays" } else { "" };
+    let memory = if role.is_server() {
+        "; the memory stays"
+    } else {
+        ""
+    };
     let child_code = error.exit_code_of_child().filter(|code| *code != 0);
     match error {
         LaunchError::Exited(child) => {
             let exit = child_code.map_or(Exit::UNAVAILABLE, Exit::from_code);
-            let text = format!("{child} before it was ready: see its message in the output of `mcomp up`{memory}");
+            let text = format!(
+                "{child} before it was ready: see its message in the output of `mcomp up`{memory}"
+            );
             CliError::new(exit, "start", text)
         }
         LaunchError::Timeout { role, pid, after } => {
             let after = after.as_secs();
-            let text = format!("{role} (pid {pid}) was not ready within {after} s and was killed{memory}");
+            let text =
+                format!("{role} (pid {pid}) was not ready within {after} s and was killed{memory}");
             CliError::new(Exit::UNAVAILABLE, "start", text)
         }
         error => error.into(),

@@ -38,7 +38,10 @@ impl LineStream {
             let end = bytes.iter().position(|byte| *byte == b'\n');
             let taken = end.unwrap_or(bytes.len());
             if line.len() + taken > LINE_BYTES_MAX {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "the line is too long"));
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the line is too long",
+                ));
             }
             line.extend_from_slice(&bytes[..taken]);
             self.0.consume(taken + usize::from(end.is_some()));
@@ -81,17 +84,32 @@ mod tests {
         assert_eq!(lines.next(soon()).unwrap().unwrap(), b"second");
         assert_eq!(lines.next(soon()).unwrap().unwrap(), b"");
         drop(far);
-        assert_eq!(lines.next(soon()).unwrap(), None, "a line without a newline is dropped");
+        assert_eq!(
+            lines.next(soon()).unwrap(),
+            None,
+            "a line without a newline is dropped"
+        );
     }
 
     #[test]
     fn length_and_time_of_a_line_are_limited() {
         let (mut lines, mut far) = lines();
         far.write_all(&vec![b'x'; LINE_BYTES_MAX + 1]).unwrap();
-        assert_eq!(lines.next(soon()).unwrap_err().kind(), io::ErrorKind::InvalidData);
+        assert_eq!(
+            lines.next(soon()).unwrap_err().kind(),
+            io::ErrorKind::InvalidData
+        );
         let (mut lines, mut far) = self::lines();
         far.write_all(b"trickle").unwrap();
-        let late = lines.next(Instant::now() + Duration::from_millis(20)).unwrap_err();
-        assert!(matches!(late.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock), "{late}");
+        let late = lines
+            .next(Instant::now() + Duration::from_millis(20))
+            .unwrap_err();
+        assert!(
+            matches!(
+                late.kind(),
+                io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock
+            ),
+            "{late}"
+        );
     }
 }

@@ -1,7 +1,8 @@
-//! The server of the control socket: a thread that passes requests to the thread that owns the children.
+//! The server of the control socket: a thread that passes requests to the thread that owns the
+//! children.
 //!
-//! It serves one connection at a time, because requests are executed one after the other anyway. So no client can make it
-//! start threads.
+//! It serves one connection at a time, because requests are executed one after the other anyway. So
+//! no client can make it start threads.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ const LINE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed accept, for example without free file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The listening socket. Dropping it closes the socket; an open connection ends with its time limit.
+/// The listening socket. Dropping it closes the socket; an open connection ends with its time
+/// limit.
 #[derive(Debug)]
 pub(in crate::up) struct ControlServer {
     listener: Arc<Listener>,
@@ -31,9 +33,14 @@ pub(in crate::up) struct ControlServer {
 
 impl ControlServer {
     /// Starts the thread. Requests become events.
-    pub(in crate::up) fn open(config: &Config, events: Sender<ProcessEvent>) -> io::Result<ControlServer> {
+    pub(in crate::up) fn open(
+        config: &Config,
+        events: Sender<ProcessEvent>,
+    ) -> io::Result<ControlServer> {
         let listener = Arc::new(Listener::bind(&Endpoint::Unix(socket_of(config)))?);
-        let server = ControlServer { listener: Arc::clone(&listener) };
+        let server = ControlServer {
+            listener: Arc::clone(&listener),
+        };
         let accept = move || {
             while !listener.is_closed() {
                 match listener.accept() {
@@ -43,7 +50,9 @@ impl ControlServer {
                 }
             }
         };
-        thread::Builder::new().name("control".into()).spawn(accept)?;
+        thread::Builder::new()
+            .name("control".into())
+            .spawn(accept)?;
         Ok(server)
     }
 }
@@ -66,11 +75,17 @@ fn serve(stream: Stream, events: &Sender<ProcessEvent>) -> io::Result<()> {
         let line = match lines.next(Instant::now() + LINE_TIMEOUT) {
             Ok(Some(line)) => line,
             Ok(None) => return Ok(()),
-            Err(error) => return lines.send(&ControlReply::fail(Exit::USAGE, "usage", error.to_string())),
+            Err(error) => {
+                return lines.send(&ControlReply::fail(Exit::USAGE, "usage", error.to_string()));
+            }
         };
         let reply = match serde_json::from_slice(&line) {
             Ok(request) => execute(request, events),
-            Err(error) => ControlReply::fail(Exit::USAGE, "usage", format!("the request is not valid: {error}")),
+            Err(error) => ControlReply::fail(
+                Exit::USAGE,
+                "usage",
+                format!("the request is not valid: {error}"),
+            ),
         };
         lines.send(&reply)?;
     }
@@ -80,7 +95,13 @@ fn serve(stream: Stream, events: &Sender<ProcessEvent>) -> io::Result<()> {
 fn execute(request: ControlRequest, events: &Sender<ProcessEvent>) -> ControlReply {
     let (sender, reply) = sync_channel(1);
     let _ = events.send(ProcessEvent::Control(PendingControl { request, sender }));
-    let stopping = || ControlReply::fail(Exit::UNAVAILABLE, "unavailable", "this `mcomp up` is stopping");
+    let stopping = || {
+        ControlReply::fail(
+            Exit::UNAVAILABLE,
+            "unavailable",
+            "this `mcomp up` is stopping",
+        )
+    };
     reply.recv().unwrap_or_else(|_| stopping())
 }
 
@@ -99,10 +120,18 @@ mod tests {
         let server = thread::spawn(move || serve(Stream::from(near), &events));
         let owner = thread::spawn(move || {
             for event in received {
-                let ProcessEvent::Control(pending) = event else { panic!("{event:?}") };
-                let ControlRequest::Restart { id } = pending.request else { panic!("{pending:?}") };
+                let ProcessEvent::Control(pending) = event else {
+                    panic!("{event:?}")
+                };
+                let ControlRequest::Restart { id } = pending.request else {
+                    panic!("{pending:?}")
+                };
                 if id < 10 {
-                    pending.reply(ControlReply::fail(Exit::DONE, "test", format!("request {id}")));
+                    pending.reply(ControlReply::fail(
+                        Exit::DONE,
+                        "test",
+                        format!("request {id}"),
+                    ));
                 }
             }
         });
@@ -116,21 +145,34 @@ mod tests {
 
     #[test]
     fn each_line_has_a_reply_in_order() {
-        let replies = replies("{\"op\":\"restart\",\"id\":1}\nnonsense\n{\"op\":\"restart\",\"id\":2}\n");
+        let replies =
+            replies("{\"op\":\"restart\",\"id\":1}\nnonsense\n{\"op\":\"restart\",\"id\":2}\n");
         assert_eq!(replies.len(), 3);
         let parts = ["request 1", "the request is not valid", "request 2"];
-        assert!(replies.iter().zip(parts).all(|(reply, part)| reply.contains(part)), "{replies:?}");
+        assert!(
+            replies
+                .iter()
+                .zip(parts)
+                .all(|(reply, part)| reply.contains(part)),
+            "{replies:?}"
+        );
     }
 
     #[test]
     fn dropped_request_gets_an_error() {
         let replies = replies("{\"op\":\"restart\",\"id\":10}\n");
-        assert!(replies.len() == 1 && replies[0].contains("is stopping"), "{replies:?}");
+        assert!(
+            replies.len() == 1 && replies[0].contains("is stopping"),
+            "{replies:?}"
+        );
     }
 
     #[test]
     fn endless_line_is_rejected() {
         let replies = replies(&"x".repeat(super::super::line::LINE_BYTES_MAX + 1));
-        assert!(replies.len() == 1 && replies[0].contains("too long"), "{replies:?}");
+        assert!(
+            replies.len() == 1 && replies[0].contains("too long"),
+            "{replies:?}"
+        );
     }
 }

@@ -44,7 +44,10 @@ fn is_gone(pid: u32) -> bool {
 #[test]
 fn ready_children_run_until_they_are_stopped() {
     let events = events();
-    let both = [(Role::Server(0), WELL_BEHAVED), (Role::Snapshotter(0), WELL_BEHAVED)];
+    let both = [
+        (Role::Server(0), WELL_BEHAVED),
+        (Role::Snapshotter(0), WELL_BEHAVED),
+    ];
     let mut supervisor = supervisor(&events, &both);
     supervisor.wait_ready(TIMEOUT).unwrap();
     let pids = pids(&supervisor);
@@ -59,11 +62,16 @@ fn ready_children_run_until_they_are_stopped() {
 #[test]
 fn exit_code_of_a_failed_child_is_known() {
     let events = events();
-    let both = [(Role::Server(0), WELL_BEHAVED), (Role::Server(1), "echo no room >&2; exit 73")];
+    let both = [
+        (Role::Server(0), WELL_BEHAVED),
+        (Role::Server(1), "echo no room >&2; exit 73"),
+    ];
     let mut supervisor = supervisor(&events, &both);
     let error = supervisor.wait_ready(TIMEOUT).unwrap_err();
     assert_eq!(error.exit_code_of_child(), Some(73));
-    let Messages::Stored(messages) = &supervisor.launch.messages else { unreachable!("as made above") };
+    let Messages::Stored(messages) = &supervisor.launch.messages else {
+        unreachable!("as made above")
+    };
     assert_eq!(*messages.lock().unwrap(), ["[server 1] no room"]);
 }
 
@@ -71,21 +79,46 @@ fn exit_code_of_a_failed_child_is_known() {
 fn silent_child_times_out() {
     let events = events();
     let mut supervisor = supervisor(&events, &[(Role::Snapshotter(4), "exec sleep 600")]);
-    let error = supervisor.wait_ready(Duration::from_millis(50)).unwrap_err();
-    assert!(matches!(error, LaunchError::Timeout { role: Role::Snapshotter(4), .. }), "{error:?}");
+    let error = supervisor
+        .wait_ready(Duration::from_millis(50))
+        .unwrap_err();
+    assert!(
+        matches!(
+            error,
+            LaunchError::Timeout {
+                role: Role::Snapshotter(4),
+                ..
+            }
+        ),
+        "{error:?}"
+    );
 }
 
 #[test]
 fn other_children_run_after_an_exit() {
     let events = events();
-    let both = [(Role::Server(0), WELL_BEHAVED), (Role::Server(1), WELL_BEHAVED)];
+    let both = [
+        (Role::Server(0), WELL_BEHAVED),
+        (Role::Server(1), WELL_BEHAVED),
+    ];
     let mut supervisor = supervisor(&events, &both);
     supervisor.wait_ready(TIMEOUT).unwrap();
     supervisor.children[1].0.signal(Signal::KILL);
-    let SupervisorEvent::Exited(child) = supervisor.next() else { panic!("there was no signal") };
+    let SupervisorEvent::Exited(child) = supervisor.next() else {
+        panic!("there was no signal")
+    };
     assert_eq!(child.role, Role::Server(1));
-    assert!(child.to_string().ends_with("was killed by SIGKILL (9)"), "{child}");
-    assert_eq!(supervisor.running().map(|(role, _)| role).collect::<Vec<_>>(), [Role::Server(0)]);
+    assert!(
+        child.to_string().ends_with("was killed by SIGKILL (9)"),
+        "{child}"
+    );
+    assert_eq!(
+        supervisor
+            .running()
+            .map(|(role, _)| role)
+            .collect::<Vec<_>>(),
+        [Role::Server(0)]
+    );
 }
 
 #[test]
@@ -94,17 +127,28 @@ fn second_signal_kills_stubborn_children() {
     let mut supervisor = supervisor(&events, &[(Role::Server(0), STUBBORN)]);
     supervisor.wait_ready(TIMEOUT).unwrap();
     let pids = pids(&supervisor);
-    events.sender().send(ProcessEvent::Signal { signal: 15 }).unwrap();
+    events
+        .sender()
+        .send(ProcessEvent::Signal { signal: 15 })
+        .unwrap();
     supervisor.stop();
-    assert_eq!(supervisor.killed(), [(Role::Server(0), pids[0])], "killed children are reported");
+    assert_eq!(
+        supervisor.killed(),
+        [(Role::Server(0), pids[0])],
+        "killed children are reported"
+    );
     assert!(pids.into_iter().all(is_gone));
 }
 
 #[test]
 fn a_server_is_not_killed_while_its_segment_grows() {
     let cluster = format!("supervisor-{}", std::process::id());
-    let (file, seconds) = (format!("/dev/shm/mcomp.{cluster}.0"), STOP_TIMEOUT.as_secs() + 1);
-    let slow_move = format!("for step in $(seq {seconds}); do echo >> {file}; sleep 1; done; exit 0");
+    let (file, seconds) = (
+        format!("/dev/shm/mcomp.{cluster}.0"),
+        STOP_TIMEOUT.as_secs() + 1,
+    );
+    let slow_move =
+        format!("for step in $(seq {seconds}); do echo >> {file}; sleep 1; done; exit 0");
     let script = format!("trap '{slow_move}' TERM; echo ready; while :; do sleep 0.1; done");
     let events = events();
     let mut supervisor = supervisor(&events, &[(Role::Server(0), &script)]);

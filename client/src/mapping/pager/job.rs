@@ -1,7 +1,8 @@
-//! The job of this process. Programs of one job share their limits and their end, so they can share a pager.
+//! The job of this process. Programs of one job share their limits and their end, so they can share
+//! a pager.
 //!
-//! A job is a user, the control groups, and the namespaces of process ids and of control groups. A process can move to another
-//! job at any time. Parts that /proc does not show count as empty.
+//! A job is a user, the control groups, and the namespaces of process ids and of control groups. A
+//! process can move to another job at any time. Parts that /proc does not show count as empty.
 
 use std::fs;
 use std::os::unix::ffi::OsStringExt;

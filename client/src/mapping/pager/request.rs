@@ -1,7 +1,8 @@
 //! The messages between a program and the pager that it starts, `mcomp pager --on-demand`.
 //!
-//! The standard streams of the pager are one socket. The program writes its request, and shuts its direction down. The pager
-//! writes a zero byte when programs can connect. If it ends without that byte, its output is the reason.
+//! The standard streams of the pager are one socket. The program writes its request, and shuts its
+//! direction down. The pager writes a zero byte when programs can connect. If it ends without that
+//! byte, its output is the reason.
 
 use std::io::{self, Read, Write};
 use std::path::{PathBuf, absolute};
@@ -39,15 +40,20 @@ struct EncodedRequest {
 }
 
 impl PagerRequest {
-    /// Reads the request up to the end of `input`. The process must still have the working directory of the program.
+    /// Reads the request up to the end of `input`. The process must still have the working
+    /// directory of the program.
     ///
     /// # Errors
     ///
     /// [`Error::Options`] for the request of another version.
     pub fn read(mut input: impl Read) -> Result<PagerRequest, Error> {
-        let invalid = || Error::Options("the library and the command `mcomp` have different versions".to_owned());
+        let invalid = || {
+            Error::Options("the library and the command `mcomp` have different versions".to_owned())
+        };
         let mut bytes = Vec::new();
-        input.read_to_end(&mut bytes).map_err(|error| Error::File(format!("cannot read the options: {error}")))?;
+        input
+            .read_to_end(&mut bytes)
+            .map_err(|error| Error::File(format!("cannot read the options: {error}")))?;
         let EncodedRequest {
             name,
             cluster,
@@ -62,13 +68,26 @@ impl PagerRequest {
             cache_bytes,
         } = control::decode(&bytes).map_err(|_| invalid())?;
         let space = Space::new(k, servers.len() as u32).ok_or_else(invalid)?;
-        let checksum = checksum.map_or(Checksum::Auto, |is_on| if is_on { Checksum::On } else { Checksum::Off });
+        let checksum = checksum.map_or(Checksum::Auto, |is_on| {
+            if is_on { Checksum::On } else { Checksum::Off }
+        });
         // The first use of the file reports a path that leads nowhere.
         let resolve = |path: PathBuf| absolute(&path).unwrap_or(path);
         let secret_file = secret_file.map(resolve);
-        let tls = tls.map(|paths| paths.map(resolve)).map(|[ca, cert, key]| TlsFiles { ca, cert, key });
+        let tls = tls
+            .map(|paths| paths.map(resolve))
+            .map(|[ca, cert, key]| TlsFiles { ca, cert, key });
         let defaults = Options::new(cluster, space, servers);
-        let options = Options { unix, checksum, secret_file, tls, server_user, pager, cache_bytes, ..defaults };
+        let options = Options {
+            unix,
+            checksum,
+            secret_file,
+            tls,
+            server_user,
+            pager,
+            cache_bytes,
+            ..defaults
+        };
         Ok(PagerRequest { options, name })
     }
 
@@ -84,7 +103,17 @@ impl PagerRequest {
     pub(super) fn encode(self) -> Vec<u8> {
         let PagerRequest { options, name } = self;
         let Options {
-            cluster, space, servers, unix, checksum, secret_file, tls, server_user, pager, cache_bytes, ..
+            cluster,
+            space,
+            servers,
+            unix,
+            checksum,
+            secret_file,
+            tls,
+            server_user,
+            pager,
+            cache_bytes,
+            ..
         } = options;
         let k = space.k();
         let checksum = (checksum != Checksum::Auto).then_some(checksum == Checksum::On);

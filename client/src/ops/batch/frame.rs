@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use mcomp_wire::replica::RetryId;
 use mcomp_wire::{
-    BatchItems, Generation, ITEM_HEADER, Kind, Malformed, Request, Status, emit_item, emit_item_generation,
-    emit_write_head, limits,
+    BatchItems, Generation, ITEM_HEADER, Kind, Malformed, Request, Status, emit_item,
+    emit_item_generation, emit_write_head, limits,
 };
 
 use super::handles::{BatchHandles, HandleIndex};
@@ -22,7 +22,8 @@ use crate::{Cluster, Error};
 #[derive(Debug, Default)]
 pub(super) struct Frames<'a> {
     frames: Vec<BatchFrame<'a>>,
-    /// For each server, the index of the frame that takes new parts; an invalid index if there is none.
+    /// For each server, the index of the frame that takes new parts; an invalid index if there is
+    /// none.
     newest: Vec<usize>,
 }
 
@@ -30,9 +31,20 @@ impl<'a> Frames<'a> {
     /// Returns a frame for `server` with space for this request.
     #[inline(always)]
     pub(super) fn frame_for(&mut self, server: u32, request: &Request<'_>) -> &mut BatchFrame<'a> {
-        let newest = self.newest.get(server as usize).copied().unwrap_or(usize::MAX);
-        let has_space = self.frames.get(newest).is_some_and(|frame| frame.has_space(request));
-        let at = if has_space { newest } else { self.begin(server) };
+        let newest = self
+            .newest
+            .get(server as usize)
+            .copied()
+            .unwrap_or(usize::MAX);
+        let has_space = self
+            .frames
+            .get(newest)
+            .is_some_and(|frame| frame.has_space(request));
+        let at = if has_space {
+            newest
+        } else {
+            self.begin(server)
+        };
         &mut self.frames[at]
     }
 
@@ -118,11 +130,18 @@ pub(super) struct LargeWrite<'a> {
 impl<'a> LargeWrite<'a> {
     /// Writes this range of `data` to `addr`.
     pub(super) fn new(addr: u64, data: &WriteData<'a>, range: Range<usize>) -> LargeWrite<'a> {
-        LargeWrite { addr, data: data.clone(), range }
+        LargeWrite {
+            addr,
+            data: data.clone(),
+            range,
+        }
     }
 
     pub(super) fn request(&self) -> Request<'_> {
-        Request::Write { addr: self.addr, data: self.bytes() }
+        Request::Write {
+            addr: self.addr,
+            data: self.bytes(),
+        }
     }
 
     fn bytes(&self) -> &[u8] {
@@ -134,7 +153,8 @@ impl<'a> LargeWrite<'a> {
 ///
 /// With more than one request:
 /// - The body of the frame and that of its reply have at most [`limits::MAX_PAYLOAD`] bytes each.
-/// - All fills together have at most [`limits::MAX_SPAN`] bytes, so that a frame takes no longer than the longest fill.
+/// - All fills together have at most [`limits::MAX_SPAN`] bytes, so that a frame takes no longer
+///   than the longest fill.
 /// - The reply to a frame that modifies memory is short enough for the server to store it.
 #[derive(Debug)]
 pub(super) struct BatchFrame<'a> {
@@ -142,7 +162,8 @@ pub(super) struct BatchFrame<'a> {
     parts: Vec<ItemPart>,
     /// Encoded requests, without the data of large writes.
     body: Vec<u8>,
-    /// Large writes, each with the index of its part. Their data belongs behind their encoded heads in `body`.
+    /// Large writes, each with the index of its part. Their data belongs behind their encoded heads
+    /// in `body`.
     large: Vec<(usize, LargeWrite<'a>)>,
     large_len: usize,
     reply_len: usize,
@@ -186,9 +207,17 @@ impl<'a> BatchFrame<'a> {
         let parts = &self.parts[range.clone()];
         let large = self.large.iter().filter(|(part, _)| range.contains(part));
         BatchFrame {
-            parts: parts.iter().map(|part| ItemPart { at: part.at - start, ..*part }).collect(),
+            parts: parts
+                .iter()
+                .map(|part| ItemPart {
+                    at: part.at - start,
+                    ..*part
+                })
+                .collect(),
             body: self.body[start..end].to_vec(),
-            large: large.map(|(part, write)| (part - range.start, write.clone())).collect(),
+            large: large
+                .map(|(part, write)| (part - range.start, write.clone()))
+                .collect(),
             reply_len: parts.iter().map(|part| ITEM_HEADER + part.reply_len).sum(),
             modifies: parts.iter().any(|part| part.modifies),
             ..BatchFrame::new(self.server)
@@ -209,7 +238,11 @@ impl<'a> BatchFrame<'a> {
     #[inline(always)]
     pub(super) fn has_space(&self, request: &Request<'_>) -> bool {
         let is_stored = self.modifies || request.modifies();
-        let max_reply = if is_stored { limits::MAX_REMEMBERED_BYTES } else { limits::MAX_PAYLOAD };
+        let max_reply = if is_stored {
+            limits::MAX_REMEMBERED_BYTES
+        } else {
+            limits::MAX_PAYLOAD
+        };
         self.parts.len() < limits::MAX_BATCH
             && self.body.len() + self.large_len + ITEM_HEADER + Generation::LEN + request.body_len()
                 <= limits::MAX_PAYLOAD
@@ -233,10 +266,16 @@ impl<'a> BatchFrame<'a> {
     }
 
     /// Assigns the last request to another handle than that of the batch.
-    pub(super) fn set_handle_of_last(&mut self, handle: HandleIndex, generation: Option<Generation>) {
+    pub(super) fn set_handle_of_last(
+        &mut self,
+        handle: HandleIndex,
+        generation: Option<Generation>,
+    ) {
         let part = self.parts.last_mut().expect("a request was added");
         part.handle = handle;
-        generation.into_iter().for_each(|generation| emit_item_generation(generation, part.at, &mut self.body));
+        generation
+            .into_iter()
+            .for_each(|generation| emit_item_generation(generation, part.at, &mut self.body));
     }
 
     pub(super) fn handle_of(&self, index: usize) -> HandleIndex {
@@ -245,7 +284,9 @@ impl<'a> BatchFrame<'a> {
 
     /// End of a part in `body`.
     fn end_of(&self, index: usize) -> usize {
-        self.parts.get(index + 1).map_or(self.body.len(), |next| next.at)
+        self.parts
+            .get(index + 1)
+            .map_or(self.body.len(), |next| next.at)
     }
 
     #[inline(always)]
@@ -255,24 +296,46 @@ impl<'a> BatchFrame<'a> {
         self.reply_len += ITEM_HEADER + reply_len;
         self.touched_len += request.touched_len();
         self.modifies |= modifies;
-        let read_from = if let Request::Read { addr, .. } = request { Some(*addr) } else { None };
-        self.parts.push(ItemPart { item, offset, reply_len, modifies, handle: 0, read_from, at: self.body.len() });
+        let read_from = if let Request::Read { addr, .. } = request {
+            Some(*addr)
+        } else {
+            None
+        };
+        self.parts.push(ItemPart {
+            item,
+            offset,
+            reply_len,
+            modifies,
+            handle: 0,
+            read_from,
+            at: self.body.len(),
+        });
     }
 
-    /// Executes the reads at the start of the frame with the segment of a server on this machine, as far as possible, and
-    /// removes them. Returns whether the frame is empty then.
+    /// Executes the reads at the start of the frame with the segment of a server on this machine,
+    /// as far as possible, and removes them. Returns whether the frame is empty then.
     ///
-    /// A read behind a change stays, because it must see the change. So does a read whose handle needs a confirmation: the
-    /// frame then confirms all handles in one round trip.
-    pub(super) fn read_local(&mut self, handles: &BatchHandles<'_>, progress: &mut BatchProgress<'_>) -> bool {
+    /// A read behind a change stays, because it must see the change. So does a read whose handle
+    /// needs a confirmation: the frame then confirms all handles in one round trip.
+    pub(super) fn read_local(
+        &mut self,
+        handles: &BatchHandles<'_>,
+        progress: &mut BatchProgress<'_>,
+    ) -> bool {
         let mut read = |cluster: &Cluster, addr, buffer: &mut [u8]| {
-            let Some(ended) = cluster.copy_from_segment(self.server, addr, buffer) else { return false };
-            self.ended = cluster.handle().filter(|handle| !handle.is_confirmed(self.server, ended)).map(|_| ended);
+            let Some(ended) = cluster.copy_from_segment(self.server, addr, buffer) else {
+                return false;
+            };
+            self.ended = cluster
+                .handle()
+                .filter(|handle| !handle.is_confirmed(self.server, ended))
+                .map(|_| ended);
             self.ended.is_none()
         };
         let is_read = |part: &&ItemPart| {
             let cluster = handles.get(part.handle);
-            part.read_from.is_some_and(|addr| progress.read_part(part, |buffer| read(cluster, addr, buffer)))
+            part.read_from
+                .is_some_and(|addr| progress.read_part(part, |buffer| read(cluster, addr, buffer)))
         };
         let count = self.parts.iter().take_while(is_read).count();
         if count < self.parts.len() {
@@ -285,7 +348,10 @@ impl<'a> BatchFrame<'a> {
     /// Lets the handles of successful parts read from the segment again.
     pub(super) fn confirm_handles(&self, handles: &BatchHandles<'_>, progress: &BatchProgress<'_>) {
         let Some(ended) = self.ended else { return };
-        let accepted = self.parts.iter().filter(|part| progress.has_succeeded(part));
+        let accepted = self
+            .parts
+            .iter()
+            .filter(|part| progress.has_succeeded(part));
         for handle in accepted.filter_map(|part| handles.get(part.handle).handle()) {
             handle.set_confirmed(self.server, ended);
         }
@@ -294,20 +360,38 @@ impl<'a> BatchFrame<'a> {
     /// Removes the first `count` parts, which are reads.
     fn remove_first(&mut self, count: usize) {
         let start = self.parts[count].at;
-        self.reply_len -= self.parts.drain(..count).map(|part| ITEM_HEADER + part.reply_len).sum::<usize>();
+        self.reply_len -= self
+            .parts
+            .drain(..count)
+            .map(|part| ITEM_HEADER + part.reply_len)
+            .sum::<usize>();
         self.parts.iter_mut().for_each(|part| part.at -= start);
         self.large.iter_mut().for_each(|(part, _)| *part -= count);
         self.body.drain(..start);
     }
 
-    /// Returns the frame as one request. Copies large writes if that costs less than borrowing them.
+    /// Returns the frame as one request. Copies large writes if that costs less than borrowing
+    /// them.
     pub(super) fn request(&self, tag: u64) -> OutgoingRequest<'_> {
         if self.large.is_empty() {
-            return OutgoingRequest::from_bytes(tag, Kind::Batch, &self.body[..], self.reply_len, self.modifies);
+            return OutgoingRequest::from_bytes(
+                tag,
+                Kind::Batch,
+                &self.body[..],
+                self.reply_len,
+                self.modifies,
+            );
         }
-        let copied: usize =
-            self.large.iter().map(|(_, write)| write.range.len()).filter(|len| *len <= MAX_COPIED).sum();
-        let mut parts = BodyParts { copied: Vec::with_capacity(self.body.len() + copied), borrowed: Vec::new() };
+        let copied: usize = self
+            .large
+            .iter()
+            .map(|(_, write)| write.range.len())
+            .filter(|len| *len <= MAX_COPIED)
+            .sum();
+        let mut parts = BodyParts {
+            copied: Vec::with_capacity(self.body.len() + copied),
+            borrowed: Vec::new(),
+        };
         let mut from = 0;
         for (part, write) in &self.large {
             let head_end = self.end_of(*part);
@@ -324,8 +408,9 @@ impl<'a> BatchFrame<'a> {
 
     /// Gives the reply of each part to `progress`.
     ///
-    /// With `retries`, parts that another replica can execute go there instead of failing. Returns an error if the reply
-    /// does not match the requests. The remaining parts then have no result yet.
+    /// With `retries`, parts that another replica can execute go there instead of failing. Returns
+    /// an error if the reply does not match the requests. The remaining parts then have no result
+    /// yet.
     pub(super) fn take_reply(
         &self,
         body: &[u8],
@@ -336,14 +421,21 @@ impl<'a> BatchFrame<'a> {
         let malformed = |error: Malformed| label.protocol(error.to_string());
         let replies = BatchItems::parse_reply(body).map_err(malformed)?;
         if replies.len() != self.parts.len() {
-            return Err(label.protocol(format!("{} replies to {} requests", replies.len(), self.parts.len())));
+            return Err(label.protocol(format!(
+                "{} replies to {} requests",
+                replies.len(),
+                self.parts.len()
+            )));
         }
         for (index, (part, reply)) in self.parts.iter().zip(replies.items()).enumerate() {
             if reply.status == Status::Ok as u16 {
-                progress.take_reply(part, reply.body, self.server).map_err(malformed)?;
+                progress
+                    .take_reply(part, reply.body, self.server)
+                    .map_err(malformed)?;
             } else {
                 let status = Status::from_wire(reply.status);
-                // An earlier replica may have executed the part before its allocation ended. The retry takes that into account.
+                // An earlier replica may have executed the part before its allocation ended. The
+                // retry takes that into account.
                 let may_be_done = part.modifies && status == Status::NotFound;
                 if let Some(retries) = &mut retries
                     && (is_for_other_replica(status) || may_be_done)
@@ -359,21 +451,37 @@ impl<'a> BatchFrame<'a> {
         Ok(())
     }
 
-    /// Returns one part as a request of its own, tagged with its index. `retry_id` is that of the frame.
-    pub(super) fn request_of_part(&self, index: usize, retry_id: Option<RetryId>) -> OutgoingRequest<'_> {
+    /// Returns one part as a request of its own, tagged with its index. `retry_id` is that of the
+    /// frame.
+    pub(super) fn request_of_part(
+        &self,
+        index: usize,
+        retry_id: Option<RetryId>,
+    ) -> OutgoingRequest<'_> {
         let mut request = OutgoingRequest::new(index as u64, self.part(index));
-        request.retry_id = retry_id.map(|id| RetryId { number: id.number + index as u64, ..id });
+        request.retry_id = retry_id.map(|id| RetryId {
+            number: id.number + index as u64,
+            ..id
+        });
         request
     }
 
-    /// Whether a replica has executed a later write to bytes of part `index`, so that a retry would reverse the two. `retries`
-    /// has the parts that it has not executed, in their order.
+    /// Whether a replica has executed a later write to bytes of part `index`, so that a retry would
+    /// reverse the two. `retries` has the parts that it has not executed, in their order.
     pub(super) fn is_overtaken(&self, index: usize, retries: &[RetryPart]) -> bool {
         let written = |index: usize| self.part(index).access().writes.iter();
-        let is_executed = |later: &usize| retries.binary_search_by_key(later, |retry| retry.index).is_err();
-        let overlaps =
-            |(addr, len): (u64, u64)| written(index).any(|(own, size)| own < addr + len && addr < own + size);
-        (index + 1..self.parts.len()).filter(is_executed).flat_map(written).any(overlaps)
+        let is_executed = |later: &usize| {
+            retries
+                .binary_search_by_key(later, |retry| retry.index)
+                .is_err()
+        };
+        let overlaps = |(addr, len): (u64, u64)| {
+            written(index).any(|(own, size)| own < addr + len && addr < own + size)
+        };
+        (index + 1..self.parts.len())
+            .filter(is_executed)
+            .flat_map(written)
+            .any(overlaps)
     }
 
     fn part(&self, index: usize) -> Request<'_> {
@@ -381,7 +489,10 @@ impl<'a> BatchFrame<'a> {
             return write.request();
         }
         let items = BatchItems::parse(&self.body[self.parts[index].at..self.end_of(index)]);
-        items.ok().and_then(|items| items.requests().next()).expect("the request that was encoded there")
+        items
+            .ok()
+            .and_then(|items| items.requests().next())
+            .expect("the request that was encoded there")
     }
 
     /// Takes the result of a part that was sent on its own.
@@ -394,7 +505,9 @@ impl<'a> BatchFrame<'a> {
     ) {
         let part = &self.parts[index];
         let taken = result.and_then(|body| {
-            progress.take_reply(part, &body, self.server).map_err(|error| label.protocol(error.to_string()))
+            progress
+                .take_reply(part, &body, self.server)
+                .map_err(|error| label.protocol(error.to_string()))
         });
         if let Err(error) = taken {
             progress.fail(part, error);
@@ -404,7 +517,9 @@ impl<'a> BatchFrame<'a> {
 
     /// Fails all parts.
     pub(super) fn fail(&self, progress: &mut BatchProgress<'_>, error: &Error) {
-        self.parts.iter().for_each(|part| progress.fail(part, error.clone()));
+        self.parts
+            .iter()
+            .for_each(|part| progress.fail(part, error.clone()));
     }
 }
 
@@ -415,28 +530,51 @@ mod tests {
 
     #[test]
     fn fills_of_one_frame_are_bounded_together() {
-        let fill = |len| Request::Fill { addr: 0, len, byte: 0 };
+        let fill = |len| Request::Fill {
+            addr: 0,
+            len,
+            byte: 0,
+        };
         let mut frame = BatchFrame::new(0);
         frame.push(0, 0, &fill(limits::MAX_SPAN - 1));
         assert!(frame.has_space(&fill(1)));
         assert!(!frame.has_space(&fill(2)));
-        assert!(frame.has_space(&Request::Write { addr: 0, data: &[0; 64] }));
+        assert!(frame.has_space(&Request::Write {
+            addr: 0,
+            data: &[0; 64]
+        }));
     }
 
     #[test]
     fn only_an_executed_write_to_the_same_bytes_overtakes() {
         let mut frame = BatchFrame::new(0);
         for (item, addr) in [0, 8, 16, 7, 16].into_iter().enumerate() {
-            frame.push(item, 0, &Request::Write { addr, data: &[0; 2] });
+            frame.push(
+                item,
+                0,
+                &Request::Write {
+                    addr,
+                    data: &[0; 2],
+                },
+            );
         }
-        let retries = [0, 1, 2, 4].map(|index| RetryPart { index, status: Status::RetryExpired });
-        assert_eq!([0, 1, 2, 4].map(|index| frame.is_overtaken(index, &retries)), [false, true, false, false]);
+        let retries = [0, 1, 2, 4].map(|index| RetryPart {
+            index,
+            status: Status::RetryExpired,
+        });
+        assert_eq!(
+            [0, 1, 2, 4].map(|index| frame.is_overtaken(index, &retries)),
+            [false, true, false, false]
+        );
     }
 
     #[test]
     fn large_and_small_writes_are_encoded_alike() {
         let data: Vec<u8> = (0..3 * MAX_COPIED).map(|at| at as u8).collect();
-        let shared = [WriteData::Borrowed(&data), Cow::<[u8]>::Owned(data.clone()).into()];
+        let shared = [
+            WriteData::Borrowed(&data),
+            Cow::<[u8]>::Owned(data.clone()).into(),
+        ];
         let read = Request::Read { addr: 7, len: 9000 };
         let large = [9, MAX_COPIED + 1, 0, 300, 3 * MAX_COPIED, MAX_COPIED];
         for lengths in [&large[..], &[MAX_COPIED + 7, 1], &[300, 300], &[1, 0]] {
@@ -444,7 +582,10 @@ mod tests {
             let mut expected = Vec::new();
             let mut requests = Vec::new();
             for (item, &len) in lengths.iter().enumerate() {
-                let write = Request::Write { addr: 5, data: &data[..len] };
+                let write = Request::Write {
+                    addr: 5,
+                    data: &data[..len],
+                };
                 match len {
                     0 => frame.push(item, 0, &read),
                     1..=MAX_COPIED_WRITE => frame.push(item, 0, &write),
@@ -458,11 +599,25 @@ mod tests {
             let mut sent = Vec::new();
             request.emit(&mut sent);
             assert!(sent == expected);
-            assert_eq!(request.body_parts().is_some(), lengths.iter().any(|len| *len > MAX_COPIED));
-            assert!(frame.body.len() < 200, "large writes are not copied before they are sent");
+            assert_eq!(
+                request.body_parts().is_some(),
+                lengths.iter().any(|len| *len > MAX_COPIED)
+            );
+            assert!(
+                frame.body.len() < 200,
+                "large writes are not copied before they are sent"
+            );
             let header = mcomp_wire::HEADER_LEN;
-            assert_eq!(request.frame_lens(), (header + expected.len(), header + frame.reply_len));
-            assert_eq!((0..lengths.len()).map(|part| frame.part(part)).collect::<Vec<_>>(), requests);
+            assert_eq!(
+                request.frame_lens(),
+                (header + expected.len(), header + frame.reply_len)
+            );
+            assert_eq!(
+                (0..lengths.len())
+                    .map(|part| frame.part(part))
+                    .collect::<Vec<_>>(),
+                requests
+            );
         }
     }
 }

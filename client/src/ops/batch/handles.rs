@@ -1,7 +1,7 @@
 //! The handles whose addresses the items of a batch use.
 //!
-//! Frames carry the generation of the cluster that has made the batch, if it is a handle. An item of another handle carries
-//! its own.
+//! Frames carry the generation of the cluster that has made the batch, if it is a handle. An item
+//! of another handle carries its own.
 
 use mcomp_wire::Generation;
 
@@ -23,7 +23,11 @@ pub(super) struct BatchHandles<'a> {
 
 impl<'a> BatchHandles<'a> {
     pub(super) fn new(of_batch: &'a Cluster) -> BatchHandles<'a> {
-        BatchHandles { of_batch, others: Vec::new(), unusable: None }
+        BatchHandles {
+            of_batch,
+            others: Vec::new(),
+            unusable: None,
+        }
     }
 
     pub(super) fn of_batch(&self) -> &'a Cluster {
@@ -32,18 +36,26 @@ impl<'a> BatchHandles<'a> {
 
     #[inline]
     pub(super) fn get(&self, index: HandleIndex) -> &Cluster {
-        index.checked_sub(1).map_or(self.of_batch, |other| &self.others[other as usize])
+        index
+            .checked_sub(1)
+            .map_or(self.of_batch, |other| &self.others[other as usize])
     }
 
     pub(super) fn select(&mut self, handle: &Cluster) {
-        self.unusable = self.of_batch.check_same_client(handle).and_then(|()| handle.reconnect_epoch()).err();
+        self.unusable = self
+            .of_batch
+            .check_same_client(handle)
+            .and_then(|()| handle.reconnect_epoch())
+            .err();
         self.others.push(handle.with_fence(self.of_batch.fence()));
     }
 
     /// The selected handle and its generation, unless new items use the cluster of the batch.
     #[inline(always)]
     pub(super) fn selected(&self) -> Option<(HandleIndex, Option<Generation>)> {
-        self.others.last().map(|handle| (self.others.len() as HandleIndex, handle.generation()))
+        self.others
+            .last()
+            .map(|handle| (self.others.len() as HandleIndex, handle.generation()))
     }
 
     /// Rejects a new item that would change an immutable allocation.
@@ -62,7 +74,14 @@ impl<'a> BatchHandles<'a> {
     }
 
     #[inline(never)]
-    fn locate_in<'h>(&self, handle: &'h Cluster, addr: u64, len: u64) -> Result<Located<'h>, Error> {
-        self.unusable.clone().map_or_else(|| handle.locate(addr, len), Err)
+    fn locate_in<'h>(
+        &self,
+        handle: &'h Cluster,
+        addr: u64,
+        len: u64,
+    ) -> Result<Located<'h>, Error> {
+        self.unusable
+            .clone()
+            .map_or_else(|| handle.locate(addr, len), Err)
     }
 }

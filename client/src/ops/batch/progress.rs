@@ -9,8 +9,8 @@ use crate::{Cluster, Error, Exchanged, Exchanged16, Outcome};
 
 /// State of all items, by index.
 ///
-/// An item has succeeded if none of its parts is open or has failed. So a part without a reply can never count as a success.
-/// Until then `outcomes` only holds the kind of the expected result.
+/// An item has succeeded if none of its parts is open or has failed. So a part without a reply can
+/// never count as a success. Until then `outcomes` only holds the kind of the expected result.
 #[derive(Debug, Default)]
 pub(super) struct BatchProgress<'a> {
     outcomes: Vec<Result<BatchOutcome, Error>>,
@@ -50,14 +50,22 @@ impl<'a> BatchProgress<'a> {
             self.items.reserve(INITIAL_CAPACITY);
         }
         self.outcomes.push(Ok(outcome));
-        self.items.push(ItemState { open_parts: 0, changed_on: None, len, buffer });
+        self.items.push(ItemState {
+            open_parts: 0,
+            changed_on: None,
+            len,
+            buffer,
+        });
         self.items.len() - 1
     }
 
     /// Adds an open part to the last item.
     #[inline]
     pub(super) fn expect_part(&mut self) {
-        self.items.last_mut().expect("a part belongs to an item").open_parts += 1;
+        self.items
+            .last_mut()
+            .expect("a part belongs to an item")
+            .open_parts += 1;
     }
 
     /// Notes that a part succeeded or was rejected, and is no longer open.
@@ -73,7 +81,11 @@ impl<'a> BatchProgress<'a> {
 
     /// Lets `read` fill the buffer of an open part, and finishes the part if that worked.
     #[inline]
-    pub(super) fn read_part(&mut self, part: &ItemPart, read: impl FnOnce(&mut [u8]) -> bool) -> bool {
+    pub(super) fn read_part(
+        &mut self,
+        part: &ItemPart,
+        read: impl FnOnce(&mut [u8]) -> bool,
+    ) -> bool {
         let item = &mut self.items[part.item];
         let bytes = part.offset..part.offset + part.reply_len;
         let is_read = match &mut self.outcomes[part.item] {
@@ -98,7 +110,12 @@ impl<'a> BatchProgress<'a> {
 
     /// Takes the successful reply to a part from `server`.
     #[inline(always)]
-    pub(super) fn take_reply(&mut self, part: &ItemPart, body: &[u8], server: u32) -> Result<(), Malformed> {
+    pub(super) fn take_reply(
+        &mut self,
+        part: &ItemPart,
+        body: &[u8],
+        server: u32,
+    ) -> Result<(), Malformed> {
         match body.len().checked_sub(part.reply_len) {
             Some(0) => {}
             Some(more) => return Err(Malformed::Trailing(more)),
@@ -109,7 +126,9 @@ impl<'a> BatchProgress<'a> {
             // A write or a fill, or another part of the item has failed.
             _ if body.is_empty() => {}
             Err(_) => {}
-            Ok(BatchOutcome::Done) => item.buffer[part.offset..][..body.len()].copy_from_slice(body),
+            Ok(BatchOutcome::Done) => {
+                item.buffer[part.offset..][..body.len()].copy_from_slice(body)
+            }
             Ok(BatchOutcome::Bytes(bytes)) => {
                 if let Err(error) = store_bytes(bytes, item.len, part.offset, body) {
                     self.fail(part, error);
@@ -118,11 +137,17 @@ impl<'a> BatchProgress<'a> {
             Ok(BatchOutcome::Previous(previous)) => *previous = AtomicReply::parse(body)?.previous,
             Ok(BatchOutcome::Exchanged(exchanged)) => {
                 let AtomicReply { previous, applied } = AtomicReply::parse(body)?;
-                *exchanged = Exchanged { swapped: applied, previous };
+                *exchanged = Exchanged {
+                    swapped: applied,
+                    previous,
+                };
             }
             Ok(BatchOutcome::Exchanged16(exchanged)) => {
                 let Cas16Reply { previous, applied } = Cas16Reply::parse(body)?;
-                *exchanged = Exchanged16 { swapped: applied, previous };
+                *exchanged = Exchanged16 {
+                    swapped: applied,
+                    previous,
+                };
             }
         }
         if part.modifies {
@@ -131,7 +156,8 @@ impl<'a> BatchProgress<'a> {
         Ok(())
     }
 
-    /// Notes that a part failed. An item keeps its first error, unless a later one has an unknown outcome.
+    /// Notes that a part failed. An item keeps its first error, unless a later one has an unknown
+    /// outcome.
     pub(super) fn fail(&mut self, part: &ItemPart, error: Error) {
         let outcome = &mut self.outcomes[part.item];
         let first = outcome.as_ref().err().map(Error::outcome);
@@ -146,12 +172,18 @@ impl<'a> BatchProgress<'a> {
         vec![Err(error.clone()); self.len()]
     }
 
-    /// Returns the results of all items. A read that has failed leaves zeros, because it may have seen another allocation.
+    /// Returns the results of all items. A read that has failed leaves zeros, because it may have
+    /// seen another allocation.
     pub(super) fn finish(mut self, cluster: &Cluster) -> Vec<Result<BatchOutcome, Error>> {
         for (outcome, item) in self.outcomes.iter_mut().zip(&mut self.items) {
             match (&mut *outcome, item.changed_on) {
-                (Ok(_), _) => assert_eq!(item.open_parts, 0, "a part of a batch item has neither a reply nor an error"),
-                (Err(error), Some(server)) => *outcome = Err(cluster.pool(server).label().partly_done(error.clone())),
+                (Ok(_), _) => assert_eq!(
+                    item.open_parts, 0,
+                    "a part of a batch item has neither a reply nor an error"
+                ),
+                (Err(error), Some(server)) => {
+                    *outcome = Err(cluster.pool(server).label().partly_done(error.clone()))
+                }
                 (Err(_), None) => item.buffer.fill(0),
             }
         }
@@ -162,7 +194,12 @@ impl<'a> BatchProgress<'a> {
 /// Stores the bytes at `offset` of a read of `len` bytes. Allocates `bytes` with the first part.
 fn store_bytes(bytes: &mut Vec<u8>, len: u64, offset: usize, body: &[u8]) -> Result<(), Error> {
     if body.len() as u64 == len {
-        bytes.try_reserve_exact(body.len()).map_err(|_| Error::TooLarge { len, max: isize::MAX as u64 })?;
+        bytes
+            .try_reserve_exact(body.len())
+            .map_err(|_| Error::TooLarge {
+                len,
+                max: isize::MAX as u64,
+            })?;
         bytes.extend_from_slice(body);
         return Ok(());
     }

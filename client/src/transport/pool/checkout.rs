@@ -1,10 +1,12 @@
 //! Checkout and return of connections.
 //!
-//! A thread usually finds the connection of its last call in the thread cache, and needs no lock. Opening a connection,
-//! waiting for one, and handing one to a waiting thread use the lock of the pool.
+//! A thread usually finds the connection of its last call in the thread cache, and needs no lock.
+//! Opening a connection, waiting for one, and handing one to a waiting thread use the lock of the
+//! pool.
 //!
-//! Waiting threads are served before new calls. A connection that is returned while threads wait is reserved for one of them.
-//! Otherwise a busy thread could take it again and again before the waiting thread wakes up.
+//! Waiting threads are served before new calls. A connection that is returned while threads wait is
+//! reserved for one of them. Otherwise a busy thread could take it again and again before the
+//! waiting thread wakes up.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -20,7 +22,8 @@ use crate::Error;
 use crate::lock::MutexGuard;
 use crate::transport::connection::SessionConnection;
 
-/// A connection that one call uses. Dropping it returns it to the pool, or closes it if later calls cannot use it.
+/// A connection that one call uses. Dropping it returns it to the pool, or closes it if later calls
+/// cannot use it.
 #[derive(Debug)]
 pub(crate) struct PooledConnection<'p> {
     pub(super) pool: &'p Pool,
@@ -33,7 +36,8 @@ pub(crate) struct PooledConnection<'p> {
 /// The way in which a call continues on another connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reopen {
-    /// With the same session at the same address, because only the process there can know the outcome of a request.
+    /// With the same session at the same address, because only the process there can know the
+    /// outcome of a request.
     SameProcess,
     /// With the same session at the present address of the server.
     SameSession,
@@ -42,10 +46,15 @@ pub(crate) enum Reopen {
 }
 
 impl Pool {
-    /// Returns a connection for a call of `reconnect_epoch`: an idle one, a new one, or the next one that is returned.
+    /// Returns a connection for a call of `reconnect_epoch`: an idle one, a new one, or the next
+    /// one that is returned.
     pub(crate) fn checkout(&self, reconnect_epoch: u32) -> Result<PooledConnection<'_>, Error> {
         // A cached connection of this epoch shows that the pool has reached the epoch.
-        if let Some(connection) = self.thread_cache.take().and_then(|idle| self.use_idle(idle, reconnect_epoch)) {
+        if let Some(connection) = self
+            .thread_cache
+            .take()
+            .and_then(|idle| self.use_idle(idle, reconnect_epoch))
+        {
             return Ok(connection);
         }
         // The thread that reconnected may not have reached this pool yet.
@@ -62,13 +71,22 @@ impl Pool {
         }
     }
 
-    /// Checks out an idle connection if the call can use it. Discards a stale one, and returns one of another epoch.
-    fn use_idle(&self, idle: Box<IdleConnection>, reconnect_epoch: u32) -> Option<PooledConnection<'_>> {
+    /// Checks out an idle connection if the call can use it. Discards a stale one, and returns one
+    /// of another epoch.
+    fn use_idle(
+        &self,
+        idle: Box<IdleConnection>,
+        reconnect_epoch: u32,
+    ) -> Option<PooledConnection<'_>> {
         if idle.reconnect_epoch != reconnect_epoch {
             self.put_in_list(idle);
             return None;
         }
-        let mut connection = PooledConnection { pool: self, reconnect_epoch, inner: Some(idle) };
+        let mut connection = PooledConnection {
+            pool: self,
+            reconnect_epoch,
+            inner: Some(idle),
+        };
         if !connection.begin_call() {
             connection.mark_broken();
             return None;
@@ -79,9 +97,16 @@ impl Pool {
     /// Opens a connection that `open` already counts.
     fn open(&self, reconnect_epoch: u32) -> Result<PooledConnection<'_>, Error> {
         // Counts it out again when an error drops it.
-        let mut pooled = PooledConnection { pool: self, reconnect_epoch, inner: None };
+        let mut pooled = PooledConnection {
+            pool: self,
+            reconnect_epoch,
+            inner: None,
+        };
         let connection = self.open_session(reconnect_epoch)?;
-        pooled.inner = Some(Box::new(IdleConnection { reconnect_epoch, connection }));
+        pooled.inner = Some(Box::new(IdleConnection {
+            reconnect_epoch,
+            connection,
+        }));
         Ok(pooled)
     }
 
@@ -89,15 +114,22 @@ impl Pool {
         let session = Uuid::new_v4();
         let progress = features::PROGRESS | features::NEW_PROGRESS;
         let (socket, address) = self.connect(session, progress, self.connect_timeout())?;
-        self.admit(&socket, &address, reconnect_epoch).map_err(OpenError::Permanent)?;
-        Ok(SessionConnection::new(socket, address, session, self.timeout))
+        self.admit(&socket, &address, reconnect_epoch)
+            .map_err(OpenError::Permanent)?;
+        Ok(SessionConnection::new(
+            socket,
+            address,
+            session,
+            self.timeout,
+        ))
     }
 
     /// Returns a clean connection, to the thread cache if possible.
     ///
-    /// A thread that waits or reconnects first announces that, and then looks into the cache. This thread first caches the
-    /// connection, and then looks for announcements. With a fence between the two steps on both sides, at least one of the
-    /// threads sees the other. So no cached connection is overlooked by a waiting thread, or survives a reconnect.
+    /// A thread that waits or reconnects first announces that, and then looks into the cache. This
+    /// thread first caches the connection, and then looks for announcements. With a fence between
+    /// the two steps on both sides, at least one of the threads sees the other. So no cached
+    /// connection is overlooked by a waiting thread, or survives a reconnect.
     fn put_back(&self, idle: Box<IdleConnection>) {
         let reconnect_epoch = idle.reconnect_epoch;
         if self.must_not_cache(reconnect_epoch) {
@@ -105,17 +137,26 @@ impl Pool {
         }
         let displaced = self.thread_cache.put(idle);
         fence(Ordering::SeqCst);
-        let wanted = if self.must_not_cache(reconnect_epoch) { self.thread_cache.take() } else { None };
-        displaced.into_iter().chain(wanted).for_each(|idle| self.put_in_list(idle));
+        let wanted = if self.must_not_cache(reconnect_epoch) {
+            self.thread_cache.take()
+        } else {
+            None
+        };
+        displaced
+            .into_iter()
+            .chain(wanted)
+            .for_each(|idle| self.put_in_list(idle));
     }
 
-    /// Whether a thread waits for a connection, or the epoch of the connection has ended. Relaxed: the fence in `put_back`
-    /// orders it.
+    /// Whether a thread waits for a connection, or the epoch of the connection has ended. Relaxed:
+    /// the fence in `put_back` orders it.
     fn must_not_cache(&self, reconnect_epoch: u32) -> bool {
-        self.waiters.load(Ordering::Relaxed) > 0 || self.reconnect_epoch.load(Ordering::Relaxed) != reconnect_epoch
+        self.waiters.load(Ordering::Relaxed) > 0
+            || self.reconnect_epoch.load(Ordering::Relaxed) != reconnect_epoch
     }
 
-    /// Puts a connection into the list, for a waiting thread or a later call. Closes it if its epoch has ended.
+    /// Puts a connection into the list, for a waiting thread or a later call. Closes it if its
+    /// epoch has ended.
     pub(super) fn put_in_list(&self, idle: Box<IdleConnection>) {
         let mut state = self.state.lock();
         let stale = if self.reconnect_epoch.load(Ordering::Relaxed) == idle.reconnect_epoch {
@@ -139,7 +180,8 @@ impl Pool {
         self.reserve_for_waiter(state);
     }
 
-    /// Reserves the connection or permit that became available for a waiting thread, if there is one.
+    /// Reserves the connection or permit that became available for a waiting thread, if there is
+    /// one.
     fn reserve_for_waiter(&self, mut state: MutexGuard<'_, PoolState>) {
         if state.reserved < self.waiters.load(Ordering::Relaxed) {
             state.reserved += 1;
@@ -155,7 +197,8 @@ impl Pool {
         if state.idle.len() > state.reserved {
             return Ok(state.idle.pop());
         }
-        // From here on returned connections go to the list. Those cached before are found below; see `put_back`.
+        // From here on returned connections go to the list. Those cached before are found below;
+        // see `put_back`.
         self.waiters.fetch_add(1, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         let found = match self.thread_cache.take_any() {
@@ -191,13 +234,21 @@ impl Pool {
             state.reserved -= usize::from(is_reserved);
             is_reserved.then(|| Ok(state.take_available(max)))
         })?;
-        reserved
-            .unwrap_or_else(|| Err(self.label.timeout(format!("all {max} connections were in use for {timeout:?}"))))
+        reserved.unwrap_or_else(|| {
+            Err(self
+                .label
+                .timeout(format!("all {max} connections were in use for {timeout:?}")))
+        })
     }
 
-    /// Rejects a call of another epoch than the pool's. Valid as long as the caller holds the lock of `state`.
+    /// Rejects a call of another epoch than the pool's. Valid as long as the caller holds the lock
+    /// of `state`.
     pub(super) fn check_reconnect_epoch(&self, reconnect_epoch: u32) -> Result<(), Error> {
-        if self.reconnect_epoch.load(Ordering::Relaxed) == reconnect_epoch { Ok(()) } else { Err(Error::Reconnected) }
+        if self.reconnect_epoch.load(Ordering::Relaxed) == reconnect_epoch {
+            Ok(())
+        } else {
+            Err(Error::Reconnected)
+        }
     }
 }
 
@@ -209,7 +260,11 @@ impl PoolState {
 
     /// Takes an idle connection, or returns `None` as the permit to open one.
     fn take_available(&mut self, max: usize) -> Option<Box<IdleConnection>> {
-        assert!(self.available(max) > self.reserved, "too many reserved connections: {} of {max} open", self.open);
+        assert!(
+            self.available(max) > self.reserved,
+            "too many reserved connections: {} of {max} open",
+            self.open
+        );
         let idle = self.idle.pop();
         self.open += usize::from(idle.is_none());
         idle
@@ -226,17 +281,21 @@ impl<'p> PooledConnection<'p> {
         let pool = self.pool;
         let session = self.session();
         let (socket, address) = match how {
-            Reopen::SameProcess => {
-                (pool.connect_at(self.address(), session, features::PROGRESS)?, Arc::clone(self.address()))
+            Reopen::SameProcess => (
+                pool.connect_at(self.address(), session, features::PROGRESS)?,
+                Arc::clone(self.address()),
+            ),
+            Reopen::SameSession => {
+                pool.connect(session, features::PROGRESS, pool.connect_timeout())?
             }
-            Reopen::SameSession => pool.connect(session, features::PROGRESS, pool.connect_timeout())?,
             Reopen::NewSession => {
                 let new = pool.open_session(self.reconnect_epoch)?;
                 self.replace(new);
                 return Ok(false);
             }
         };
-        pool.admit(&socket, &address, self.reconnect_epoch).map_err(OpenError::Permanent)?;
+        pool.admit(&socket, &address, self.reconnect_epoch)
+            .map_err(OpenError::Permanent)?;
         Ok(self.resume(socket, address, pool.timeout))
     }
 }
@@ -265,7 +324,9 @@ impl Drop for PooledConnection<'_> {
             unusable => {
                 self.pool.discard();
                 // Closed after the lock is released, so that no thread waits for it.
-                unusable.into_iter().for_each(|idle| idle.connection.close());
+                unusable
+                    .into_iter()
+                    .for_each(|idle| idle.connection.close());
             }
         }
     }

@@ -29,7 +29,9 @@ pub(crate) enum OpenError {
 
 impl From<OpenError> for Error {
     fn from(error: OpenError) -> Error {
-        let (OpenError::NoListener(error) | OpenError::TryLater(error) | OpenError::Permanent(error)) = error;
+        let (OpenError::NoListener(error)
+        | OpenError::TryLater(error)
+        | OpenError::Permanent(error)) = error;
         error
     }
 }
@@ -37,7 +39,10 @@ impl From<OpenError> for Error {
 impl Pool {
     /// Whether an earlier connection has found the server's address on this machine.
     pub(crate) fn has_local_address(&self) -> bool {
-        self.list.records().listed(self.label.server).is_some_and(|address| address.peer.is_local())
+        self.list
+            .records()
+            .listed(self.label.server)
+            .is_some_and(|address| address.peer.is_local())
     }
 
     /// Opens a connection for a caller that sends no data requests, and handles failures itself.
@@ -45,9 +50,11 @@ impl Pool {
         Ok(self.connect(Uuid::nil(), 0, timeout)?.0)
     }
 
-    /// Connects to the present address of the server. A failure or the WELCOME may show that this is another one.
+    /// Connects to the present address of the server. A failure or the WELCOME may show that this
+    /// is another one.
     ///
-    /// `progress` has the features for the session's progress record. `timeout` applies to each address.
+    /// `progress` has the features for the session's progress record. `timeout` applies to each
+    /// address.
     pub(super) fn connect(
         &self,
         session: Uuid,
@@ -59,16 +66,23 @@ impl Pool {
             let address = self.list.address(server).map_err(OpenError::Permanent)?;
             let opened = self.dial(&address, session, progress, timeout);
             let checked = match &opened {
-                Ok(socket) => self.list.check(server, &address, &socket.handshake().welcome),
+                Ok(socket) => self
+                    .list
+                    .check(server, &address, &socket.handshake().welcome),
                 Err(error) => self.renew_after(error, &address),
             };
             checked.map_err(OpenError::Permanent)?;
             if !address.is_stale() {
-                return Ok((opened.map_err(|error| self.not_opened(error, timeout))?, address));
+                return Ok((
+                    opened.map_err(|error| self.not_opened(error, timeout))?,
+                    address,
+                ));
             }
             opened.into_iter().for_each(Connection::close);
         }
-        Err(OpenError::TryLater(self.label.unavailable("its address keeps changing")))
+        Err(OpenError::TryLater(
+            self.label.unavailable("its address keeps changing"),
+        ))
     }
 
     /// Connects to the process at `address`, also if the server has left it.
@@ -79,7 +93,8 @@ impl Pool {
         progress: u32,
     ) -> Result<Connection, OpenError> {
         let timeout = self.connect_timeout();
-        self.dial(address, session, progress, timeout).map_err(|error| self.not_opened(error, timeout))
+        self.dial(address, session, progress, timeout)
+            .map_err(|error| self.not_opened(error, timeout))
     }
 
     fn dial(
@@ -91,12 +106,22 @@ impl Pool {
     ) -> Result<Connection, ConnectError> {
         let connector = self.list.connector();
         let server = self.label.server;
-        let hello = Hello { n: self.list.records().servers(), session, ..connector.hello(server, progress) };
+        let hello = Hello {
+            n: self.list.records().servers(),
+            session,
+            ..connector.hello(server, progress)
+        };
         let connection = connector.open(&address.peer, &hello, timeout)?;
         let welcome = &connection.handshake().welcome;
         if welcome.server != server || u64::from(welcome.block_size) != BLOCK_SIZE {
-            let message = format!("server {} with blocks of {} bytes replied", welcome.server, welcome.block_size);
-            return Err(ConnectError::Protocol { endpoint: connection.endpoint().clone(), message });
+            let message = format!(
+                "server {} with blocks of {} bytes replied",
+                welcome.server, welcome.block_size
+            );
+            return Err(ConnectError::Protocol {
+                endpoint: connection.endpoint().clone(),
+                message,
+            });
         }
         address.record_attempt(true);
         Ok(connection)
@@ -105,11 +130,16 @@ impl Pool {
     /// Renews the list if the server may have left `address`.
     fn renew_after(&self, error: &ConnectError, address: &ServerAddress) -> Result<(), Error> {
         let order = match error {
-            ConnectError::Cancelled(_) | ConnectError::Rejected { status: Status::Busy, .. } => return Ok(()),
+            ConnectError::Cancelled(_)
+            | ConnectError::Rejected {
+                status: Status::Busy,
+                ..
+            } => return Ok(()),
             // The process there may be another server of the cluster.
-            ConnectError::Rejected { status: Status::Moved | Status::WrongCluster, .. } => {
-                SeedOrder::First(self.label.server)
-            }
+            ConnectError::Rejected {
+                status: Status::Moved | Status::WrongCluster,
+                ..
+            } => SeedOrder::First(self.label.server),
             _ => SeedOrder::Without(self.label.server),
         };
         self.list.renew_after_failure(address, order)
@@ -119,9 +149,10 @@ impl Pool {
         let classify = match &error {
             _ if error.has_no_listener() => OpenError::NoListener,
             ConnectError::Unreachable { .. }
-            | ConnectError::Rejected { status: Status::Busy | Status::Stopping | Status::Moved, .. } => {
-                OpenError::TryLater
-            }
+            | ConnectError::Rejected {
+                status: Status::Busy | Status::Stopping | Status::Moved,
+                ..
+            } => OpenError::TryLater,
             _ => OpenError::Permanent,
         };
         classify(self.label.not_connected(error, timeout))
@@ -131,12 +162,19 @@ impl Pool {
     pub(crate) fn renew_after_moved(&self, address: &ServerAddress) -> Result<(), Error> {
         /// Threads that get MOVED within this time share a renewal.
         const MAX_AGE: Duration = Duration::from_millis(2);
-        self.list.renew(MAX_AGE, SeedOrder::First(self.label.server), |_| address.is_stale())
+        self.list
+            .renew(MAX_AGE, SeedOrder::First(self.label.server), |_| {
+                address.is_stale()
+            })
     }
 
     /// Maximum time for a connection and its handshake. Shorter if other replicas can be tried.
     pub(super) fn connect_timeout(&self) -> Duration {
         let timeout = self.options().connect_timeout.min(self.timeout());
-        if self.is_replicated() { timeout.min(REPLICA_TIMEOUT) } else { timeout }
+        if self.is_replicated() {
+            timeout.min(REPLICA_TIMEOUT)
+        } else {
+            timeout
+        }
     }
 }

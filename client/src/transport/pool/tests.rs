@@ -31,7 +31,13 @@ impl HandshakeServer {
         });
         let mut options = Options::new("handshakes", Space::new(BLOCK_SIZE, 1).unwrap(), [address]);
         (options.unix, options.segment) = (false, false);
-        (HandshakeServer { listener, thread: Some(thread) }, options)
+        (
+            HandshakeServer {
+                listener,
+                thread: Some(thread),
+            },
+            options,
+        )
     }
 }
 
@@ -64,7 +70,16 @@ fn shake_hands(mut stream: Stream) -> Stream {
     let mut out = Vec::new();
     let at = begin_frame(&mut out);
     out.extend_from_slice(&control::encode(&welcome));
-    finish_frame(&mut out, at, Header { flags: flags::REPLY, body_crc: 0, ..frame.header }, false);
+    finish_frame(
+        &mut out,
+        at,
+        Header {
+            flags: flags::REPLY,
+            body_crc: 0,
+            ..frame.header
+        },
+        false,
+    );
     std::io::Write::write_all(&mut stream, &out).unwrap();
     stream
 }
@@ -73,7 +88,13 @@ fn shake_hands(mut stream: Stream) -> Stream {
 fn pool(max: usize) -> (HandshakeServer, Pool) {
     let (server, mut options) = HandshakeServer::start();
     (options.max_connections, options.timeout) = (max, Duration::from_millis(200));
-    (server, Pool::new(0, Arc::new(ServerList::new(Connector::new(options).unwrap()))))
+    (
+        server,
+        Pool::new(
+            0,
+            Arc::new(ServerList::new(Connector::new(options).unwrap())),
+        ),
+    )
 }
 
 /// Number of connections in the list, and of all open ones.
@@ -114,7 +135,11 @@ fn a_reconnect_closes_all_older_connections() {
     pool.advance_to(1);
     assert_eq!(counts(&pool), (0, 1), "the idle one was closed");
     drop(in_use);
-    assert_eq!(counts(&pool), (0, 0), "the other one was closed when it was returned");
+    assert_eq!(
+        counts(&pool),
+        (0, 0),
+        "the other one was closed when it was returned"
+    );
     // As if a thread had cached an old connection just after the cache was emptied.
     let mut late = pool.checkout(1).unwrap();
     late.inner.as_mut().unwrap().reconnect_epoch = 0;
@@ -122,7 +147,13 @@ fn a_reconnect_closes_all_older_connections() {
     // Dropping it would count it as discarded.
     std::mem::forget(late);
     let fresh = pool.checkout(1).unwrap();
-    assert_eq!((fresh.reconnect_epoch, fresh.inner.as_ref().unwrap().reconnect_epoch), (1, 1));
+    assert_eq!(
+        (
+            fresh.reconnect_epoch,
+            fresh.inner.as_ref().unwrap().reconnect_epoch
+        ),
+        (1, 1)
+    );
     assert_eq!(counts(&pool), (0, 1), "the old one is not counted any more");
 }
 
@@ -143,12 +174,17 @@ fn no_connection_is_cached_while_a_thread_waits() {
     drop(connection);
     assert!(pool.thread_cache.take().is_none());
     assert_eq!((counts(&pool), pool.state.lock().reserved), ((1, 1), 1));
-    // A later call waits as well, and gets the reserved connection only because no other thread takes it.
+    // A later call waits as well, and gets the reserved connection only because no other thread
+    // takes it.
     let connection = pool.checkout(0).unwrap();
     assert_eq!((counts(&pool), pool.state.lock().reserved), ((0, 1), 0));
     pool.waiters.fetch_sub(1, Ordering::Relaxed);
     drop(connection);
-    assert_eq!(counts(&pool), (0, 1), "it is cached again when no thread waits");
+    assert_eq!(
+        counts(&pool),
+        (0, 1),
+        "it is cached again when no thread waits"
+    );
 }
 
 #[test]

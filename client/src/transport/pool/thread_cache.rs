@@ -1,7 +1,7 @@
 //! Idle connections that a thread finds again without the pool's lock.
 //!
-//! Each slot holds at most one connection. Taking and putting are one pointer swap each. Each thread has a preferred slot, so
-//! threads that share a cluster rarely access the same cache line.
+//! Each slot holds at most one connection. Taking and putting are one pointer swap each. Each
+//! thread has a preferred slot, so threads that share a cluster rarely access the same cache line.
 //!
 //! Leaves out whether a connection may be cached: the pool decides that.
 
@@ -58,7 +58,8 @@ impl ThreadCache {
         self.0.iter().filter_map(|slot| slot.take())
     }
 
-    /// Index of this thread's slot. Threads are spread over the slots in the order of their first access.
+    /// Index of this thread's slot. Threads are spread over the slots in the order of their first
+    /// access.
     fn own_slot(&self) -> usize {
         // Relaxed: the number only spreads the threads.
         static NEXT: AtomicUsize = AtomicUsize::new(0);
@@ -92,11 +93,16 @@ mod tests {
     #[test]
     fn threads_prefer_different_slots() {
         let cache = ThreadCache::new(64);
-        let slot_of_new_thread = || std::thread::scope(|scope| scope.spawn(|| cache.own_slot()).join().unwrap());
+        let slot_of_new_thread =
+            || std::thread::scope(|scope| scope.spawn(|| cache.own_slot()).join().unwrap());
         // Other tests may take numbers in between, so some slots may repeat.
         let mut found: Vec<_> = (0..8).map(|_| slot_of_new_thread()).collect();
         found.dedup();
         assert!(found.len() > 1, "{found:?}");
-        assert_eq!(cache.own_slot(), cache.own_slot(), "a thread keeps its slot");
+        assert_eq!(
+            cache.own_slot(),
+            cache.own_slot(),
+            "a thread keeps its slot"
+        );
     }
 }

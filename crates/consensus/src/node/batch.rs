@@ -12,8 +12,8 @@ use crate::message::{PeerMessage, RaftMessage, entry_of, snapshot_of};
 use crate::persist::{HardState, PersistBatch, RaftSnapshot};
 use crate::voters::{RaftPeer, VoterChange, VoterRole, Voters};
 
-/// The first part of a batch: send `send`, and store `persist`. Then call [`Node::advance`]. Meanwhile,
-/// [`Node::apply_committed`] is possible.
+/// The first part of a batch: send `send`, and store `persist`. Then call [`Node::advance`].
+/// Meanwhile, [`Node::apply_committed`] is possible.
 #[derive(Debug, Default)]
 pub struct Ready {
     /// Messages that can be sent before `persist` is stored.
@@ -33,8 +33,8 @@ pub struct CommittedBatch {
     pub effects: Vec<(u64, MemoryEffect)>,
     /// Ids of the queries of [`Node::read`] that can now be executed with [`Node::query`].
     pub readable: Vec<u64>,
-    /// The state was replaced by a Raft snapshot. The server must apply [`MetadataState::guards`] and
-    /// [`MetadataState::new_owners_since`].
+    /// The state was replaced by a Raft snapshot. The server must apply [`MetadataState::guards`]
+    /// and [`MetadataState::new_owners_since`].
     pub is_new_state: bool,
 }
 
@@ -57,9 +57,15 @@ impl Node {
             self.disk.has_left = false;
             persist.disk = Some(self.disk);
         }
-        self.storing_change = persist.snapshot.as_ref().map(|snapshot| snapshot.voters.changed_at);
+        self.storing_change = persist
+            .snapshot
+            .as_ref()
+            .map(|snapshot| snapshot.voters.changed_at);
         persist.entries = raft.entries().iter().cloned().map(entry_of).collect();
-        self.unsaved_hard_state = raft.hs().map(hard_state_of).or(self.unsaved_hard_state.take());
+        self.unsaved_hard_state = raft
+            .hs()
+            .map(hard_state_of)
+            .or(self.unsaved_hard_state.take());
         if raft.must_sync() || !persist.is_empty() {
             persist.hard_state = self.unsaved_hard_state.take();
         }
@@ -69,13 +75,16 @@ impl Node {
         Some(Ready { send, persist })
     }
 
-    /// Applies the entries that are committed already. It can be called between [`Node::ready`] and [`Node::advance`],
-    /// so that replies do not wait for the disk.
+    /// Applies the entries that are committed already. It can be called between [`Node::ready`] and
+    /// [`Node::advance`], so that replies do not wait for the disk.
     pub fn apply_committed(&mut self) -> Result<CommittedBatch, CorruptState> {
         let mut batch = CommittedBatch::default();
         let mut raft = self.current.take().expect("a batch is ready");
         for state in raft.take_read_states() {
-            self.reads.extend(self.own_read(&state.request_ctx).map(|read| (state.index, read)));
+            self.reads.extend(
+                self.own_read(&state.request_ctx)
+                    .map(|read| (state.index, read)),
+            );
         }
         // Entries in a batch with a snapshot are applied after the snapshot.
         if raft.snapshot().is_empty() {
@@ -86,8 +95,8 @@ impl Node {
         Ok(batch)
     }
 
-    /// Continues after the batch of [`Node::ready`] is on disk. This includes [`Node::apply_committed`] if it was not
-    /// called.
+    /// Continues after the batch of [`Node::ready`] is on disk. This includes
+    /// [`Node::apply_committed`] if it was not called.
     pub fn advance(&mut self) -> Result<CommittedBatch, CorruptState> {
         let mut batch = self.apply_committed()?;
         let mut raft = self.current.take().expect("a batch is ready");
@@ -95,7 +104,8 @@ impl Node {
             let snapshot = snapshot_of(raft.snapshot());
             self.state = MetadataState::decode(&snapshot.data, self.config.space)?;
             self.raw.mut_store().install_snapshot(snapshot);
-            self.clock.entry_applied(self.state.index(), self.state.now_ms());
+            self.clock
+                .entry_applied(self.state.index(), self.state.now_ms());
             self.applied_bytes = 0;
             self.left = None;
             batch.is_new_state = true;
@@ -108,7 +118,9 @@ impl Node {
         if let Some(hard_state) = raft.hs().map(hard_state_of) {
             self.raw.mut_store().set_hard_state(hard_state);
         }
-        batch.send.extend(self.sendable(raft.take_persisted_messages()));
+        batch
+            .send
+            .extend(self.sendable(raft.take_persisted_messages()));
         self.apply(raft.take_committed_entries(), &mut batch)?;
         let mut light = self.raw.advance(raft);
         batch.send.extend(self.sendable(light.take_messages()));
@@ -118,22 +130,36 @@ impl Node {
         Ok(batch)
     }
 
-    fn apply(&mut self, entries: Vec<eraftpb::Entry>, batch: &mut CommittedBatch) -> Result<(), CorruptState> {
+    fn apply(
+        &mut self,
+        entries: Vec<eraftpb::Entry>,
+        batch: &mut CommittedBatch,
+    ) -> Result<(), CorruptState> {
         for entry in entries {
             let index = entry.index;
             let term = entry.term;
             self.applied_bytes += entry.data.len();
             if entry.entry_type != EntryType::EntryNormal {
                 self.state.skip(index);
-                entry_of(entry).change.into_iter().for_each(|change| self.change_voters(change));
+                entry_of(entry)
+                    .change
+                    .into_iter()
+                    .for_each(|change| self.change_voters(change));
             } else if entry.data.is_empty() {
                 self.state.skip(index);
             } else {
                 let entry: Entry = control::decode(&entry.data)?;
-                let MembersReport { shape, position, version, epoch, .. } = *self.state.members();
+                let MembersReport {
+                    shape,
+                    position,
+                    version,
+                    epoch,
+                    ..
+                } = *self.state.members();
                 let result = self.state.apply(index, entry);
                 self.note_applied(&result.effects, result.replies.iter().map(|(key, _)| *key));
-                if (self.state.members().epoch, self.state.members().position) != (epoch, position) {
+                if (self.state.members().epoch, self.state.members().position) != (epoch, position)
+                {
                     self.note_member_change();
                 }
                 self.needs_snapshot |= self.state.members().shape != shape;
@@ -141,26 +167,35 @@ impl Node {
                 self.needs_snapshot |= self.state.members().version != version;
                 self.needs_review |= self.state.members().position != position;
                 batch.replies.extend(result.replies);
-                batch.effects.extend(result.effects.into_iter().map(|effect| (index, effect)));
+                batch
+                    .effects
+                    .extend(result.effects.into_iter().map(|effect| (index, effect)));
                 self.clock.entry_applied(index, self.state.now_ms());
             }
-            // After an entry of its own term, a leader has applied all earlier ones, and so knows the cluster's time.
-            let is_own_term = self.raw.raft.state == StateRole::Leader && term == self.raw.raft.term;
+            // After an entry of its own term, a leader has applied all earlier ones, and so knows
+            // the cluster's time.
+            let is_own_term =
+                self.raw.raft.state == StateRole::Leader && term == self.raw.raft.term;
             if is_own_term && !self.leads() {
                 self.clock.start_leading(self.state.next_expiry_ms());
                 self.needs_review = true;
                 self.is_confirmed = true;
                 self.resend_early_snapshots();
-                std::mem::take(&mut self.early_commands).into_iter().for_each(|request| self.propose(Some(request)));
+                std::mem::take(&mut self.early_commands)
+                    .into_iter()
+                    .for_each(|request| self.propose(Some(request)));
             }
         }
         Ok(())
     }
 
-    fn sendable(&self, messages: Vec<eraftpb::Message>) -> impl Iterator<Item = (RaftPeer, PeerMessage)> {
-        let wanted = messages
-            .into_iter()
-            .filter(|message| !self.is_learner_heartbeat(message) && !self.is_early_snapshot(message));
+    fn sendable(
+        &self,
+        messages: Vec<eraftpb::Message>,
+    ) -> impl Iterator<Item = (RaftPeer, PeerMessage)> {
+        let wanted = messages.into_iter().filter(|message| {
+            !self.is_learner_heartbeat(message) && !self.is_early_snapshot(message)
+        });
         wanted.filter_map(|message| self.addressed(message))
     }
 
@@ -168,14 +203,24 @@ impl Node {
     pub(super) fn addressed(&self, message: eraftpb::Message) -> Option<(RaftPeer, PeerMessage)> {
         let mut message = RaftMessage::of(message)?;
         message.log_number = self.log_number();
-        message.stored_change = if message.is_from_leader() { self.ready_change } else { self.stored_change };
-        Some((RaftPeer::of_raft_id(message.to)?, PeerMessage::Raft(Box::new(message))))
+        message.stored_change = if message.is_from_leader() {
+            self.ready_change
+        } else {
+            self.stored_change
+        };
+        Some((
+            RaftPeer::of_raft_id(message.to)?,
+            PeerMessage::Raft(Box::new(message)),
+        ))
     }
 
     /// Applies a change, which is the last applied entry.
     pub(super) fn change_voters(&mut self, change: VoterChange) {
-        // The engine rejects a change that does not fit the present voters. Such an entry has no effect.
-        let Ok(conf) = self.raw.apply_conf_change(&change.to_raft()) else { return };
+        // The engine rejects a change that does not fit the present voters. Such an entry has no
+        // effect.
+        let Ok(conf) = self.raw.apply_conf_change(&change.to_raft()) else {
+            return;
+        };
         let mut voters = Voters::of(&conf, self.voters().changed_at);
         if voters.voters != self.voters().voters {
             voters.changed_at = self.state.index();
@@ -187,7 +232,8 @@ impl Node {
         if change.role == VoterRole::Removed {
             self.state.forget_disk(change.peer.server, change.peer.disk);
         }
-        // A restart must find the change, and the engine ignores a snapshot that does not name its receiver.
+        // A restart must find the change, and the engine ignores a snapshot that does not name its
+        // receiver.
         if mutant::active() == Mutant::CommitNotStored && !self.leads() {
             self.stored_change = voters.changed_at;
         } else {
@@ -227,12 +273,21 @@ impl Node {
         });
     }
 
-    /// Compacts a long log. Only entries since the last snapshot count, because another snapshot would not remove the
-    /// rest.
+    /// Compacts a long log. Only entries since the last snapshot count, because another snapshot
+    /// would not remove the rest.
     fn compact(&mut self) {
-        let Compaction { log_bytes, kept_entries } = self.config.compaction;
-        let snapshot_bytes = self.raw.store().last_snapshot().map_or(0, |snapshot| snapshot.data.len());
-        if std::mem::take(&mut self.needs_snapshot) || self.applied_bytes >= log_bytes.max(2 * snapshot_bytes) {
+        let Compaction {
+            log_bytes,
+            kept_entries,
+        } = self.config.compaction;
+        let snapshot_bytes = self
+            .raw
+            .store()
+            .last_snapshot()
+            .map_or(0, |snapshot| snapshot.data.len());
+        if std::mem::take(&mut self.needs_snapshot)
+            || self.applied_bytes >= log_bytes.max(2 * snapshot_bytes)
+        {
             self.take_snapshot(kept_entries);
         }
     }
@@ -242,9 +297,16 @@ impl Node {
         self.hurry_all();
         self.send_due_entries();
         let index = self.state.index();
-        let Some(term) = self.raw.store().term_of(index) else { return };
+        let Some(term) = self.raw.store().term_of(index) else {
+            return;
+        };
         let voters = self.raw.store().voters().clone();
-        let snapshot = RaftSnapshot { index, term, voters, data: self.state.encode() };
+        let snapshot = RaftSnapshot {
+            index,
+            term,
+            voters,
+            data: self.state.encode(),
+        };
         let up_to = self.raw.mut_store().compact(snapshot.clone(), kept_entries);
         self.applied_bytes = 0;
         self.to_persist.snapshot = Some(snapshot);
@@ -253,5 +315,9 @@ impl Node {
 }
 
 fn hard_state_of(raft: &eraftpb::HardState) -> HardState {
-    HardState { term: raft.term, vote: raft.vote, commit: raft.commit }
+    HardState {
+        term: raft.term,
+        vote: raft.vote,
+        commit: raft.commit,
+    }
 }

@@ -1,9 +1,11 @@
-//! The beginning of a log. One server writes a Raft snapshot that names the members by their disks, and starts an election.
-//! The others vote with empty logs, and get the snapshot from the leader.
+//! The beginning of a log. One server writes a Raft snapshot that names the members by their disks,
+//! and starts an election. The others vote with empty logs, and get the snapshot from the leader.
 //!
-//! - At the first start, server 0 founds when *all* listed servers have replied that they never had a log. A majority is not
-//!   enough, because the others may have the log of an earlier disk of server 0.
-//! - In a recovery, all servers leave their logs, and the one with the best log founds the next one from all of its entries.
+//! - At the first start, server 0 founds when *all* listed servers have replied that they never had
+//!   a log. A majority is not enough, because the others may have the log of an earlier disk of
+//!   server 0.
+//! - In a recovery, all servers leave their logs, and the one with the best log founds the next one
+//!   from all of its entries.
 
 use mcomp_meta::mutant::{self, Mutant};
 use mcomp_meta::{MetadataState, RECOVERY_GAP};
@@ -34,22 +36,31 @@ impl Node {
     /// The last reply of each listed server about its log, and the state of this one's.
     pub fn listed_logs(&self) -> impl Iterator<Item = Option<LogState>> + Clone {
         let of_peer = |server| self.peer_logs.get(&server).map(|(_, state)| *state);
-        (0..self.config.space.n())
-            .map(move |id| if id == self.config.id { Some(self.log_state()) } else { of_peer(id) })
+        (0..self.config.space.n()).map(move |id| {
+            if id == self.config.id {
+                Some(self.log_state())
+            } else {
+                of_peer(id)
+            }
+        })
     }
 
     /// Whether no server has a log, though the cluster is not new.
     pub fn is_log_lost_everywhere(&self) -> bool {
         !self.has_log()
             && self.leader().is_none()
-            && self.listed_logs().all(|log| log.is_some_and(|log| log != LogState::Present))
+            && self
+                .listed_logs()
+                .all(|log| log.is_some_and(|log| log != LogState::Present))
             && self.listed_logs().any(|log| log == Some(LogState::Lost))
     }
 
     /// Whether only a recovery can give this server a leader again.
     pub fn needs_recovery(&self) -> bool {
-        let is_leaderless = self.leader().is_none() && self.ticks - self.leader_heard_at >= QUIET_TICKS;
-        let has_no_majority = || self.has_log() && 2 * self.lost_voters().count() >= self.voters().voters.len();
+        let is_leaderless =
+            self.leader().is_none() && self.ticks - self.leader_heard_at >= QUIET_TICKS;
+        let has_no_majority =
+            || self.has_log() && 2 * self.lost_voters().count() >= self.voters().voters.len();
         self.is_log_lost_everywhere()
             || is_leaderless && (self.disk.min_log_number > self.log_number() || has_no_majority())
     }
@@ -57,24 +68,36 @@ impl Node {
     /// Voters at whose address there is another disk now.
     fn lost_voters(&self) -> impl Iterator<Item = RaftPeer> {
         self.voters().voters.iter().copied().filter(|voter| {
-            let Some((_, record)) = self.state.members().process(voter.server, voter.disk) else { return true };
-            self.disk_at(voter.server, &record.location.address).is_some_and(|disk| disk != voter.disk)
+            let Some((_, record)) = self.state.members().process(voter.server, voter.disk) else {
+                return true;
+            };
+            self.disk_at(voter.server, &record.location.address)
+                .is_some_and(|disk| disk != voter.disk)
         })
     }
 
-    /// Leaves the log for good, as a new disk that follows only logs from `min_log_number` on. The entries remain for a
-    /// recovery until another log replaces them. Changes that are not on disk yet are lost, as in a crash.
+    /// Leaves the log for good, as a new disk that follows only logs from `min_log_number` on. The
+    /// entries remain for a recovery until another log replaces them. Changes that are not on disk
+    /// yet are lost, as in a crash.
     pub fn leave_log(&mut self, min_log_number: u64) {
         if self.has_log() && mutant::active() != Mutant::RecoverDeletesLogsFirst {
             self.left = Some(self.raw.store().clone());
         }
         let id = draw_disk_id(&mut self.random);
         let has_left = self.has_log() || self.disk.has_left;
-        self.disk = Disk { id, min_log_number: min_log_number.max(self.disk.min_log_number), has_left };
-        let hard_state = HardState { term: self.raw.raft.term, ..HardState::default() };
+        self.disk = Disk {
+            id,
+            min_log_number: min_log_number.max(self.disk.min_log_number),
+            has_left,
+        };
+        let hard_state = HardState {
+            term: self.raw.raft.term,
+            ..HardState::default()
+        };
         self.to_persist.disk = Some(self.disk);
         self.unsaved_hard_state = Some(hard_state);
-        self.raw = engine(self.peer(), RaftLog::empty(hard_state), 0).expect("an empty log is valid");
+        self.raw =
+            engine(self.peer(), RaftLog::empty(hard_state), 0).expect("an empty log is valid");
         self.stored_change = 0;
         self.ready_change = 0;
         self.leader_heard_at = self.ticks;
@@ -83,7 +106,8 @@ impl Node {
         self.clock.stop_leading();
     }
 
-    /// Leaves a log that a recovery has replaced without this server. Another server has the log with this number.
+    /// Leaves a log that a recovery has replaced without this server. Another server has the log
+    /// with this number.
     pub fn hear_of_log(&mut self, log_number: u64) {
         if self.has_log() && log_number > self.log_number() {
             self.leave_log(log_number);
@@ -101,7 +125,11 @@ impl Node {
             disk: self.disk.id,
             former_disk: self.disk.id,
             has_leader: self.leader().is_some(),
-            end: LogEnd { log_number: if index > 0 { self.log_number() } else { 0 }, term, index },
+            end: LogEnd {
+                log_number: if index > 0 { self.log_number() } else { 0 },
+                term,
+                index,
+            },
             term: self.raw.raft.term,
             min_log_number: self.disk.min_log_number,
             versions: None,
@@ -109,36 +137,59 @@ impl Node {
         }
     }
 
-    /// Founds the next log at the time of day `unix_ms`. `reports` are those of all servers after they have left the last one.
+    /// Founds the next log at the time of day `unix_ms`. `reports` are those of all servers after
+    /// they have left the last one.
     ///
     /// # Errors
     /// The reason why this server cannot found. Nothing has changed.
     pub fn recover(&mut self, unix_ms: u64, reports: &[LogReport]) -> Result<(), String> {
         let own = self.log_report(MemoryReport::default());
-        let has_left = self.log_state() == LogState::Lost && own.min_log_number > own.end.log_number;
-        if !has_left || reports.iter().all(|report| (report.server, report.disk) != (own.server, own.disk)) {
+        let has_left =
+            self.log_state() == LogState::Lost && own.min_log_number > own.end.log_number;
+        if !has_left
+            || reports
+                .iter()
+                .all(|report| (report.server, report.disk) != (own.server, own.disk))
+        {
             return Err("this server takes part in another recovery, or in none".into());
         }
-        if reports.iter().any(|report| report.end > own.end) && mutant::active() != Mutant::RecoverFromAnyLog {
+        if reports.iter().any(|report| report.end > own.end)
+            && mutant::active() != Mutant::RecoverFromAnyLog
+        {
             return Err("another server has a better log".into());
         }
         let highest = |number: fn(&LogReport) -> u64| reports.iter().map(number).max().unwrap_or(0);
         let state = self.state_of_left_log()?.recovered(unix_ms, reports);
-        let index = highest(|report| report.end.index.max(report.memory.applied)).max(state.index());
-        let position = ListPosition { log_number: own.min_log_number, index: index.saturating_add(RECOVERY_GAP) };
-        let term = highest(|report| report.term.max(report.end.term)).max(own.term).saturating_add(1);
+        let index =
+            highest(|report| report.end.index.max(report.memory.applied)).max(state.index());
+        let position = ListPosition {
+            log_number: own.min_log_number,
+            index: index.saturating_add(RECOVERY_GAP),
+        };
+        let term = highest(|report| report.term.max(report.end.term))
+            .max(own.term)
+            .saturating_add(1);
         self.found(state, position, (term, unix_ms), reports)
     }
 
-    /// The state after all entries of the log that this server has left. Without one, an empty state.
+    /// The state after all entries of the log that this server has left. Without one, an empty
+    /// state.
     fn state_of_left_log(&self) -> Result<MetadataState, String> {
-        let Some((log, snapshot)) = self.left.as_ref().and_then(|log| Some((log, log.last_snapshot()?))) else {
+        let Some((log, snapshot)) = self
+            .left
+            .as_ref()
+            .and_then(|log| Some((log, log.last_snapshot()?)))
+        else {
             return Ok(MetadataState::new(self.config.space));
         };
-        let mut state = decode_snapshot(snapshot, self.config.space).map_err(|error| error.to_string())?;
+        let mut state =
+            decode_snapshot(snapshot, self.config.space).map_err(|error| error.to_string())?;
         for entry in log.entries_after(snapshot.index) {
             if entry.entry_type == EntryType::EntryNormal && !entry.data.is_empty() {
-                state.apply(entry.index, control::decode(&entry.data).map_err(|error| error.to_string())?);
+                state.apply(
+                    entry.index,
+                    control::decode(&entry.data).map_err(|error| error.to_string())?,
+                );
             }
         }
         Ok(state)
@@ -146,30 +197,50 @@ impl Node {
 
     /// Founds the first log, if this is server 0 and the cluster is new.
     pub(super) fn found_new_cluster(&mut self) {
-        if mutant::active() == Mutant::OneOfTwoGoesOn && self.needs_recovery() && self.voters().voters.len() == 2 {
+        if mutant::active() == Mutant::OneOfTwoGoesOn
+            && self.needs_recovery()
+            && self.voters().voters.len() == 2
+        {
             let lost = self.lost_voters().next();
-            lost.into_iter().for_each(|peer| self.change_voters(VoterChange { peer, role: VoterRole::Removed }));
+            lost.into_iter().for_each(|peer| {
+                self.change_voters(VoterChange {
+                    peer,
+                    role: VoterRole::Removed,
+                })
+            });
         }
         if self.config.id != 0 || self.log_state() != LogState::New {
             return;
         }
         let report = |(server, location): (u32, &ServerLocation)| {
             let disk = self.disk_at(server, &location.address)?;
-            let is_new =
-                server == 0 || self.peer_logs.get(&server) == Some(&(RaftPeer { server, disk }, LogState::New));
-            is_new.then(|| LogReport { server, location: location.clone(), disk, ..LogReport::default() })
+            let is_new = server == 0
+                || self.peer_logs.get(&server) == Some(&(RaftPeer { server, disk }, LogState::New));
+            is_new.then(|| LogReport {
+                server,
+                location: location.clone(),
+                disk,
+                ..LogReport::default()
+            })
         };
         let reports: Vec<LogReport> = (0..).zip(&self.config.listed).filter_map(report).collect();
         let listed = self.config.listed.len();
-        if reports.len() == listed || mutant::active() == Mutant::MajorityIsNew && 2 * reports.len() > listed {
+        if reports.len() == listed
+            || mutant::active() == Mutant::MajorityIsNew && 2 * reports.len() > listed
+        {
             let state = MetadataState::new(self.config.space);
-            let position = ListPosition { log_number: 1, index: 1 };
+            let position = ListPosition {
+                log_number: 1,
+                index: 1,
+            };
             let first = (self.raw.raft.term + 1, self.config.unix_ms);
-            self.found(state, position, first, &reports).expect("mcomp.cfg has valid addresses");
+            self.found(state, position, first, &reports)
+                .expect("mcomp.cfg has valid addresses");
         }
     }
 
-    /// Gives the engine the first snapshot of a log, as a leader would. An election follows when it is stored.
+    /// Gives the engine the first snapshot of a log, as a leader would. An election follows when it
+    /// is stored.
     fn found(
         &mut self,
         mut state: MetadataState,
@@ -179,15 +250,36 @@ impl Node {
     ) -> Result<(), String> {
         let stamp = self.stamp(unix_ms);
         let founded = state.found(position, stamp, &self.config.listed, reports);
-        founded.map_err(|server| format!("the mcomp.cfg of this server must list server {server}"))?;
+        founded
+            .map_err(|server| format!("the mcomp.cfg of this server must list server {server}"))?;
         let voters = first_voters(state.members(), self.peer());
-        let all = reports.iter().map(|report| RaftPeer { server: report.server, disk: report.disk });
+        let all = reports.iter().map(|report| RaftPeer {
+            server: report.server,
+            disk: report.disk,
+        });
         let learners = all.filter(|peer| !voters.contains(peer)).collect();
-        let voters = Voters { voters, learners, changed_at: position.index };
-        let snapshot = Some(RaftSnapshot { index: position.index, term, voters, data: state.encode() });
-        let message = RaftMessage { kind: kind::SNAPSHOT, term, snapshot, ..RaftMessage::default() };
-        self.check_snapshot(&message).map_err(|error| error.to_string())?;
+        let voters = Voters {
+            voters,
+            learners,
+            changed_at: position.index,
+        };
+        let snapshot = Some(RaftSnapshot {
+            index: position.index,
+            term,
+            voters,
+            data: state.encode(),
+        });
+        let message = RaftMessage {
+            kind: kind::SNAPSHOT,
+            term,
+            snapshot,
+            ..RaftMessage::default()
+        };
+        self.check_snapshot(&message)
+            .map_err(|error| error.to_string())?;
         self.must_campaign = true;
-        self.raw.step(message.into_raft()).map_err(|error| error.to_string())
+        self.raw
+            .step(message.into_raft())
+            .map_err(|error| error.to_string())
     }
 }

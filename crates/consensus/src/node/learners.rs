@@ -1,14 +1,20 @@
-//! The messages of the leader to its learners: one heartbeat a second, and in a large cluster the entries of a tick together.
+//! The messages of the leader to its learners: one heartbeat a second, and in a large cluster the
+//! entries of a tick together.
 //!
-//! Example: 100 servers commit 50 allocations in a tick. The voters store each entry at once, and so does the home of its new
-//! memory. The other learners are *lazy*: they get all 50 in one message, and need one disk write for them.
+//! Example: 100 servers commit 50 allocations in a tick. The voters store each entry at once, and
+//! so does the home of its new memory. The other learners are *lazy*: they get all 50 in one
+//! message, and need one disk write for them.
 //!
 //! A lazy learner is *due*, and gets all entries at once, in these cases:
-//! - An entry gives memory of that server to a new owner, or ends an owner's right to memory of which it has a replica.
-//! - An entry is the first in its tick that changes the members, or has the reply to a command that the learner has forwarded.
-//! - The learner has forwarded a command, asked for a read index, or asked for the entries ([`Node::hurry`]).
+//! - An entry gives memory of that server to a new owner, or ends an owner's right to memory of
+//!   which it has a replica.
+//! - An entry is the first in its tick that changes the members, or has the reply to a command that
+//!   the learner has forwarded.
+//! - The learner has forwarded a command, asked for a read index, or asked for the entries
+//!   ([`Node::hurry`]).
 //!
-//! No promise of Raft depends on this, because to the engine a lazy learner is only slow: its window of messages is closed.
+//! No promise of Raft depends on this, because to the engine a lazy learner is only slow: its
+//! window of messages is closed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeInclusive;
@@ -23,9 +29,11 @@ use super::{HEARTBEAT_TICKS, MAX_IN_FLIGHT, MAX_SMALL_CLUSTER, Node};
 use crate::message::PeerMessage;
 use crate::voters::RaftPeer;
 
-/// A learner gets a heartbeat after so many ticks, unless the leader waits for it to store a change.
+/// A learner gets a heartbeat after so many ticks, unless the leader waits for it to store a
+/// change.
 const LEARNER_HEARTBEAT_TICKS: u64 = 10;
-/// Ticks after which the leader forgets a forwarded command that neither has a reply nor waits for a lock or a barrier.
+/// Ticks after which the leader forgets a forwarded command that neither has a reply nor waits for
+/// a lock or a barrier.
 const FORWARD_TICKS: u64 = 50;
 
 /// The lazy learners of a leader. It is empty on other servers, and in a small cluster.
@@ -42,7 +50,8 @@ pub(super) struct LazyLearners {
 }
 
 impl Node {
-    /// Asks the leader for all committed entries, if this server is a lazy learner. Call this before a wait for an entry.
+    /// Asks the leader for all committed entries, if this server is a lazy learner. Call this
+    /// before a wait for an entry.
     pub fn hurry(&mut self) {
         let is_lazy = self.has_lazy_learners() && !self.voters().voters.contains(&self.peer());
         if let Some(leader) = self.leader().filter(|_| is_lazy) {
@@ -61,15 +70,23 @@ impl Node {
             return;
         }
         for peer in self.voters().learners.clone() {
-            let has_stored =
-                self.reports.get(&peer).is_some_and(|report| report.stored_change == self.voters().changed_at);
-            let interval = if has_stored { LEARNER_HEARTBEAT_TICKS } else { HEARTBEAT_TICKS as u64 };
+            let has_stored = self
+                .reports
+                .get(&peer)
+                .is_some_and(|report| report.stored_change == self.voters().changed_at);
+            let interval = if has_stored {
+                LEARNER_HEARTBEAT_TICKS
+            } else {
+                HEARTBEAT_TICKS as u64
+            };
             // The server id spreads the heartbeats over the interval.
             if (self.ticks + u64::from(peer.server)).is_multiple_of(interval) {
                 self.send_heartbeat(peer);
             }
         }
-        self.lazy.forwarded.retain(|key, (_, at)| self.ticks - *at < FORWARD_TICKS || self.state.is_waiting(*key));
+        self.lazy
+            .forwarded
+            .retain(|key, (_, at)| self.ticks - *at < FORWARD_TICKS || self.state.is_waiting(*key));
         self.lazy.has_member_change = false;
         self.hurry_all();
     }
@@ -77,9 +94,17 @@ impl Node {
     /// Closes the windows of the lazy learners, and opens those of members that are no longer lazy.
     pub(super) fn choose_lazy_learners(&mut self) {
         let leads = self.raw.raft.state == StateRole::Leader;
-        let wanted = if leads && self.has_lazy_learners() { self.voters().learners.clone() } else { BTreeSet::new() };
+        let wanted = if leads && self.has_lazy_learners() {
+            self.voters().learners.clone()
+        } else {
+            BTreeSet::new()
+        };
         let before = std::mem::take(&mut self.lazy.sent_commit);
-        for id in before.keys().filter(|peer| !wanted.contains(peer)).map(|peer| peer.raft_id()) {
+        for id in before
+            .keys()
+            .filter(|peer| !wanted.contains(peer))
+            .map(|peer| peer.raft_id())
+        {
             self.raw.raft.adjust_max_inflight_msgs(id, MAX_IN_FLIGHT);
             if leads && self.raw.raft.prs().get(id).is_some() {
                 self.raw.raft.send_append(id);
@@ -90,16 +115,20 @@ impl Node {
         }
         for peer in wanted {
             self.raw.raft.adjust_max_inflight_msgs(peer.raft_id(), 0);
-            self.lazy.sent_commit.insert(peer, before.get(&peer).copied().unwrap_or(0));
+            self.lazy
+                .sent_commit
+                .insert(peer, before.get(&peer).copied().unwrap_or(0));
         }
     }
 
-    /// Sends a heartbeat if this server leads and `peer` is a learner. The heartbeats of the engine reach only the voters,
-    /// because it sends them five times a second and for each read index.
+    /// Sends a heartbeat if this server leads and `peer` is a learner. The heartbeats of the engine
+    /// reach only the voters, because it sends them five times a second and for each read index.
     pub(super) fn send_heartbeat(&mut self, peer: RaftPeer) {
         let raft = &self.raw.raft;
         let is_learner = raft.state == StateRole::Leader && self.voters().learners.contains(&peer);
-        let Some(progress) = raft.prs().get(peer.raft_id()).filter(|_| is_learner) else { return };
+        let Some(progress) = raft.prs().get(peer.raft_id()).filter(|_| is_learner) else {
+            return;
+        };
         let mut message = eraftpb::Message::default();
         message.set_msg_type(MessageType::MsgHeartbeat);
         message.from = raft.id;
@@ -107,8 +136,12 @@ impl Node {
         message.term = raft.term;
         message.commit = progress.matched.min(raft.raft_log.committed);
         if progress.matched < raft.raft_log.last_index() {
-            // Entries may have been lost. The learner then rejects the next message, even an empty one.
-            self.lazy.sent_commit.entry(peer).and_modify(|commit| *commit = 0);
+            // Entries may have been lost. The learner then rejects the next message, even an empty
+            // one.
+            self.lazy
+                .sent_commit
+                .entry(peer)
+                .and_modify(|commit| *commit = 0);
         }
         let addressed = self.addressed(message);
         self.outbox.extend(addressed);
@@ -117,11 +150,13 @@ impl Node {
     /// Whether the engine has made this message as a heartbeat for a learner.
     pub(super) fn is_learner_heartbeat(&self, message: &eraftpb::Message) -> bool {
         let is_learner = |peer| self.voters().learners.contains(&peer);
-        message.msg_type == MessageType::MsgHeartbeat && RaftPeer::of_raft_id(message.to).is_some_and(is_learner)
+        message.msg_type == MessageType::MsgHeartbeat
+            && RaftPeer::of_raft_id(message.to).is_some_and(is_learner)
     }
 
-    /// Whether this is a snapshot for a learner before the leader has committed an entry. A learner cannot become leader, so
-    /// it must not have the only copy of a new log after the founder has lost its disk.
+    /// Whether this is a snapshot for a learner before the leader has committed an entry. A learner
+    /// cannot become leader, so it must not have the only copy of a new log after the founder has
+    /// lost its disk.
     pub(super) fn is_early_snapshot(&self, message: &eraftpb::Message) -> bool {
         let is_learner = |peer| self.voters().learners.contains(&peer);
         let is_early = !self.leads() && mutant::active() != Mutant::LearnerFirst;
@@ -133,7 +168,12 @@ impl Node {
     /// Lets the engine send the snapshots again that were dropped as too early.
     pub(super) fn resend_early_snapshots(&mut self) {
         for peer in self.voters().learners.clone() {
-            if self.raw.raft.prs().get(peer.raft_id()).is_some_and(|progress| progress.state == ProgressState::Snapshot)
+            if self
+                .raw
+                .raft
+                .prs()
+                .get(peer.raft_id())
+                .is_some_and(|progress| progress.state == ProgressState::Snapshot)
             {
                 self.unreachable(peer);
                 self.send_heartbeat(peer);
@@ -148,12 +188,17 @@ impl Node {
         }
         match message {
             PeerMessage::Forward(request) => {
-                let (servers, at) = self.lazy.forwarded.entry(CommandKey::of(request)).or_default();
+                let (servers, at) = self
+                    .lazy
+                    .forwarded
+                    .entry(CommandKey::of(request))
+                    .or_default();
                 servers.insert(from.server);
                 *at = self.ticks;
             }
             PeerMessage::Raft(message) if message.is_read() => {
-                // The learner has applied the last entry late, so its estimate of the time would lengthen leases.
+                // The learner has applied the last entry late, so its estimate of the time would
+                // lengthen leases.
                 let (index, ms) = self.clock.elapsed();
                 self.outbox.push((from, PeerMessage::Elapsed { index, ms }));
             }
@@ -163,13 +208,24 @@ impl Node {
         self.lazy.due.insert(from.server);
     }
 
-    /// Makes the learners due that must act on an applied entry, which has these effects and replies to these commands.
-    pub(super) fn note_applied(&mut self, effects: &[MemoryEffect], replied: impl Iterator<Item = CommandKey>) {
+    /// Makes the learners due that must act on an applied entry, which has these effects and
+    /// replies to these commands.
+    pub(super) fn note_applied(
+        &mut self,
+        effects: &[MemoryEffect],
+        replied: impl Iterator<Item = CommandKey>,
+    ) {
         if self.lazy.sent_commit.is_empty() {
             return;
         }
         for key in replied {
-            self.lazy.due.extend(self.lazy.forwarded.remove(&key).into_iter().flat_map(|(servers, _)| servers));
+            self.lazy.due.extend(
+                self.lazy
+                    .forwarded
+                    .remove(&key)
+                    .into_iter()
+                    .flat_map(|(servers, _)| servers),
+            );
         }
         for effect in effects {
             match *effect {
@@ -192,14 +248,20 @@ impl Node {
     }
 
     fn hurry_replicas(&mut self, addr: u64, len: u64) {
-        let Some(placement) = ReplicaPlacement::new(self.state.members().shape, self.config.replicas) else { return };
+        let Some(placement) =
+            ReplicaPlacement::new(self.state.members().shape, self.config.replicas)
+        else {
+            return;
+        };
         for home in self.homes(addr, len) {
-            self.lazy.due.extend((0..placement.replicas()).map(|replica| placement.server(home, replica)));
+            self.lazy
+                .due
+                .extend((0..placement.replicas()).map(|replica| placement.server(home, replica)));
         }
     }
 
-    /// Makes all lazy learners due after a change of the members. Further changes wait for the end of the tick, because each
-    /// server makes two when a cluster starts.
+    /// Makes all lazy learners due after a change of the members. Further changes wait for the end
+    /// of the tick, because each server makes two when a cluster starts.
     pub(super) fn note_member_change(&mut self) {
         if !std::mem::replace(&mut self.lazy.has_member_change, true) {
             self.hurry_all();
@@ -208,17 +270,28 @@ impl Node {
 
     /// Makes all lazy learners due.
     pub(super) fn hurry_all(&mut self) {
-        self.lazy.due.extend(self.lazy.sent_commit.keys().map(|peer| peer.server));
+        self.lazy
+            .due
+            .extend(self.lazy.sent_commit.keys().map(|peer| peer.server));
     }
 
-    /// Sends all entries to the learners that are due. One whose log is still being probed remains due.
+    /// Sends all entries to the learners that are due. One whose log is still being probed remains
+    /// due.
     pub(super) fn send_due_entries(&mut self) {
         if self.raw.raft.state != StateRole::Leader {
             return;
         }
         for server in std::mem::take(&mut self.lazy.due) {
-            let disks = RaftPeer { server, disk: 0 }..=RaftPeer { server, disk: u64::MAX };
-            let peers: Vec<RaftPeer> = self.lazy.sent_commit.range(disks).map(|(peer, _)| *peer).collect();
+            let disks = RaftPeer { server, disk: 0 }..=RaftPeer {
+                server,
+                disk: u64::MAX,
+            };
+            let peers: Vec<RaftPeer> = self
+                .lazy
+                .sent_commit
+                .range(disks)
+                .map(|(peer, _)| *peer)
+                .collect();
             for peer in peers {
                 if !self.send_entries(peer) {
                     self.lazy.due.insert(server);
@@ -227,12 +300,16 @@ impl Node {
         }
     }
 
-    /// Opens the window of a lazy learner for the entries and the commit index that it lacks. Returns false while the
-    /// engine probes that learner, or sends it a snapshot.
+    /// Opens the window of a lazy learner for the entries and the commit index that it lacks.
+    /// Returns false while the engine probes that learner, or sends it a snapshot.
     fn send_entries(&mut self, peer: RaftPeer) -> bool {
         let raft = &mut self.raw.raft;
         let id = peer.raft_id();
-        if raft.prs().get(id).is_some_and(|progress| progress.state != ProgressState::Replicate) {
+        if raft
+            .prs()
+            .get(id)
+            .is_some_and(|progress| progress.state != ProgressState::Replicate)
+        {
             return false;
         }
         let last = raft.raft_log.last_index();

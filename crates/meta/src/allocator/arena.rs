@@ -1,7 +1,7 @@
 //! Numbered values whose numbers are reused.
 //!
-//! Numbers depend on the history, so no result of the allocator may depend on them. The memory use follows the highest
-//! number of values that existed at the same time.
+//! Numbers depend on the history, so no result of the allocator may depend on them. The memory use
+//! follows the highest number of values that existed at the same time.
 
 use std::ops::{Index, IndexMut};
 
@@ -14,7 +14,10 @@ pub(super) struct Arena<T> {
 
 impl<T> Default for Arena<T> {
     fn default() -> Arena<T> {
-        Arena { values: Vec::new(), unused: Vec::new() }
+        Arena {
+            values: Vec::new(),
+            unused: Vec::new(),
+        }
     }
 }
 
@@ -29,7 +32,10 @@ impl<T> Arena<T> {
             return number;
         }
         let number = u32::try_from(self.values.len()).unwrap_or(u32::MAX);
-        assert!(number < Self::RESERVED, "the allocator has {number} nodes of one kind, which is the maximum");
+        assert!(
+            number < Self::RESERVED,
+            "the allocator has {number} nodes of one kind, which is the maximum"
+        );
         self.values.push(value);
         number
     }

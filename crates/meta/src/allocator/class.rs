@@ -1,9 +1,10 @@
 //! Size classes of small runs.
 //!
-//! A page has 256 grains of 16 bytes. If a page holds `slots` runs, their capacity is the largest possible one: `256 /
-//! slots` grains, rounded down. So little space is wasted at the end of a page, and a capacity of `16 * g` bytes is a
-//! class exactly if `256 / (256 / g) == g`. There are 30 classes: every multiple of 16 up to 288, four to eight steps
-//! in each doubling up to 1,024, then 1,360 and 2,048. Larger sizes use whole pages.
+//! A page has 256 grains of 16 bytes. If a page holds `slots` runs, their capacity is the largest
+//! possible one: `256 / slots` grains, rounded down. So little space is wasted at the end of a
+//! page, and a capacity of `16 * g` bytes is a class exactly if `256 / (256 / g) == g`. There are
+//! 30 classes: every multiple of 16 up to 288, four to eight steps in each doubling up to 1,024,
+//! then 1,360 and 2,048. Larger sizes use whole pages.
 
 /// Bytes of a page, the smallest block of the buddy system.
 pub(super) const PAGE_BYTES: u64 = 4096;
@@ -20,7 +21,11 @@ static OF_GRAINS: [u8; GRAINS as usize / 2 + 1] = {
     let mut grains = 1;
     while grains <= GRAINS / 2 {
         let rounded = GRAINS / (GRAINS / grains);
-        table[grains as usize] = if rounded <= 16 { rounded - 1 } else { 31 - GRAINS / rounded } as u8;
+        table[grains as usize] = if rounded <= 16 {
+            rounded - 1
+        } else {
+            31 - GRAINS / rounded
+        } as u8;
         grains += 1;
     }
     table
@@ -42,7 +47,9 @@ impl Class {
     /// The class for runs of `size` bytes; `None` if they need whole pages.
     pub(super) fn of_size(size: u64) -> Option<Class> {
         let grains = size.div_ceil(GRAIN_BYTES);
-        (1..=u64::from(GRAINS / 2)).contains(&grains).then(|| Class(OF_GRAINS[grains as usize]))
+        (1..=u64::from(GRAINS / 2))
+            .contains(&grains)
+            .then(|| Class(OF_GRAINS[grains as usize]))
     }
 
     /// The class with exactly this capacity.
@@ -58,13 +65,21 @@ impl Class {
     /// Bytes of a run.
     pub(super) fn capacity(self) -> u64 {
         let index = u32::from(self.0);
-        u64::from(if index < 16 { index + 1 } else { GRAINS / (31 - index) }) * GRAIN_BYTES
+        u64::from(if index < 16 {
+            index + 1
+        } else {
+            GRAINS / (31 - index)
+        }) * GRAIN_BYTES
     }
 
     /// Number of runs in a page.
     pub(super) fn slots(self) -> u32 {
         let index = u32::from(self.0);
-        if index < 16 { GRAINS / (index + 1) } else { 31 - index }
+        if index < 16 {
+            GRAINS / (index + 1)
+        } else {
+            31 - index
+        }
     }
 }
 
@@ -86,14 +101,23 @@ mod tests {
         assert!(capacities.is_sorted_by(|a, b| a < b), "{capacities:?}");
         for (number, &capacity) in capacities.iter().enumerate() {
             assert_eq!(Class::of_capacity(capacity), Some(Class(number as u8)));
-            assert_eq!(u64::from(Class(number as u8).slots()), PAGE_BYTES / capacity, "slots of {capacity}");
+            assert_eq!(
+                u64::from(Class(number as u8).slots()),
+                PAGE_BYTES / capacity,
+                "slots of {capacity}"
+            );
         }
-        assert_eq!((capacities[0], capacities[28], capacities[29]), (16, 1360, 2048));
+        assert_eq!(
+            (capacities[0], capacities[28], capacities[29]),
+            (16, 1360, 2048)
+        );
     }
 
     #[test]
     fn other_capacities_have_no_class() {
-        for capacity in (0..=2 * PAGE_BYTES).filter(|c| !(1..=2048).contains(c) || capacity_for(*c) != *c) {
+        for capacity in
+            (0..=2 * PAGE_BYTES).filter(|c| !(1..=2048).contains(c) || capacity_for(*c) != *c)
+        {
             assert_eq!(Class::of_capacity(capacity), None, "{capacity}");
         }
     }
@@ -109,8 +133,14 @@ mod tests {
                 1025..=2048 => capacity * 34 / 100,
                 _ => PAGE_BYTES - 1,
             };
-            assert!(waste <= bound, "{size} bytes get {capacity}, which wastes {waste} instead of at most {bound}");
-            assert!(size < 9 || capacity < 2 * size, "{size} bytes get {capacity}");
+            assert!(
+                waste <= bound,
+                "{size} bytes get {capacity}, which wastes {waste} instead of at most {bound}"
+            );
+            assert!(
+                size < 9 || capacity < 2 * size,
+                "{size} bytes get {capacity}"
+            );
         }
     }
 }

@@ -1,16 +1,17 @@
-//! Free pages as a binary buddy system whose blocks are not stored, but derived from a tree over the address space.
+//! Free pages as a binary buddy system whose blocks are not stored, but derived from a tree over
+//! the address space.
 //!
-//! A leaf has eight words of 64 pages, and a node has eight children. A subtree has no node if all its pages are free,
-//! or all are taken by a run that began before it. For each child, a node stores the number of free pages at both ends,
-//! the longest free run, and the set of orders of its buddies: the aligned free blocks of `2^order` pages that are part
-//! of no larger one.
+//! A leaf has eight words of 64 pages, and a node has eight children. A subtree has no node if all
+//! its pages are free, or all are taken by a run that began before it. For each child, a node
+//! stores the number of free pages at both ends, the longest free run, and the set of orders of its
+//! buddies: the aligned free blocks of `2^order` pages that are part of no larger one.
 //!
-//! So buddies need not be merged: two free buddies are one block because the set of free pages says so. Each result
-//! depends only on the live runs, regardless of the history.
+//! So buddies need not be merged: two free buddies are one block because the set of free pages says
+//! so. Each result depends only on the live runs, regardless of the history.
 //!
-//! A change walks down the tree once, and up again as far as something changes. There are six levels above the leaves
-//! for 64 GiB, ten for 64 TiB, and fourteen for 2^60 bytes. The memory use follows the live runs, because nodes exist
-//! only where free and taken pages are mixed.
+//! A change walks down the tree once, and up again as far as something changes. There are six
+//! levels above the leaves for 64 GiB, ten for 64 TiB, and fourteen for 2^60 bytes. The memory use
+//! follows the live runs, because nodes exist only where free and taken pages are mixed.
 
 mod bits;
 mod leaf;
@@ -41,7 +42,8 @@ pub(super) struct PageTree {
     count: u64,
 }
 
-/// A change of contiguous pages: they become free, a run, the continuation of a run, or a slab (one page).
+/// A change of contiguous pages: they become free, a run, the continuation of a run, or a slab (one
+/// page).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PageChange {
     Free,
@@ -59,17 +61,24 @@ struct NodePath {
 impl PageTree {
     /// A tree for `count` free pages.
     pub(super) fn new(count: u64) -> PageTree {
-        let levels = (1..).find(|&level| count <= pages_of(level)).expect("a level for 2^48 pages");
+        let levels = (1..)
+            .find(|&level| count <= pages_of(level))
+            .expect("a level for 2^48 pages");
         let root = ChildSummary::uniform(FREE, levels);
-        let mut pages = PageTree { nodes: Nodes::default(), root, levels, count };
+        let mut pages = PageTree {
+            nodes: Nodes::default(),
+            root,
+            levels,
+            count,
+        };
         if count < pages_of(levels) {
             pages.apply(count..pages_of(levels), PageChange::Tail);
         }
         pages
     }
 
-    /// Allocates free pages as one run. Like the following functions, returns how many of the two adjacent pages are
-    /// free.
+    /// Allocates free pages as one run. Like the following functions, returns how many of the two
+    /// adjacent pages are free.
     pub(super) fn take(&mut self, run: Range<u64>) -> u64 {
         self.apply(run, PageChange::Run)
     }
@@ -110,10 +119,16 @@ impl PageTree {
     }
 
     fn apply(&mut self, pages: Range<u64>, change: PageChange) -> u64 {
-        debug_assert!(pages.start < pages.end && pages.end <= pages_of(self.levels), "{pages:?}");
+        debug_assert!(
+            pages.start < pages.end && pages.end <= pages_of(self.levels),
+            "{pages:?}"
+        );
         if pages.start / 64 != (pages.end - 1) / 64 {
             self.root = self.apply_in_subtree(self.root, self.levels, 0, &pages, change);
-            let before = pages.start.checked_sub(1).is_some_and(|page| self.is_free(page));
+            let before = pages
+                .start
+                .checked_sub(1)
+                .is_some_and(|page| self.is_free(page));
             return u64::from(before) + u64::from(self.is_free(pages.end));
         }
         let path = self.create_path(pages.start);
@@ -122,24 +137,34 @@ impl PageTree {
 
     fn apply_in_word(&mut self, path: NodePath, pages: Range<u64>, change: PageChange) -> u64 {
         let free_neighbours = self.free_beside(path.word, &pages);
-        apply_to_word(self.nodes.word_mut(path.word), pages.start % 64, pages.end - pages.start, change);
+        apply_to_word(
+            self.nodes.word_mut(path.word),
+            pages.start % 64,
+            pages.end - pages.start,
+            change,
+        );
         self.update_ancestors(pages.start, path);
         free_neighbours
     }
 
-    /// Number of free pages among the two adjacent ones. The given pages are in one word, which usually contains the
-    /// adjacent ones too.
+    /// Number of free pages among the two adjacent ones. The given pages are in one word, which
+    /// usually contains the adjacent ones too.
     fn free_beside(&self, word: u32, pages: &Range<u64>) -> u64 {
         let word = self.nodes.word(word);
         let before = match pages.start % 64 {
             0 => pages.start > 0 && self.is_free(pages.start - 1),
             _ => word.is_free(pages.start - 1),
         };
-        let behind = if pages.end.is_multiple_of(64) { self.is_free(pages.end) } else { word.is_free(pages.end) };
+        let behind = if pages.end.is_multiple_of(64) {
+            self.is_free(pages.end)
+        } else {
+            word.is_free(pages.end)
+        };
         u64::from(before) + u64::from(behind)
     }
 
-    /// Applies a change inside the subtree of `link`, which begins at page `base`. Returns the new link.
+    /// Applies a change inside the subtree of `link`, which begins at page `base`. Returns the new
+    /// link.
     fn apply_in_subtree(
         &mut self,
         link: ChildSummary,
@@ -152,14 +177,25 @@ impl PageTree {
         let from = pages.start.max(base);
         let to = pages.end.min(end);
         if level == 0 {
-            let change = if from > pages.start && change == PageChange::Run { PageChange::Tail } else { change };
+            let change = if from > pages.start && change == PageChange::Run {
+                PageChange::Tail
+            } else {
+                change
+            };
             let word = self.nodes.word_mut(link.number);
             apply_to_word(word, from - base, to - from, change);
             return word.link(link.number);
         }
         if from == base && to == end && !(change == PageChange::Run && base == pages.start) {
             self.release(link.number, level);
-            return ChildSummary::uniform(if change == PageChange::Free { FREE } else { TAKEN }, level);
+            return ChildSummary::uniform(
+                if change == PageChange::Free {
+                    FREE
+                } else {
+                    TAKEN
+                },
+                level,
+            );
         }
         let number = self.create_node(link.number, level);
         let part = pages_of(level - 1);
@@ -182,11 +218,14 @@ impl PageTree {
             nodes[level as usize - 1] = number;
             number = self.nodes.child(number, level, child_of(page, level));
         }
-        Some(NodePath { nodes, word: number })
+        Some(NodePath {
+            nodes,
+            word: number,
+        })
     }
 
-    /// The path to the word of a page. Creates missing nodes, so the caller must change the word and then update its
-    /// ancestors.
+    /// The path to the word of a page. Creates missing nodes, so the caller must change the word
+    /// and then update its ancestors.
     fn create_path(&mut self, page: u64) -> NodePath {
         let mut nodes = [0; MAX_LEVELS];
         let mut number = self.root.number;
@@ -195,7 +234,10 @@ impl PageTree {
             nodes[level as usize - 1] = node;
             number = self.nodes.child(node, level, child_of(page, level));
         }
-        NodePath { nodes, word: number }
+        NodePath {
+            nodes,
+            word: number,
+        }
     }
 
     /// Updates the nodes above a changed word, as far up as their contents change.
@@ -203,7 +245,9 @@ impl PageTree {
         let mut link = self.nodes.word(path.word).link(path.word);
         for level in 1..=self.levels {
             let node = path.nodes[level as usize - 1];
-            let Some(next) = self.nodes.update(node, level, child_of(page, level), link) else { return };
+            let Some(next) = self.nodes.update(node, level, child_of(page, level), link) else {
+                return;
+            };
             link = next;
             if link.number != node {
                 self.nodes.release(node, level);
@@ -214,7 +258,11 @@ impl PageTree {
 
     /// The node with this number, or a new one for a subtree without a node.
     fn create_node(&mut self, number: u32, level: u32) -> u32 {
-        if number < TAKEN { number } else { self.nodes.insert(number, level) }
+        if number < TAKEN {
+            number
+        } else {
+            self.nodes.insert(number, level)
+        }
     }
 
     /// The link to a changed node. Removes the node if its pages are now all free or all taken.

@@ -8,8 +8,9 @@ use super::class::{Class, PAGE_BYTES};
 
 /// A contiguous range of the address space.
 ///
-/// An allocated run starts at a multiple of 16. If its capacity is at most half a page, it is that of a size class, and
-/// the run lies at a multiple of it inside one page. Any other capacity is a number of whole pages.
+/// An allocated run starts at a multiple of 16. If its capacity is at most half a page, it is that
+/// of a size class, and the run lies at a multiple of it inside one page. Any other capacity is a
+/// number of whole pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Run {
     /// First address.
@@ -27,10 +28,11 @@ impl fmt::Display for Run {
 /// Choice of the place for a new run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FitPolicy {
-    /// The lowest address that fits well. Low addresses fill up first, and large free runs stay whole.
+    /// The lowest address that fits well. Low addresses fill up first, and large free runs stay
+    /// whole.
     Pack,
-    /// The lowest address on the server with the most free bytes. If the run does not fit there, like
-    /// [`FitPolicy::Pack`].
+    /// The lowest address on the server with the most free bytes. If the run does not fit there,
+    /// like [`FitPolicy::Pack`].
     Spread,
     /// The lowest address on this server only.
     On(u32),
@@ -52,7 +54,8 @@ pub enum AllocError {
     },
     /// There is not enough contiguous free memory.
     #[error(
-        "no room for {size} bytes: {free} bytes are free, at most {largest} of them contiguous; free memory or request less"
+        "no room for {size} bytes: {free} bytes are free, at most {largest} of them contiguous; \
+         free memory or request less"
     )]
     Full {
         /// Requested bytes.
@@ -95,23 +98,36 @@ pub(super) enum RunKind {
 impl Run {
     /// The run of these pages.
     pub(super) fn of_pages(from: u64, to: u64) -> Run {
-        Run { addr: from * PAGE_BYTES, capacity: (to - from) * PAGE_BYTES }
+        Run {
+            addr: from * PAGE_BYTES,
+            capacity: (to - from) * PAGE_BYTES,
+        }
     }
 
     /// The run of one slot.
     pub(super) fn of_slot(page: u64, class: Class, slot: u32) -> Run {
-        Run { addr: page * PAGE_BYTES + u64::from(slot) * class.capacity(), capacity: class.capacity() }
+        Run {
+            addr: page * PAGE_BYTES + u64::from(slot) * class.capacity(),
+            capacity: class.capacity(),
+        }
     }
 
     /// The slot or the pages of the run, if it is valid in an address space of `space` bytes.
     pub(super) fn kind(self, space: u64) -> Result<RunKind, ReserveError> {
-        if self.addr.checked_add(self.capacity).is_none_or(|end| end > space) {
+        if self
+            .addr
+            .checked_add(self.capacity)
+            .is_none_or(|end| end > space)
+        {
             return Err(ReserveError::Outside { run: self, space });
         }
         let page = self.addr / PAGE_BYTES;
         let offset = self.addr % PAGE_BYTES;
         if self.capacity > 0 && self.capacity.is_multiple_of(PAGE_BYTES) && offset == 0 {
-            return Ok(RunKind::Pages { from: page, to: page + self.capacity / PAGE_BYTES });
+            return Ok(RunKind::Pages {
+                from: page,
+                to: page + self.capacity / PAGE_BYTES,
+            });
         }
         let class = Class::of_capacity(self.capacity).ok_or(ReserveError::Malformed(self))?;
         let slot = offset as u32 / class.capacity() as u32;

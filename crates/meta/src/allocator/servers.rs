@@ -1,7 +1,8 @@
 //! Allocated bytes of each server, and the server with the most free ones.
 //!
-//! The servers form a tournament tree: each inner node holds the winner of its two children. So the server with the
-//! most free bytes is known at once, and a change costs the logarithm of the number of servers.
+//! The servers form a tournament tree: each inner node holds the winner of its two children. So the
+//! server with the most free bytes is known at once, and a change costs the logarithm of the number
+//! of servers.
 
 use std::ops::Range;
 
@@ -17,11 +18,20 @@ pub(super) struct Servers {
 impl Servers {
     /// `n` servers with `pages_each` free pages each.
     pub(super) fn new(pages_each: u64, n: u32) -> Servers {
-        // The first server below each node wins, because all are equal and the lower address is preferred.
+        // The first server below each node wins, because all are equal and the lower address is
+        // preferred.
         let leaves = n.next_power_of_two();
         let first = |node: u32| (node << (leaves.ilog2() - node.ilog2())) & (leaves - 1);
-        let winners = if n > 1 { (0..leaves).map(|node| first(node.max(1))).collect() } else { Vec::new() };
-        Servers { pages_each, taken_bytes: vec![0; n as usize], winners }
+        let winners = if n > 1 {
+            (0..leaves).map(|node| first(node.max(1))).collect()
+        } else {
+            Vec::new()
+        };
+        Servers {
+            pages_each,
+            taken_bytes: vec![0; n as usize],
+            winners,
+        }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -74,19 +84,30 @@ impl Servers {
         while node >= 1 && leaves > 0 {
             let left = self.winner_of(2 * node);
             let right = self.winner_of(2 * node + 1);
-            self.winners[node] = if self.has_more_free(right, left) { right } else { left };
+            self.winners[node] = if self.has_more_free(right, left) {
+                right
+            } else {
+                left
+            };
             node /= 2;
         }
     }
 
     fn winner_of(&self, node: usize) -> u32 {
         let leaves = self.winners.len();
-        if node < leaves { self.winners[node] } else { (node - leaves) as u32 }
+        if node < leaves {
+            self.winners[node]
+        } else {
+            (node - leaves) as u32
+        }
     }
 
-    /// Whether the server `right` has more free bytes than `left`. Leaves beyond the last server never win.
+    /// Whether the server `right` has more free bytes than `left`. Leaves beyond the last server
+    /// never win.
     fn has_more_free(&self, right: u32, left: u32) -> bool {
-        self.taken_bytes.get(right as usize).is_some_and(|&taken| taken < self.taken_bytes[left as usize])
+        self.taken_bytes
+            .get(right as usize)
+            .is_some_and(|&taken| taken < self.taken_bytes[left as usize])
     }
 }
 
@@ -111,7 +132,8 @@ mod tests {
             let mut servers = Servers::new(8, n);
             let mut random = fastrand::Rng::with_seed(u64::from(n));
             for _ in 0..200 {
-                let scan = (0..n as usize).min_by_key(|&server| (servers.taken_bytes(server), server));
+                let scan =
+                    (0..n as usize).min_by_key(|&server| (servers.taken_bytes(server), server));
                 assert_eq!(Some(servers.freest()), scan, "{servers:?}");
                 let page = random.u64(0..8 * u64::from(n));
                 servers.hand_out(page..page + 1, random.u64(1..=4096));
@@ -123,8 +145,16 @@ mod tests {
     fn a_run_counts_on_each_of_its_servers() {
         let mut servers = Servers::new(10, 4);
         servers.hand_out(5..31, 2);
-        assert_eq!((0..4).map(|server| servers.taken_bytes(server)).collect::<Vec<_>>(), [10, 20, 20, 2]);
+        assert_eq!(
+            (0..4)
+                .map(|server| servers.taken_bytes(server))
+                .collect::<Vec<_>>(),
+            [10, 20, 20, 2]
+        );
         servers.take_back(5..31, 2);
-        assert!((0..4).all(|server| servers.taken_bytes(server) == 0), "{servers:?}");
+        assert!(
+            (0..4).all(|server| servers.taken_bytes(server) == 0),
+            "{servers:?}"
+        );
     }
 }

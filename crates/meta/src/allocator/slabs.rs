@@ -1,8 +1,8 @@
 //! Slabs: pages that are cut into slots of one size class.
 //!
-//! The allocator finds a slab by class and page, without the tree of pages. It updates that tree when a page becomes a
-//! slab or stops being one. An empty slab is removed at once, so the slabs depend only on the live runs.
-//! A *closed* slab hands out no more slots.
+//! The allocator finds a slab by class and page, without the tree of pages. It updates that tree
+//! when a page becomes a slab or stops being one. An empty slab is removed at once, so the slabs
+//! depend only on the live runs. A *closed* slab hands out no more slots.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -44,7 +44,8 @@ macro_rules! of {
 
 impl Slabs {
     pub(super) fn new() -> Slabs {
-        let (many, few): (Vec<Class>, Vec<Class>) = Class::all().partition(|class| class.slots() > 64);
+        let (many, few): (Vec<Class>, Vec<Class>) =
+            Class::all().partition(|class| class.slots() > 64);
         Slabs {
             many: many.into_iter().map(ClassSlabs::new).collect(),
             few: few.into_iter().map(ClassSlabs::new).collect(),
@@ -66,13 +67,14 @@ impl Slabs {
         of!(self, class, slabs => slabs.with_room.first().copied())
     }
 
-    /// Allocates a slot of a page, the lowest free one if none is given. Returns the slot, and whether the page has
-    /// become a slab.
+    /// Allocates a slot of a page, the lowest free one if none is given. Returns the slot, and
+    /// whether the page has become a slab.
     pub(super) fn take(&mut self, page: u64, class: Class, slot: Option<u32>) -> (u32, bool) {
         of!(mut self, class, slabs => slabs.take(page, slot))
     }
 
-    /// Frees a slot, and returns whether the page stops being a slab. `None` if the slot was not in use.
+    /// Frees a slot, and returns whether the page stops being a slab. `None` if the slot was not in
+    /// use.
     pub(super) fn release(&mut self, page: u64, class: Class, slot: u32) -> Option<bool> {
         of!(mut self, class, slabs => slabs.release(page, slot))
     }
@@ -85,21 +87,27 @@ impl Slabs {
 
     /// Whether a page is a closed slab.
     pub(super) fn is_closed(&self, page: u64) -> bool {
-        let mut all = self.many.iter().map(|slabs| &slabs.closed).chain(self.few.iter().map(|slabs| &slabs.closed));
+        let mut all = self
+            .many
+            .iter()
+            .map(|slabs| &slabs.closed)
+            .chain(self.few.iter().map(|slabs| &slabs.closed));
         all.any(|closed| closed.contains(&page))
     }
 
     /// Pages of the closed slabs.
     pub(super) fn closed(&self) -> BTreeSet<u64> {
         let many = self.many.iter().flat_map(|slabs| &slabs.closed);
-        many.chain(self.few.iter().flat_map(|slabs| &slabs.closed)).copied().collect()
+        many.chain(self.few.iter().flat_map(|slabs| &slabs.closed))
+            .copied()
+            .collect()
     }
 }
 
 /// The slabs of one class.
 ///
-/// Invariants: `used` contains the bitmap of the used slots of each slab, with at least one bit set. `with_room`
-/// contains the slabs with a free slot that are not `closed`.
+/// Invariants: `used` contains the bitmap of the used slots of each slab, with at least one bit
+/// set. `with_room` contains the slabs with a free slot that are not `closed`.
 #[derive(Clone, Debug)]
 struct ClassSlabs<const WORDS: usize> {
     used: HashMap<u64, [u64; WORDS], BuildHasherDefault<PageHasher>>,
@@ -112,7 +120,12 @@ impl<const WORDS: usize> ClassSlabs<WORDS> {
     fn new(class: Class) -> ClassSlabs<WORDS> {
         let mut full = [0; WORDS];
         (0..class.slots()).for_each(|slot| full[slot as usize / 64] |= 1 << (slot % 64));
-        ClassSlabs { used: HashMap::default(), with_room: BTreeSet::new(), closed: BTreeSet::new(), full }
+        ClassSlabs {
+            used: HashMap::default(),
+            with_room: BTreeSet::new(),
+            closed: BTreeSet::new(),
+            full,
+        }
     }
 
     fn holds(&self, page: u64, slot: u32) -> Option<bool> {
@@ -123,7 +136,10 @@ impl<const WORDS: usize> ClassSlabs<WORDS> {
         let used = self.used.entry(page).or_insert([0; WORDS]);
         let is_new = *used == [0; WORDS];
         let slot = slot.unwrap_or_else(|| first_clear(used));
-        assert!(is_set(&self.full, slot) && !is_set(used, slot), "slot {slot} of page {page} is invalid or in use");
+        assert!(
+            is_set(&self.full, slot) && !is_set(used, slot),
+            "slot {slot} of page {page} is invalid or in use"
+        );
         used[slot as usize / 64] |= 1 << (slot % 64);
         let is_full = *used == self.full;
         if is_new && !is_full {
@@ -164,14 +180,17 @@ fn is_set<const WORDS: usize>(set: &[u64; WORDS], slot: u32) -> bool {
 }
 
 fn first_clear<const WORDS: usize>(set: &[u64; WORDS]) -> u32 {
-    let word = set.iter().position(|&word| word != u64::MAX).expect("the slab has a free slot");
+    let word = set
+        .iter()
+        .position(|&word| word != u64::MAX)
+        .expect("the slab has a free slot");
     word as u32 * 64 + set[word].trailing_ones()
 }
 
 /// Hasher for page numbers.
 ///
-/// A secret is not needed, because an attacker cannot choose pages freely: finding many collisions needs a much larger
-/// address space.
+/// A secret is not needed, because an attacker cannot choose pages freely: finding many collisions
+/// needs a much larger address space.
 #[derive(Clone, Debug, Default)]
 struct PageHasher(u64);
 
@@ -181,7 +200,8 @@ impl Hasher for PageHasher {
     }
 
     fn write_u64(&mut self, page: u64) {
-        // The hash table uses the lowest and the highest bits. The upper half of the product is mixed best.
+        // The hash table uses the lowest and the highest bits. The upper half of the product is
+        // mixed best.
         self.0 = page.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(26);
     }
 

@@ -13,12 +13,16 @@ impl Allocator {
     /// A slab with a free slot, or a free page that can become one.
     fn find_slab(&self, class: Class, policy: FitPolicy) -> Option<u64> {
         let on_server = self.preferred(policy).and_then(|within| {
-            self.slabs.first_with_room(class, &within).or_else(|| self.pages.first_run_in(1, &within))
+            self.slabs
+                .first_with_room(class, &within)
+                .or_else(|| self.pages.first_run_in(1, &within))
         });
         if let FitPolicy::On(_) = policy {
             return on_server;
         }
-        on_server.or_else(|| self.slabs.first(class)).or_else(|| self.pages.best_buddy(1))
+        on_server
+            .or_else(|| self.slabs.first(class))
+            .or_else(|| self.pages.best_buddy(1))
     }
 
     /// Allocates a slot, the lowest free one if none is given. A free page becomes a slab.
@@ -34,12 +38,16 @@ impl Allocator {
 
     /// Whether a slot is free: in a slab of its class, or in a free page.
     pub(super) fn is_vacant(&self, page: u64, class: Class, slot: u32) -> bool {
-        self.slabs.holds(page, class, slot).map_or_else(|| self.pages.is_free(page), |is_used| !is_used)
+        self.slabs
+            .holds(page, class, slot)
+            .map_or_else(|| self.pages.is_free(page), |is_used| !is_used)
     }
 
     /// Frees a slot, and returns whether it was in use.
     pub(super) fn free_slot(&mut self, page: u64, class: Class, slot: u32) -> bool {
-        let Some(was_last) = self.slabs.release(page, class, slot) else { return false };
+        let Some(was_last) = self.slabs.release(page, class, slot) else {
+            return false;
+        };
         if was_last {
             let free_neighbours = self.pages.free(page..page + 1);
             self.count_freed(1, free_neighbours);

@@ -5,7 +5,8 @@ use super::class::PAGE_BYTES;
 
 /// Use and fragmentation of the address space.
 ///
-/// The difference between capacities and requested sizes is left out, because the allocator does not store the sizes.
+/// The difference between capacities and requested sizes is left out, because the allocator does
+/// not store the sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stats {
     /// Bytes of the address space.
@@ -38,7 +39,9 @@ pub struct ServerStats {
 impl Allocator {
     /// Computes the statistics. This costs the logarithm of the address space for each server.
     pub fn stats(&self) -> Stats {
-        let servers: Vec<ServerStats> = (0..self.servers.count()).map(|server| self.server_stats(server)).collect();
+        let servers: Vec<ServerStats> = (0..self.servers.count())
+            .map(|server| self.server_stats(server))
+            .collect();
         let free_bytes = self.space_bytes - self.taken_bytes;
         Stats {
             space_bytes: self.space_bytes,

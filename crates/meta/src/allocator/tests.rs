@@ -11,9 +11,17 @@ use super::*;
 
 #[derive(Clone, Debug)]
 enum Step {
-    Allocate { size: u64, spread: bool },
-    Free { which: prop::sample::Index },
-    Resize { which: prop::sample::Index, size: u64 },
+    Allocate {
+        size: u64,
+        spread: bool,
+    },
+    Free {
+        which: prop::sample::Index,
+    },
+    Resize {
+        which: prop::sample::Index,
+        size: u64,
+    },
 }
 
 /// Sizes around all limits: classes, pages, words of pages, and the largest address space.
@@ -36,7 +44,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Pages of a server and number of servers: spaces of one word, of several words, of several nodes, and of all levels.
+/// Pages of a server and number of servers: spaces of one word, of several words, of several nodes,
+/// and of all levels.
 fn shape() -> impl Strategy<Value = (u64, u32)> {
     prop_oneof![
         (1..=6_u64, 1..=5_u32),
@@ -48,7 +57,11 @@ fn shape() -> impl Strategy<Value = (u64, u32)> {
 }
 
 /// Executes a step on an allocator.
-fn apply(allocator: &mut Allocator, live: &[Run], step: &Step) -> (Option<Result<Run, AllocError>>, Option<Run>) {
+fn apply(
+    allocator: &mut Allocator,
+    live: &[Run],
+    step: &Step,
+) -> (Option<Result<Run, AllocError>>, Option<Run>) {
     match step {
         Step::Allocate { size, spread } => (Some(allocator.allocate(*size, policy(*spread))), None),
         _ if live.is_empty() => (None, None),
@@ -61,7 +74,12 @@ fn apply(allocator: &mut Allocator, live: &[Run], step: &Step) -> (Option<Result
 }
 
 /// Executes the same step on the model, which checks the result.
-fn check_result(model: &mut Model, live: &[Run], step: &Step, result: (Option<Result<Run, AllocError>>, Option<Run>)) {
+fn check_result(
+    model: &mut Model,
+    live: &[Run],
+    step: &Step,
+    result: (Option<Result<Run, AllocError>>, Option<Run>),
+) {
     match step {
         Step::Allocate { size, .. } => model.allocated(*size, result.0.expect("a reply")),
         _ if live.is_empty() => {}
@@ -71,8 +89,8 @@ fn check_result(model: &mut Model, live: &[Run], step: &Step, result: (Option<Re
 }
 
 proptest! {
-    /// All results are right. An allocator that is rebuilt from the live runs returns the same results. At the end, no
-    /// memory is leaked.
+    /// All results are right. An allocator that is rebuilt from the live runs returns the same
+    /// results. At the end, no memory is leaked.
     #[test]
     fn results_are_right_and_depend_on_the_live_runs(
         (pages, n) in shape(),
@@ -132,7 +150,10 @@ proptest! {
 fn assert_unused(allocator: &Allocator, k_bytes: u64, n: u32) {
     let new = Allocator::new(k_bytes, n);
     assert_eq!(allocator.stats(), new.stats());
-    assert_eq!((allocator.stats().free_runs, allocator.largest_free_run()), (1, k_bytes * u64::from(n)));
+    assert_eq!(
+        (allocator.stats().free_runs, allocator.largest_free_run()),
+        (1, k_bytes * u64::from(n))
+    );
     assert_eq!(allocator.pages.node_count(), new.pages.node_count());
 }
 
@@ -140,11 +161,23 @@ fn assert_unused(allocator: &Allocator, k_bytes: u64, n: u32) {
 #[test]
 fn the_largest_space_works() {
     let mut allocator = Allocator::new(MAX_SPACE_BYTES / 256, 256);
-    let all = allocator.allocate(MAX_SPACE_BYTES, FitPolicy::Pack).expect("all of it");
-    assert_eq!(all, Run { addr: 0, capacity: MAX_SPACE_BYTES });
+    let all = allocator
+        .allocate(MAX_SPACE_BYTES, FitPolicy::Pack)
+        .expect("all of it");
+    assert_eq!(
+        all,
+        Run {
+            addr: 0,
+            capacity: MAX_SPACE_BYTES
+        }
+    );
     allocator.free(all);
-    let half = allocator.allocate(MAX_SPACE_BYTES / 2 + 1, FitPolicy::Spread).expect("more than half");
-    let small: Vec<Run> = (0..500).map(|_| allocator.allocate(100, FitPolicy::Spread).expect("room")).collect();
+    let half = allocator
+        .allocate(MAX_SPACE_BYTES / 2 + 1, FitPolicy::Spread)
+        .expect("more than half");
+    let small: Vec<Run> = (0..500)
+        .map(|_| allocator.allocate(100, FitPolicy::Spread).expect("room"))
+        .collect();
     let nodes = allocator.pages.node_count();
     assert!(nodes < 5000, "{nodes} nodes for 501 runs");
     for run in small {

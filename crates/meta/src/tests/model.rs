@@ -12,20 +12,61 @@ use super::*;
 #[derive(Clone, Debug)]
 enum Step {
     Wait(u64),
-    Allocate { client: usize, size: u64, lease_ms: Option<u64>, name: Option<u8> },
-    Place { client: usize, parts: Vec<(u32, u64)>, name: Option<u8> },
-    Free { nth: usize },
-    Resize { nth: usize, size: u64 },
-    Publish { nth: usize, name: u8, replaces: Option<usize> },
-    Rename { from: u8, to: u8 },
-    Renew { nth: usize, lease_ms: u64 },
-    Release { nth: usize },
-    Acquire { client: usize, name: u8, wait_ms: u64 },
-    Unlock { client: usize, name: u8 },
-    KeepAlive { client: usize },
-    Repeat { client: usize },
-    Reopen { client: usize },
-    FreeOrphans { client: usize },
+    Allocate {
+        client: usize,
+        size: u64,
+        lease_ms: Option<u64>,
+        name: Option<u8>,
+    },
+    Place {
+        client: usize,
+        parts: Vec<(u32, u64)>,
+        name: Option<u8>,
+    },
+    Free {
+        nth: usize,
+    },
+    Resize {
+        nth: usize,
+        size: u64,
+    },
+    Publish {
+        nth: usize,
+        name: u8,
+        replaces: Option<usize>,
+    },
+    Rename {
+        from: u8,
+        to: u8,
+    },
+    Renew {
+        nth: usize,
+        lease_ms: u64,
+    },
+    Release {
+        nth: usize,
+    },
+    Acquire {
+        client: usize,
+        name: u8,
+        wait_ms: u64,
+    },
+    Unlock {
+        client: usize,
+        name: u8,
+    },
+    KeepAlive {
+        client: usize,
+    },
+    Repeat {
+        client: usize,
+    },
+    Reopen {
+        client: usize,
+    },
+    FreeOrphans {
+        client: usize,
+    },
     Recode,
 }
 
@@ -58,7 +99,8 @@ fn step() -> impl Strategy<Value = Step> {
 fn parts() -> impl Strategy<Value = Vec<(u32, u64)>> {
     let whole = (0..3u32, (1..6u64).prop_map(|blocks| blocks * BLOCK_SIZE));
     let last = (0..3u32, prop_oneof![1u64..200, 1u64..20_000]);
-    (prop::collection::vec(whole, 0..4), last).prop_map(|(parts, last)| [parts, vec![last]].concat())
+    (prop::collection::vec(whole, 0..4), last)
+        .prop_map(|(parts, last)| [parts, vec![last]].concat())
 }
 
 /// An allocation in the model.
@@ -99,8 +141,17 @@ const TTL_MS: u64 = 2500;
 impl Model {
     fn new() -> Model {
         let mut harness = Harness::new();
-        let clients = (0..4).map(|_| (harness.open(TTL_MS), harness.now_ms + TTL_MS)).collect();
-        Model { harness, clients, last: vec![None; 4], allocations: BTreeMap::new(), locks: BTreeMap::new(), fence: 0 }
+        let clients = (0..4)
+            .map(|_| (harness.open(TTL_MS), harness.now_ms + TTL_MS))
+            .collect();
+        Model {
+            harness,
+            clients,
+            last: vec![None; 4],
+            allocations: BTreeMap::new(),
+            locks: BTreeMap::new(),
+            fence: 0,
+        }
     }
 
     fn is_alive(&self, client: usize) -> bool {
@@ -108,83 +159,181 @@ impl Model {
     }
 
     /// Sends a command; `None` if it waits.
-    fn request(&mut self, client: usize, command: Command) -> Option<Result<CommandResult, Status>> {
+    fn request(
+        &mut self,
+        client: usize,
+        command: Command,
+    ) -> Option<Result<CommandResult, Status>> {
         let alive = self.is_alive(client);
-        let reply = self.clients[client].0.send(&mut self.harness, command.clone());
+        let reply = self.clients[client]
+            .0
+            .send(&mut self.harness, command.clone());
         self.last[client] = Some((command, reply.clone()));
         if alive {
             self.clients[client].1 = self.harness.now_ms + TTL_MS;
         } else {
-            assert_eq!(reply.clone().unwrap().unwrap_err().status, Status::NoSession);
+            assert_eq!(
+                reply.clone().unwrap().unwrap_err().status,
+                Status::NoSession
+            );
         }
-        reply.map(|reply| reply.map(|reply| reply.result).map_err(|error| error.status))
+        reply.map(|reply| {
+            reply
+                .map(|reply| reply.result)
+                .map_err(|error| error.status)
+        })
     }
 
     fn step(&mut self, step: Step) {
         let addr_of = |allocations: &BTreeMap<u64, ModelAllocation>, nth: usize| {
-            allocations.keys().nth(nth % allocations.len().max(1)).copied()
+            allocations
+                .keys()
+                .nth(nth % allocations.len().max(1))
+                .copied()
         };
         match step {
             Step::Wait(ms) => self.wait(ms),
-            Step::Allocate { client, size, lease_ms, name } => {
-                self.allocate(client, AllocationSpec { lease_ms, ..bytes(size) }, name)
-            }
-            Step::Place { client, parts, name } => {
+            Step::Allocate {
+                client,
+                size,
+                lease_ms,
+                name,
+            } => self.allocate(
+                client,
+                AllocationSpec {
+                    lease_ms,
+                    ..bytes(size)
+                },
+                name,
+            ),
+            Step::Place {
+                client,
+                parts,
+                name,
+            } => {
                 let size = parts.iter().map(|(_, size)| size).sum();
-                self.allocate(client, AllocationSpec { parts, ..bytes(size) }, name)
+                self.allocate(
+                    client,
+                    AllocationSpec {
+                        parts,
+                        ..bytes(size)
+                    },
+                    name,
+                )
             }
             Step::Free { nth } => {
-                let Some(addr) = addr_of(&self.allocations, nth) else { return };
-                let Some(client) = (0..4).find(|client| self.is_alive(*client)) else { return };
+                let Some(addr) = addr_of(&self.allocations, nth) else {
+                    return;
+                };
+                let Some(client) = (0..4).find(|client| self.is_alive(*client)) else {
+                    return;
+                };
                 let generation = Some(self.allocations[&addr].generation);
-                let reply = self.request(client, Command::Free { addr, generation }).unwrap();
+                let reply = self
+                    .request(client, Command::Free { addr, generation })
+                    .unwrap();
                 match self.allocations[&addr].lease {
                     Some(_) => assert_eq!(reply, Err(Status::Fenced)),
                     None => {
                         let freed = self.allocations.remove(&addr).unwrap();
-                        assert_eq!(reply, Ok(CommandResult::Freed { allocations: 1, bytes: freed.size }));
+                        assert_eq!(
+                            reply,
+                            Ok(CommandResult::Freed {
+                                allocations: 1,
+                                bytes: freed.size
+                            })
+                        );
                     }
                 }
             }
             Step::Resize { nth, size } => {
-                let Some(addr) = addr_of(&self.allocations, nth) else { return };
-                let Some(client) = (0..4).find(|client| self.is_alive(*client)) else { return };
+                let Some(addr) = addr_of(&self.allocations, nth) else {
+                    return;
+                };
+                let Some(client) = (0..4).find(|client| self.is_alive(*client)) else {
+                    return;
+                };
                 let allocation = &self.allocations[&addr];
                 let is_foreign = allocation.lease.is_some() && allocation.owner != Some(client);
                 let is_split = allocation.is_split;
-                match self.request(client, Command::Resize { addr, size, generation: None }).unwrap() {
+                match self
+                    .request(
+                        client,
+                        Command::Resize {
+                            addr,
+                            size,
+                            generation: None,
+                        },
+                    )
+                    .unwrap()
+                {
                     reply if is_split => assert_eq!(reply, Err(Status::Invalid)),
                     reply if is_foreign => assert_eq!(reply, Err(Status::Fenced)),
                     Ok(CommandResult::Allocation(allocation)) => {
                         assert_eq!((allocation.addr, allocation.size), (addr, size));
                         let model = self.allocations.get_mut(&addr).unwrap();
-                        assert_eq!(allocation.generation != model.generation, size < model.size, "only if it shrinks");
+                        assert_eq!(
+                            allocation.generation != model.generation,
+                            size < model.size,
+                            "only if it shrinks"
+                        );
                         (model.size, model.generation) = (size, allocation.generation);
                     }
                     reply => assert_eq!(reply, Err(Status::Full)),
                 }
             }
-            Step::Publish { nth, name, replaces } => {
-                let Some(addr) = addr_of(&self.allocations, nth) else { return };
+            Step::Publish {
+                nth,
+                name,
+                replaces,
+            } => {
+                let Some(addr) = addr_of(&self.allocations, nth) else {
+                    return;
+                };
                 let old = replaces.and_then(|nth| addr_of(&self.allocations, nth));
                 self.publish(addr, format!("name-{name}"), old);
             }
             Step::Rename { from, to } => self.rename(format!("name-{from}"), format!("name-{to}")),
             Step::Renew { nth, lease_ms } => {
-                let Some(addr) = addr_of(&self.allocations, nth) else { return };
-                let Some(client) = (0..4).find(|client| self.is_alive(*client)) else { return };
-                let Some((lease, _)) = self.allocations[&addr].lease else { return };
-                assert!(self.request(client, Command::Renew { lease, lease_ms }).unwrap().is_ok());
-                self.allocations.get_mut(&addr).unwrap().lease = Some((lease, self.harness.now_ms + lease_ms));
+                let Some(addr) = addr_of(&self.allocations, nth) else {
+                    return;
+                };
+                let Some(client) = (0..4).find(|client| self.is_alive(*client)) else {
+                    return;
+                };
+                let Some((lease, _)) = self.allocations[&addr].lease else {
+                    return;
+                };
+                assert!(
+                    self.request(client, Command::Renew { lease, lease_ms })
+                        .unwrap()
+                        .is_ok()
+                );
+                self.allocations.get_mut(&addr).unwrap().lease =
+                    Some((lease, self.harness.now_ms + lease_ms));
             }
             Step::Release { nth } => {
-                let Some(addr) = addr_of(&self.allocations, nth) else { return };
-                let Some(client) = (0..4).find(|client| self.is_alive(*client)) else { return };
-                let Some((lease, _)) = self.allocations[&addr].lease else { return };
-                assert!(self.request(client, Command::Release { lease }).unwrap().is_ok());
+                let Some(addr) = addr_of(&self.allocations, nth) else {
+                    return;
+                };
+                let Some(client) = (0..4).find(|client| self.is_alive(*client)) else {
+                    return;
+                };
+                let Some((lease, _)) = self.allocations[&addr].lease else {
+                    return;
+                };
+                assert!(
+                    self.request(client, Command::Release { lease })
+                        .unwrap()
+                        .is_ok()
+                );
                 self.allocations.remove(&addr);
             }
-            Step::Acquire { client, name, wait_ms } => self.acquire(client, name, wait_ms),
+            Step::Acquire {
+                client,
+                name,
+                wait_ms,
+            } => self.acquire(client, name, wait_ms),
             Step::Unlock { client, name } => self.unlock(client, name),
             Step::KeepAlive { client } => drop(self.request(client, Command::KeepAlive)),
             Step::Repeat { client } => self.repeat(client),
@@ -192,7 +341,8 @@ impl Model {
             Step::FreeOrphans { client } => self.free_orphans(client),
             Step::Recode => {
                 let encoded = self.harness.state.encode();
-                self.harness.state = MetadataState::decode(&encoded, self.harness.state.space()).unwrap();
+                self.harness.state =
+                    MetadataState::decode(&encoded, self.harness.state.space()).unwrap();
                 assert_eq!(self.harness.state.encode(), encoded);
             }
         }
@@ -200,10 +350,22 @@ impl Model {
     }
 
     fn allocate(&mut self, client: usize, spec: AllocationSpec, name: Option<u8>) {
-        let AllocationSpec { size, lease_ms, parts, .. } = spec.clone();
+        let AllocationSpec {
+            size,
+            lease_ms,
+            parts,
+            ..
+        } = spec.clone();
         let name = name.map(|name| format!("name-{name}"));
-        let is_name_taken = name.is_some() && self.allocations.values().any(|allocation| allocation.name == name);
-        let spec = AllocationSpec { name: name.clone(), ..spec };
+        let is_name_taken = name.is_some()
+            && self
+                .allocations
+                .values()
+                .any(|allocation| allocation.name == name);
+        let spec = AllocationSpec {
+            name: name.clone(),
+            ..spec
+        };
         let alive = self.is_alive(client);
         let reply = self.request(client, Command::Allocate(spec)).unwrap();
         let allocation = match reply {
@@ -214,39 +376,77 @@ impl Model {
         };
         assert!(!is_name_taken);
         self.check_place(&allocation, &parts);
-        assert!(self.allocations.values().all(|earlier| earlier.generation < allocation.generation));
-        let lease = lease_ms.map(|lease_ms| (allocation.lease.unwrap().id, self.harness.now_ms + lease_ms));
+        assert!(
+            self.allocations
+                .values()
+                .all(|earlier| earlier.generation < allocation.generation)
+        );
+        let lease =
+            lease_ms.map(|lease_ms| (allocation.lease.unwrap().id, self.harness.now_ms + lease_ms));
         let (generation, is_split) = (allocation.generation, parts.len() > 1);
-        let new = ModelAllocation { size, generation, lease, owner: Some(client), is_orphan: false, is_split, name };
+        let new = ModelAllocation {
+            size,
+            generation,
+            lease,
+            owner: Some(client),
+            is_orphan: false,
+            is_split,
+            name,
+        };
         self.allocations.insert(allocation.addr, new);
     }
 
-    /// Checks that a new allocation overlaps no other one, is where its parts demand, and is found by its addresses.
+    /// Checks that a new allocation overlaps no other one, is where its parts demand, and is found
+    /// by its addresses.
     fn check_place(&self, new: &Allocation, parts: &[(u32, u64)]) {
         let state = &self.harness.state;
-        let others: Vec<Allocation> = state.all_allocations().filter(|other| other.addr != new.addr).collect();
+        let others: Vec<Allocation> = state
+            .all_allocations()
+            .filter(|other| other.addr != new.addr)
+            .collect();
         for (addr, len) in new.reserved_ranges() {
-            let overlaps = |(start, other_len): &(u64, u64)| *start < addr + len && addr < start + other_len;
-            assert_eq!(others.iter().flat_map(Allocation::reserved_ranges).find(overlaps), None, "{new:?}");
-            let found = state.query(&Query::At { addr: addr + len - 1 });
-            assert!(matches!(found, QueryResult::Allocation(Some(found)) if found.generation == new.generation));
+            let overlaps =
+                |(start, other_len): &(u64, u64)| *start < addr + len && addr < start + other_len;
+            assert_eq!(
+                others
+                    .iter()
+                    .flat_map(Allocation::reserved_ranges)
+                    .find(overlaps),
+                None,
+                "{new:?}"
+            );
+            let found = state.query(&Query::At {
+                addr: addr + len - 1,
+            });
+            assert!(
+                matches!(found, QueryResult::Allocation(Some(found)) if found.generation == new.generation)
+            );
         }
         let on_one_server = |(addr, size): (u64, u64)| {
             assert_eq!(addr / K_BYTES, (addr + size - 1) / K_BYTES, "{new:?}");
             ((addr / K_BYTES) as u32, size)
         };
-        assert!(parts.is_empty() || new.ranges().map(on_one_server).eq(parts.iter().copied()), "{new:?}");
+        assert!(
+            parts.is_empty() || new.ranges().map(on_one_server).eq(parts.iter().copied()),
+            "{new:?}"
+        );
     }
 
     fn addr_named(&self, name: &str) -> Option<u64> {
-        self.allocations.iter().find(|(_, allocation)| allocation.name.as_deref() == Some(name)).map(|(addr, _)| *addr)
+        self.allocations
+            .iter()
+            .find(|(_, allocation)| allocation.name.as_deref() == Some(name))
+            .map(|(addr, _)| *addr)
     }
 
-    /// Publishes on the condition that the allocation at `old` has the name, or without `old` that the name is free.
+    /// Publishes on the condition that the allocation at `old` has the name, or without `old` that
+    /// the name is free.
     fn publish(&mut self, addr: u64, name: String, old: Option<u64>) {
         let new = self.allocations[&addr].clone();
         let Some(client) = new.owner else { return };
-        let replaces = old.map_or(Replaces::Nothing, |old| Replaces::Generation(self.allocations[&old].generation));
+        let replaces = old.map_or(Replaces::Nothing, |old| {
+            Replaces::Generation(self.allocations[&old].generation)
+        });
         let expected = match self.addr_named(&name) {
             _ if new.name.is_some() || new.lease.is_some() => Err(Status::Invalid),
             None if old.is_some() => Err(Status::NotFound),
@@ -255,21 +455,46 @@ impl Model {
             _ => Ok(()),
         };
         let (generation, labels) = (new.generation, Vec::new());
-        let publication = Publication { addr, generation, name: name.clone(), labels, replaces };
+        let publication = Publication {
+            addr,
+            generation,
+            name: name.clone(),
+            labels,
+            replaces,
+        };
         let reply = self.request(client, Command::Publish(vec![publication]));
         assert_eq!(reply.unwrap().map(drop), expected);
         if expected.is_ok() {
             self.allocations.retain(|addr, _| Some(*addr) != old);
-            self.allocations.insert(addr, ModelAllocation { name: Some(name), owner: None, ..new });
+            self.allocations.insert(
+                addr,
+                ModelAllocation {
+                    name: Some(name),
+                    owner: None,
+                    ..new
+                },
+            );
         }
     }
 
     fn rename(&mut self, from: String, to: String) {
-        let Some(client) = (0..4).find(|client| self.is_alive(*client)) else { return };
+        let Some(client) = (0..4).find(|client| self.is_alive(*client)) else {
+            return;
+        };
         let source = self.addr_named(&from);
         let target = self.addr_named(&to).filter(|_| from != to);
-        let reply = self.request(client, Command::Rename { from, to: to.clone() }).unwrap();
-        let Some(source) = source else { return assert_eq!(reply, Err(Status::NotFound)) };
+        let reply = self
+            .request(
+                client,
+                Command::Rename {
+                    from,
+                    to: to.clone(),
+                },
+            )
+            .unwrap();
+        let Some(source) = source else {
+            return assert_eq!(reply, Err(Status::NotFound));
+        };
         if target.is_some_and(|target| self.allocations[&target].lease.is_some()) {
             return assert_eq!(reply, Err(Status::Fenced));
         }
@@ -280,7 +505,14 @@ impl Model {
 
     fn acquire(&mut self, client: usize, name: u8, wait_ms: u64) {
         let alive = self.is_alive(client);
-        let reply = self.request(client, Command::Acquire { name: format!("lock-{name}"), permits: 1, wait_ms });
+        let reply = self.request(
+            client,
+            Command::Acquire {
+                name: format!("lock-{name}"),
+                permits: 1,
+                wait_ms,
+            },
+        );
         if !alive {
             return;
         }
@@ -290,12 +522,20 @@ impl Model {
             Some(Ok(CommandResult::Locked { fence, .. })) => {
                 assert!(queue.is_empty() && fence > self.fence);
                 self.fence = fence;
-                queue.push(InQueue { client, number, deadline_ms: u64::MAX });
+                queue.push(InQueue {
+                    client,
+                    number,
+                    deadline_ms: u64::MAX,
+                });
             }
             Some(Err(Status::Locked)) => assert!(wait_ms == 0 && !queue.is_empty()),
             None => {
                 assert!(!queue.is_empty());
-                queue.push(InQueue { client, number, deadline_ms: self.harness.now_ms + wait_ms });
+                queue.push(InQueue {
+                    client,
+                    number,
+                    deadline_ms: self.harness.now_ms + wait_ms,
+                });
             }
             other => panic!("{other:?}"),
         }
@@ -303,9 +543,20 @@ impl Model {
 
     fn unlock(&mut self, client: usize, name: u8) {
         let alive = self.is_alive(client);
-        let at = self.locks.get(&name).and_then(|queue| queue.iter().position(|entry| entry.client == client));
+        let at = self
+            .locks
+            .get(&name)
+            .and_then(|queue| queue.iter().position(|entry| entry.client == client));
         let taken_by = at.map_or(FIRST_WAIT, |at| self.locks[&name][at].number);
-        let reply = self.request(client, Command::Unlock { name: format!("lock-{name}"), taken_by }).unwrap();
+        let reply = self
+            .request(
+                client,
+                Command::Unlock {
+                    name: format!("lock-{name}"),
+                    taken_by,
+                },
+            )
+            .unwrap();
         assert_eq!(reply.is_ok(), alive && at.is_some());
         if let Some(at) = at.filter(|_| alive) {
             self.locks.get_mut(&name).unwrap().remove(at);
@@ -313,7 +564,9 @@ impl Model {
     }
 
     fn repeat(&mut self, client: usize) {
-        let Some((command, first)) = self.last[client].clone() else { return };
+        let Some((command, first)) = self.last[client].clone() else {
+            return;
+        };
         if !self.is_alive(client) || matches!(command, Command::KeepAlive) {
             return;
         }
@@ -326,7 +579,9 @@ impl Model {
 
     fn reopen(&mut self, client: usize) {
         if self.is_alive(client) {
-            self.request(client, Command::CloseSession).unwrap().unwrap();
+            self.request(client, Command::CloseSession)
+                .unwrap()
+                .unwrap();
             self.end_session(client, false);
         }
         self.last[client] = None;
@@ -343,13 +598,26 @@ impl Model {
                 .filter(|(_, h)| h.is_orphan && h.lease.is_none())
                 .map(|(addr, _)| *addr)
                 .collect();
-            let bytes = gone.iter().map(|addr| self.allocations.remove(addr).unwrap().size).sum();
-            assert_eq!(reply, Ok(CommandResult::Freed { allocations: gone.len() as u64, bytes }));
+            let bytes = gone
+                .iter()
+                .map(|addr| self.allocations.remove(addr).unwrap().size)
+                .sum();
+            assert_eq!(
+                reply,
+                Ok(CommandResult::Freed {
+                    allocations: gone.len() as u64,
+                    bytes
+                })
+            );
         }
     }
 
     fn end_session(&mut self, client: usize, died: bool) {
-        for allocation in self.allocations.values_mut().filter(|allocation| allocation.owner == Some(client)) {
+        for allocation in self
+            .allocations
+            .values_mut()
+            .filter(|allocation| allocation.owner == Some(client))
+        {
             (allocation.owner, allocation.is_orphan) = (None, died);
         }
         for queue in self.locks.values_mut() {
@@ -375,7 +643,11 @@ impl Model {
             }
         }
         self.harness.wait(ms);
-        self.allocations.retain(|_, allocation| allocation.lease.is_none_or(|(_, deadline_ms)| deadline_ms > until_ms));
+        self.allocations.retain(|_, allocation| {
+            allocation
+                .lease
+                .is_none_or(|(_, deadline_ms)| deadline_ms > until_ms)
+        });
     }
 
     /// Compares the state with the model.
@@ -386,19 +658,40 @@ impl Model {
             }
         }
         let now_ms = self.harness.now_ms;
-        self.allocations.retain(|_, allocation| allocation.lease.is_none_or(|(_, deadline_ms)| deadline_ms > now_ms));
-        let actual: Vec<_> =
-            self.harness.state.all_allocations().map(|r| (r.addr, r.size, r.generation, r.name)).collect();
-        let expected: Vec<_> =
-            self.allocations.iter().map(|(a, h)| (*a, h.size, h.generation, h.name.clone())).collect();
+        self.allocations.retain(|_, allocation| {
+            allocation
+                .lease
+                .is_none_or(|(_, deadline_ms)| deadline_ms > now_ms)
+        });
+        let actual: Vec<_> = self
+            .harness
+            .state
+            .all_allocations()
+            .map(|r| (r.addr, r.size, r.generation, r.name))
+            .collect();
+        let expected: Vec<_> = self
+            .allocations
+            .iter()
+            .map(|(a, h)| (*a, h.size, h.generation, h.name.clone()))
+            .collect();
         assert_eq!(actual, expected);
-        let QueryResult::Locks { locks, .. } = self.harness.state.query(&Query::Locks { from: String::new() }) else {
+        let QueryResult::Locks { locks, .. } = self.harness.state.query(&Query::Locks {
+            from: String::new(),
+        }) else {
             panic!()
         };
-        let actual: Vec<_> = locks.iter().map(|l| (l.name.clone(), l.holders[0].0, l.waiting)).collect();
+        let actual: Vec<_> = locks
+            .iter()
+            .map(|l| (l.name.clone(), l.holders[0].0, l.waiting))
+            .collect();
         let queues = self.locks.iter().filter(|(_, queue)| !queue.is_empty());
-        let queues =
-            queues.map(|(name, q)| (format!("lock-{name}"), self.clients[q[0].client].0.session, q.len() as u64 - 1));
+        let queues = queues.map(|(name, q)| {
+            (
+                format!("lock-{name}"),
+                self.clients[q[0].client].0.session,
+                q.len() as u64 - 1,
+            )
+        });
         assert_eq!(actual, queues.collect::<Vec<_>>());
     }
 }

@@ -1,7 +1,9 @@
-//! Scripts for the metadata: sequences of commands, with their replies and their effects on the memory.
+//! Scripts for the metadata: sequences of commands, with their replies and their effects on the
+//! memory.
 //!
-//! `format.rs` describes the format. Sizes are in bytes or with `K`, times with `ms` or `s`. After each command the
-//! runner checks the invariants, and that the state stays the same when it is encoded and decoded.
+//! `format.rs` describes the format. Sizes are in bytes or with `K`, times with `ms` or `s`. After
+//! each command the runner checks the invariants, and that the state stays the same when it is
+//! encoded and decoded.
 //!
 //! | command | |
 //! |---|---|
@@ -37,8 +39,8 @@ use mcomp_meta::mutant::{self, Mutant};
 use mcomp_meta::{CommandError, CommandKey, Entry, MemoryEffect, MetadataState, Stamp};
 use mcomp_wire::members::{ListPosition, ServerLocation, VersionRange};
 use mcomp_wire::meta::{
-    Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, Extent, FIRST_WAIT, Lease, Owner,
-    Publication, Query, QueryResult, Replaces,
+    Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, Extent,
+    FIRST_WAIT, Lease, Owner, Publication, Query, QueryResult, Replaces,
 };
 use mcomp_wire::recover::LogReport;
 use mcomp_wire::{ClusterSize, Space};
@@ -48,15 +50,30 @@ use format::Words;
 
 mod format;
 
-const MUTANTS: [Mutant; 4] = [Mutant::NoMemory, Mutant::AnyNonce, Mutant::AnyMember, Mutant::EmptyVoter];
+const MUTANTS: [Mutant; 4] = [
+    Mutant::NoMemory,
+    Mutant::AnyNonce,
+    Mutant::AnyMember,
+    Mutant::EmptyVoter,
+];
 
 #[test]
 fn scripts_leave_their_traces() {
-    format::check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), |broken| {
-        let broken = broken.map(|name| MUTANTS.into_iter().find(|mutant| format!("{mutant:?}") == name).expect(name));
-        let mut runner = Runner::new(4);
-        Box::new(move |command| mutant::with(broken.unwrap_or(Mutant::None), || runner.run(command)))
-    });
+    format::check(
+        concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"),
+        |broken| {
+            let broken = broken.map(|name| {
+                MUTANTS
+                    .into_iter()
+                    .find(|mutant| format!("{mutant:?}") == name)
+                    .expect(name)
+            });
+            let mut runner = Runner::new(4);
+            Box::new(move |command| {
+                mutant::with(broken.unwrap_or(Mutant::None), || runner.run(command))
+            })
+        },
+    );
 }
 
 /// The state, and as much of a leader and of clients as the scripts need.
@@ -82,7 +99,9 @@ struct Client {
 impl Runner {
     fn new(servers: u32) -> Runner {
         let mut state = MetadataState::new(Space::new(64 << 10, servers).expect("a valid space"));
-        let listed: Vec<_> = (0..servers).map(|server| ServerLocation::at(&format!("host{server}:1"))).collect();
+        let listed: Vec<_> = (0..servers)
+            .map(|server| ServerLocation::at(&format!("host{server}:1")))
+            .collect();
         let report = |(server, location): (u32, &ServerLocation)| LogReport {
             server,
             location: location.clone(),
@@ -91,10 +110,25 @@ impl Runner {
         };
         let reports: Vec<_> = (0..).zip(&listed).map(report).collect();
         state
-            .found(ListPosition { log_number: 1, index: 1 }, Stamp::default(), &listed, &reports)
+            .found(
+                ListPosition {
+                    log_number: 1,
+                    index: 1,
+                },
+                Stamp::default(),
+                &listed,
+                &reports,
+            )
             .expect("all servers are listed");
         let (clients, leases) = (BTreeMap::new(), Vec::new());
-        Runner { state, now_ms: 0, stopped_at: 0, clients, leases, random: 0 }
+        Runner {
+            state,
+            now_ms: 0,
+            stopped_at: 0,
+            clients,
+            leases,
+            random: 0,
+        }
     }
 
     fn run(&mut self, command: &str) -> Vec<String> {
@@ -108,11 +142,18 @@ impl Runner {
                 self.stopped_at = self.state.index();
                 Vec::new()
             }
-            "start" => {
-                self.state.new_owners_since(self.stopped_at).iter().map(|(_, effect)| show_effect(effect)).collect()
-            }
+            "start" => self
+                .state
+                .new_owners_since(self.stopped_at)
+                .iter()
+                .map(|(_, effect)| show_effect(effect))
+                .collect(),
             "wait" => self.wait(time(words.at(1))),
-            "allocations" => self.state.all_allocations().map(|allocation| self.show_allocation(&allocation)).collect(),
+            "allocations" => self
+                .state
+                .all_allocations()
+                .map(|allocation| self.show_allocation(&allocation))
+                .collect(),
             "at" => self.show_allocation_at(number(words.at(1))),
             "locks" => self.show_locks(),
             "admit" | "describe" | "forget" | "switch" | "cancel" => self.change_record(&words),
@@ -124,8 +165,13 @@ impl Runner {
             client => self.request(client, &words),
         };
         let encoded = self.state.encode();
-        self.state = MetadataState::decode(&encoded, self.state.space()).expect("a state that was encoded");
-        assert_eq!(self.state.encode(), encoded, "the state differs after decoding");
+        self.state =
+            MetadataState::decode(&encoded, self.state.space()).expect("a state that was encoded");
+        assert_eq!(
+            self.state.encode(),
+            encoded,
+            "the state differs after decoding"
+        );
         trace
     }
 
@@ -133,17 +179,25 @@ impl Runner {
     fn apply(&mut self, request: Option<CommandRequest>) -> Vec<String> {
         self.random += 1;
         let random = Uuid::from_u128(self.random);
-        let stamp = Stamp { now_ms: self.now_ms, random, spread: false };
+        let stamp = Stamp {
+            now_ms: self.now_ms,
+            random,
+            spread: false,
+        };
         let key = request.as_ref().map(CommandKey::of);
-        let result = self.state.apply(self.state.index() + 1, Entry { stamp, request });
+        let result = self
+            .state
+            .apply(self.state.index() + 1, Entry { stamp, request });
         self.state.assert_invariants();
         let mut trace = Vec::new();
         if key.is_some_and(|key| result.replies.iter().all(|(to, _)| *to != key)) {
             trace.push("no reply yet".to_owned());
         }
         for (to, reply) in &result.replies {
-            let is_for =
-                |client: &Client| client.session == to.session || client.last.as_ref().map(CommandKey::of) == Some(*to);
+            let is_for = |client: &Client| {
+                client.session == to.session
+                    || client.last.as_ref().map(CommandKey::of) == Some(*to)
+            };
             let client = self.clients.iter().find(|(_, client)| is_for(client));
             let client = client.map_or(String::new(), |(name, _)| format!("{name}: "));
             trace.push(client + &self.show_reply(reply));
@@ -160,7 +214,11 @@ impl Runner {
             && next_ms <= until_ms
         {
             self.now_ms = self.now_ms.max(next_ms);
-            trace.extend(self.apply(None).into_iter().map(|event| format!("at {next_ms}ms {event}")));
+            trace.extend(
+                self.apply(None)
+                    .into_iter()
+                    .map(|event| format!("at {next_ms}ms {event}")),
+            );
         }
         self.now_ms = until_ms;
         trace
@@ -185,58 +243,119 @@ impl Runner {
         }
         let acked_up_to = words.option("acked").map_or(0, number);
         let nonce = words.option("nonce").map_or(client.number, number);
-        client.last =
-            Some(CommandRequest { session: client.session, number: number_sent, acked_up_to, command, nonce });
+        client.last = Some(CommandRequest {
+            session: client.session,
+            number: number_sent,
+            acked_up_to,
+            command,
+            nonce,
+        });
         let trace = self.apply(self.clients[name].last.clone());
         if words.at(1) == "open" {
-            self.clients.get_mut(name).expect("the client exists").session = Uuid::from_u128(self.random);
+            self.clients
+                .get_mut(name)
+                .expect("the client exists")
+                .session = Uuid::from_u128(self.random);
         }
         trace
     }
 
     fn generation_at(&self, addr: u64) -> u64 {
-        self.state.all_allocations().find(|allocation| allocation.addr == addr).map_or(0, |found| found.generation)
+        self.state
+            .all_allocations()
+            .find(|allocation| allocation.addr == addr)
+            .map_or(0, |found| found.generation)
     }
 
     fn command(&self, client: &str, words: &Words<'_>) -> Command {
         let generation = words.option("generation").map(number);
         let wait_ms = words.option("wait").map_or(0, time);
         match words.at(1) {
-            "open" => Command::OpenSession { token: Uuid::from_u128(1 << 80 | self.random), ttl_ms: time(words.at(2)) },
+            "open" => Command::OpenSession {
+                token: Uuid::from_u128(1 << 80 | self.random),
+                ttl_ms: time(words.at(2)),
+            },
             "keep-alive" => Command::KeepAlive,
             "report-copy" => Command::ReportCopy,
             "close" => Command::CloseSession,
             "free-orphans" => Command::FreeOrphans,
             "alloc" => Command::Allocate(spec(words)),
-            "free" => Command::Free { addr: number(words.at(2)), generation },
-            "resize" => Command::Resize { addr: number(words.at(2)), size: number(words.at(3)), generation },
+            "free" => Command::Free {
+                addr: number(words.at(2)),
+                generation,
+            },
+            "resize" => Command::Resize {
+                addr: number(words.at(2)),
+                size: number(words.at(3)),
+                generation,
+            },
             "replace" => {
                 let (from, to) = (number(words.at(2)), number(words.at(3)));
-                Command::Replace { from, to, generation: generation.unwrap_or_else(|| self.generation_at(to)) }
+                Command::Replace {
+                    from,
+                    to,
+                    generation: generation.unwrap_or_else(|| self.generation_at(to)),
+                }
             }
             "publish" => Command::Publish(publications(words)),
-            "rename" => Command::Rename { from: words.at(2).into(), to: words.at(3).into() },
-            "free-named" => Command::FreeNamed { name: words.at(2).into() },
-            "discard" => Command::Discard { label: (words.at(2).into(), words.at(3).into()) },
+            "rename" => Command::Rename {
+                from: words.at(2).into(),
+                to: words.at(3).into(),
+            },
+            "free-named" => Command::FreeNamed {
+                name: words.at(2).into(),
+            },
+            "discard" => Command::Discard {
+                label: (words.at(2).into(), words.at(3).into()),
+            },
             "retain" => Command::Retain {
                 addr: number(words.at(2)),
                 generation: number(words.at(3)),
                 size: words.option("size").map_or(1, number),
             },
-            "unretain" => Command::Unretain { taken_by: number(words.at(2)) },
-            "renew" => Command::Renew { lease: self.lease(words.at(2)), lease_ms: time(words.at(3)) },
-            "release" => Command::Release { lease: self.lease(words.at(2)) },
-            "transfer" => Command::Transfer { lease: self.lease(words.at(2)), to: self.clients[words.at(3)].session },
+            "unretain" => Command::Unretain {
+                taken_by: number(words.at(2)),
+            },
+            "renew" => Command::Renew {
+                lease: self.lease(words.at(2)),
+                lease_ms: time(words.at(3)),
+            },
+            "release" => Command::Release {
+                lease: self.lease(words.at(2)),
+            },
+            "transfer" => Command::Transfer {
+                lease: self.lease(words.at(2)),
+                to: self.clients[words.at(3)].session,
+            },
             "lock" => {
                 let permits = words.option("permits").map_or(1, number) as u32;
-                Command::Acquire { name: words.at(2).into(), permits, wait_ms }
+                Command::Acquire {
+                    name: words.at(2).into(),
+                    permits,
+                    wait_ms,
+                }
             }
             "unlock" => {
-                let last = || self.clients[client].waits.get(words.at(2)).copied().unwrap_or(FIRST_WAIT);
-                let taken_by = words.option("taken-by").map_or_else(last, |at| FIRST_WAIT + number(at));
-                Command::Unlock { name: words.at(2).into(), taken_by }
+                let last = || {
+                    self.clients[client]
+                        .waits
+                        .get(words.at(2))
+                        .copied()
+                        .unwrap_or(FIRST_WAIT)
+                };
+                let taken_by = words
+                    .option("taken-by")
+                    .map_or_else(last, |at| FIRST_WAIT + number(at));
+                Command::Unlock {
+                    name: words.at(2).into(),
+                    taken_by,
+                }
             }
-            "barrier" => Command::Arrive { name: words.at(2).into(), parties: number(words.at(3)) as u32, wait_ms },
+            "barrier" => Command::Arrive {
+                name: words.at(2).into(),
+                parties: number(words.at(3)) as u32,
+                wait_ms,
+            },
             "restore" => Command::ReplaceAllocations {
                 part: number(words.at(2)) as u32,
                 last: words.has("last"),
@@ -250,8 +369,13 @@ impl Runner {
                     .collect(),
             },
             "move" => {
-                let location = Some(words.at(3)).filter(|address| *address != "-").map(ServerLocation::at);
-                Command::Move { server: number(words.at(2)) as u32, location }
+                let location = Some(words.at(3))
+                    .filter(|address| *address != "-")
+                    .map(ServerLocation::at);
+                Command::Move {
+                    server: number(words.at(2)) as u32,
+                    location,
+                }
             }
             "add-server" => Command::AddServer {
                 server: number(words.at(2)) as u32,
@@ -266,14 +390,18 @@ impl Runner {
                 discard: words.has("discard"),
                 epoch: self.epoch(words),
             },
-            "upgrade" => Command::Upgrade { version: number(words.at(2)) as u16 },
+            "upgrade" => Command::Upgrade {
+                version: number(words.at(2)) as u16,
+            },
             other => panic!("unknown command {other}"),
         }
     }
 
     /// The membership epoch of a request: the present one, unless it is given.
     fn epoch(&self, words: &Words<'_>) -> u64 {
-        words.option("epoch").map_or(self.state.members().epoch, number)
+        words
+            .option("epoch")
+            .map_or(self.state.members().epoch, number)
     }
 
     fn join(&mut self, words: &Words<'_>) -> Vec<String> {
@@ -290,15 +418,34 @@ impl Runner {
     fn change_record(&mut self, words: &Words<'_>) -> Vec<String> {
         let (server, address) = (number(words.at(1)) as u32, words.at(2));
         let command = match words.at(0) {
-            "admit" => Command::AdmitDisk { server, address: address.into(), disk: number(words.at(3)) },
+            "admit" => Command::AdmitDisk {
+                server,
+                address: address.into(),
+                disk: number(words.at(3)),
+            },
             word @ ("switch" | "cancel") => {
-                let latest = self.state.members().moving.as_ref().map(|moving| moving.attempt);
-                let attempt = latest.unwrap_or(self.state.last_switch(server)) - number(words.at(2));
-                Command::DecideMove { server, attempt, switches: word == "switch" }
+                let latest = self
+                    .state
+                    .members()
+                    .moving
+                    .as_ref()
+                    .map(|moving| moving.attempt);
+                let attempt =
+                    latest.unwrap_or(self.state.last_switch(server)) - number(words.at(2));
+                Command::DecideMove {
+                    server,
+                    attempt,
+                    switches: word == "switch",
+                }
             }
             "describe" => {
                 let (location, versions) = (ServerLocation::at(address), versions(words));
-                Command::Describe { server, disk: number(words.at(3)), location, versions }
+                Command::Describe {
+                    server,
+                    disk: number(words.at(3)),
+                    location,
+                    versions,
+                }
             }
             _ => {
                 self.state.forget_disk(server, number(words.at(2)));
@@ -312,7 +459,10 @@ impl Runner {
         let command = Command::CopiesReceived {
             server: number(words.at(1)) as u32,
             memory: memory(words.at(2)),
-            shape: ClusterSize { n: self.state.members().shape.n, step: number(words.at(3)) as u32 },
+            shape: ClusterSize {
+                n: self.state.members().shape.n,
+                step: number(words.at(3)) as u32,
+            },
             replicas: words.option("replicas").map_or(3, number) as u32,
             epoch: self.epoch(words),
         };
@@ -321,13 +471,24 @@ impl Runner {
 
     fn report(&mut self, words: &Words<'_>) -> Vec<String> {
         let (server, replaces) = (number(words.at(1)) as u32, words.has("replaces"));
-        let command = Command::ReportMemory { server, memory: memory(words.at(2)), replaces };
+        let command = Command::ReportMemory {
+            server,
+            memory: memory(words.at(2)),
+            replaces,
+        };
         self.apply(Some(CommandRequest::without_session(command)))
     }
 
     fn checked(&mut self, words: &Words<'_>) -> Vec<String> {
-        let (server, written) = (number(words.at(1)) as u32, words.option("written").map(number));
-        let command = Command::RemovalChecked { server, epoch: self.epoch(words), written };
+        let (server, written) = (
+            number(words.at(1)) as u32,
+            words.option("written").map(number),
+        );
+        let command = Command::RemovalChecked {
+            server,
+            epoch: self.epoch(words),
+            written,
+        };
         self.apply(Some(CommandRequest::without_session(command)))
     }
 
@@ -336,7 +497,10 @@ impl Runner {
     }
 
     fn client(&self, session: Uuid) -> &str {
-        self.clients.iter().find(|(_, client)| client.session == session).map_or("?", |(name, _)| name)
+        self.clients
+            .iter()
+            .find(|(_, client)| client.session == session)
+            .map_or("?", |(name, _)| name)
     }
 
     fn show_reply(&mut self, reply: &Result<CommandReply, CommandError>) -> String {
@@ -360,19 +524,33 @@ impl Runner {
             CommandResult::Done => "done".to_owned(),
             CommandResult::Session { .. } => "session opened".to_owned(),
             CommandResult::Allocation(allocation) => {
-                let new = allocation.lease.as_ref().map(|lease| lease.id).filter(|id| !self.leases.contains(id));
+                let new = allocation
+                    .lease
+                    .as_ref()
+                    .map(|lease| lease.id)
+                    .filter(|id| !self.leases.contains(id));
                 self.leases.extend(new);
                 self.show_allocation(allocation)
             }
             CommandResult::Lease(lease) => self.show_lease(lease),
             CommandResult::Freed { allocations, bytes } => {
-                format!("freed {allocations} allocations, {} bytes", show_number(*bytes))
+                format!(
+                    "freed {allocations} allocations, {} bytes",
+                    show_number(*bytes)
+                )
             }
             CommandResult::Locked { fence, .. } => format!("locked, fence {fence}"),
             CommandResult::Passed { round } => format!("barrier open, round {round}"),
             CommandResult::Joined(member) => {
-                let memory = if member.lost_memory { "to be rebuilt" } else { "complete" };
-                format!("joined, incarnation {}, memory {memory}", member.incarnation)
+                let memory = if member.lost_memory {
+                    "to be rebuilt"
+                } else {
+                    "complete"
+                };
+                format!(
+                    "joined, incarnation {}, memory {memory}",
+                    member.incarnation
+                )
             }
             CommandResult::MemoryReported { is_lost: true } => "other memory was lost".to_owned(),
             CommandResult::MemoryReported { is_lost: false } => "recorded".to_owned(),
@@ -380,17 +558,36 @@ impl Runner {
     }
 
     fn show_allocation(&self, allocation: &Allocation) -> String {
-        let Allocation { addr, size, capacity, generation, .. } = allocation;
+        let Allocation {
+            addr,
+            size,
+            capacity,
+            generation,
+            ..
+        } = allocation;
         let owner = match allocation.owner {
             Owner::Session(session) => self.client(session),
             Owner::Cluster => "cluster",
             Owner::Orphaned => "orphaned",
         };
-        let (addr, size, capacity) = (show_number(*addr), show_number(*size), show_number(*capacity));
-        let mut shown = format!("{addr}: {size} of {capacity} bytes, generation {generation}, owner {owner}");
-        shown += &allocation.name.as_ref().map_or(String::new(), |name| format!(", name {name}"));
-        shown += &allocation.lease.as_ref().map_or(String::new(), |lease| format!(", {}", self.show_lease(lease)));
-        allocation.labels.iter().for_each(|(key, value)| shown += &format!(", {key}={value}"));
+        let (addr, size, capacity) = (
+            show_number(*addr),
+            show_number(*size),
+            show_number(*capacity),
+        );
+        let mut shown =
+            format!("{addr}: {size} of {capacity} bytes, generation {generation}, owner {owner}");
+        shown += &allocation
+            .name
+            .as_ref()
+            .map_or(String::new(), |name| format!(", name {name}"));
+        shown += &allocation.lease.as_ref().map_or(String::new(), |lease| {
+            format!(", {}", self.show_lease(lease))
+        });
+        allocation
+            .labels
+            .iter()
+            .for_each(|(key, value)| shown += &format!(", {key}={value}"));
         for Extent { addr, size } in &allocation.extents {
             shown += &format!(", {} at {}", show_number(*size), show_number(*addr));
         }
@@ -401,22 +598,38 @@ impl Runner {
         let QueryResult::Allocation(found) = self.state.query(&Query::At { addr }) else {
             panic!("the query was for an allocation")
         };
-        vec![found.map_or("nothing".to_owned(), |allocation| self.show_allocation(&allocation))]
+        vec![found.map_or("nothing".to_owned(), |allocation| {
+            self.show_allocation(&allocation)
+        })]
     }
 
     fn show_lease(&self, lease: &Lease) -> String {
-        let at = self.leases.iter().position(|id| *id == lease.id).expect("a known lease") + 1;
+        let at = self
+            .leases
+            .iter()
+            .position(|id| *id == lease.id)
+            .expect("a known lease")
+            + 1;
         let shared = if lease.shared { ", shared" } else { "" };
-        format!("lease L{at} until {}ms, fence {}{shared}", lease.deadline_ms, lease.fence)
+        format!(
+            "lease L{at} until {}ms, fence {}{shared}",
+            lease.deadline_ms, lease.fence
+        )
     }
 
     fn show_locks(&self) -> Vec<String> {
-        let QueryResult::Locks { locks, .. } = self.state.query(&Query::Locks { from: String::new() }) else {
+        let QueryResult::Locks { locks, .. } = self.state.query(&Query::Locks {
+            from: String::new(),
+        }) else {
             panic!("the query was for locks")
         };
         let show = |(session, fence): &(Uuid, u64)| format!("{} ({fence})", self.client(*session));
-        let holders = |holders: &[(Uuid, u64)]| holders.iter().map(show).collect::<Vec<_>>().join(", ");
-        locks.iter().map(|l| format!("{}: {}; {} waiting", l.name, holders(&l.holders), l.waiting)).collect()
+        let holders =
+            |holders: &[(Uuid, u64)]| holders.iter().map(show).collect::<Vec<_>>().join(", ");
+        locks
+            .iter()
+            .map(|l| format!("{}: {}; {} waiting", l.name, holders(&l.holders), l.waiting))
+            .collect()
     }
 
     fn show_members(&self) -> Vec<String> {
@@ -426,11 +639,16 @@ impl Runner {
         for (server, member) in &members.members {
             let address = members.address(*server).expect("a record");
             let mut line = format!("{server}: incarnation {}, at {address}", member.incarnation);
-            line += &members.target_address(*server).map_or(String::new(), |to| format!(", moves to {to}"));
+            line += &members
+                .target_address(*server)
+                .map_or(String::new(), |to| format!(", moves to {to}"));
             shown.push(line);
         }
         shown.extend(
-            members.leaving.iter().map(|(server, record)| format!("{server}: leaves {}", record.location.address)),
+            members
+                .leaving
+                .iter()
+                .map(|(server, record)| format!("{server}: leaves {}", record.location.address)),
         );
         shown
     }
@@ -439,15 +657,40 @@ impl Runner {
 fn show_effect(effect: &MemoryEffect) -> String {
     match effect {
         MemoryEffect::Begin(generation) => format!("begin generation {generation}"),
-        MemoryEffect::End { generation, addr, len } => {
-            format!("end generation {generation} at {}, {} bytes", show_number(*addr), show_number(*len))
+        MemoryEffect::End {
+            generation,
+            addr,
+            len,
+        } => {
+            format!(
+                "end generation {generation} at {}, {} bytes",
+                show_number(*addr),
+                show_number(*len)
+            )
         }
-        MemoryEffect::Free { addr, len } => format!("free {}, {} bytes", show_number(*addr), show_number(*len)),
-        MemoryEffect::Zero { addr, len } => format!("zero {}, {} bytes", show_number(*addr), show_number(*len)),
-        MemoryEffect::Seal { addr, len } => format!("seal {}, {} bytes", show_number(*addr), show_number(*len)),
-        MemoryEffect::Guard { addr, len, fence, shared, .. } => {
+        MemoryEffect::Free { addr, len } => {
+            format!("free {}, {} bytes", show_number(*addr), show_number(*len))
+        }
+        MemoryEffect::Zero { addr, len } => {
+            format!("zero {}, {} bytes", show_number(*addr), show_number(*len))
+        }
+        MemoryEffect::Seal { addr, len } => {
+            format!("seal {}, {} bytes", show_number(*addr), show_number(*len))
+        }
+        MemoryEffect::Guard {
+            addr,
+            len,
+            fence,
+            shared,
+            ..
+        } => {
             let access = if *shared { "accept" } else { "require" };
-            format!("{access} fence {} at {}, {} bytes", fence.number, show_number(*addr), show_number(*len))
+            format!(
+                "{access} fence {} at {}, {} bytes",
+                fence.number,
+                show_number(*addr),
+                show_number(*len)
+            )
         }
         MemoryEffect::Unguard { addr } => format!("require no fence at {}", show_number(*addr)),
         MemoryEffect::Hold(fence) => format!("accept fence {}", fence.number),
@@ -474,35 +717,61 @@ fn publications(words: &Words<'_>) -> Vec<Publication> {
 }
 
 fn spec(words: &Words<'_>) -> AllocationSpec {
-    let label = words.option("label").and_then(|label| label.split_once(':'));
+    let label = words
+        .option("label")
+        .and_then(|label| label.split_once(':'));
     AllocationSpec {
         size: number(words.at(2)),
         name: words.option("name").map(str::to_owned),
         lease_ms: words.option("lease").map(time),
         shared: words.has("shared"),
-        labels: label.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
-        avoid: words.option("avoid").map_or(Vec::new(), |list| list.split(',').map(|n| number(n) as u32).collect()),
-        parts: pairs(words.option("parts").unwrap_or_default()).map(|(server, size)| (server as u32, size)).collect(),
+        labels: label
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+            .collect(),
+        avoid: words.option("avoid").map_or(Vec::new(), |list| {
+            list.split(',').map(|n| number(n) as u32).collect()
+        }),
+        parts: pairs(words.option("parts").unwrap_or_default())
+            .map(|(server, size)| (server as u32, size))
+            .collect(),
     }
 }
 
 /// A list such as `0:4K,1:100`.
 fn pairs(text: &str) -> impl Iterator<Item = (u64, u64)> {
-    text.split(',').filter_map(|pair| pair.split_once(':')).map(|(first, second)| (number(first), number(second)))
+    text.split(',')
+        .filter_map(|pair| pair.split_once(':'))
+        .map(|(first, second)| (number(first), number(second)))
 }
 
 /// A split allocation of a snapshot: `ADDR:SIZE,…`.
 fn restored_split(text: &str) -> Allocation {
-    let extents: Vec<Extent> = pairs(text).map(|(addr, size)| Extent { addr, size }).collect();
+    let extents: Vec<Extent> = pairs(text)
+        .map(|(addr, size)| Extent { addr, size })
+        .collect();
     let size = extents.iter().map(|extent| extent.size).sum();
     let capacity = extents.iter().map(|extent| extent.capacity()).sum();
-    Allocation { addr: extents[0].addr, size, capacity, extents, ..restored("0,0,0") }
+    Allocation {
+        addr: extents[0].addr,
+        size,
+        capacity,
+        extents,
+        ..restored("0,0,0")
+    }
 }
 
 /// An allocation of a snapshot: `ADDR,SIZE,CAPACITY[,NAME]`.
 fn versions(words: &Words<'_>) -> VersionRange {
-    let (min, max) = words.option("versions").unwrap_or("1,1").split_once(',').expect("MIN,MAX");
-    VersionRange { min: number(min) as u16, max: number(max) as u16 }
+    let (min, max) = words
+        .option("versions")
+        .unwrap_or("1,1")
+        .split_once(',')
+        .expect("MIN,MAX");
+    VersionRange {
+        min: number(min) as u16,
+        max: number(max) as u16,
+    }
 }
 
 fn restored(text: &str) -> Allocation {
@@ -526,12 +795,21 @@ fn restored(text: &str) -> Allocation {
 }
 
 fn number(text: &str) -> u64 {
-    let (digits, unit) = text.strip_suffix('K').map_or((text, 1), |digits| (digits, 1 << 10));
-    digits.parse::<u64>().unwrap_or_else(|_| panic!("{text:?} is not a number")) * unit
+    let (digits, unit) = text
+        .strip_suffix('K')
+        .map_or((text, 1), |digits| (digits, 1 << 10));
+    digits
+        .parse::<u64>()
+        .unwrap_or_else(|_| panic!("{text:?} is not a number"))
+        * unit
 }
 
 fn show_number(number: u64) -> String {
-    if number > 0 && number.is_multiple_of(1 << 10) { format!("{}K", number >> 10) } else { number.to_string() }
+    if number > 0 && number.is_multiple_of(1 << 10) {
+        format!("{}K", number >> 10)
+    } else {
+        number.to_string()
+    }
 }
 
 fn time(text: &str) -> u64 {

@@ -4,10 +4,11 @@
 //! - A rejected connection gets BUSY with a sentence that names what ran out, and is closed.
 //! - The loop survives a lack of file descriptors, threads or memory, and never spins.
 //! - Connections that are being served are not affected.
-//! - A connection gets no thread before its first byte. A flood of silent ones is handled in batches, because each wakeup of
-//!   this thread delays a request of another client.
+//! - A connection gets no thread before its first byte. A flood of silent ones is handled in
+//!   batches, because each wakeup of this thread delays a request of another client.
 //!
-//! Leaves out: whether and on which thread a connection is served. A [`ConnectionHandler`] decides that.
+//! Leaves out: whether and on which thread a connection is served. A [`ConnectionHandler`] decides
+//! that.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -22,14 +23,15 @@ use crate::accept::connection_limit::LimitReached;
 use crate::accept::waiting_room::{Accepted, WaitingRoom};
 use crate::{Listener, RejectionCause, SocketState, Stream, error_frame};
 
-/// Rejected sockets that stay open for a moment, so that the peer can read the reason. Closing a socket with unread
-/// bytes discards what was sent.
+/// Rejected sockets that stay open for a moment, so that the peer can read the reason. Closing a
+/// socket with unread bytes discards what was sent.
 const LINGERING: usize = 64;
 
 /// Pause when the kernel is out of memory, or when even the spare file descriptor is gone.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(50);
 
-/// Two connections that end unused within this time are a flood. The loop then pauses as long when it has no more work.
+/// Two connections that end unused within this time are a flood. The loop then pauses as long when
+/// it has no more work.
 const FLOOD_PAUSE: Duration = Duration::from_millis(10);
 
 /// A process that accepts connections.
@@ -38,7 +40,11 @@ pub trait ConnectionHandler {
     type Permit;
 
     /// Counts a new connection, and starts the deadline of its handshake.
-    fn admit(&self, stream: Stream, origin: PeerOrigin) -> Result<Accepted<Self::Permit>, AcceptError>;
+    fn admit(
+        &self,
+        stream: Stream,
+        origin: PeerOrigin,
+    ) -> Result<Accepted<Self::Permit>, AcceptError>;
 
     /// Serves the connection on a thread of its own, or returns why that is impossible.
     fn serve(&self, accepted: Accepted<Self::Permit>) -> Result<(), AcceptError>;
@@ -63,7 +69,9 @@ pub enum AcceptError {
         max: usize,
     },
     /// The origin has reached its connection limit.
-    #[error("{origin} has {max} connections to this process, which is the limit: close some of them")]
+    #[error(
+        "{origin} has {max} connections to this process, which is the limit: close some of them"
+    )]
     FullForOne {
         /// The origin of the connections.
         origin: PeerOrigin,
@@ -74,7 +82,10 @@ pub enum AcceptError {
     #[error("this process is out of file descriptors (ulimit -n): try again later")]
     OpenFiles,
     /// The process cannot start a thread for the connection.
-    #[error("this process cannot start another thread (ulimit -u, or a limit on tasks): {0}: try again later")]
+    #[error(
+        "this process cannot start another thread (ulimit -u, or a limit on tasks): {0}: try \
+         again later"
+    )]
     Thread(#[source] io::Error),
 }
 
@@ -107,13 +118,17 @@ pub fn accept(listener: &Listener, host: &impl ConnectionHandler) {
         acceptor.step(listener);
     }
     // Their handshakes may be on the way.
-    acceptor.room.take_all().into_iter().for_each(|accepted| acceptor.serve(accepted));
+    acceptor
+        .room
+        .take_all()
+        .into_iter()
+        .for_each(|accepted| acceptor.serve(accepted));
 }
 
 struct Acceptor<'a, H: ConnectionHandler> {
     host: &'a H,
-    /// Spare file descriptor. It is closed when there is no other, so that one more peer can be accepted and get the
-    /// reason.
+    /// Spare file descriptor. It is closed when there is no other, so that one more peer can be
+    /// accepted and get the reason.
     spare: Option<File>,
     lingering: VecDeque<Stream>,
     room: WaitingRoom<H::Permit>,
@@ -126,7 +141,14 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
     fn new(host: &'a H) -> Acceptor<'a, H> {
         let lingering = VecDeque::new();
         let room = WaitingRoom::new();
-        Acceptor { host, spare: spare(), lingering, room, unused_at: None, is_flooded: false }
+        Acceptor {
+            host,
+            spare: spare(),
+            lingering,
+            room,
+            unused_at: None,
+            is_flooded: false,
+        }
     }
 
     fn wait(&mut self, listener: &Listener) {
@@ -140,7 +162,8 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
         listener.wait(self.room.descriptor(), true);
     }
 
-    /// Handles the waiting connections that are ready, and then one new connection, which may need their permits.
+    /// Handles the waiting connections that are ready, and then one new connection, which may need
+    /// their permits.
     fn step(&mut self, listener: &Listener) {
         for accepted in self.room.take_ready() {
             self.advance(accepted);
@@ -154,7 +177,9 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
 
     fn admit(&mut self, stream: Stream) {
         // A peer that has left has no address, and needs no reply.
-        let Ok(origin) = stream.origin() else { return self.note_unused() };
+        let Ok(origin) = stream.origin() else {
+            return self.note_unused();
+        };
         let socket = stream.handle();
         match self.host.admit(stream, origin) {
             Ok(accepted) => self.advance(accepted),
@@ -165,7 +190,11 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
     /// Lets a connection wait, drops it, or gives it a thread.
     fn advance(&mut self, accepted: Accepted<H::Permit>) {
         match accepted.stream.socket_state() {
-            SocketState::Nothing => self.room.enter(accepted).into_iter().for_each(|accepted| self.serve(accepted)),
+            SocketState::Nothing => self
+                .room
+                .enter(accepted)
+                .into_iter()
+                .for_each(|accepted| self.serve(accepted)),
             SocketState::Bytes => self.serve(accepted),
             SocketState::End if accepted.watch.overdue().is_some() => self.host.timed_out(),
             SocketState::End => self.note_unused(),
@@ -197,8 +226,9 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
         }
     }
 
-    /// Closes the lingering sockets and the spare file descriptor, to accept one connection and reject it with the
-    /// reason. If there are file descriptors again by then, the connection is served.
+    /// Closes the lingering sockets and the spare file descriptor, to accept one connection and
+    /// reject it with the reason. If there are file descriptors again by then, the connection is
+    /// served.
     fn accept_without_descriptors(&mut self, listener: &Listener) {
         self.lingering.clear();
         if self.spare.take().is_some()
@@ -222,14 +252,15 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
         }
     }
 
-    /// Sends the reason. The frame has neither TLS nor a MAC, because no handshake has taken place, and waiting for one
-    /// would block the loop.
+    /// Sends the reason. The frame has neither TLS nor a MAC, because no handshake has taken place,
+    /// and waiting for one would block the loop.
     fn reject(&mut self, mut socket: Stream, why: &AcceptError) {
         self.note_unused();
         let message = self.host.rejected(why);
         let mut out = Vec::new();
         error_frame(&mut out, Kind::Hello as u8, 0, Status::Busy, &message);
-        // The frame fits into any socket buffer, so this does not block. An error means that the peer has left.
+        // The frame fits into any socket buffer, so this does not block. An error means that the
+        // peer has left.
         let _ = socket.write_all(&out);
         socket.finish_writing();
         self.lingering.push_back(socket);
@@ -266,9 +297,19 @@ mod tests {
     impl Default for Scripted {
         fn default() -> Scripted {
             let never = Duration::MAX;
-            let limits = WatchdogLimits { handshake: never, frame: never, write: never, request: never };
+            let limits = WatchdogLimits {
+                handshake: never,
+                frame: never,
+                write: never,
+                request: never,
+            };
             let (results, served, pauses) = Default::default();
-            Scripted { results, served, pauses, watchdog: Watchdog::start(limits).unwrap() }
+            Scripted {
+                results,
+                served,
+                pauses,
+                watchdog: Watchdog::start(limits).unwrap(),
+            }
         }
     }
 
@@ -277,7 +318,11 @@ mod tests {
 
         fn admit(&self, stream: Stream, origin: PeerOrigin) -> Result<Accepted<()>, AcceptError> {
             self.results.lock().unwrap().pop().unwrap_or(Ok(()))?;
-            Ok(Accepted { watch: self.watchdog.watch(&stream, origin, Phase::Handshake), stream, permit: () })
+            Ok(Accepted {
+                watch: self.watchdog.watch(&stream, origin, Phase::Handshake),
+                stream,
+                permit: (),
+            })
         }
 
         fn serve(&self, accepted: Accepted<()>) -> Result<(), AcceptError> {
@@ -299,7 +344,10 @@ mod tests {
     fn listener() -> (Listener, Endpoint) {
         static NEXT: AtomicU32 = AtomicU32::new(1);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let endpoint = Endpoint::Unix(format!("mcomp-net-acceptor.{}.{number}", std::process::id()));
+        let endpoint = Endpoint::Unix(format!(
+            "mcomp-net-acceptor.{}.{number}",
+            std::process::id()
+        ));
         (Listener::bind(&endpoint).unwrap(), endpoint)
     }
 
@@ -319,9 +367,16 @@ mod tests {
                 None => assert_ne!(input.fill(stream).unwrap(), 0, "closed without a reason"),
             }
         };
-        assert_eq!((frame.header.kind, frame.header.status), (Kind::Hello as u8, Status::Busy as u16));
+        assert_eq!(
+            (frame.header.kind, frame.header.status),
+            (Kind::Hello as u8, Status::Busy as u16)
+        );
         let message = String::from_utf8(input.body(&frame).to_vec()).unwrap();
-        assert_eq!(input.fill(stream).unwrap(), 0, "the stream ends after the frame");
+        assert_eq!(
+            input.fill(stream).unwrap(),
+            0,
+            "the stream ends after the frame"
+        );
         message
     }
 
@@ -340,7 +395,11 @@ mod tests {
         acceptor.wait(&listener);
         acceptor.step(&listener);
         assert_eq!(host.served.lock().unwrap().len(), 1);
-        assert_eq!(host.pauses.load(Ordering::Relaxed), 0, "no pause while there is work");
+        assert_eq!(
+            host.pauses.load(Ordering::Relaxed),
+            0,
+            "no pause while there is work"
+        );
         assert_eq!(acceptor.room.take_all().len(), 1);
     }
 
@@ -352,9 +411,15 @@ mod tests {
         let origin = PeerOrigin::User(7);
         for (why, expected) in [
             (AcceptError::Full { max: 9 }, "all 9 connections"),
-            (AcceptError::FullForOne { origin, max: 5 }, "user 7 of this machine has 5 connections"),
+            (
+                AcceptError::FullForOne { origin, max: 5 },
+                "user 7 of this machine has 5 connections",
+            ),
             (AcceptError::OpenFiles, "file descriptors"),
-            (AcceptError::Thread(io::ErrorKind::WouldBlock.into()), "thread"),
+            (
+                AcceptError::Thread(io::ErrorKind::WouldBlock.into()),
+                "thread",
+            ),
         ] {
             host.results.lock().unwrap().push(Err(why));
             let mut peer = connect(&endpoint);
@@ -374,7 +439,11 @@ mod tests {
         let mut acceptor = Acceptor::new(&host);
         connect(&endpoint).write_all(b"M").unwrap();
         acceptor.failed(&listener, &Errno::MFILE.into());
-        assert_eq!(host.served.lock().unwrap().len(), 1, "there were file descriptors when it connected");
+        assert_eq!(
+            host.served.lock().unwrap().len(),
+            1,
+            "there were file descriptors when it connected"
+        );
         assert!(acceptor.spare.is_some());
     }
 
@@ -384,7 +453,10 @@ mod tests {
         let host = Scripted::default();
         let mut acceptor = Acceptor::new(&host);
         for _ in 0..LINGERING + 5 {
-            host.results.lock().unwrap().push(Err(AcceptError::OpenFiles));
+            host.results
+                .lock()
+                .unwrap()
+                .push(Err(AcceptError::OpenFiles));
             let _peer = connect(&endpoint);
             acceptor.admit(listener.accept().unwrap());
         }

@@ -8,8 +8,8 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::{PeerOrigin, Phase, Watchdog};
 
-/// Time for which an origin evicts no connection after it has found none. The search visits all connections, so a flood would
-/// otherwise delay the peers behind it in the queue.
+/// Time for which an origin evicts no connection after it has found none. The search visits all
+/// connections, so a flood would otherwise delay the peers behind it in the queue.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Counts open connections, and limits them.
@@ -21,7 +21,8 @@ pub struct ConnectionLimiter {
     open: Mutex<PermitCounts>,
     /// Signalled when a permit is returned.
     freed: Condvar,
-    /// Guards the start of an interval, and the origins that have found no room in it. Taken before the lock of the watchdog.
+    /// Guards the start of an interval, and the origins that have found no room in it. Taken before
+    /// the lock of the watchdog.
     without_room: Mutex<(Instant, HashSet<PeerOrigin>)>,
 }
 
@@ -60,11 +61,20 @@ impl ConnectionLimiter {
     /// Allows `max` connections, and `max_per_origin` from each origin.
     pub fn new(max: usize, max_per_origin: usize) -> Arc<ConnectionLimiter> {
         let without_room = Mutex::new((Instant::now(), HashSet::new()));
-        Arc::new(ConnectionLimiter { max, max_per_origin, open: Mutex::default(), freed: Condvar::new(), without_room })
+        Arc::new(ConnectionLimiter {
+            max,
+            max_per_origin,
+            open: Mutex::default(),
+            freed: Condvar::new(),
+            without_room,
+        })
     }
 
     /// Takes a permit for a connection from `origin`.
-    pub fn take(self: &Arc<ConnectionLimiter>, origin: PeerOrigin) -> Result<ConnectionPermit, LimitReached> {
+    pub fn take(
+        self: &Arc<ConnectionLimiter>,
+        origin: PeerOrigin,
+    ) -> Result<ConnectionPermit, LimitReached> {
         self.take_within(self.max, origin)
     }
 
@@ -79,16 +89,22 @@ impl ConnectionLimiter {
         }
         let of_origin = open.by_origin.get(&origin).copied().unwrap_or(0);
         if of_origin >= self.max_per_origin {
-            return Err(LimitReached::OfOne { origin, max: self.max_per_origin });
+            return Err(LimitReached::OfOne {
+                origin,
+                max: self.max_per_origin,
+            });
         }
         open.by_origin.insert(origin, of_origin + 1);
         open.all += 1;
-        Ok(ConnectionPermit { origin, limiter: Arc::clone(self) })
+        Ok(ConnectionPermit {
+            origin,
+            limiter: Arc::clone(self),
+        })
     }
 
-    /// Like [`ConnectionLimiter::take`]. If the limit of the process is reached, the origin with most connections in the
-    /// handshake loses its oldest one. The count exceeds the limit until that one has returned its permit, because the
-    /// calling thread may have to close it.
+    /// Like [`ConnectionLimiter::take`]. If the limit of the process is reached, the origin with
+    /// most connections in the handshake loses its oldest one. The count exceeds the limit until
+    /// that one has returned its permit, because the calling thread may have to close it.
     pub fn take_or_evict(
         self: &Arc<ConnectionLimiter>,
         origin: PeerOrigin,
@@ -165,15 +181,27 @@ mod tests {
         let limiter = ConnectionLimiter::new(3, 2);
         let one = address("192.0.2.1");
         let mut held: Vec<ConnectionPermit> = (0..2).map(|_| limiter.take(one).unwrap()).collect();
-        assert_eq!(limiter.take(address("::ffff:192.0.2.1")).unwrap_err(), LimitReached::OfOne { origin: one, max: 2 });
+        assert_eq!(
+            limiter.take(address("::ffff:192.0.2.1")).unwrap_err(),
+            LimitReached::OfOne {
+                origin: one,
+                max: 2
+            }
+        );
         held.push(limiter.take(PeerOrigin::User(7)).unwrap());
-        assert_eq!(limiter.take(PeerOrigin::User(8)).unwrap_err(), LimitReached::All { max: 3 });
+        assert_eq!(
+            limiter.take(PeerOrigin::User(8)).unwrap_err(),
+            LimitReached::All { max: 3 }
+        );
         held.remove(0);
         held.push(limiter.take(one).unwrap());
         assert_eq!(limiter.count(), 3);
         assert!(!limiter.wait_until_none(Duration::ZERO));
         held.clear();
         assert!(limiter.wait_until_none(Duration::ZERO));
-        assert!(limiter.open.lock().by_origin.is_empty(), "origins without connections are removed");
+        assert!(
+            limiter.open.lock().by_origin.is_empty(),
+            "origins without connections are removed"
+        );
     }
 }

@@ -3,7 +3,8 @@
 //! Promises:
 //! - A host name is served on all of its addresses that this machine has.
 //! - Another user cannot keep a process from a Unix socket: see [`socket_name`].
-//! - Sockets can outlive the service that accepts on them. So a reload refuses no peer, and frees no address for a stranger.
+//! - Sockets can outlive the service that accepts on them. So a reload refuses no peer, and frees
+//!   no address for a stranger.
 
 use std::io::{self, ErrorKind};
 use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
@@ -32,14 +33,16 @@ pub struct Listener {
     sockets: Vec<Arc<Socket>>,
     /// Certificates for TCP connections.
     tls: Option<Tls>,
-    /// Selects the socket that is tried first, so that a flood of one does not starve the others. Relaxed: it is a count.
+    /// Selects the socket that is tried first, so that a flood of one does not starve the others.
+    /// Relaxed: it is a count.
     turn: AtomicUsize,
     is_closed: AtomicBool,
     /// An eventfd(2) that is readable after [`Listener::close`].
     closed: OwnedFd,
 }
 
-/// Sockets of a service that has ended, for the next one in the same process. Peers wait in their queues meanwhile.
+/// Sockets of a service that has ended, for the next one in the same process. Peers wait in their
+/// queues meanwhile.
 ///
 /// Drop it when the next service runs. That closes the sockets which are no longer needed.
 #[derive(Clone, Debug, Default)]
@@ -68,7 +71,11 @@ pub enum ListenError {
 impl ListenScope {
     /// Scope of a process. Without a secret, it cannot authenticate the peers on other machines.
     pub fn new(has_secret: bool) -> ListenScope {
-        if has_secret { ListenScope::Any } else { ListenScope::Loopback }
+        if has_secret {
+            ListenScope::Any
+        } else {
+            ListenScope::Loopback
+        }
     }
 
     /// Whether the scope contains `host:port`, as it resolves now.
@@ -77,8 +84,14 @@ impl ListenScope {
     }
 
     fn check_bound(self, sockets: &[Arc<Socket>]) -> Result<(), ListenError> {
-        let is_loopback = |socket: &Arc<Socket>| tcp_address(socket).is_some_and(|address| address.ip().is_loopback());
-        if self == ListenScope::Any || sockets.iter().all(is_loopback) { Ok(()) } else { Err(ListenError::Exposed) }
+        let is_loopback = |socket: &Arc<Socket>| {
+            tcp_address(socket).is_some_and(|address| address.ip().is_loopback())
+        };
+        if self == ListenScope::Any || sockets.iter().all(is_loopback) {
+            Ok(())
+        } else {
+            Err(ListenError::Exposed)
+        }
     }
 }
 
@@ -89,9 +102,14 @@ impl KeptListeners {
         KeptListeners(listeners.into_iter().map(keep).collect())
     }
 
-    /// Listens on `host:port` if `scope` contains it, with the kept sockets or with new ones. Connections use TLS if there
-    /// are certificates.
-    pub fn open_tcp(&self, address: &str, tls: Option<&Tls>, scope: ListenScope) -> Result<Listener, ListenError> {
+    /// Listens on `host:port` if `scope` contains it, with the kept sockets or with new ones.
+    /// Connections use TLS if there are certificates.
+    pub fn open_tcp(
+        &self,
+        address: &str,
+        tls: Option<&Tls>,
+        scope: ListenScope,
+    ) -> Result<Listener, ListenError> {
         let endpoint = Endpoint::Tcp(address.to_owned());
         let sockets = match self.find(&endpoint) {
             Some(kept) => kept,
@@ -109,22 +127,29 @@ impl KeptListeners {
     /// `AddrInUse` if this user has another listener for the name.
     pub fn open_unix(&self, name: &str) -> io::Result<Listener> {
         let endpoint = Endpoint::Unix(name.to_owned());
-        let Some(mut sockets) = self.find(&endpoint) else { return Listener::bind(&endpoint) };
+        let Some(mut sockets) = self.find(&endpoint) else {
+            return Listener::bind(&endpoint);
+        };
         // If the kept socket has a substitute, the name itself may be free by now.
         sockets.extend(socket_name::bind_exactly(name).map(|socket| Arc::new(socket.into())));
         Listener::new(endpoint, sockets, None)
     }
 
     fn find(&self, endpoint: &Endpoint) -> Option<Vec<Arc<Socket>>> {
-        self.0.iter().find(|(kept, _)| kept == endpoint).map(|(_, sockets)| sockets.clone())
+        self.0
+            .iter()
+            .find(|(kept, _)| kept == endpoint)
+            .map(|(_, sockets)| sockets.clone())
     }
 }
 
 impl Listener {
-    /// Starts to listen on any endpoint, without TLS. A TCP port is free again as soon as the process that used it has ended.
+    /// Starts to listen on any endpoint, without TLS. A TCP port is free again as soon as the
+    /// process that used it has ended.
     ///
     /// # Errors
-    /// `AddrInUse` if one of the TCP addresses is taken, or if this user has another listener for the Unix socket.
+    /// `AddrInUse` if one of the TCP addresses is taken, or if this user has another listener for
+    /// the Unix socket.
     pub fn bind(endpoint: &Endpoint) -> io::Result<Listener> {
         let sockets = match endpoint {
             Endpoint::Tcp(address) => bind_tcp(address)?,
@@ -133,10 +158,23 @@ impl Listener {
         Listener::new(endpoint.clone(), sockets, None)
     }
 
-    fn new(endpoint: Endpoint, sockets: Vec<Arc<Socket>>, tls: Option<Tls>) -> io::Result<Listener> {
-        sockets.iter().try_for_each(|socket| socket.set_nonblocking(true))?;
+    fn new(
+        endpoint: Endpoint,
+        sockets: Vec<Arc<Socket>>,
+        tls: Option<Tls>,
+    ) -> io::Result<Listener> {
+        sockets
+            .iter()
+            .try_for_each(|socket| socket.set_nonblocking(true))?;
         let closed = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(Listener { endpoint, sockets, tls, turn: AtomicUsize::new(0), is_closed: AtomicBool::new(false), closed })
+        Ok(Listener {
+            endpoint,
+            sockets,
+            tls,
+            turn: AtomicUsize::new(0),
+            is_closed: AtomicBool::new(false),
+            closed,
+        })
     }
 
     /// First address of a TCP listener, with its actual port.
@@ -160,12 +198,17 @@ impl Listener {
         }
     }
 
-    /// Makes all current and later calls of [`Listener::accept`] fail. New peers are refused, unless the sockets are kept.
+    /// Makes all current and later calls of [`Listener::accept`] fail. New peers are refused,
+    /// unless the sockets are kept.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
         // It fails only if the counter is full, and is readable then.
         let _ = rustix::io::write(&self.closed, &1u64.to_le_bytes());
-        for socket in self.sockets.iter().filter(|socket| Arc::strong_count(socket) == 1) {
+        for socket in self
+            .sockets
+            .iter()
+            .filter(|socket| Arc::strong_count(socket) == 1)
+        {
             // An error means that the socket no longer listens.
             let _ = socket.shutdown(Shutdown::Both);
         }
@@ -178,11 +221,17 @@ impl Listener {
 
     /// Events of a new connection, and of the close.
     pub(crate) fn events(&self) -> Vec<PollFd<'_>> {
-        let sockets = self.sockets.iter().map(|socket| PollFd::new(&**socket, PollFlags::IN));
-        sockets.chain([PollFd::new(&self.closed, PollFlags::IN)]).collect()
+        let sockets = self
+            .sockets
+            .iter()
+            .map(|socket| PollFd::new(&**socket, PollFlags::IN));
+        sockets
+            .chain([PollFd::new(&self.closed, PollFlags::IN)])
+            .collect()
     }
 
-    /// Returns whether one of the events has happened, or `other` is readable. With `blocks`, it waits for that.
+    /// Returns whether one of the events has happened, or `other` is readable. With `blocks`, it
+    /// waits for that.
     pub(crate) fn wait(&self, other: Option<BorrowedFd<'_>>, blocks: bool) -> bool {
         let mut events = self.events();
         events.extend(other.map(|other| PollFd::from_borrowed_fd(other, PollFlags::IN)));
@@ -215,7 +264,10 @@ impl Listener {
         // A failure concerns this connection only, as if the peer had left.
         set_options(&socket).map_err(|_| Errno::CONNABORTED)?;
         match &self.tls {
-            Some(tls) => tls.accept(Arc::new(socket.into())).map(Box::new).map(Stream::Tls),
+            Some(tls) => tls
+                .accept(Arc::new(socket.into()))
+                .map(Box::new)
+                .map(Stream::Tls),
             None => Ok(socket.into()),
         }
     }
@@ -225,7 +277,8 @@ impl Listener {
 pub fn listen_advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrNotAvailable => {
-            "; use an address of this machine. Behind NAT or in a container, pass the local address with --listen"
+            "; use an address of this machine. Behind NAT or in a container, pass the local \
+             address with --listen"
         }
         _ => "",
     }
@@ -237,9 +290,13 @@ fn set_options(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&keepalive())
 }
 
-/// The kernel probes a silent peer after a minute, and closes the connection after three unanswered probes.
+/// The kernel probes a silent peer after a minute, and closes the connection after three unanswered
+/// probes.
 fn keepalive() -> TcpKeepalive {
-    TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(10)).with_retries(3)
+    TcpKeepalive::new()
+        .with_time(Duration::from_secs(60))
+        .with_interval(Duration::from_secs(10))
+        .with_retries(3)
 }
 
 fn tcp_address(socket: &Socket) -> Option<SocketAddr> {
@@ -265,7 +322,8 @@ fn bind_tcp(address: &str) -> io::Result<Vec<Arc<Socket>>> {
     bind_all(&addresses)
 }
 
-/// Listens on all `addresses` that this machine has. One that is taken is an error, because peers would reach its holder.
+/// Listens on all `addresses` that this machine has. One that is taken is an error, because peers
+/// would reach its holder.
 fn bind_all(addresses: &[SocketAddr]) -> io::Result<Vec<Arc<Socket>>> {
     let has_ipv4 = addresses.iter().any(SocketAddr::is_ipv4);
     let mut sockets: Vec<Arc<Socket>> = Vec::new();
@@ -277,16 +335,29 @@ fn bind_all(addresses: &[SocketAddr]) -> io::Result<Vec<Arc<Socket>>> {
         }
         match bind_address(address, has_ipv4) {
             Ok(socket) => sockets.push(Arc::new(socket)),
-            Err(error) if Errno::from_io_error(&error).is_some_and(is_absent_address) => absence = error,
+            Err(error) if Errno::from_io_error(&error).is_some_and(is_absent_address) => {
+                absence = error
+            }
             Err(error) => return Err(error),
         }
     }
-    if sockets.is_empty() { Err(absence) } else { Ok(sockets) }
+    if sockets.is_empty() {
+        Err(absence)
+    } else {
+        Ok(sockets)
+    }
 }
 
-/// Whether this error of a bind says that the machine lacks the address or IPv6, or that a link-local address lacks its scope.
+/// Whether this error of a bind says that the machine lacks the address or IPv6, or that a
+/// link-local address lacks its scope.
 pub fn is_absent_address(errno: Errno) -> bool {
-    [Errno::ADDRNOTAVAIL, Errno::AFNOSUPPORT, Errno::INVAL, Errno::NODEV].contains(&errno)
+    [
+        Errno::ADDRNOTAVAIL,
+        Errno::AFNOSUPPORT,
+        Errno::INVAL,
+        Errno::NODEV,
+    ]
+    .contains(&errno)
 }
 
 fn bind_address(address: SocketAddr, has_ipv4: bool) -> io::Result<Socket> {
@@ -316,9 +387,16 @@ mod tests {
         let is_open = |address| {
             let open = |kept: &KeptListeners, scope| kept.open_tcp(address, None, scope);
             let none = KeptListeners::default();
-            let is_rejected = matches!(open(&none, ListenScope::Loopback), Err(ListenError::Exposed));
+            let is_rejected = matches!(
+                open(&none, ListenScope::Loopback),
+                Err(ListenError::Exposed)
+            );
             let kept = KeptListeners::of([&open(&none, ListenScope::Any).unwrap()]);
-            assert_eq!(open(&kept, ListenScope::Loopback).is_err(), is_rejected, "{address} after the bind");
+            assert_eq!(
+                open(&kept, ListenScope::Loopback).is_err(),
+                is_rejected,
+                "{address} after the bind"
+            );
             is_rejected
         };
         assert!(is_open("0.0.0.0:0"));
@@ -331,9 +409,19 @@ mod tests {
         if TcpListener::bind("[::1]:0").is_err() {
             return skip("this machine has no IPv6");
         }
-        let bind = |texts: &[&str]| bind_all(&Vec::from_iter(texts.iter().map(|text| text.parse().unwrap())));
+        let bind = |texts: &[&str]| {
+            bind_all(&Vec::from_iter(
+                texts.iter().map(|text| text.parse().unwrap()),
+            ))
+        };
         // The port that the first socket selects may be in use on the other address.
-        let addresses = ["203.0.113.1:0", "[::1]:0", "[2001:db8::1]:0", "[fe80::1]:0", "127.0.0.1:0"];
+        let addresses = [
+            "203.0.113.1:0",
+            "[::1]:0",
+            "[2001:db8::1]:0",
+            "[fe80::1]:0",
+            "127.0.0.1:0",
+        ];
         let sockets = (0..10).find_map(|_| bind(&addresses).ok()).unwrap();
         let listener = Listener::new(Endpoint::Tcp(String::new()), sockets, None).unwrap();
         let port = listener.tcp_address().unwrap().port();
@@ -343,7 +431,10 @@ mod tests {
         }
         let taken = bind(&[&format!("127.0.0.2:{port}"), &format!("[::1]:{port}")]);
         assert_eq!(taken.unwrap_err().kind(), ErrorKind::AddrInUse);
-        assert_eq!(bind(&["203.0.113.1:0"]).unwrap_err().kind(), ErrorKind::AddrNotAvailable);
+        assert_eq!(
+            bind(&["203.0.113.1:0"]).unwrap_err().kind(),
+            ErrorKind::AddrNotAvailable
+        );
     }
 
     #[test]
@@ -360,6 +451,9 @@ mod tests {
         drop(kept);
         second.accept().unwrap();
         second.close();
-        assert_eq!(Stream::connect(&endpoint, TIMEOUT).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        assert_eq!(
+            Stream::connect(&endpoint, TIMEOUT).unwrap_err().kind(),
+            ErrorKind::ConnectionRefused
+        );
     }
 }

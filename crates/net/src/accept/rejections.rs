@@ -1,7 +1,7 @@
 //! Rejections, and their counters by cause.
 //!
-//! The cause is the status of the reply. Where that is not precise enough, or there was no reply, it is a
-//! [`RejectionCause`]. Each rejection is counted once.
+//! The cause is the status of the reply. Where that is not precise enough, or there was no reply,
+//! it is a [`RejectionCause`]. Each rejection is counted once.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,12 +26,19 @@ pub struct Rejection {
 impl Rejection {
     /// A rejection that is counted under its status.
     pub fn new(status: Status, message: impl Into<String>) -> Rejection {
-        Rejection { status, message: message.into(), cause: None }
+        Rejection {
+            status,
+            message: message.into(),
+            cause: None,
+        }
     }
 
     /// DENIED, counted under `cause`.
     pub(crate) fn denied(cause: RejectionCause, message: impl Into<String>) -> Rejection {
-        Rejection { cause: Some(cause), ..Rejection::new(Status::Denied, message) }
+        Rejection {
+            cause: Some(cause),
+            ..Rejection::new(Status::Denied, message)
+        }
     }
 
     /// Rejection of an invalid frame.
@@ -41,11 +48,16 @@ impl Rejection {
             _ if error.status() == Status::Malformed => Some(RejectionCause::BadFrame),
             _ => None,
         };
-        Rejection { status: error.status(), message: error.to_string(), cause }
+        Rejection {
+            status: error.status(),
+            message: error.to_string(),
+            cause,
+        }
     }
 }
 
-/// Causes for which the status of a reply is missing, or not precise enough: BUSY has several reasons.
+/// Causes for which the status of a reply is missing, or not precise enough: BUSY has several
+/// reasons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RejectionCause {
     /// The process had reached its connection limit.
@@ -116,7 +128,8 @@ impl RejectionCause {
         }
     }
 
-    /// Cause for a connection that the watchdog has cut off in `phase`. None for a phase without a limit.
+    /// Cause for a connection that the watchdog has cut off in `phase`. None for a phase without a
+    /// limit.
     pub fn of_overdue(phase: Phase) -> Option<RejectionCause> {
         match phase {
             Phase::Handshake => Some(RejectionCause::HandshakeTimeout),
@@ -165,16 +178,23 @@ impl RejectionCounters {
 
     /// All counts above zero, as in the reply to STATUS.
     pub fn report(&self) -> BTreeMap<String, u64> {
-        self.counts().filter(|&(_, count)| count > 0).map(|(word, count)| (word.to_owned(), count)).collect()
+        self.counts()
+            .filter(|&(_, count)| count > 0)
+            .map(|(word, count)| (word.to_owned(), count))
+            .collect()
     }
 
     /// All statuses and causes with their counts, zeros included.
     pub fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let errors = Status::ALL.iter().filter(|&&status| status != Status::Ok);
-        let statuses = errors.map(move |&status| (status.word(), load(&self.statuses[status as usize])));
-        statuses
-            .chain(RejectionCause::ALL.into_iter().map(move |cause| (cause.word(), load(&self.causes[cause as usize]))))
+        let statuses =
+            errors.map(move |&status| (status.word(), load(&self.statuses[status as usize])));
+        statuses.chain(
+            RejectionCause::ALL
+                .into_iter()
+                .map(move |cause| (cause.word(), load(&self.causes[cause as usize]))),
+        )
     }
 }
 
@@ -190,9 +210,14 @@ mod tests {
             assert_eq!(cause as usize, at, "{cause:?}");
             counters.count_cause(cause);
         }
-        Status::ALL.iter().for_each(|&status| counters.count_status(status));
+        Status::ALL
+            .iter()
+            .for_each(|&status| counters.count_status(status));
         let words: Vec<_> = counters.counts().collect();
         assert!(words.iter().all(|&(_, count)| count == 1), "{words:?}");
-        assert_eq!((words.len(), counters.report().len()), (STATUSES - 1 + RejectionCause::ALL.len(), words.len()));
+        assert_eq!(
+            (words.len(), counters.report().len()),
+            (STATUSES - 1 + RejectionCause::ALL.len(), words.len())
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! Accepted connections that have sent nothing yet. They wait here without a thread.
 //!
-//! Starting and ending a thread costs several times as much as a connection, and takes the cores from the requests of other
-//! clients. So a peer that only connects must not cause one.
+//! Starting and ending a thread costs several times as much as a connection, and takes the cores
+//! from the requests of other clients. So a peer that only connects must not cause one.
 
 use std::collections::HashMap;
 use std::mem::MaybeUninit;
@@ -36,7 +36,10 @@ pub(crate) struct WaitingRoom<P> {
 
 impl<P> WaitingRoom<P> {
     pub(crate) fn new() -> WaitingRoom<P> {
-        WaitingRoom { events: epoll::create(CreateFlags::CLOEXEC).ok(), waiting: HashMap::new() }
+        WaitingRoom {
+            events: epoll::create(CreateFlags::CLOEXEC).ok(),
+            waiting: HashMap::new(),
+        }
     }
 
     /// A descriptor that is readable while [`WaitingRoom::take_ready`] has a connection.
@@ -47,7 +50,15 @@ impl<P> WaitingRoom<P> {
     /// Adds a connection. Returns it if the kernel cannot watch it.
     pub(crate) fn enter(&mut self, accepted: Accepted<P>) -> Option<Accepted<P>> {
         let key = u64::from(accepted.stream.as_fd().as_raw_fd().cast_unsigned());
-        let add = |events| epoll::add(events, &accepted.stream, EventData::new_u64(key), EventFlags::IN).is_ok();
+        let add = |events| {
+            epoll::add(
+                events,
+                &accepted.stream,
+                EventData::new_u64(key),
+                EventFlags::IN,
+            )
+            .is_ok()
+        };
         if !self.events.as_ref().is_some_and(add) {
             return Some(accepted);
         }
@@ -57,11 +68,18 @@ impl<P> WaitingRoom<P> {
 
     /// Removes some connections that have bytes, or have ended. Does not wait.
     pub(crate) fn take_ready(&mut self) -> Vec<Accepted<P>> {
-        let Some(events) = self.events.as_ref().filter(|_| !self.waiting.is_empty()) else { return Vec::new() };
+        let Some(events) = self.events.as_ref().filter(|_| !self.waiting.is_empty()) else {
+            return Vec::new();
+        };
         let mut buffer = [MaybeUninit::uninit(); BATCH];
         // After an error the events remain for the next call.
-        let Ok((ready, _)) = epoll::wait(events, &mut buffer, Some(&Timespec::default())) else { return Vec::new() };
-        let ready: Vec<_> = ready.iter().filter_map(|event| self.waiting.remove(&event.data.u64())).collect();
+        let Ok((ready, _)) = epoll::wait(events, &mut buffer, Some(&Timespec::default())) else {
+            return Vec::new();
+        };
+        let ready: Vec<_> = ready
+            .iter()
+            .filter_map(|event| self.waiting.remove(&event.data.u64()))
+            .collect();
         for accepted in &ready {
             // It fails only for a socket that was not added.
             let _ = epoll::delete(events, &accepted.stream);

@@ -1,10 +1,10 @@
-//! A connection thread that waits for its peer stores one word: the event it waits for, and a number that changes with
-//! every wait. The thread of the watchdog reads all words several times per deadline. If a word stays the same for
-//! longer than its limit, the peer is too slow. The watchdog then shuts the socket down, which wakes the connection
-//! thread.
+//! A connection thread that waits for its peer stores one word: the event it waits for, and a
+//! number that changes with every wait. The thread of the watchdog reads all words several times
+//! per deadline. If a word stays the same for longer than its limit, the peer is too slow. The
+//! watchdog then shuts the socket down, which wakes the connection thread.
 //!
-//! So a request needs no clock and no socket option. In return, a connection may be cut off late: by up to a quarter of
-//! the limit, and at most by a second.
+//! So a request needs no clock and no socket option. In return, a connection may be cut off late:
+//! by up to a quarter of the limit, and at most by a second.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,7 +33,13 @@ pub enum Phase {
 }
 
 impl Phase {
-    const ALL: [Phase; 5] = [Phase::Idle, Phase::Handshake, Phase::Frame, Phase::Write, Phase::Request];
+    const ALL: [Phase; 5] = [
+        Phase::Idle,
+        Phase::Handshake,
+        Phase::Frame,
+        Phase::Write,
+        Phase::Request,
+    ];
 
     fn of(word: u64) -> Phase {
         Phase::ALL[(word & PHASE_MASK) as usize % Phase::ALL.len()]
@@ -67,7 +73,8 @@ pub struct Watchdog {
 #[derive(Debug)]
 struct WatchdogState {
     limits: WatchdogLimits,
-    /// Guards the watched connections. Taken last. The only socket call under it is `shutdown`, which does not block.
+    /// Guards the watched connections. Taken last. The only socket call under it is `shutdown`,
+    /// which does not block.
     watched: Mutex<HashMap<u64, Watched>>,
     next: AtomicU64,
     /// Set once, under `watched`, to end the thread.
@@ -88,13 +95,16 @@ struct Watched {
 
 #[derive(Debug, Default)]
 struct Word {
-    /// The number of the wait, and its phase. Relaxed: it orders nothing, and the watchdog reads it again soon.
+    /// The number of the wait, and its phase. Relaxed: it orders nothing, and the watchdog reads it
+    /// again soon.
     value: AtomicU64,
-    /// The overdue phase plus one, or zero. Relaxed: it is read after `shutdown` has woken the connection thread.
+    /// The overdue phase plus one, or zero. Relaxed: it is read after `shutdown` has woken the
+    /// connection thread.
     overdue: AtomicU64,
 }
 
-/// Handle of a watched connection, which tells the watchdog what the thread waits for. Dropping it ends the watch.
+/// Handle of a watched connection, which tells the watchdog what the thread waits for. Dropping it
+/// ends the watch.
 #[derive(Debug)]
 pub struct Watch {
     word: Arc<Word>,
@@ -114,9 +124,14 @@ impl Watchdog {
             wake: Condvar::new(),
         });
         let state = Arc::clone(&shared);
-        let thread =
-            std::thread::Builder::new().name("watchdog".into()).stack_size(128 << 10).spawn(move || state.run())?;
-        Ok(Watchdog { shared, thread: Some(thread) })
+        let thread = std::thread::Builder::new()
+            .name("watchdog".into())
+            .stack_size(128 << 10)
+            .spawn(move || state.run())?;
+        Ok(Watchdog {
+            shared,
+            thread: Some(thread),
+        })
     }
 
     /// Watches a connection from `origin` that begins in `phase`.
@@ -124,7 +139,12 @@ impl Watchdog {
         // Relaxed: the number only has to be unique.
         let id = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let word = Arc::new(Word::default());
-        let watch = Watch { word: Arc::clone(&word), count: 0, id, shared: Arc::clone(&self.shared) };
+        let watch = Watch {
+            word: Arc::clone(&word),
+            count: 0,
+            id,
+            shared: Arc::clone(&self.shared),
+        };
         word.value.store(phase as u64, Ordering::Relaxed);
         let watched = Watched {
             word,
@@ -138,8 +158,8 @@ impl Watchdog {
         watch
     }
 
-    /// Shuts down the oldest connection in `phase` of the origin that has most of them. Returns false if `newcomer` would
-    /// have as many then.
+    /// Shuts down the oldest connection in `phase` of the origin that has most of them. Returns
+    /// false if `newcomer` would have as many then.
     pub fn make_room(&self, phase: Phase, newcomer: PeerOrigin) -> bool {
         let mut watched = self.shared.watched.lock();
         // The count and the oldest connection of each origin.
@@ -152,7 +172,10 @@ impl Watchdog {
             }
         }
         let of_newcomer = 1 + origins.get(&newcomer).map_or(0, |(count, _)| *count);
-        let largest = origins.into_values().max_by_key(|(count, _)| *count).filter(|(count, _)| *count > of_newcomer);
+        let largest = origins
+            .into_values()
+            .max_by_key(|(count, _)| *count)
+            .filter(|(count, _)| *count > of_newcomer);
         let evicted = largest.and_then(|(_, oldest)| watched.get_mut(&oldest));
         evicted.is_some_and(|one| {
             one.is_evicted = true;
@@ -163,10 +186,15 @@ impl Watchdog {
 
     /// Whether a connection is in this phase.
     pub fn has_any_in(&self, phase: Phase) -> bool {
-        self.shared.watched.lock().values().any(|one| one.word.phase() == phase)
+        self.shared
+            .watched
+            .lock()
+            .values()
+            .any(|one| one.word.phase() == phase)
     }
 
-    /// Ends reading on all watched connections. Their threads wake up, and can still send their replies.
+    /// Ends reading on all watched connections. Their threads wake up, and can still send their
+    /// replies.
     pub fn finish_reading_all(&self) {
         for watched in self.shared.watched.lock().values() {
             watched.stream.finish_reading();
@@ -204,7 +232,9 @@ impl Watch {
     #[inline]
     pub fn enter(&mut self, phase: Phase) {
         self.count += 1;
-        self.word.value.store(self.count << PHASE_BITS | phase as u64, Ordering::Relaxed);
+        self.word
+            .value
+            .store(self.count << PHASE_BITS | phase as u64, Ordering::Relaxed);
     }
 
     /// The phase that took too long, if the watchdog has cut off this connection.
@@ -235,7 +265,11 @@ impl WatchdogState {
 
 impl WatchdogLimits {
     fn interval(&self) -> Duration {
-        let shortest = self.handshake.min(self.frame).min(self.write).min(self.request);
+        let shortest = self
+            .handshake
+            .min(self.frame)
+            .min(self.write)
+            .min(self.request);
         (shortest / 8).clamp(Duration::from_millis(5), Duration::from_millis(500))
     }
 
@@ -258,8 +292,13 @@ impl Watched {
             self.since = now;
             return;
         }
-        if limits.of(word).is_some_and(|limit| now - self.since >= limit) {
-            self.word.overdue.store((word & PHASE_MASK) + 1, Ordering::Relaxed);
+        if limits
+            .of(word)
+            .is_some_and(|limit| now - self.since >= limit)
+        {
+            self.word
+                .overdue
+                .store((word & PHASE_MASK) + 1, Ordering::Relaxed);
             self.stream.shutdown();
         }
     }
@@ -277,7 +316,12 @@ mod tests {
     #[test]
     fn only_overdue_connections_are_cut_off() {
         let limit = Duration::from_millis(40);
-        let limits = WatchdogLimits { handshake: limit, frame: limit, write: limit, request: limit };
+        let limits = WatchdogLimits {
+            handshake: limit,
+            frame: limit,
+            write: limit,
+            request: limit,
+        };
         let watchdog = Watchdog::start(limits).unwrap();
         let (_keep, idle) = UnixStream::pair().unwrap();
         let mut idle = Stream::from(idle);
@@ -287,7 +331,11 @@ mod tests {
             let mut slow = Stream::from(slow);
             let mut watch = watchdog.watch(&slow, ORIGIN, Phase::Idle);
             watch.enter(phase);
-            assert_eq!(slow.read(&mut [0]).unwrap(), 0, "the blocked read sees the end of the stream");
+            assert_eq!(
+                slow.read(&mut [0]).unwrap(),
+                0,
+                "the blocked read sees the end of the stream"
+            );
             assert_eq!(watch.overdue(), Some(phase));
         }
         assert_eq!(idle_watch.overdue(), None);
@@ -298,19 +346,36 @@ mod tests {
     #[test]
     fn the_origin_with_most_connections_makes_room() {
         let limit = Duration::from_secs(60);
-        let limits = WatchdogLimits { handshake: limit, frame: limit, write: limit, request: limit };
+        let limits = WatchdogLimits {
+            handshake: limit,
+            frame: limit,
+            write: limit,
+            request: limit,
+        };
         let watchdog = Watchdog::start(limits).unwrap();
-        let pairs: Vec<(UnixStream, UnixStream)> = (0..4).map(|_| UnixStream::pair().unwrap()).collect();
+        let pairs: Vec<(UnixStream, UnixStream)> =
+            (0..4).map(|_| UnixStream::pair().unwrap()).collect();
         let mut streams: Vec<Stream> = pairs.into_iter().map(|(_, stream)| stream.into()).collect();
-        let _watches: Vec<Watch> =
-            streams.iter().map(|stream| watchdog.watch(stream, ORIGIN, Phase::Handshake)).collect();
+        let _watches: Vec<Watch> = streams
+            .iter()
+            .map(|stream| watchdog.watch(stream, ORIGIN, Phase::Handshake))
+            .collect();
         let other = PeerOrigin::User(2);
-        assert!(!watchdog.make_room(Phase::Handshake, ORIGIN), "the newcomer itself has most");
-        assert!(!watchdog.make_room(Phase::Request, other), "none is in this phase");
+        assert!(
+            !watchdog.make_room(Phase::Handshake, ORIGIN),
+            "the newcomer itself has most"
+        );
+        assert!(
+            !watchdog.make_room(Phase::Request, other),
+            "none is in this phase"
+        );
         for stream in &mut streams[..3] {
             assert!(watchdog.make_room(Phase::Handshake, other));
             assert_eq!(stream.read(&mut [0]).unwrap(), 0, "the oldest ends first");
         }
-        assert!(!watchdog.make_room(Phase::Handshake, other), "both would have one");
+        assert!(
+            !watchdog.make_room(Phase::Handshake, other),
+            "both would have one"
+        );
     }
 }

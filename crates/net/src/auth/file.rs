@@ -1,4 +1,5 @@
-//! The file of a secret. It is only read if other users have no access to it, and always written that way.
+//! The file of a secret. It is only read if other users have no access to it, and always written
+//! that way.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -90,41 +91,58 @@ fn advice(done: &str, error: &io::Error) -> &'static str {
 }
 
 impl Keyring {
-    /// Reads a secret from a regular file of this user or root without access for others. The path may be a link, and the file
-    /// may be a bundle.
+    /// Reads a secret from a regular file of this user or root without access for others. The path
+    /// may be a link, and the file may be a bundle.
     pub fn load(path: &Path) -> Result<Keyring, SecretError> {
         Keyring::of_file(path, private::read(path, MAX_BYTES))
     }
 
-    /// Like [`Keyring::load`], but root also reads the file of another user, such as that of a service. This is for commands
-    /// that maintain the file, and do not rely on its keys.
+    /// Like [`Keyring::load`], but root also reads the file of another user, such as that of a
+    /// service. This is for commands that maintain the file, and do not rely on its keys.
     pub fn load_for_owner(path: &Path) -> Result<Keyring, SecretError> {
-        let Some(file) = path.metadata().ok().filter(|_| rustix::process::geteuid().is_root()) else {
+        let Some(file) = path
+            .metadata()
+            .ok()
+            .filter(|_| rustix::process::geteuid().is_root())
+        else {
             return Keyring::load(path);
         };
         let checked = private::check_not_planted(path).map_err(UnsafeFile::Io);
-        Keyring::of_file(path, checked.and_then(|()| private::read_as(file.uid(), path, MAX_BYTES)))
+        Keyring::of_file(
+            path,
+            checked.and_then(|()| private::read_as(file.uid(), path, MAX_BYTES)),
+        )
     }
 
     fn of_file(path: &Path, read: Result<Vec<u8>, UnsafeFile>) -> Result<Keyring, SecretError> {
-        let bad = |what: String| SecretError::Bad { path: path.into(), what };
+        let bad = |what: String| SecretError::Bad {
+            path: path.into(),
+            what,
+        };
         let bytes = read.map_err(|error| secret_error(path, error))?;
-        let text = String::from_utf8(Part::Secret.or_whole(bytes)).map_err(|_| bad("it is not text".into()))?;
+        let text = String::from_utf8(Part::Secret.or_whole(bytes))
+            .map_err(|_| bad("it is not text".into()))?;
         Keyring::parse(&text).map_err(|BadSecret { line, what }| match line {
             0 => bad(what),
             line => bad(format!("line {line}: {what}")),
         })
     }
 
-    /// Writes the secret to a new file of mode 0600, as a whole or not at all. An existing file is only replaced if
-    /// `replace` is set. It keeps its owner, group and mode, and a link to it stays a link.
+    /// Writes the secret to a new file of mode 0600, as a whole or not at all. An existing file is
+    /// only replaced if `replace` is set. It keeps its owner, group and mode, and a link to it
+    /// stays a link.
     pub fn store(&self, path: &Path, head: &str, replace: bool) -> Result<(), SecretError> {
-        let unwritable = |source: io::Error| SecretError::Io { path: path.into(), done: "written", source };
+        let unwritable = |source: io::Error| SecretError::Io {
+            path: path.into(),
+            done: "written",
+            source,
+        };
         if !replace && path.symlink_metadata().is_ok() {
             return Err(unwritable(io::ErrorKind::AlreadyExists.into()));
         }
         if private::read(path, MAX_BYTES).is_ok_and(|old| bundle::is_bundle(&old)) {
-            let reason = "it is a bundle: change the secret from which it was made, and make new bundles there";
+            let reason = "it is a bundle: change the secret from which it was made, and make new \
+                          bundles there";
             return Err(unwritable(io::Error::other(reason)));
         }
         let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
@@ -133,11 +151,16 @@ impl Keyring {
         let random = getrandom::u64().map_err(|error| unwritable(io::Error::other(error)))?;
         beside.push(format!(".{random:016x}.tmp"));
         let beside = PathBuf::from(beside);
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let flags =
+            OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let opened = rustix::fs::open(&beside, flags, Mode::RUSR | Mode::WUSR);
         let mut file = File::from(opened.map_err(|errno| unwritable(errno.into()))?);
         let text: String = head.lines().map(|line| format!("# {line}\n")).collect();
-        let prepared = if replace { private::inherit_access(&file, path) } else { Ok(()) };
+        let prepared = if replace {
+            private::inherit_access(&file, path)
+        } else {
+            Ok(())
+        };
         let written = prepared.and_then(|()| file.write_all((text + &self.to_text()).as_bytes()));
         let written = written.and_then(|()| file.sync_all());
         let published = written.and_then(|()| match replace {
@@ -155,26 +178,42 @@ impl Keyring {
 
 /// Makes the new name of a file survive a power failure.
 fn sync_folder_of(path: &Path) -> io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let folder = path
+        .parent()
+        .filter(|folder| !folder.as_os_str().is_empty());
     File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 fn secret_error(path: &Path, error: UnsafeFile) -> SecretError {
     let path = path.to_owned();
     match error {
-        UnsafeFile::Io(source) => SecretError::Io { path, done: "read", source },
-        UnsafeFile::NotAFile | UnsafeFile::Linked { .. } => SecretError::Bad { path, what: error.to_string() },
+        UnsafeFile::Io(source) => SecretError::Io {
+            path,
+            done: "read",
+            source,
+        },
+        UnsafeFile::NotAFile | UnsafeFile::Linked { .. } => SecretError::Bad {
+            path,
+            what: error.to_string(),
+        },
         UnsafeFile::Foreign { owner, ours } => SecretError::Foreign { path, owner, ours },
-        UnsafeFile::Exposed { mode } if begins_as_bundle(&path) => SecretError::ExposedBundle { path, mode },
+        UnsafeFile::Exposed { mode } if begins_as_bundle(&path) => {
+            SecretError::ExposedBundle { path, mode }
+        }
         UnsafeFile::Exposed { mode } => SecretError::Exposed { path, mode },
-        UnsafeFile::TooLong => SecretError::Bad { path, what: format!("it has more than {MAX_BYTES} bytes") },
+        UnsafeFile::TooLong => SecretError::Bad {
+            path,
+            what: format!("it has more than {MAX_BYTES} bytes"),
+        },
     }
 }
 
 fn begins_as_bundle(path: &Path) -> bool {
     let mut head = [0; 64];
     let file = rustix::fs::open(path, OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
-    file.and_then(|file| rustix::io::read(file, &mut head)).is_ok() && bundle::is_bundle(&head)
+    file.and_then(|file| rustix::io::read(file, &mut head))
+        .is_ok()
+        && bundle::is_bundle(&head)
 }
 
 #[cfg(test)]
@@ -191,15 +230,23 @@ mod tests {
         let folder = folder();
         let path = folder.path().join("mcomp.secret");
         let keyring = Keyring::random().unwrap();
-        keyring.store(&path, "of the cluster demo\nkeep it", false).unwrap();
+        keyring
+            .store(&path, "of the cluster demo\nkeep it", false)
+            .unwrap();
         assert_eq!(path.metadata().unwrap().mode() & 0o7777, 0o600);
         assert_eq!(Keyring::load(&path).unwrap(), keyring);
         let again = keyring.store(&path, "", false).unwrap_err();
-        assert!(matches!(again, SecretError::Io { ref source, .. } if source.kind() == io::ErrorKind::AlreadyExists));
+        assert!(
+            matches!(again, SecretError::Io { ref source, .. } if source.kind() == io::ErrorKind::AlreadyExists)
+        );
         let other = keyring.rotated().unwrap();
         other.store(&path, "", true).unwrap();
         assert_eq!(Keyring::load(&path).unwrap(), other);
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "no temporary file is left");
+        assert_eq!(
+            std::fs::read_dir(folder.path()).unwrap().count(),
+            1,
+            "no temporary file is left"
+        );
     }
 
     /// A path without a folder means the working folder, which is synced as well.
@@ -217,22 +264,35 @@ mod tests {
         Keyring::random().unwrap().store(&path, "", false).unwrap();
         for mode in [0o640, 0o604, 0o620, 0o777] {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
-            assert!(matches!(Keyring::load(&path), Err(SecretError::Exposed { mode: found, .. }) if found == mode));
+            assert!(
+                matches!(Keyring::load(&path), Err(SecretError::Exposed { mode: found, .. }) if found == mode)
+            );
         }
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o400)).unwrap();
         Keyring::load(&path).unwrap();
         let link = folder.path().join("link");
         symlink(&path, &link).unwrap();
         Keyring::load(&link).unwrap();
-        assert!(matches!(Keyring::load(folder.path()), Err(SecretError::Bad { .. })));
-        assert!(matches!(Keyring::load(&folder.path().join("none")), Err(SecretError::Io { .. })));
+        assert!(matches!(
+            Keyring::load(folder.path()),
+            Err(SecretError::Bad { .. })
+        ));
+        assert!(matches!(
+            Keyring::load(&folder.path().join("none")),
+            Err(SecretError::Io { .. })
+        ));
     }
 
     #[test]
     fn a_file_that_is_no_secret_is_rejected() {
         let folder = folder();
         let path = folder.path().join("secret");
-        for text in [&b""[..], b"client 12", &[0xff; 10], &vec![b'#'; MAX_BYTES as usize + 1]] {
+        for text in [
+            &b""[..],
+            b"client 12",
+            &[0xff; 10],
+            &vec![b'#'; MAX_BYTES as usize + 1],
+        ] {
             std::fs::write(&path, text).unwrap();
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
             assert!(Keyring::load(&path).is_err());

@@ -9,8 +9,9 @@
 //! admin  0b7e…
 //! ```
 //!
-//! Each role has keys of its own. So a machine that only uses the memory gets a file with the first line only. A
-//! process proves the first key of a role, and accepts a second one. So a secret can be changed machine by machine.
+//! Each role has keys of its own. So a machine that only uses the memory gets a file with the first
+//! line only. A process proves the first key of a role, and accepts a second one. So a secret can
+//! be changed machine by machine.
 //!
 //! Leaves out: reading files (`file`), and the proof (`handshake`).
 
@@ -65,7 +66,11 @@ impl Key {
 
     /// Id of the key in one handshake. It reveals nothing to a reader without the key.
     pub(super) fn id(&self, nonce: &[u8]) -> KeyId {
-        *self.hash("mcomp key id", &[nonce]).as_bytes().first_chunk().expect("a hash is longer")
+        *self
+            .hash("mcomp key id", &[nonce])
+            .as_bytes()
+            .first_chunk()
+            .expect("a hash is longer")
     }
 
     /// Derives a key for `purpose`. It reveals nothing about this key or keys for other purposes.
@@ -73,11 +78,13 @@ impl Key {
         *self.hash(purpose, &[context]).as_bytes()
     }
 
-    /// Hash of `parts` with this key. The length of the purpose comes first, so different inputs never give the same
-    /// bytes.
+    /// Hash of `parts` with this key. The length of the purpose comes first, so different inputs
+    /// never give the same bytes.
     pub(super) fn hash(&self, purpose: &str, parts: &[&[u8]]) -> blake3::Hash {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
-        hasher.update(&(purpose.len() as u64).to_le_bytes()).update(purpose.as_bytes());
+        hasher
+            .update(&(purpose.len() as u64).to_le_bytes())
+            .update(purpose.as_bytes());
         for part in parts {
             hasher.update(part);
         }
@@ -86,14 +93,19 @@ impl Key {
 
     fn parse(text: &str) -> Option<Key> {
         // This also accepts capital letters, and rejects everything but 64 digits.
-        blake3::Hash::from_hex(text).ok().map(|hash| Key(*hash.as_bytes()))
+        blake3::Hash::from_hex(text)
+            .ok()
+            .map(|hash| Key(*hash.as_bytes()))
     }
 }
 
 impl Keyring {
     /// Creates keys for all roles.
     pub fn random() -> std::io::Result<Keyring> {
-        let keys = Role::ALL.iter().map(|&role| Ok((role, Key::random()?))).collect::<std::io::Result<_>>()?;
+        let keys = Role::ALL
+            .iter()
+            .map(|&role| Ok((role, Key::random()?)))
+            .collect::<std::io::Result<_>>()?;
         Ok(Keyring { keys })
     }
 
@@ -103,13 +115,17 @@ impl Keyring {
         for (number, line) in text.lines().enumerate() {
             let line = line.split('#').next().unwrap_or_default().trim();
             if !line.is_empty() {
-                keyring.parse_line(line).map_err(|what| BadSecret { line: number + 1, what })?;
+                keyring.parse_line(line).map_err(|what| BadSecret {
+                    line: number + 1,
+                    what,
+                })?;
             }
         }
         match keyring.keys.is_empty() {
-            true => {
-                Err(BadSecret { line: 0, what: "it has no key: create a secret with `mcomp secret create`".into() })
-            }
+            true => Err(BadSecret {
+                line: 0,
+                what: "it has no key: create a secret with `mcomp secret create`".into(),
+            }),
             false => Ok(keyring),
         }
     }
@@ -123,14 +139,19 @@ impl Keyring {
             return Err("a line must begin with client, node or admin".into());
         };
         let key = key.filter(|_| rest.is_none()).and_then(Key::parse);
-        let key = key.ok_or_else(|| format!("after {role} there must be one key of 64 hexadecimal digits"))?;
+        let key = key.ok_or_else(|| {
+            format!("after {role} there must be one key of 64 hexadecimal digits")
+        })?;
         // A process that knows the key of one role must not know that of another.
         if self.keys.iter().any(|(_, known)| *known == key) {
-            return Err(format!("the key of {role} is in the file twice: each role must have keys of its own"));
+            return Err(format!(
+                "the key of {role} is in the file twice: each role must have keys of its own"
+            ));
         }
         if self.of(role).count() == MAX_KEYS {
             return Err(format!(
-                "{role} has more than {MAX_KEYS} keys: remove the old ones with `mcomp secret retire`"
+                "{role} has more than {MAX_KEYS} keys: remove the old ones with `mcomp secret \
+                 retire`"
             ));
         }
         self.keys.push((role, key));
@@ -139,17 +160,24 @@ impl Keyring {
 
     /// Formats the secret as text.
     pub fn to_text(&self) -> String {
-        self.keys.iter().map(|(role, key)| format!("{:<6} {}\n", role.word(), key.to_hex())).collect()
+        self.keys
+            .iter()
+            .map(|(role, key)| format!("{:<6} {}\n", role.word(), key.to_hex()))
+            .collect()
     }
 
     /// Keys of `role`. The first one is the one that this side proves.
     pub fn of(&self, role: Role) -> impl Iterator<Item = &Key> {
-        self.keys.iter().filter(move |(of, _)| *of == role).map(|(_, key)| key)
+        self.keys
+            .iter()
+            .filter(move |(of, _)| *of == role)
+            .map(|(_, key)| key)
     }
 
     /// Whether processes with these two secrets accept each other in `role`.
     pub fn shares_key_with(&self, other: &Keyring, role: Role) -> bool {
-        self.of(role).any(|own| other.of(role).any(|key| key == own))
+        self.of(role)
+            .any(|own| other.of(role).any(|key| key == own))
     }
 
     /// Adds a new key before the current one of each role, and removes older ones.
@@ -166,12 +194,19 @@ impl Keyring {
     /// Keeps only the first key of each role.
     pub fn retired(&self) -> Keyring {
         let first = |&role: &Role| Some((role, self.of(role).next()?.clone()));
-        Keyring { keys: Role::ALL.iter().filter_map(first).collect() }
+        Keyring {
+            keys: Role::ALL.iter().filter_map(first).collect(),
+        }
     }
 
     /// Keeps only the keys of `roles`. None if there are none.
     pub fn only(&self, roles: &[Role]) -> Option<Keyring> {
-        let keys: Vec<_> = self.keys.iter().filter(|(role, _)| roles.contains(role)).cloned().collect();
+        let keys: Vec<_> = self
+            .keys
+            .iter()
+            .filter(|(role, _)| roles.contains(role))
+            .cloned()
+            .collect();
         (!keys.is_empty()).then_some(Keyring { keys })
     }
 }
@@ -202,7 +237,13 @@ mod tests {
         assert!(Role::ALL.iter().all(|&role| keyring.of(role).count() == 1));
         let text = format!("# made today\n\n  client {ONE}   # new\nclient {TWO}\n");
         let keyring = Keyring::parse(&text).unwrap();
-        assert_eq!(keyring.of(Role::Client).map(Key::to_hex).collect::<Vec<_>>(), [ONE, TWO]);
+        assert_eq!(
+            keyring
+                .of(Role::Client)
+                .map(Key::to_hex)
+                .collect::<Vec<_>>(),
+            [ONE, TWO]
+        );
         assert_eq!(keyring.of(Role::Admin).count(), 0);
     }
 
@@ -217,7 +258,10 @@ mod tests {
             (format!("root {ONE}\n"), 1),
             (format!("client {ONE}\nclient {ONE}\n"), 2),
             (format!("client {ONE}\nadmin {ONE}\n"), 2),
-            (format!("node {ONE}\nnode {TWO}\nnode {}\n", ONE.replace('1', "3")), 3),
+            (
+                format!("node {ONE}\nnode {TWO}\nnode {}\n", ONE.replace('1', "3")),
+                3,
+            ),
             ("client\n".into(), 1),
             (format!("client {}\n", ONE.replace('1', "g")), 1),
         ];
@@ -236,10 +280,19 @@ mod tests {
             assert_eq!(both.of(role).nth(1), old.of(role).next());
             assert_ne!(both.of(role).next(), old.of(role).next());
         }
-        assert_eq!(both.retired().of(Role::Node).collect::<Vec<_>>(), [both.of(Role::Node).next().unwrap()]);
+        assert_eq!(
+            both.retired().of(Role::Node).collect::<Vec<_>>(),
+            [both.of(Role::Node).next().unwrap()]
+        );
         assert_eq!(both.rotated().unwrap().of(Role::Node).count(), MAX_KEYS);
         let client = both.only(&[Role::Client]).unwrap();
-        assert_eq!((client.of(Role::Client).count(), client.of(Role::Admin).count()), (2, 0));
+        assert_eq!(
+            (
+                client.of(Role::Client).count(),
+                client.of(Role::Admin).count()
+            ),
+            (2, 0)
+        );
         assert_eq!(client.only(&[Role::Admin]), None);
     }
 

@@ -6,14 +6,21 @@ use mcomp_test_support::stranger::{Grip, try_hold_name};
 use mcomp_wire::error_texts::SECRET_REQUIRED;
 
 use super::*;
-use crate::{Credentials, Dialer, Listener, PeerAddress, Sockets, Stream, begin_frame, finish_frame, unix_name};
+use crate::{
+    Credentials, Dialer, Listener, PeerAddress, Sockets, Stream, begin_frame, finish_frame,
+    unix_name,
+};
 
 /// Receives one frame.
 fn receive(input: &mut ReceiveBuffer, stream: &mut Stream) -> ReceivedFrame {
     loop {
         match input.take().unwrap() {
             Some(frame) => return frame,
-            None => assert_ne!(input.fill(stream).unwrap(), 0, "the client closed the connection without a frame"),
+            None => assert_ne!(
+                input.fill(stream).unwrap(),
+                0,
+                "the client closed the connection without a frame"
+            ),
         }
     }
 }
@@ -23,23 +30,50 @@ fn accept_one(listener: &Listener) -> Header {
     let mut stream = listener.accept().unwrap();
     let mut input = ReceiveBuffer::new(limits::MAX_BODY);
     let frame = receive(&mut input, &mut stream);
-    let Hello { server, features, .. } = control::decode(input.body(&frame)).unwrap();
+    let Hello {
+        server, features, ..
+    } = control::decode(input.body(&frame)).unwrap();
     let (block_size, restore_epoch, incarnation, segment) = (4096, 1, 1, uuid::Uuid::nil());
     let (resumed, cluster) = (false, Vec::new());
-    let welcome = Welcome { server, block_size, restore_epoch, incarnation, segment, features, resumed, cluster };
+    let welcome = Welcome {
+        server,
+        block_size,
+        restore_epoch,
+        incarnation,
+        segment,
+        features,
+        resumed,
+        cluster,
+    };
     let mut reply = Vec::new();
     let at = begin_frame(&mut reply);
     reply.extend_from_slice(&control::encode(&welcome));
     let flags = flags::REPLY;
-    finish_frame(&mut reply, at, Header { flags, cut_epoch: 0, ..frame.header }, false);
+    finish_frame(
+        &mut reply,
+        at,
+        Header {
+            flags,
+            cut_epoch: 0,
+            ..frame.header
+        },
+        false,
+    );
     stream.write_all(&reply).unwrap();
     receive(&mut input, &mut stream).header
 }
 
-const TIMEOUTS: Timeouts = Timeouts { connect: Duration::from_secs(5), request: Duration::from_secs(5) };
+const TIMEOUTS: Timeouts = Timeouts {
+    connect: Duration::from_secs(5),
+    request: Duration::from_secs(5),
+};
 
 fn hello(features: u32) -> Hello {
-    Hello { n: 1, features, ..Hello::new("demo", mcomp_wire::Role::Client, 0, 4096) }
+    Hello {
+        n: 1,
+        features,
+        ..Hello::new("demo", mcomp_wire::Role::Client, 0, 4096)
+    }
 }
 
 #[test]
@@ -49,11 +83,22 @@ fn bye_is_a_valid_request() {
         let listener = Listener::bind(&endpoint).unwrap();
         let bye = std::thread::scope(|scope| {
             let server = scope.spawn(|| accept_one(&listener));
-            Connection::open(&endpoint, &hello(features), TIMEOUTS, Credentials::default()).unwrap().close();
+            Connection::open(
+                &endpoint,
+                &hello(features),
+                TIMEOUTS,
+                Credentials::default(),
+            )
+            .unwrap()
+            .close();
             server.join().unwrap()
         });
         assert_eq!(bye.kind, Kind::Bye as u8);
-        assert_eq!(bye.check_request(features == features::CHECKSUM), Ok(()), "{bye}");
+        assert_eq!(
+            bye.check_request(features == features::CHECKSUM),
+            Ok(()),
+            "{bye}"
+        );
     }
 }
 
@@ -64,10 +109,14 @@ fn a_dialer_prefers_the_unix_socket_while_it_listens() {
     let tcp = (Arc::new(tcp), Endpoint::Tcp(address.as_str().to_owned()));
     let name = Endpoint::Unix(unix_name("demo", 0, address.as_str()));
     let unix = (Arc::new(Listener::bind(&name).unwrap()), name);
-    let dialer = |sockets| Dialer { sockets, ..Dialer::new(hello(0), Credentials::default(), TIMEOUTS) };
+    let dialer = |sockets| Dialer {
+        sockets,
+        ..Dialer::new(hello(0), Credentials::default(), TIMEOUTS)
+    };
     let check = |sockets, (listener, endpoint): &(Arc<Listener>, Endpoint)| {
         let listener = Arc::clone(listener);
-        // The thread is not scoped, because it waits forever if the dialer chooses the other socket.
+        // The thread is not scoped, because it waits forever if the dialer chooses the other
+        // socket.
         let server = std::thread::spawn(move || accept_one(&listener));
         let connection = dialer(sockets).open(&address).unwrap();
         assert_eq!(connection.endpoint(), endpoint);
@@ -85,18 +134,30 @@ fn a_dialer_prefers_the_unix_socket_while_it_listens() {
 
 /// The message of a connection without a secret whose HELLO is rejected with `status` and `body`.
 fn message_of_rejection(status: Status, body: &[u8]) -> String {
-    let endpoint = Endpoint::Unix(format!("mcomp-net-rejection.{}.{}", status.word(), std::process::id()));
+    let endpoint = Endpoint::Unix(format!(
+        "mcomp-net-rejection.{}.{}",
+        status.word(),
+        std::process::id()
+    ));
     let listener = Listener::bind(&endpoint).unwrap();
     let rejected = std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut stream = listener.accept().unwrap();
             let hello = receive(&mut ReceiveBuffer::new(limits::MAX_HELLO), &mut stream);
-            let reply = Header { flags: flags::REPLY, status: status as u16, ..hello.header };
-            stream.write_all(&[&reply.for_body(body, false).emit()[..], body].concat()).unwrap();
+            let reply = Header {
+                flags: flags::REPLY,
+                status: status as u16,
+                ..hello.header
+            };
+            stream
+                .write_all(&[&reply.for_body(body, false).emit()[..], body].concat())
+                .unwrap();
         });
         Connection::open(&endpoint, &hello(0), TIMEOUTS, Credentials::default())
     });
-    let Err(ConnectError::Rejected { message, .. }) = rejected else { panic!("{rejected:?}") };
+    let Err(ConnectError::Rejected { message, .. }) = rejected else {
+        panic!("{rejected:?}")
+    };
     message
 }
 
@@ -105,7 +166,10 @@ fn only_the_rejection_for_a_missing_secret_is_explained() {
     let explained = message_of_rejection(Status::Denied, &SECRET_REQUIRED.as_bytes()[..20]);
     assert!(explained.starts_with("it requires a secret"), "{explained}");
     let other = "without a secret, the role admin is for user 0";
-    assert_eq!(message_of_rejection(Status::Denied, other.as_bytes()), other);
+    assert_eq!(
+        message_of_rejection(Status::Denied, other.as_bytes()),
+        other
+    );
 }
 
 #[test]

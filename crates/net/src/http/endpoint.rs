@@ -1,10 +1,12 @@
 //! HTTP endpoint for monitors, of servers and of snapshot processes.
 //!
-//! - One thread serves all connections, and no client can make it wait. If too many are open, the address with most
-//!   of them loses its oldest. So silent clients do not keep others from a response.
-//! - The head of a request has a maximum length, and its body is ignored. Both directions have deadlines.
-//! - There is no authentication: every client that reaches the endpoint gets a response. There are no persistent
-//!   connections, because a monitor sends a request every few seconds.
+//! - One thread serves all connections, and no client can make it wait. If too many are open, the
+//!   address with most of them loses its oldest. So silent clients do not keep others from a
+//!   response.
+//! - The head of a request has a maximum length, and its body is ignored. Both directions have
+//!   deadlines.
+//! - There is no authentication: every client that reaches the endpoint gets a response. There are
+//!   no persistent connections, because a monitor sends a request every few seconds.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -24,8 +26,8 @@ const MAX_CONNECTIONS: usize = 16;
 /// Pause after a failed accept, for example when all file descriptors are in use.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Time for which the bytes of a client are discarded after the response. Closing a socket with unread bytes would
-/// discard the response.
+/// Time for which the bytes of a client are discarded after the response. Closing a socket with
+/// unread bytes would discard the response.
 const LINGER: Duration = Duration::from_secs(1);
 
 /// A running endpoint. Dropping it closes the listener.
@@ -41,8 +43,9 @@ struct HttpState {
 }
 
 impl MonitorEndpoint {
-    /// Starts the thread with `spawn`. `respond` returns the response for a path, and must not wait. `timeouts` are the
-    /// time for a request head to arrive, and for the client to take the response.
+    /// Starts the thread with `spawn`. `respond` returns the response for a path, and must not
+    /// wait. `timeouts` are the time for a request head to arrive, and for the client to take the
+    /// response.
     pub fn start(
         listener: Listener,
         timeouts: [Duration; 2],
@@ -50,10 +53,17 @@ impl MonitorEndpoint {
         respond: impl Fn(&str) -> HttpResponse + Send + Sync + 'static,
     ) -> io::Result<MonitorEndpoint> {
         let respond = Box::new(respond);
-        let shared = Arc::new(HttpState { listener, respond, timeouts });
+        let shared = Arc::new(HttpState {
+            listener,
+            respond,
+            timeouts,
+        });
         let state = Arc::clone(&shared);
         let thread = spawn("http", Box::new(move || state.run()))?;
-        Ok(MonitorEndpoint { shared, thread: Some(thread) })
+        Ok(MonitorEndpoint {
+            shared,
+            thread: Some(thread),
+        })
     }
 
     /// The sockets of the endpoint.
@@ -64,7 +74,9 @@ impl MonitorEndpoint {
 
 impl std::fmt::Debug for MonitorEndpoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("MonitorEndpoint").field(&self.shared.listener).finish()
+        f.debug_tuple("MonitorEndpoint")
+            .field(&self.shared.listener)
+            .finish()
     }
 }
 
@@ -95,16 +107,23 @@ impl HttpState {
         }
     }
 
-    /// Waits for an event or a deadline. Returns whether each connection is ready, and then each event of the listener.
+    /// Waits for an event or a deadline. Returns whether each connection is ready, and then each
+    /// event of the listener.
     fn wait(&self, exchanges: &VecDeque<Exchange>) -> Vec<bool> {
-        let of_exchanges = exchanges.iter().map(|exchange| PollFd::new(&exchange.stream, exchange.awaited()));
+        let of_exchanges = exchanges
+            .iter()
+            .map(|exchange| PollFd::new(&exchange.stream, exchange.awaited()));
         let mut events: Vec<_> = of_exchanges.chain(self.listener.events()).collect();
         let deadline = exchanges.iter().map(|exchange| exchange.deadline).min();
         let timeout = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         // One millisecond more, because the kernel may round down.
-        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout + Duration::from_millis(1)).ok());
+        let timeout =
+            timeout.and_then(|timeout| Timespec::try_from(timeout + Duration::from_millis(1)).ok());
         match poll(&mut events, timeout.as_ref()) {
-            Ok(_) => events.iter().map(|event| !event.revents().is_empty()).collect(),
+            Ok(_) => events
+                .iter()
+                .map(|event| !event.revents().is_empty())
+                .collect(),
             // A signal arrived, or the system has no memory for the call.
             Err(_) => Vec::new(),
         }
@@ -116,7 +135,9 @@ impl HttpState {
             match self.listener.try_accept_socket().map(TcpStream::from) {
                 Ok(stream) => {
                     // A peer that has left has no address.
-                    let Ok(peer) = stream.peer_addr() else { continue };
+                    let Ok(peer) = stream.peer_addr() else {
+                        continue;
+                    };
                     if exchanges.len() == MAX_CONNECTIONS {
                         make_room(exchanges);
                     }
@@ -138,7 +159,12 @@ impl HttpState {
 
 /// Closes the oldest connection of the address that has most. Returns false if there is none.
 fn make_room(exchanges: &mut VecDeque<Exchange>) -> bool {
-    let of_its_peer = |at: &usize| exchanges.iter().filter(|other| other.peer == exchanges[*at].peer).count();
+    let of_its_peer = |at: &usize| {
+        exchanges
+            .iter()
+            .filter(|other| other.peer == exchanges[*at].peer)
+            .count()
+    };
     let oldest = (0..exchanges.len()).rev().max_by_key(of_its_peer);
     oldest.and_then(|at| exchanges.remove(at)).is_some()
 }
@@ -164,11 +190,20 @@ enum Step {
 
 impl Exchange {
     fn new(stream: TcpStream, peer: IpAddr, timeout: Duration) -> Exchange {
-        Exchange { stream, peer, deadline: Instant::now() + timeout, step: Step::Receive(Vec::new()) }
+        Exchange {
+            stream,
+            peer,
+            deadline: Instant::now() + timeout,
+            step: Step::Receive(Vec::new()),
+        }
     }
 
     fn awaited(&self) -> PollFlags {
-        if matches!(self.step, Step::Send(..)) { PollFlags::OUT } else { PollFlags::IN }
+        if matches!(self.step, Step::Send(..)) {
+            PollFlags::OUT
+        } else {
+            PollFlags::IN
+        }
     }
 
     /// Does what is possible without waiting. Returns false at the end of the connection.
@@ -193,7 +228,9 @@ impl Exchange {
                 let count = self.stream.read(&mut bytes[..room])?;
                 head.extend_from_slice(&bytes[..count]);
                 let response = match parse(head) {
-                    Ok(Some(request)) => (state.respond)(request.path).bytes(request.head_only, false),
+                    Ok(Some(request)) => {
+                        (state.respond)(request.path).bytes(request.head_only, false)
+                    }
                     Ok(None) => return Ok(count > 0),
                     Err(response) => response.bytes(false, false),
                 };
@@ -223,17 +260,24 @@ struct HttpRequest<'a> {
     head_only: bool,
 }
 
-/// Parses a request head, or returns none while it is incomplete. The error is the response to a bad request.
+/// Parses a request head, or returns none while it is incomplete. The error is the response to a
+/// bad request.
 fn parse(bytes: &[u8]) -> Result<Option<HttpRequest<'_>>, HttpResponse> {
     let head = HttpHead::parse(bytes).map_err(|error| match error {
         HttpHeadError::Malformed => HttpResponse::text(400, "this is not an HTTP/1 request"),
-        HttpHeadError::TooLong => {
-            HttpResponse::text(431, &format!("a request head may have at most {MAX_HEAD_BYTES} bytes"))
-        }
+        HttpHeadError::TooLong => HttpResponse::text(
+            431,
+            &format!("a request head may have at most {MAX_HEAD_BYTES} bytes"),
+        ),
     })?;
-    let Some(HttpHead { method, path, .. }) = head else { return Ok(None) };
+    let Some(HttpHead { method, path, .. }) = head else {
+        return Ok(None);
+    };
     match method {
-        "GET" | "HEAD" => Ok(Some(HttpRequest { path, head_only: method == "HEAD" })),
+        "GET" | "HEAD" => Ok(Some(HttpRequest {
+            path,
+            head_only: method == "HEAD",
+        })),
         _ => Err(HttpResponse::text(405, "use GET or HEAD").with("allow", "GET, HEAD")),
     }
 }
@@ -255,8 +299,14 @@ mod tests {
         }
         assert_eq!(parsed(text), Ok(Some(("/metrics", false))));
         assert_eq!(parsed("HEAD / HTTP/1.0\r\n\r\n"), Ok(Some(("/", true))));
-        assert_eq!(parsed("GET http://a:1/readyz HTTP/1.1\r\nhost: a:1\r\n\r\n"), Ok(Some(("/readyz", false))));
-        assert_eq!(parsed("GET http://a:1 HTTP/1.0\r\n\r\n"), Ok(Some(("/", false))));
+        assert_eq!(
+            parsed("GET http://a:1/readyz HTTP/1.1\r\nhost: a:1\r\n\r\n"),
+            Ok(Some(("/readyz", false)))
+        );
+        assert_eq!(
+            parsed("GET http://a:1 HTTP/1.0\r\n\r\n"),
+            Ok(Some(("/", false)))
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The text format 0.0.4 of Prometheus. Every monitor reads it, and `promtool check metrics` reads no other.
+//! The text format 0.0.4 of Prometheus. Every monitor reads it, and `promtool check metrics` reads
+//! no other.
 
 use std::fmt::Display;
 
@@ -35,7 +36,10 @@ impl MetricsPage {
 
     fn begin<'a>(&'a mut self, name: &'a str, kind: &str, help: &str) -> Metric<'a> {
         self.0 += &format!("# HELP mcomp_{name} {help}\n# TYPE mcomp_{name} {kind}\n");
-        Metric { text: &mut self.0, name }
+        Metric {
+            text: &mut self.0,
+            name,
+        }
     }
 }
 
@@ -47,7 +51,9 @@ impl Metric<'_> {
 
     /// Writes a sample for each value of one label.
     pub fn by<'l>(mut self, label: &str, samples: impl IntoIterator<Item = (&'l str, u64)>) {
-        samples.into_iter().for_each(|(word, value)| self.sample("", &[(label, word)], value));
+        samples
+            .into_iter()
+            .for_each(|(word, value)| self.sample("", &[(label, word)], value));
     }
 
     /// Writes the only sample, whose information is in its labels.
@@ -60,23 +66,46 @@ impl Metric<'_> {
         let mut total = 0;
         for (bound, count) in buckets {
             total += count;
-            let bound = if bound.is_finite() { bound.to_string() } else { "+Inf".to_owned() };
-            self.sample("_bucket", &[&[("le", bound.as_str())], labels].concat(), total);
+            let bound = if bound.is_finite() {
+                bound.to_string()
+            } else {
+                "+Inf".to_owned()
+            };
+            self.sample(
+                "_bucket",
+                &[&[("le", bound.as_str())], labels].concat(),
+                total,
+            );
         }
         self.sample("_sum", labels, sum);
         self.sample("_count", labels, total);
     }
 
     fn sample(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl Display) {
-        let escaped = |text: &str| printable::line(text).replace('\\', r"\\").replace('"', "\\\"");
-        let labels: Vec<String> = labels.iter().map(|(name, text)| format!("{name}=\"{}\"", escaped(text))).collect();
-        let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
+        let escaped = |text: &str| {
+            printable::line(text)
+                .replace('\\', r"\\")
+                .replace('"', "\\\"")
+        };
+        let labels: Vec<String> = labels
+            .iter()
+            .map(|(name, text)| format!("{name}=\"{}\"", escaped(text)))
+            .collect();
+        let labels = if labels.is_empty() {
+            String::new()
+        } else {
+            format!("{{{}}}", labels.join(","))
+        };
         *self.text += &format!("mcomp_{}{suffix}{labels} {value}\n", self.name);
     }
 }
 
 impl From<MetricsPage> for HttpResponse {
     fn from(page: MetricsPage) -> HttpResponse {
-        HttpResponse::new(200, "text/plain; version=0.0.4; charset=utf-8", page.0.into_bytes())
+        HttpResponse::new(
+            200,
+            "text/plain; version=0.0.4; charset=utf-8",
+            page.0.into_bytes(),
+        )
     }
 }

@@ -13,17 +13,29 @@ pub struct HttpResponse {
 impl HttpResponse {
     /// A response with a body.
     pub fn new(status: u16, content_type: &str, body: Vec<u8>) -> HttpResponse {
-        HttpResponse { status, body, fields: vec![("content-type", content_type.to_owned())] }
+        HttpResponse {
+            status,
+            body,
+            fields: vec![("content-type", content_type.to_owned())],
+        }
     }
 
     /// A response without a body.
     pub fn empty(status: u16) -> HttpResponse {
-        HttpResponse { status, body: Vec::new(), fields: Vec::new() }
+        HttpResponse {
+            status,
+            body: Vec::new(),
+            fields: Vec::new(),
+        }
     }
 
     /// A response with a line of plain text.
     pub fn text(status: u16, sentence: &str) -> HttpResponse {
-        HttpResponse::new(status, "text/plain; charset=utf-8", format!("{sentence}\n").into_bytes())
+        HttpResponse::new(
+            status,
+            "text/plain; charset=utf-8",
+            format!("{sentence}\n").into_bytes(),
+        )
     }
 
     /// Adds a header field.
@@ -32,10 +44,14 @@ impl HttpResponse {
         self
     }
 
-    /// The bytes to send. `head_only` leaves out the body, as HEAD requires. Without `keep_alive`, the response announces
-    /// the end of the connection.
+    /// The bytes to send. `head_only` leaves out the body, as HEAD requires. Without `keep_alive`,
+    /// the response announces the end of the connection.
     pub fn bytes(&self, head_only: bool, keep_alive: bool) -> Vec<u8> {
-        let mut head = format!("HTTP/1.1 {} {}\r\n", self.status, reason_phrase(self.status));
+        let mut head = format!(
+            "HTTP/1.1 {} {}\r\n",
+            self.status,
+            reason_phrase(self.status)
+        );
         for (name, value) in &self.fields {
             head.push_str(&format!("{name}: {value}\r\n"));
         }
@@ -93,13 +109,20 @@ mod tests {
 
     #[test]
     fn responses_have_a_length_and_may_close_the_connection() {
-        let response = HttpResponse::new(206, "application/octet-stream", b"hello".to_vec()).with("etag", "\"x\"");
-        let head = "HTTP/1.1 206 Partial Content\r\ncontent-type: application/octet-stream\r\netag: \"x\"\r\n\
-                    content-length: 5\r\n";
+        let response = HttpResponse::new(206, "application/octet-stream", b"hello".to_vec())
+            .with("etag", "\"x\"");
+        let head = "HTTP/1.1 206 Partial Content\r\ncontent-type: \
+                    application/octet-stream\r\netag: \"x\"\r\ncontent-length: 5\r\n";
         let end = "cache-control: no-store\r\nx-content-type-options: nosniff\r\n\r\n";
         assert_eq!(text(&response, false, true), format!("{head}{end}hello"));
         assert_eq!(text(&response, true, true), format!("{head}{end}"));
-        assert_eq!(text(&response, true, false), format!("{head}connection: close\r\n{end}"));
-        assert_eq!(text(&HttpResponse::empty(204), false, true), format!("HTTP/1.1 204 No Content\r\n{end}"));
+        assert_eq!(
+            text(&response, true, false),
+            format!("{head}connection: close\r\n{end}")
+        );
+        assert_eq!(
+            text(&HttpResponse::empty(204), false, true),
+            format!("HTTP/1.1 204 No Content\r\n{end}")
+        );
     }
 }

@@ -1,10 +1,12 @@
 //! Reads and writes of a socket that are independent of the program's signals.
 //!
-//! A closed socket is an error and no SIGPIPE, which would end a program in C. A timeout of the socket also expires under the
-//! signals of a timer or a profiler, although each repeated system call begins its timeout anew.
+//! A closed socket is an error and no SIGPIPE, which would end a program in C. A timeout of the
+//! socket also expires under the signals of a timer or a profiler, although each repeated system
+//! call begins its timeout anew.
 //!
-//! The system calls bypass the standard library. It calls the C library, which checks for thread cancellation before and after
-//! each of them. That takes longer than everything else on the way into the kernel.
+//! The system calls bypass the standard library. It calls the C library, which checks for thread
+//! cancellation before and after each of them. That takes longer than everything else on the way
+//! into the kernel.
 
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -24,7 +26,8 @@ pub(crate) struct NoSignal<S>(pub(crate) S);
 impl<S: AsFd> Read for NoSignal<S> {
     #[inline]
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let (received, _) = recv(&self.0, buffer, RecvFlags::empty()).map_err(|errno| receive_error(&self.0, errno))?;
+        let (received, _) = recv(&self.0, buffer, RecvFlags::empty())
+            .map_err(|errno| receive_error(&self.0, errno))?;
         Ok(received)
     }
 
@@ -43,7 +46,12 @@ impl<S: AsFd> Write for NoSignal<S> {
     #[inline]
     fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         let parts = &parts[..parts.len().min(MAX_PARTS)];
-        let sent = sendmsg(&self.0, parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL);
+        let sent = sendmsg(
+            &self.0,
+            parts,
+            &mut SendAncillaryBuffer::default(),
+            SendFlags::NOSIGNAL,
+        );
         sent.map_err(|errno| send_error(&self.0, errno))
     }
 
@@ -52,25 +60,42 @@ impl<S: AsFd> Write for NoSignal<S> {
     }
 }
 
-/// Error of a system call that receives. After a signal, this first waits for bytes, at most for the timeout of the socket.
-/// Then the error is `Interrupted` if there are some, and `WouldBlock` otherwise.
+/// Error of a system call that receives. After a signal, this first waits for bytes, at most for
+/// the timeout of the socket. Then the error is `Interrupted` if there are some, and `WouldBlock`
+/// otherwise.
 #[cold]
 pub fn receive_error(socket: impl AsFd, errno: Errno) -> io::Error {
-    if errno == Errno::INTR { finish_wait(socket.as_fd(), Timeout::Recv, PollFlags::IN) } else { errno }.into()
+    if errno == Errno::INTR {
+        finish_wait(socket.as_fd(), Timeout::Recv, PollFlags::IN)
+    } else {
+        errno
+    }
+    .into()
 }
 
 /// Like [`receive_error`], for a system call that sends.
 #[cold]
 fn send_error(socket: impl AsFd, errno: Errno) -> io::Error {
-    if errno == Errno::INTR { finish_wait(socket.as_fd(), Timeout::Send, PollFlags::OUT) } else { errno }.into()
+    if errno == Errno::INTR {
+        finish_wait(socket.as_fd(), Timeout::Send, PollFlags::OUT)
+    } else {
+        errno
+    }
+    .into()
 }
 
 fn finish_wait(socket: BorrowedFd<'_>, timeout: Timeout, event: PollFlags) -> Errno {
-    let Ok(Some(timeout)) = socket_timeout(socket, timeout) else { return Errno::INTR };
+    let Ok(Some(timeout)) = socket_timeout(socket, timeout) else {
+        return Errno::INTR;
+    };
     let began = Instant::now();
     let wait = || {
         let left = Timespec::try_from(timeout.saturating_sub(began.elapsed())).ok();
         poll(&mut [PollFd::new(&socket, event)], left.as_ref())
     };
-    if retry_on_intr(wait) == Ok(0) { Errno::AGAIN } else { Errno::INTR }
+    if retry_on_intr(wait) == Ok(0) {
+        Errno::AGAIN
+    } else {
+        Errno::INTR
+    }
 }

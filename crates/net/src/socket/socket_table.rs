@@ -1,14 +1,17 @@
 //! The kernel's table of TCP sockets, which names their users.
 //!
-//! A TCP connection tells nothing about the process at its other end. If that process is on this machine, its socket is in
-//! the same table. sock_diag(7) finds one socket in microseconds. Sandboxes may forbid that, so the table in /proc is the
-//! fallback. Reading it takes several milliseconds, even if it is empty.
+//! A TCP connection tells nothing about the process at its other end. If that process is on this
+//! machine, its socket is in the same table. sock_diag(7) finds one socket in microseconds.
+//! Sandboxes may forbid that, so the table in /proc is the fallback. Reading it takes several
+//! milliseconds, even if it is empty.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
+use rustix::net::{
+    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
+};
 
 /// State of a listening socket in the table: `TCP_LISTEN` of the kernel.
 const LISTEN: u8 = 10;
@@ -21,9 +24,11 @@ pub struct SocketEntry {
     remote: SocketAddr,
     /// Whether it listens.
     pub is_listening: bool,
-    /// Effective user of the process that created the socket. `None` for a connection that no process has.
+    /// Effective user of the process that created the socket. `None` for a connection that no
+    /// process has.
     user: Option<u32>,
-    /// Number of the socket in the links of /proc/PID/fd. It is 0 for a connection that no process has.
+    /// Number of the socket in the links of /proc/PID/fd. It is 0 for a connection that no process
+    /// has.
     pub inode: u64,
 }
 
@@ -31,7 +36,8 @@ impl SocketEntry {
     /// Whether the socket is bound to `address`, or to all addresses of its port.
     pub fn is_bound_to(&self, address: SocketAddr) -> bool {
         let ip = self.local.ip();
-        self.local.port() == address.port() && (ip == address.ip().to_canonical() || ip.is_unspecified())
+        self.local.port() == address.port()
+            && (ip == address.ip().to_canonical() || ip.is_unspecified())
     }
 }
 
@@ -42,20 +48,24 @@ pub fn tcp_sockets() -> io::Result<impl Iterator<Item = SocketEntry>> {
 
 /// User of the process that has the other end of the connection between `local` and `peer`.
 ///
-/// `None` if there is no such process on this machine: it has closed its end, or has not accepted the connection yet.
+/// `None` if there is no such process on this machine: it has closed its end, or has not accepted
+/// the connection yet.
 pub(crate) fn peer_user(local: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32>> {
     let local = canonical(local);
     let peer = canonical(peer);
     if let Some(entry) = look_up(peer, local).filter(|entry| !entry.is_listening) {
         return Ok(entry.user);
     }
-    let is_peer = |entry: &SocketEntry| !entry.is_listening && (entry.local, entry.remote) == (peer, local);
+    let is_peer =
+        |entry: &SocketEntry| !entry.is_listening && (entry.local, entry.remote) == (peer, local);
     Ok(tcp_sockets()?.find(is_peer).and_then(|entry| entry.user))
 }
 
 /// Like [`peer_user`], without the slow fallback.
 pub(crate) fn quick_peer_user(local: SocketAddr, peer: SocketAddr) -> Option<u32> {
-    look_up(canonical(peer), canonical(local)).filter(|entry| !entry.is_listening)?.user
+    look_up(canonical(peer), canonical(local))
+        .filter(|entry| !entry.is_listening)?
+        .user
 }
 
 /// User of the process that listens on `address`. `None` if no process of this machine does.
@@ -66,21 +76,32 @@ pub(crate) fn listener_user(address: SocketAddr) -> io::Result<Option<u32>> {
         return Ok(entry.user);
     }
     // Listening sockets come first, so this does not read the long rest of the table.
-    let listeners = tables()?.flat_map(|table| entries(table).take_while(|entry| entry.is_listening));
+    let listeners =
+        tables()?.flat_map(|table| entries(table).take_while(|entry| entry.is_listening));
     let bound = listeners.filter(|entry| entry.is_bound_to(address));
     // A socket with the exact address gets the connection, before one for all addresses.
-    Ok(bound.min_by_key(|entry| entry.local.ip().is_unspecified()).and_then(|entry| entry.user))
+    Ok(bound
+        .min_by_key(|entry| entry.local.ip().is_unspecified())
+        .and_then(|entry| entry.user))
 }
 
-/// Asks the kernel for the socket that receives packets from `remote` to `local`. `None` if there is none, or no reply.
-#[expect(clippy::host_endian_bytes, reason = "netlink uses the byte order of the processor")]
+/// Asks the kernel for the socket that receives packets from `remote` to `local`. `None` if there
+/// is none, or no reply.
+#[expect(
+    clippy::host_endian_bytes,
+    reason = "netlink uses the byte order of the processor"
+)]
 fn look_up(local: SocketAddr, remote: SocketAddr) -> Option<SocketEntry> {
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
     const NLM_F_REQUEST: u16 = 1;
     const IPPROTO_TCP: u8 = 6;
     const LOOPBACK_INTERFACE: u32 = 1;
     const REQUEST_BYTES: u32 = 72;
-    let family = if local.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let family = if local.is_ipv4() {
+        AddressFamily::INET
+    } else {
+        AddressFamily::INET6
+    };
     let ip = |address: SocketAddr| match address.ip() {
         IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
         IpAddr::V6(ip) => ip.octets(),
@@ -102,8 +123,13 @@ fn look_up(local: SocketAddr, remote: SocketAddr) -> Option<SocketEntry> {
         &LOOPBACK_INTERFACE.to_ne_bytes(),
         &[0xff; 8],
     ];
-    let kernel =
-        socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG)).ok()?;
+    let kernel = socket_with(
+        AddressFamily::NETLINK,
+        SocketType::DGRAM,
+        SocketFlags::CLOEXEC,
+        Some(netlink::SOCK_DIAG),
+    )
+    .ok()?;
     send(&kernel, &request.concat(), SendFlags::empty()).ok()?;
     // nlmsghdr and inet_diag_msg. The kernel has replied during the call above.
     let mut reply = [0; 88];
@@ -115,19 +141,31 @@ fn look_up(local: SocketAddr, remote: SocketAddr) -> Option<SocketEntry> {
     let state = reply[17];
     let user = word(80);
     let inode = u64::from(word(84));
-    Some(SocketEntry { local, remote, is_listening: state == LISTEN, user: Some(user).filter(|_| inode != 0), inode })
+    Some(SocketEntry {
+        local,
+        remote,
+        is_listening: state == LISTEN,
+        user: Some(user).filter(|_| inode != 0),
+        inode,
+    })
 }
 
 /// The tables for IPv4 and IPv6. The kernel may have no IPv6.
 fn tables() -> io::Result<impl Iterator<Item = File>> {
-    Ok([File::open("/proc/net/tcp")?].into_iter().chain(File::open("/proc/net/tcp6")))
+    Ok([File::open("/proc/net/tcp")?]
+        .into_iter()
+        .chain(File::open("/proc/net/tcp6")))
 }
 
 fn entries(table: File) -> impl Iterator<Item = SocketEntry> {
-    BufReader::new(table).lines().map_while(Result::ok).filter_map(|line| parse(&line))
+    BufReader::new(table)
+        .lines()
+        .map_while(Result::ok)
+        .filter_map(|line| parse(&line))
 }
 
-/// Reads a line such as `0: 0100007F:1CE9 00000000:0000 0A 00000000:00000000 00:00000000 00000000 1000 0 4711 …`.
+/// Reads a line such as `0: 0100007F:1CE9 00000000:0000 0A 00000000:00000000 00:00000000 00000000
+/// 1000 0 4711 …`.
 fn parse(line: &str) -> Option<SocketEntry> {
     let mut fields = line.split_whitespace().skip(1);
     let local = address(fields.next()?)?;
@@ -147,19 +185,33 @@ fn parse(line: &str) -> Option<SocketEntry> {
 /// Reads an address of the table: words of the processor's byte order, and the port.
 fn address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
-    let word = |at: usize| Some(u32::from_str_radix(ip.get(at..at + 8)?, 16).ok()?.swap_bytes());
+    let word = |at: usize| {
+        Some(
+            u32::from_str_radix(ip.get(at..at + 8)?, 16)
+                .ok()?
+                .swap_bytes(),
+        )
+    };
     let ip = match ip.len() {
         8 => IpAddr::V4(Ipv4Addr::from_bits(word(0)?)),
         32 => {
             let words = [word(0)?, word(8)?, word(16)?, word(24)?];
-            IpAddr::V6(Ipv6Addr::from_bits(words.iter().fold(0, |bits, word| bits << 32 | u128::from(*word))))
+            IpAddr::V6(Ipv6Addr::from_bits(
+                words
+                    .iter()
+                    .fold(0, |bits, word| bits << 32 | u128::from(*word)),
+            ))
         }
         _ => return None,
     };
-    Some(canonical(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?)))
+    Some(canonical(SocketAddr::new(
+        ip,
+        u16::from_str_radix(port, 16).ok()?,
+    )))
 }
 
-/// IPv4 addresses in the form of IPv6 become plain ones, and the scope of link-local addresses is left out.
+/// IPv4 addresses in the form of IPv6 become plain ones, and the scope of link-local addresses is
+/// left out.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
@@ -175,8 +227,8 @@ mod tests {
 
     #[test]
     fn lines_of_the_table_are_understood() {
-        let line =
-            "   0: 0100007F:1CE9 00000000:0000 0A 00000000:00000000 00:00000000 00000000  1000        0 4711 1 0 100";
+        let line = "   0: 0100007F:1CE9 00000000:0000 0A 00000000:00000000 00:00000000 00000000  \
+                    1000        0 4711 1 0 100";
         let entry = SocketEntry {
             local: "127.0.0.1:7401".parse().unwrap(),
             remote: "0.0.0.0:0".parse().unwrap(),
@@ -186,10 +238,24 @@ mod tests {
         };
         assert_eq!(parse(line), Some(entry));
         assert_eq!(parse(&line.replace("4711", "0")).unwrap().user, None);
-        assert_eq!(address("00000000000000000000000001000000:0050"), "[::1]:80".parse().ok());
-        assert_eq!(address("0000000000000000FFFF00000100007F:0050"), "127.0.0.1:80".parse().ok());
-        assert_eq!(address("B80D01200000000067452301EFCDAB89:0050"), "[2001:db8::123:4567:89ab:cdef]:80".parse().ok());
-        assert_eq!(parse("  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid"), None);
+        assert_eq!(
+            address("00000000000000000000000001000000:0050"),
+            "[::1]:80".parse().ok()
+        );
+        assert_eq!(
+            address("0000000000000000FFFF00000100007F:0050"),
+            "127.0.0.1:80".parse().ok()
+        );
+        assert_eq!(
+            address("B80D01200000000067452301EFCDAB89:0050"),
+            "[2001:db8::123:4567:89ab:cdef]:80".parse().ok()
+        );
+        assert_eq!(
+            parse(
+                "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid"
+            ),
+            None
+        );
     }
 
     #[test]
@@ -202,12 +268,22 @@ mod tests {
             let local = stream.local_addr().unwrap();
             let peer = stream.peer_addr().unwrap();
             assert_eq!(listener_user(peer).unwrap(), Some(own_user()));
-            assert_eq!(peer_user(local, peer).unwrap(), None, "no process has accepted the connection");
+            assert_eq!(
+                peer_user(local, peer).unwrap(),
+                None,
+                "no process has accepted the connection"
+            );
             let accepted = listener.accept().unwrap();
             assert_eq!(peer_user(local, peer).unwrap(), Some(own_user()));
             assert_eq!(peer_user(peer, local).unwrap(), Some(own_user()));
             drop((stream, accepted, listener));
-            assert_eq!((listener_user(peer).unwrap(), peer_user(peer, local).unwrap()), (None, None));
+            assert_eq!(
+                (
+                    listener_user(peer).unwrap(),
+                    peer_user(peer, local).unwrap()
+                ),
+                (None, None)
+            );
         }
     }
 }

@@ -1,12 +1,15 @@
 //! The kernel's table of Unix stream sockets that listen in the abstract namespace.
 //!
-//! sock_diag(7) lists them with their users. Sandboxes may forbid that, so the table in /proc is the fallback. It has no users,
-//! and a name with a line break can forge a line in it. So only a connection proves the user of a listener.
+//! sock_diag(7) lists them with their users. Sandboxes may forbid that, so the table in /proc is
+//! the fallback. It has no users, and a name with a line break can forge a line in it. So only a
+//! connection proves the user of a listener.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
+use rustix::net::{
+    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
+};
 
 /// Length of `nlmsghdr`, and also of `unix_diag_msg`.
 const HEADER_BYTES: usize = 16;
@@ -28,7 +31,10 @@ pub(crate) fn unix_listeners(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec
     ask_kernel(&is_wanted).or_else(|_| read_proc(&is_wanted))
 }
 
-#[expect(clippy::host_endian_bytes, reason = "netlink uses the byte order of the processor")]
+#[expect(
+    clippy::host_endian_bytes,
+    reason = "netlink uses the byte order of the processor"
+)]
 fn ask_kernel(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<UnixEntry>> {
     const REQUEST_BYTES: u32 = 40;
     const NLM_F_REQUEST_DUMP: u16 = 0x301;
@@ -48,8 +54,12 @@ fn ask_kernel(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<UnixEntry>> {
         &SHOW_NAME_AND_USER.to_ne_bytes(),
         &[0; 8],
     ];
-    let kernel =
-        socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
+    let kernel = socket_with(
+        AddressFamily::NETLINK,
+        SocketType::DGRAM,
+        SocketFlags::CLOEXEC,
+        Some(netlink::SOCK_DIAG),
+    )?;
     send(&kernel, &request.concat(), SendFlags::empty())?;
     let mut reply = vec![0; REPLY_BYTES];
     let mut found = Vec::new();
@@ -59,7 +69,9 @@ fn ask_kernel(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<UnixEntry>> {
         let mut rest = &reply[..len];
         while let Some((kind, body)) = take_message(&mut rest) {
             match kind {
-                SOCK_DIAG_BY_FAMILY => found.extend(parse_message(body).filter(|entry| is_wanted(&entry.name))),
+                SOCK_DIAG_BY_FAMILY => {
+                    found.extend(parse_message(body).filter(|entry| is_wanted(&entry.name)))
+                }
                 NLMSG_DONE if body.starts_with(&[0; 4]) => return Ok(found),
                 _ => return Err(io::ErrorKind::Unsupported.into()),
             }
@@ -68,7 +80,10 @@ fn ask_kernel(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<UnixEntry>> {
 }
 
 /// Removes the first netlink message from `bytes`, and returns its kind and body.
-#[expect(clippy::host_endian_bytes, reason = "netlink uses the byte order of the processor")]
+#[expect(
+    clippy::host_endian_bytes,
+    reason = "netlink uses the byte order of the processor"
+)]
 fn take_message<'a>(bytes: &mut &'a [u8]) -> Option<(u16, &'a [u8])> {
     let len = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
     let body = bytes.get(HEADER_BYTES..len)?;
@@ -77,8 +92,12 @@ fn take_message<'a>(bytes: &mut &'a [u8]) -> Option<(u16, &'a [u8])> {
     Some((kind, body))
 }
 
-/// Reads a `unix_diag_msg` and its attributes. `None` for a socket of another type, or without an abstract name.
-#[expect(clippy::host_endian_bytes, reason = "netlink uses the byte order of the processor")]
+/// Reads a `unix_diag_msg` and its attributes. `None` for a socket of another type, or without an
+/// abstract name.
+#[expect(
+    clippy::host_endian_bytes,
+    reason = "netlink uses the byte order of the processor"
+)]
 fn parse_message(message: &[u8]) -> Option<UnixEntry> {
     const UNIX_DIAG_NAME: u16 = 0;
     const UNIX_DIAG_UID: u16 = 7;
@@ -96,9 +115,14 @@ fn parse_message(message: &[u8]) -> Option<UnixEntry> {
             UNIX_DIAG_UID => user = value.first_chunk().copied().map(u32::from_ne_bytes),
             _ => {}
         }
-        attributes = attributes.get(len.next_multiple_of(4)..).unwrap_or_default();
+        attributes = attributes
+            .get(len.next_multiple_of(4)..)
+            .unwrap_or_default();
     }
-    Some(UnixEntry { name: str::from_utf8(name?).ok()?.to_owned(), user })
+    Some(UnixEntry {
+        name: str::from_utf8(name?).ok()?.to_owned(),
+        user,
+    })
 }
 
 fn read_proc(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<UnixEntry>> {
@@ -113,7 +137,10 @@ fn read_proc(is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<UnixEntry>> {
 fn parse_line(line: &[u8]) -> Option<UnixEntry> {
     let (numbers, name) = str::from_utf8(line).ok()?.split_once(" @")?;
     let is_stream_listener = numbers.contains(" 00010000 0001 ");
-    is_stream_listener.then(|| UnixEntry { name: name.to_owned(), user: None })
+    is_stream_listener.then(|| UnixEntry {
+        name: name.to_owned(),
+        user: None,
+    })
 }
 
 #[cfg(test)]
@@ -129,8 +156,10 @@ mod tests {
     #[test]
     fn both_tables_have_the_listeners() {
         let prefix = format!("mcomp-net-table.{}.", std::process::id());
-        let address = |end: &[u8]| SocketAddr::from_abstract_name([prefix.as_bytes(), end].concat()).unwrap();
-        let _listeners = [&b"one"[..], b"\xff"].map(|end| UnixListener::bind_addr(&address(end)).unwrap());
+        let address =
+            |end: &[u8]| SocketAddr::from_abstract_name([prefix.as_bytes(), end].concat()).unwrap();
+        let _listeners =
+            [&b"one"[..], b"\xff"].map(|end| UnixListener::bind_addr(&address(end)).unwrap());
         let _datagrams = UnixDatagram::bind_addr(&address(b"two")).unwrap();
         let is_wanted = |name: &str| name.starts_with(&prefix);
         let name = format!("{prefix}one");
@@ -138,10 +167,22 @@ mod tests {
         let lists = |entry: UnixEntry, list: &dyn Fn() -> io::Result<Vec<UnixEntry>>| {
             (0..10).any(|_| list().unwrap() == [entry.clone()])
         };
-        assert!(lists(UnixEntry { name: name.clone(), user: None }, &|| read_proc(is_wanted)));
+        assert!(lists(
+            UnixEntry {
+                name: name.clone(),
+                user: None
+            },
+            &|| read_proc(is_wanted)
+        ));
         if ask_kernel(is_wanted).is_err() {
             return skip("this kernel has no sock_diag for Unix sockets");
         }
-        assert!(lists(UnixEntry { name, user: Some(own_user()) }, &|| ask_kernel(is_wanted)));
+        assert!(lists(
+            UnixEntry {
+                name,
+                user: Some(own_user())
+            },
+            &|| ask_kernel(is_wanted)
+        ));
     }
 }

@@ -121,6 +121,9 @@ mod tests {
     fn certificates_without_tls_are_rejected_with_advice() {
         let nowhere = Path::new("/nowhere");
         let error = Tls::load_for("127.0.0.1:1", nowhere, nowhere, nowhere).unwrap_err();
-        assert!(!error.is_io() && error.to_string().contains("this build has no TLS"), "{error}");
+        assert!(
+            !error.is_io() && error.to_string().contains("this build has no TLS"),
+            "{error}"
+        );
     }
 }

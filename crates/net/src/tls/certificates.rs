@@ -40,8 +40,13 @@ impl Tls {
     ///
     /// Each of them may be a bundle.
     pub fn load(ca: &Path, cert: &Path, key: &Path) -> Result<Tls, TlsError> {
-        let authorities = certificates("authority", ca, &Part::Ca.or_whole(read("authority", ca)?))?;
-        let chain = certificates("certificate", cert, &Part::Cert.or_whole(read("certificate", cert)?))?;
+        let authorities =
+            certificates("authority", ca, &Part::Ca.or_whole(read("authority", ca)?))?;
+        let chain = certificates(
+            "certificate",
+            cert,
+            &Part::Cert.or_whole(read("certificate", cert)?),
+        )?;
         let key_der = private_key(key, &Part::Key.or_whole(read_key(key)?))?;
         Tls::new(authorities, chain, key_der, [ca, key])
     }
@@ -50,7 +55,12 @@ impl Tls {
     pub fn of_bundle(bundle: &Bundle, path: &Path) -> Result<Tls, TlsError> {
         let authorities = certificates("authority", path, bundle.ca.as_bytes())?;
         let chain = certificates("certificate", path, bundle.cert.as_bytes())?;
-        Tls::new(authorities, chain, private_key(path, bundle.key.as_bytes())?, [path; 2])
+        Tls::new(
+            authorities,
+            chain,
+            private_key(path, bundle.key.as_bytes())?,
+            [path; 2],
+        )
     }
 
     fn new(
@@ -61,24 +71,33 @@ impl Tls {
     ) -> Result<Tls, TlsError> {
         let unusable = |what, path: &Path| {
             let path = path.to_owned();
-            move |error: &dyn std::fmt::Display| TlsError::Bad { what, path, why: format!("cannot be used: {error}") }
+            move |error: &dyn std::fmt::Display| TlsError::Bad {
+                what,
+                path,
+                why: format!("cannot be used: {error}"),
+            }
         };
         let mut roots = RootCertStore::empty();
         for authority in authorities {
-            roots.add(authority).map_err(|error| unusable("authority", ca)(&error))?;
+            roots
+                .add(authority)
+                .map_err(|error| unusable("authority", ca)(&error))?;
         }
         let roots = Arc::new(roots);
         let provider = crypto_provider();
-        let verifier = client_verifier(&roots, &provider).map_err(|error| unusable("authority", ca)(&error))?;
+        let verifier = client_verifier(&roots, &provider)
+            .map_err(|error| unusable("authority", ca)(&error))?;
         let only = &[&rustls::version::TLS13];
         let tls13 = "the provider supports TLS 1.3";
-        let server = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(only);
+        let server =
+            ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(only);
         let mut server = server
             .expect(tls13)
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain.clone(), key_der.clone_key())
             .map_err(|error| unusable("key", key)(&error))?;
-        // Without tickets, a server keeps nothing of a closed connection, and sends nothing unrequested.
+        // Without tickets, a server keeps nothing of a closed connection, and sends nothing
+        // unrequested.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         let client = ClientConfig::builder_with_provider(provider).with_protocol_versions(only);
@@ -88,7 +107,12 @@ impl Tls {
             .with_client_auth_cert(chain.clone(), key_der)
             .map_err(|error| unusable("key", key)(&error))?;
         client.resumption = Resumption::disabled();
-        Ok(Tls { client: Arc::new(client), server: Arc::new(server), roots, chain: chain.into() })
+        Ok(Tls {
+            client: Arc::new(client),
+            server: Arc::new(server),
+            roots,
+            chain: chain.into(),
+        })
     }
 
     /// Whether both have the same certificate and accept the same authorities.
@@ -96,34 +120,48 @@ impl Tls {
         self.chain == other.chain && self.roots.roots == other.roots.roots
     }
 
-    /// Reason why a peer that accepts the same authorities would reject the certificate of this side at the time `at`.
-    /// It is checked as the certificate of the server on `address`, or of a client if there is none.
+    /// Reason why a peer that accepts the same authorities would reject the certificate of this
+    /// side at the time `at`. It is checked as the certificate of the server on `address`, or of a
+    /// client if there is none.
     pub fn doubt(&self, address: Option<&str>, at: SystemTime) -> Option<CertificateProblem> {
         // A time before 1970 is before every certificate.
         let at = UnixTime::since_unix_epoch(at.duration_since(UNIX_EPOCH).unwrap_or_default());
         match self.verify(address, at) {
             Ok(()) => None,
             Err(Error::InvalidCertificate(reason)) => Some(doubt(&reason)),
-            Err(error) => Some(CertificateProblem::Unfit(format!("cannot be checked: {error}"))),
+            Err(error) => Some(CertificateProblem::Unfit(format!(
+                "cannot be checked: {error}"
+            ))),
         }
     }
 
-    /// Whether this side accepts the authority that has issued the certificate of `other`, also if that has expired.
+    /// Whether this side accepts the authority that has issued the certificate of `other`, also if
+    /// that has expired.
     pub fn trusts_issuer_of(&self, other: &Tls) -> bool {
         let now = SystemTime::now();
-        let last_valid = other.expiry().map_or(now, |expiry| UNIX_EPOCH + Duration::from_secs(expiry));
-        let presented = Tls { chain: Arc::clone(&other.chain), ..self.clone() };
-        !matches!(presented.doubt(None, now.min(last_valid)), Some(CertificateProblem::Authority(_)))
+        let last_valid = other
+            .expiry()
+            .map_or(now, |expiry| UNIX_EPOCH + Duration::from_secs(expiry));
+        let presented = Tls {
+            chain: Arc::clone(&other.chain),
+            ..self.clone()
+        };
+        !matches!(
+            presented.doubt(None, now.min(last_valid)),
+            Some(CertificateProblem::Authority(_))
+        )
     }
 
-    /// Time at which the certificate of this side expires, in seconds since 1970. None if it cannot be parsed.
+    /// Time at which the certificate of this side expires, in seconds since 1970. None if it cannot
+    /// be parsed.
     pub fn expiry(&self) -> Option<u64> {
-        // rustls only tells the time in an error. Certificates have years of four digits, so this is after all of them.
+        // rustls only tells the time in an error. Certificates have years of four digits, so this
+        // is after all of them.
         let end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(1 << 40));
         match self.verify(None, end_of_time) {
-            Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
-                Some(not_after.as_secs())
-            }
+            Err(Error::InvalidCertificate(CertificateError::ExpiredContext {
+                not_after, ..
+            })) => Some(not_after.as_secs()),
             _ => None,
         }
     }
@@ -131,19 +169,31 @@ impl Tls {
     fn verify(&self, address: Option<&str>, at: UnixTime) -> Result<(), Error> {
         let general = |error: VerifierBuilderError| Error::General(error.to_string());
         let provider = crypto_provider();
-        let (own, between) = self.chain.split_first().expect("a file without certificates is not loaded");
+        let (own, between) = self
+            .chain
+            .split_first()
+            .expect("a file without certificates is not loaded");
         let Some(address) = address else {
             let verifier = client_verifier(&self.roots, &provider).map_err(general)?;
             return verifier.verify_client_cert(own, between, at).map(drop);
         };
-        let name = server_name(address).ok_or_else(|| Error::General(format!("{address} contains no host")))?;
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(&self.roots), provider);
-        verifier.build().map_err(general)?.verify_server_cert(own, between, &name, &[], at).map(drop)
+        let name = server_name(address)
+            .ok_or_else(|| Error::General(format!("{address} contains no host")))?;
+        let verifier =
+            WebPkiServerVerifier::builder_with_provider(Arc::clone(&self.roots), provider);
+        verifier
+            .build()
+            .map_err(general)?
+            .verify_server_cert(own, between, &name, &[], at)
+            .map(drop)
     }
 }
 
 /// The cryptography of all TLS connections.
-#[allow(deprecated, reason = "ring has no post-quantum algorithms, but builds with any C compiler")]
+#[allow(
+    deprecated,
+    reason = "ring has no post-quantum algorithms, but builds with any C compiler"
+)]
 pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
@@ -153,14 +203,19 @@ fn client_verifier(
     roots: &Arc<RootCertStore>,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider));
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider));
     verifier.clear_root_hint_subjects().build()
 }
 
-/// Host for which the certificate of the server at `address` must be. None if there can be no such certificate.
+/// Host for which the certificate of the server at `address` must be. None if there can be no such
+/// certificate.
 pub(super) fn server_name(address: &str) -> Option<ServerName<'static>> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    let host = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+        .unwrap_or(host);
     ServerName::try_from(host.to_owned()).ok()
 }
 
@@ -170,37 +225,62 @@ pub(super) fn certificates(
     path: &Path,
     pem: &[u8],
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let bad = |why: String| TlsError::Bad { what, path: path.into(), why };
+    let bad = |why: String| TlsError::Bad {
+        what,
+        path: path.into(),
+        why,
+    };
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let found = found.map_err(|error| bad(format!("is not a PEM file: {error}")))?;
-    if found.is_empty() { Err(bad("contains no certificate in PEM format".into())) } else { Ok(found) }
+    if found.is_empty() {
+        Err(bad("contains no certificate in PEM format".into()))
+    } else {
+        Ok(found)
+    }
 }
 
 /// The key in `pem`, the contents of `path`. An error contains nothing from the file.
 fn private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
     let why = "contains no key in PEM format".into();
-    PrivateKeyDer::from_pem_slice(pem).map_err(|_| TlsError::Bad { what: "key", path: path.into(), why })
+    PrivateKeyDer::from_pem_slice(pem).map_err(|_| TlsError::Bad {
+        what: "key",
+        path: path.into(),
+        why,
+    })
 }
 
 fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
     let mut pem = Vec::new();
     let file = private::check_not_planted(path).and_then(|()| File::open(path));
     let read = file.and_then(|file| file.take(MAX_BYTES).read_to_end(&mut pem));
-    read.map_err(|source| TlsError::Io { what, path: path.into(), source })?;
+    read.map_err(|source| TlsError::Io {
+        what,
+        path: path.into(),
+        source,
+    })?;
     Ok(pem)
 }
 
 fn read_key(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let bad = |why: String| TlsError::Bad { what: "key", path: path.into(), why };
+    let bad = |why: String| TlsError::Bad {
+        what: "key",
+        path: path.into(),
+        why,
+    };
     private::read(path, MAX_BYTES).map_err(|error| match error {
-        UnsafeFile::Io(source) => TlsError::Io { what: "key", path: path.into(), source },
+        UnsafeFile::Io(source) => TlsError::Io {
+            what: "key",
+            path: path.into(),
+            source,
+        },
         UnsafeFile::NotAFile | UnsafeFile::Linked { .. } => bad("is not a regular file".into()),
-        UnsafeFile::Foreign { owner, ours } => {
-            bad(format!("belongs to user {owner}, but this process runs as user {ours}: run it as that user, or give it a copy of its own"))
-        }
+        UnsafeFile::Foreign { owner, ours } => bad(format!(
+            "belongs to user {owner}, but this process runs as user {ours}: run it as that user, \
+             or give it a copy of its own"
+        )),
         UnsafeFile::Exposed { mode } => bad(format!(
-            "has mode {mode:04o}, so other users have access: create a new one, or run `chmod 600 {}` if no other user \
-             can have read it",
+            "has mode {mode:04o}, so other users have access: create a new one, or run `chmod 600 \
+             {}` if no other user can have read it",
             path.display()
         )),
         UnsafeFile::TooLong => bad(format!("has more than {MAX_BYTES} bytes")),

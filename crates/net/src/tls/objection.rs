@@ -8,21 +8,26 @@ use rustls::{AlertDescription, CertificateError, Error};
 
 use super::CertificateProblem;
 
-/// Explains `error` if it comes from TLS. The status is [`Status::Denied`] if one side rejects the other's certificate,
-/// and [`Status::Malformed`] if the bytes are invalid.
+/// Explains `error` if it comes from TLS. The status is [`Status::Denied`] if one side rejects the
+/// other's certificate, and [`Status::Malformed`] if the bytes are invalid.
 pub(crate) fn objection(error: &io::Error) -> Option<(Status, String)> {
     let error = error.get_ref()?.downcast_ref::<Error>()?;
     Some(match error {
-        Error::InvalidCertificate(reason) => (Status::Denied, format!("its certificate {}", doubt(reason))),
+        Error::InvalidCertificate(reason) => {
+            (Status::Denied, format!("its certificate {}", doubt(reason)))
+        }
         Error::NoCertificatesPresented => (Status::Denied, "it has sent no certificate".into()),
         Error::AlertReceived(alert) if is_about_own_certificate(*alert) => (
             Status::Denied,
             format!(
-                "it rejects the certificate of this side ({alert:?}): security.tls_cert must be valid, and come from an \
-                 authority in security.tls_ca of the other side"
+                "it rejects the certificate of this side ({alert:?}): security.tls_cert must be \
+                 valid, and come from an authority in security.tls_ca of the other side"
             ),
         ),
-        error => (Status::Malformed, format!("the TLS handshake failed: {error}")),
+        error => (
+            Status::Malformed,
+            format!("the TLS handshake failed: {error}"),
+        ),
     })
 }
 
@@ -38,13 +43,24 @@ pub(crate) fn problem_of_peer(error: &io::Error) -> Option<CertificateProblem> {
 pub(super) fn doubt(reason: &CertificateError) -> CertificateProblem {
     use CertificateError as Reason;
     match reason {
-        // Two authorities may have the same name, so a wrong signature also means an unknown authority.
+        // Two authorities may have the same name, so a wrong signature also means an unknown
+        // authority.
         Reason::UnknownIssuer | Reason::BadSignature => CertificateProblem::Authority(
-            "does not come from an authority in security.tls_ca: use one that does, or add its authority".into(),
+            "does not come from an authority in security.tls_ca: use one that does, or add its \
+             authority"
+                .into(),
         ),
-        Reason::NotValidForNameContext { expected, presented } => CertificateProblem::Unfit(format!(
-            "is for {}, but its address in mcomp.cfg has the host {}: issue one with that subjectAltName",
-            if presented.is_empty() { "no host".into() } else { names(presented) },
+        Reason::NotValidForNameContext {
+            expected,
+            presented,
+        } => CertificateProblem::Unfit(format!(
+            "is for {}, but its address in mcomp.cfg has the host {}: issue one with that \
+             subjectAltName",
+            if presented.is_empty() {
+                "no host".into()
+            } else {
+                names(presented)
+            },
             expected.to_str(),
         )),
         Reason::ExpiredContext { time, not_after } => CertificateProblem::Time(format!(
@@ -56,7 +72,9 @@ pub(super) fn doubt(reason: &CertificateError) -> CertificateProblem {
             span(*time, *not_before)
         )),
         Reason::InvalidPurpose | Reason::InvalidPurposeContext { .. } => CertificateProblem::Unfit(
-            "is for another purpose: issue one whose extendedKeyUsage has serverAuth and clientAuth".into(),
+            "is for another purpose: issue one whose extendedKeyUsage has serverAuth and \
+             clientAuth"
+                .into(),
         ),
         reason => CertificateProblem::Unfit(format!("is not valid: {reason}")),
     }
@@ -65,7 +83,9 @@ pub(super) fn doubt(reason: &CertificateError) -> CertificateProblem {
 /// Names in a certificate, without what rustls writes around them, as in `DnsName("a.example")`.
 fn names(presented: &[String]) -> String {
     let name = |text: &String| {
-        let inner = text.split_once('(').map_or(text.as_str(), |(_, inner)| inner.trim_end_matches(')'));
+        let inner = text
+            .split_once('(')
+            .map_or(text.as_str(), |(_, inner)| inner.trim_end_matches(')'));
         inner.trim_matches('"').to_owned()
     };
     presented.iter().map(name).collect::<Vec<_>>().join(", ")

@@ -1,9 +1,9 @@
 //! A TCP connection with TLS, which blocks like the others.
 //!
-//! - A timeout covers the whole handshake or the whole read, even if the peer sends its records slowly. On servers, the
-//!   watchdog keeps the time, and shuts the socket down.
-//! - The stream ends with or without a `close_notify` of the peer. Frames have lengths, so the caller detects a
-//!   truncated one.
+//! - A timeout covers the whole handshake or the whole read, even if the peer sends its records
+//!   slowly. On servers, the watchdog keeps the time, and shuts the socket down.
+//! - The stream ends with or without a `close_notify` of the peer. Frames have lengths, so the
+//!   caller detects a truncated one.
 //! - After an error, the connection must be closed.
 
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
@@ -36,8 +36,8 @@ pub struct TlsStream {
     received: Received,
 }
 
-/// Buffer for up to [`MAX_BYTES`] from the socket. The session alone would receive 4 KiB at a time, which is a quarter
-/// of a record.
+/// Buffer for up to [`MAX_BYTES`] from the socket. The session alone would receive 4 KiB at a time,
+/// which is a quarter of a record.
 #[derive(Debug, Default)]
 struct Received {
     buffer: Vec<u8>,
@@ -51,12 +51,17 @@ const FIRST_BYTES: usize = 4 << 10;
 const MAX_BYTES: usize = 33 << 10;
 
 impl Received {
-    /// Receives once if there are no unread bytes. Returns the unread bytes, which are empty at the end of the stream.
+    /// Receives once if there are no unread bytes. Returns the unread bytes, which are empty at the
+    /// end of the stream.
     fn fill(&mut self, socket: &Descriptor<TcpStream>) -> io::Result<&[u8]> {
         while self.unread.is_empty() {
             // If the last receive filled the buffer, it may have been too small.
             let is_small = self.unread.end == self.buffer.len();
-            let len = if is_small && !self.buffer.is_empty() { MAX_BYTES } else { FIRST_BYTES };
+            let len = if is_small && !self.buffer.is_empty() {
+                MAX_BYTES
+            } else {
+                FIRST_BYTES
+            };
             if self.buffer.len() < len {
                 self.buffer.resize(len, 0);
             }
@@ -72,7 +77,8 @@ impl Received {
 }
 
 impl Tls {
-    /// Performs the client's handshake within `timeout`. The server's certificate must be for the host of `address`.
+    /// Performs the client's handshake within `timeout`. The server's certificate must be for the
+    /// host of `address`.
     pub(crate) fn connect(
         &self,
         socket: Arc<Descriptor<TcpStream>>,
@@ -82,13 +88,23 @@ impl Tls {
     ) -> Result<TlsStream, CallError> {
         let deadline = Instant::now() + timeout;
         let name = server_name(address).ok_or_else(|| {
-            denied(format!("there can be no certificate for the host in {address:?}: use a DNS name or an IP address"))
+            denied(format!(
+                "there can be no certificate for the host in {address:?}: use a DNS name or an IP \
+                 address"
+            ))
         })?;
         let session = ClientConnection::new(self.client.clone(), name).map_err(tls_error)?;
-        let mut stream = TlsStream { socket, session: session.into(), waiting: 0, received: Received::default() };
+        let mut stream = TlsStream {
+            socket,
+            session: session.into(),
+            waiting: 0,
+            received: Received::default(),
+        };
         stream.flush()?;
         let mut first = [0];
-        if stream.in_steps(deadline, timeout, cancellation, |stream| peek(&stream.socket, &mut first))? == 1
+        if stream.in_steps(deadline, timeout, cancellation, |stream| {
+            peek(&stream.socket, &mut first)
+        })? == 1
             && first[0] == MAGIC[0]
         {
             return Err(stream.plain_reply(deadline, timeout));
@@ -104,7 +120,12 @@ impl Tls {
     /// Creates the server's side. It neither sends nor receives anything yet.
     pub(crate) fn accept(&self, socket: Arc<Descriptor<TcpStream>>) -> io::Result<TlsStream> {
         let session = ServerConnection::new(self.server.clone()).map_err(tls_error)?;
-        Ok(TlsStream { socket, session: session.into(), waiting: 0, received: Received::default() })
+        Ok(TlsStream {
+            socket,
+            session: session.into(),
+            waiting: 0,
+            received: Received::default(),
+        })
     }
 }
 
@@ -118,13 +139,20 @@ impl TlsStream {
         self.waiting > 0 || !self.received.unread.is_empty()
     }
 
-    /// Receives and discards bytes, without waiting for the rest of a record. Do not read anything after this.
+    /// Receives and discards bytes, without waiting for the rest of a record. Do not read anything
+    /// after this.
     pub(crate) fn discard(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let thrown = std::mem::take(&mut self.waiting) + std::mem::take(&mut self.received.unread).len();
-        if thrown > 0 { Ok(thrown) } else { NoSignal(&self.socket).read(buffer) }
+        let thrown =
+            std::mem::take(&mut self.waiting) + std::mem::take(&mut self.received.unread).len();
+        if thrown > 0 {
+            Ok(thrown)
+        } else {
+            NoSignal(&self.socket).read(buffer)
+        }
     }
 
-    /// Performs the server's handshake. If it fails, the peer gets the reason. A peer without TLS gets it unencrypted.
+    /// Performs the server's handshake. If it fails, the peer gets the reason. A peer without TLS
+    /// gets it unencrypted.
     pub(crate) fn shake_hands(&mut self) -> io::Result<()> {
         let result = self.try_handshake();
         if result.is_err() {
@@ -138,11 +166,13 @@ impl TlsStream {
         let mut first = [0];
         if peek(&self.socket, &mut first)? == 1 && first[0] == MAGIC[0] {
             let mut out = Vec::new();
-            let message =
-                "it requires TLS: name certificates in mcomp.cfg here too ([security] tls_ca, tls_cert, tls_key)";
+            let message = "it requires TLS: name certificates in mcomp.cfg here too ([security] \
+                           tls_ca, tls_cert, tls_key)";
             error_frame(&mut out, Kind::Hello as u8, 0, Status::Denied, message);
             NoSignal(&self.socket).write_all(&out)?;
-            return Err(tls_error(rustls::Error::General("the peer does not use TLS".into())));
+            return Err(tls_error(rustls::Error::General(
+                "the peer does not use TLS".into(),
+            )));
         }
         while self.session.is_handshaking() {
             if !self.receive()? {
@@ -161,8 +191,8 @@ impl TlsStream {
         }
     }
 
-    // These functions are cold, so that the paths without TLS stay as short as in a build without it. Compared with the
-    // encryption of a record, the call costs nothing.
+    // These functions are cold, so that the paths without TLS stay as short as in a build without
+    // it. Compared with the encryption of a record, the call costs nothing.
 
     #[cold]
     pub(crate) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
@@ -182,7 +212,11 @@ impl TlsStream {
             let mut at = 0;
             while at < buffer.len() && self.waiting > 0 {
                 let count = self.session.reader().read(&mut buffer[at..])?;
-                self.waiting = if count == 0 { 0 } else { self.waiting.saturating_sub(count) };
+                self.waiting = if count == 0 {
+                    0
+                } else {
+                    self.waiting.saturating_sub(count)
+                };
                 at = at + count;
                 all = all + count;
             }
@@ -190,8 +224,8 @@ impl TlsStream {
         Ok(all)
     }
 
-    /// Accepts bytes and sends them. After a timeout, the session keeps those that the socket did not accept: the next
-    /// write or [`TlsStream::flush`] sends them.
+    /// Accepts bytes and sends them. After a timeout, the session keeps those that the socket did
+    /// not accept: the next write or [`TlsStream::flush`] sends them.
     #[cold]
     pub(crate) fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         self.flush()?;
@@ -213,7 +247,9 @@ impl TlsStream {
                 continue;
             }
             // Only a part of a record has arrived. The timeout covers the whole record.
-            let Some(limit) = self.socket.read_timeout()? else { continue };
+            let Some(limit) = self.socket.read_timeout()? else {
+                continue;
+            };
             if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + limit) {
                 return Err(io::ErrorKind::TimedOut.into());
             }
@@ -256,8 +292,10 @@ impl TlsStream {
         mut read: impl FnMut(&mut TlsStream) -> io::Result<T>,
     ) -> Result<T, CallError> {
         let result = cancellation.wait(deadline, |time| {
-            let result =
-                self.socket.set_read_timeout(Some(time.max(Duration::from_millis(1)))).and_then(|()| read(self));
+            let result = self
+                .socket
+                .set_read_timeout(Some(time.max(Duration::from_millis(1))))
+                .and_then(|()| read(self));
             Some(result).filter(|result| !result.as_ref().is_err_and(is_timeout))
         })?;
         Ok(result.ok_or(CallError::TimedOut(timeout))??)
@@ -271,7 +309,8 @@ impl TlsStream {
         }
     }
 
-    /// Explains a reply without TLS. Only BUSY is accepted from such a peer, because any process may have sent it.
+    /// Explains a reply without TLS. Only BUSY is accepted from such a peer, because any process
+    /// may have sent it.
     fn plain_reply(&mut self, deadline: Instant, timeout: Duration) -> CallError {
         let mut input = ReceiveBuffer::new(limits::MAX_MESSAGE);
         let reply = loop {
@@ -286,12 +325,17 @@ impl TlsStream {
                 break None;
             }
         };
-        if let Some(frame) = reply.filter(|frame| Status::from_wire(frame.header.status) == Status::Busy) {
-            return CallError::Rejected { status: Status::Busy, message: limits::sentence(input.body(&frame)) };
+        if let Some(frame) =
+            reply.filter(|frame| Status::from_wire(frame.header.status) == Status::Busy)
+        {
+            return CallError::Rejected {
+                status: Status::Busy,
+                message: limits::sentence(input.body(&frame)),
+            };
         }
         denied(
-            "it does not use TLS, and this side has certificates: name some in its mcomp.cfg too ([security] tls_ca, \
-             tls_cert, tls_key), or none here",
+            "it does not use TLS, and this side has certificates: name some in its mcomp.cfg too \
+             ([security] tls_ca, tls_cert, tls_key), or none here",
         )
     }
 }
@@ -299,7 +343,9 @@ impl TlsStream {
 /// Waits for the first bytes, and leaves them in the socket.
 fn peek(socket: &Descriptor<TcpStream>, into: &mut [u8]) -> io::Result<usize> {
     loop {
-        match recv(socket, &mut *into, RecvFlags::PEEK).map_err(|errno| receive_error(socket, errno)) {
+        match recv(socket, &mut *into, RecvFlags::PEEK)
+            .map_err(|errno| receive_error(socket, errno))
+        {
             Ok((_, received)) => return Ok(received),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),

@@ -1,9 +1,11 @@
 //! The *agent*: one thread in each program, which speaks to the pagers for all mappings.
 //!
-//! Callers leave it an [`Order`], and wait at their [`Part`]. It starts with the first order, and ends with its last
-//! connection. It never waits for one pager, so a server that is stopped delays no mapping of another one.
+//! Callers leave it an [`Order`], and wait at their [`Part`]. It starts with the first order, and
+//! ends with its last connection. It never waits for one pager, so a server that is stopped delays
+//! no mapping of another one.
 //!
-//! All its descriptors are in a [`DescriptorTable`], so the mappings continue when the child of a fork closes its own.
+//! All its descriptors are in a [`DescriptorTable`], so the mappings continue when the child of a
+//! fork closes its own.
 
 use std::io;
 use std::ptr;
@@ -51,7 +53,8 @@ pub(crate) enum Order {
     Send(Arc<Part>, ProgramMessage),
     /// Tells the pager that the pages are gone, and sets `is_released`.
     Unmap(Arc<Part>),
-    /// Ends all mappings of caches, and drops the sender when their stores are at the servers. Until then it gets signs of life.
+    /// Ends all mappings of caches, and drops the sender when their stores are at the servers.
+    /// Until then it gets signs of life.
     Leave(Sender<()>),
     /// Tells all pagers of a fork, and drops the sender.
     NoteFork(Sender<()>),
@@ -81,10 +84,12 @@ struct AgentThread {
     exit_due: Option<Instant>,
 }
 
-/// Prepares for a program that knows nothing of its mappings. It may close any descriptor, and use the memory until its last
-/// instruction. So the agent gets a table of its own, and takes no part in forks and in the exit.
+/// Prepares for a program that knows nothing of its mappings. It may close any descriptor, and use
+/// the memory until its last instruction. So the agent gets a table of its own, and takes no part
+/// in forks and in the exit.
 ///
-/// Another process must keep the allocations, and wait for the last stores. Call this before the first mapping.
+/// Another process must keep the allocations, and wait for the last stores. Call this before the
+/// first mapping.
 pub fn hide_from_program() {
     IS_HIDDEN.store(true, Relaxed);
 }
@@ -101,19 +106,23 @@ pub(crate) fn order(order: Order) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits until the servers have the stores of this process. Its pager may be killed as soon as it has ended, as in a container.
+/// Waits until the servers have the stores of this process. Its pager may be killed as soon as it
+/// has ended, as in a container.
 extern "C" fn leave() {
     order_from_handler(Order::Leave);
 }
 
-/// The parent may end right after the fork. Its session must then stay until the child has references of its own.
+/// The parent may end right after the fork. Its session must then stay until the child has
+/// references of its own.
 extern "C" fn note_fork() {
     order_from_handler(Order::NoteFork);
 }
 
 /// Leaves an order for the thread if that runs, and waits for the end of the sender.
 fn order_from_handler(order: fn(Sender<()>) -> Order) {
-    let Some(agent) = Agent::of_process().filter(|_| !IS_HIDDEN.load(Relaxed)) else { return };
+    let Some(agent) = Agent::of_process().filter(|_| !IS_HIDDEN.load(Relaxed)) else {
+        return;
+    };
     let deadline = Instant::now() + EXIT_TIME;
     let (sender, left) = channel();
     // This thread has the lock itself if a signal handler has called exit or fork.
@@ -124,7 +133,9 @@ fn order_from_handler(order: fn(Sender<()>) -> Order) {
             Err(_) => return,
         }
     };
-    let Some(posted) = mailbox.as_mut() else { return };
+    let Some(posted) = mailbox.as_mut() else {
+        return;
+    };
     posted.post(order(sender));
     drop(mailbox);
     // The agent is expired if it waits for another lock of this thread.
@@ -138,11 +149,18 @@ impl Agent {
     }
 
     fn create() -> &'static Agent {
-        let new = Box::into_raw(Box::new(Agent { process: process_number(), mailbox: Mutex::new(None) }));
-        // An error means that another thread was first. Its agent is used, and this one stays empty.
-        let earlier = AGENT.fetch_update(AcqRel, Acquire, |_| Agent::of_process().is_none().then_some(new));
+        let new = Box::into_raw(Box::new(Agent {
+            process: process_number(),
+            mailbox: Mutex::new(None),
+        }));
+        // An error means that another thread was first. Its agent is used, and this one stays
+        // empty.
+        let earlier = AGENT.fetch_update(AcqRel, Acquire, |_| {
+            Agent::of_process().is_none().then_some(new)
+        });
         if earlier.is_ok_and(|earlier| earlier.is_null()) {
-            // SAFETY: the handler runs in the parent, which may use all of the library. A child inherits it.
+            // SAFETY: the handler runs in the parent, which may use all of the library. A child
+            // inherits it.
             unsafe { libc::pthread_atfork(None, Some(note_fork), None) };
         }
         // A linker may leave out the destructor of a static library if no code refers to it.
@@ -156,15 +174,30 @@ impl Agent {
     }
 
     fn start(&'static self) -> io::Result<Mailbox> {
-        let table = if IS_HIDDEN.load(Relaxed) { DescriptorTable::private() } else { DescriptorTable::new() }?;
+        let table = if IS_HIDDEN.load(Relaxed) {
+            DescriptorTable::private()
+        } else {
+            DescriptorTable::new()
+        }?;
         let waker = table.run(move || {
             let waker = Arc::new(Waker::new()?);
             let links = Vec::new();
             let own = Arc::clone(&waker);
-            let main = AgentThread { agent: self, waker: own, links, last_link: 0, leaving: None, exit_due: None };
+            let main = AgentThread {
+                agent: self,
+                waker: own,
+                links,
+                last_link: 0,
+                leaving: None,
+                exit_due: None,
+            };
             thread::spawn(c"mcomp-map", move || main.run()).map(|_| waker)
         })?;
-        Ok(Mailbox { orders: Vec::new(), waker, table })
+        Ok(Mailbox {
+            orders: Vec::new(),
+            waker,
+            table,
+        })
     }
 }
 
@@ -184,7 +217,8 @@ impl AgentThread {
             self.links.iter_mut().for_each(Link::keep_time);
             self.follow_exit();
             if self.links.iter().any(Link::is_stale) {
-                let reason = "this machine did not run until the lease of its pager had ended, and others have gone on";
+                let reason = "this machine did not run until the lease of its pager had ended, \
+                              and others have gone on";
                 self.links.iter_mut().for_each(|link| link.end(reason));
             }
             self.links.retain(Link::is_needed);
@@ -218,7 +252,10 @@ impl AgentThread {
                 Ok(link) => link.map(part),
                 Err(error) => part.change(|state| state.started = Some(Err(error))),
             },
-            Order::Send(part, message) => self.link_of(&part).into_iter().for_each(|link| link.send(&part, &message)),
+            Order::Send(part, message) => self
+                .link_of(&part)
+                .into_iter()
+                .for_each(|link| link.send(&part, &message)),
             Order::Unmap(part) => match self.link_of(&part) {
                 Some(link) => link.unmap(&part),
                 None => part.change(|state| state.is_released = true),
@@ -227,7 +264,10 @@ impl AgentThread {
                 self.links.iter_mut().for_each(Link::leave);
                 self.leaving = Some(sender);
             }
-            Order::NoteFork(_sender) => self.links.iter().for_each(|link| link.tell(&ProgramMessage::Forked)),
+            Order::NoteFork(_sender) => self
+                .links
+                .iter()
+                .for_each(|link| link.tell(&ProgramMessage::Forked)),
         }
     }
 
@@ -242,12 +282,17 @@ impl AgentThread {
             self.last_link += 1;
             self.links.push(Link::new(self.last_link, backing)?);
         }
-        let link = self.links.iter_mut().find(|link| link.serves(backing)).expect("found or added");
+        let link = self
+            .links
+            .iter_mut()
+            .find(|link| link.serves(backing))
+            .expect("found or added");
         link.connect()?;
         Ok(link)
     }
 
-    /// Lets the exit continue. If the process is still there a second later, one of its last steps waits for a page.
+    /// Lets the exit continue. If the process is still there a second later, one of its last steps
+    /// waits for a page.
     fn follow_exit(&mut self) {
         // After an error the exit has gone on.
         self.leaving.iter().for_each(|sender| _ = sender.send(()));
@@ -255,8 +300,15 @@ impl AgentThread {
             self.leaving = None;
             self.exit_due = Some(Instant::now() + EXIT_TIME);
         }
-        if self.exit_due.take_if(|due| Instant::now() >= *due).is_some() {
-            self.links.iter_mut().filter(|link| link.is_leaving()).for_each(|link| link.end("the process exits"));
+        if self
+            .exit_due
+            .take_if(|due| Instant::now() >= *due)
+            .is_some()
+        {
+            self.links
+                .iter_mut()
+                .filter(|link| link.is_leaving())
+                .for_each(|link| link.end("the process exits"));
         }
     }
 
@@ -265,15 +317,29 @@ impl AgentThread {
         self.links.sort_by_key(Link::is_cached);
         let count = self.links.partition_point(|link| !link.is_cached());
         let (in_place, cached) = self.links.split_at_mut(count);
-        in_place.iter_mut().for_each(|link| link.share_timers(cached));
+        in_place
+            .iter_mut()
+            .for_each(|link| link.share_timers(cached));
     }
 
     /// Waits for an order, a message or a time. Then it takes the messages of each pager.
     fn wait(&mut self) {
-        let due = self.links.iter().filter_map(Link::due).chain(self.exit_due).min();
-        let timeout = due.map_or(TICK, |due| due.saturating_duration_since(Instant::now()).min(TICK));
+        let due = self
+            .links
+            .iter()
+            .filter_map(Link::due)
+            .chain(self.exit_due)
+            .min();
+        let timeout = due.map_or(TICK, |due| {
+            due.saturating_duration_since(Instant::now()).min(TICK)
+        });
         let waker = self.waker.is_own().then(|| event::readable(&*self.waker));
-        if event::wait(self.links.iter().flat_map(Link::events).chain(waker), Some(timeout)).is_err() {
+        if event::wait(
+            self.links.iter().flat_map(Link::events).chain(waker),
+            Some(timeout),
+        )
+        .is_err()
+        {
             // The kernel has no memory, or the program has lowered its limit of descriptors.
             std::thread::sleep(timeout.min(Duration::from_millis(10)));
         }

@@ -37,7 +37,8 @@ pub enum Backing {
         /// Its file, which tells whether the segment was replaced.
         path: PathBuf,
     },
-    /// A cache of the first [`MachinePager`](crate::MachinePager) with one of these names that runs.
+    /// A cache of the first [`MachinePager`](crate::MachinePager) with one of these names that
+    /// runs.
     Cache(Vec<String>, CacheId),
 }
 
@@ -50,7 +51,11 @@ struct FileIdFields {
 
 impl Backing {
     pub(crate) fn cache(&self) -> Option<CacheId> {
-        if let Backing::Cache(_, id) = self { Some(*id) } else { None }
+        if let Backing::Cache(_, id) = self {
+            Some(*id)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn id(&self) -> CacheId {
@@ -61,26 +66,41 @@ impl Backing {
     /// Connects without a wait.
     pub(crate) fn connect(&self) -> Result<Channel, MapError> {
         match self {
-            Backing::Segment { file, owner, .. } => connect_to_user(&message::server_socket(*file), *owner),
+            Backing::Segment { file, owner, .. } => {
+                connect_to_user(&message::server_socket(*file), *owner)
+            }
             Backing::Cache(names, _) => {
-                let connect = |name| connect_to_user(&message::pager_socket(name), mcomp_net::own_user());
+                let connect =
+                    |name| connect_to_user(&message::pager_socket(name), mcomp_net::own_user());
                 let none = Err(MapError::NoPager(ErrorKind::NotFound.into()));
-                names.iter().fold(none, |found, name| found.or_else(|_| connect(name)))
+                names
+                    .iter()
+                    .fold(none, |found, name| found.or_else(|_| connect(name)))
             }
         }
     }
 
     /// Whether no server can open the segment with this inode again.
     pub(crate) fn is_replaced(&self, inode: u64) -> bool {
-        let Backing::Segment { path, .. } = self else { return false };
-        path.metadata().map_or_else(|error| error.kind() == ErrorKind::NotFound, |file| file.ino() != inode)
+        let Backing::Segment { path, .. } = self else {
+            return false;
+        };
+        path.metadata().map_or_else(
+            |error| error.kind() == ErrorKind::NotFound,
+            |file| file.ino() != inode,
+        )
     }
 }
 
 fn connect_to_user(name: &str, user: u32) -> Result<Channel, MapError> {
     match socket_name::try_connect(name, |found| found == user) {
         Ok(stream) => Ok(Channel::new(stream)),
-        Err(error) if matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::WouldBlock) => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::ConnectionRefused | ErrorKind::WouldBlock
+            ) =>
+        {
             Err(MapError::NoPager(error))
         }
         Err(error) => Err(MapError::io("connect to the pager")(error)),

@@ -17,30 +17,40 @@ use crate::message::{ProgramMessage, Traffic};
 const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl MappedMemory {
-    /// Takes the whole blocks inside `bytes` from all programs of this pager, frees them, and drops their unsent stores. The
-    /// blocks then have unspecified older contents. A fill of them moves no pages afterwards, except blocks that were on their
-    /// way. In place, it does nothing. The mapping may be read-only.
+    /// Takes the whole blocks inside `bytes` from all programs of this pager, frees them, and drops
+    /// their unsent stores. The blocks then have unspecified older contents. A fill of them moves
+    /// no pages afterwards, except blocks that were on their way. In place, it does nothing. The
+    /// mapping may be read-only.
     ///
-    /// It needs no reply of a server. But a pager that waits for one replies late, by up to a lease.
+    /// It needs no reply of a server. But a pager that waits for one replies late, by up to a
+    /// lease.
     ///
     /// # Errors
     /// - [`MapError::Place`] if the bytes are not all inside the mapping.
     /// - [`MapError::Ended`] if some of the memory is gone, and [`MapError::Cancelled`].
     pub fn discard(&self, bytes: Range<usize>) -> Result<(), MapError> {
         // The length of a reversed range is too large.
-        let first = self.array::<u8>(bytes.start, bytes.end.wrapping_sub(bytes.start))?.addr() as u64;
-        let whole = first.next_multiple_of(BLOCK_SIZE)..(first + bytes.len() as u64) / BLOCK_SIZE * BLOCK_SIZE;
+        let first = self
+            .array::<u8>(bytes.start, bytes.end.wrapping_sub(bytes.start))?
+            .addr() as u64;
+        let whole = first.next_multiple_of(BLOCK_SIZE)
+            ..(first + bytes.len() as u64) / BLOCK_SIZE * BLOCK_SIZE;
         self.check()?;
         for part in self.parts.iter().filter(|part| part.is_cached()) {
             let own = common(&whole, &part.addresses());
             if !own.is_empty() {
-                self.call(part, None, |base, call| ProgramMessage::Discard { base, call, blocks: part.blocks_at(&own) })?;
+                self.call(part, None, |base, call| ProgramMessage::Discard {
+                    base,
+                    call,
+                    blocks: part.blocks_at(&own),
+                })?;
             }
         }
         Ok(())
     }
 
-    /// Traffic of the pager for the blocks of this mapping since its start, for all programs. Blocks in place have none.
+    /// Traffic of the pager for the blocks of this mapping since its start, for all programs.
+    /// Blocks in place have none.
     ///
     /// # Errors
     /// - [`MapError::NoPager`] after 3 s, if the pager is stopped or waits for a server.
@@ -50,14 +60,17 @@ impl MappedMemory {
         let deadline = Instant::now() + TRAFFIC_TIMEOUT;
         let mut sum = Traffic::default();
         for part in self.parts.iter().filter(|part| part.is_cached()) {
-            let own = self.call(part, Some(deadline), |base, call| ProgramMessage::AskTraffic { base, call })?;
+            let own = self.call(part, Some(deadline), |base, call| {
+                ProgramMessage::AskTraffic { base, call }
+            })?;
             sum.fetched_bytes = sum.fetched_bytes.saturating_add(own.fetched_bytes);
             sum.sent_bytes = sum.sent_bytes.saturating_add(own.sent_bytes);
         }
         Ok(sum)
     }
 
-    /// Sends a message to the pager of a part, and waits for the reply. `message` gets the base and the number of the call.
+    /// Sends a message to the pager of a part, and waits for the reply. `message` gets the base and
+    /// the number of the call.
     fn call(
         &self,
         part: &Arc<Part>,

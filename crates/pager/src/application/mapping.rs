@@ -27,11 +27,13 @@ const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Pages of servers or of caches, at consecutive addresses of this program.
 ///
-/// Others change the bytes at any time. So there are no references to them, but raw pointers, atomics and copies. After the
-/// memory was revoked, an access is a SIGBUS. The child of a fork does not have the memory: an access is a SIGSEGV.
+/// Others change the bytes at any time. So there are no references to them, but raw pointers,
+/// atomics and copies. After the memory was revoked, an access is a SIGBUS. The child of a fork
+/// does not have the memory: an access is a SIGSEGV.
 ///
-/// The drop waits until the servers have all stores, for at most four fifths of a lease without progress. The pager keeps them
-/// after that. The exit of the process does the same for all mappings.
+/// The drop waits until the servers have all stores, for at most four fifths of a lease without
+/// progress. The pager keeps them after that. The exit of the process does the same for all
+/// mappings.
 #[derive(Debug)]
 pub struct MappedMemory {
     pub(crate) parts: Vec<Arc<Part>>,
@@ -45,14 +47,15 @@ pub struct MappedMemory {
     pub(crate) options: MapOptions,
 }
 
-// SAFETY: the memory belongs to the process, not to a thread. It is only accessed by atomics and by copies that may race.
+// SAFETY: the memory belongs to the process, not to a thread. It is only accessed by atomics and by
+// copies that may race.
 unsafe impl Send for MappedMemory {}
 // SAFETY: as for Send.
 unsafe impl Sync for MappedMemory {}
 
 impl MappedMemory {
-    /// Maps the bytes of `sources` one after the other. Between two sources, one must end and the other begin at the border of
-    /// a block.
+    /// Maps the bytes of `sources` one after the other. Between two sources, one must end and the
+    /// other begin at the border of a block.
     ///
     /// # Errors
     /// [`MapError`]; nothing is mapped then.
@@ -61,38 +64,60 @@ impl MappedMemory {
     /// If there are no bytes.
     pub fn new(sources: &[Source], options: MapOptions) -> Result<MappedMemory, MapError> {
         let start = options.start;
-        MappedMemory::place(sources, options, |len| match (Reservation::new(start, len), start) {
-            (Err(error), Some(start)) => Err(MapError::Place(format!(
-                "cannot map {len} bytes at {start:#x} ({error}): choose a multiple of {BLOCK_BYTES} from which that many are free"
-            ))),
-            (reserved, _) => reserved.map(Arc::new).map_err(MapError::io("reserve addresses")),
+        MappedMemory::place(sources, options, |len| {
+            match (Reservation::new(start, len), start) {
+                (Err(error), Some(start)) => Err(MapError::Place(format!(
+                    "cannot map {len} bytes at {start:#x} ({error}): choose a multiple of \
+                     {BLOCK_BYTES} from which that many are free"
+                ))),
+                (reserved, _) => reserved
+                    .map(Arc::new)
+                    .map_err(MapError::io("reserve addresses")),
+            }
         })
     }
 
-    /// Like [`MappedMemory::new`], over pages of the caller. The drop leaves them inaccessible, and does not unmap them.
+    /// Like [`MappedMemory::new`], over pages of the caller. The drop leaves them inaccessible, and
+    /// does not unmap them.
     ///
     /// # Safety
-    /// The caller has reserved the pages from `start` on, one for each block of the sources. It uses them for nothing else
-    /// before the drop.
+    /// The caller has reserved the pages from `start` on, one for each block of the sources. It
+    /// uses them for nothing else before the drop.
     ///
     /// # Errors
     /// As for [`MappedMemory::new`].
-    pub unsafe fn over(start: NonNull<u8>, sources: &[Source], options: MapOptions) -> Result<MappedMemory, MapError> {
+    pub unsafe fn over(
+        start: NonNull<u8>,
+        sources: &[Source],
+        options: MapOptions,
+    ) -> Result<MappedMemory, MapError> {
         // SAFETY: the caller's promise.
-        MappedMemory::place(sources, options, |len| Ok(Arc::new(unsafe { Reservation::lent(start, len) })))
+        MappedMemory::place(sources, options, |len| {
+            Ok(Arc::new(unsafe { Reservation::lent(start, len) }))
+        })
     }
 
-    /// Maps the memory again in the child of a fork, at the same address. So pointers from before the fork are valid.
+    /// Maps the memory again in the child of a fork, at the same address. So pointers from before
+    /// the fork are valid.
     ///
     /// # Errors
     /// As for [`MappedMemory::new`].
     ///
     /// # Panics
     /// In the process that has made the mapping, and if the sources need other pages.
-    pub fn renew_after_fork(&self, sources: &[Source], options: MapOptions) -> Result<MappedMemory, MapError> {
+    pub fn renew_after_fork(
+        &self,
+        sources: &[Source],
+        options: MapOptions,
+    ) -> Result<MappedMemory, MapError> {
         assert!(!self.pages.is_own(), "a child of a fork");
-        let pages = Arc::new(self.pages.renew().map_err(MapError::io("reserve addresses"))?);
-        MappedMemory::place(sources, options, |_| Ok(Arc::clone(&pages))).inspect_err(|_| await_release(&pages))
+        let pages = Arc::new(
+            self.pages
+                .renew()
+                .map_err(MapError::io("reserve addresses"))?,
+        );
+        MappedMemory::place(sources, options, |_| Ok(Arc::clone(&pages)))
+            .inspect_err(|_| await_release(&pages))
     }
 
     /// Maps into the pages that `reserve` returns for a number of bytes.
@@ -102,7 +127,10 @@ impl MappedMemory {
         reserve: impl FnOnce(usize) -> Result<Arc<Reservation>, MapError>,
     ) -> Result<MappedMemory, MapError> {
         let block = BLOCK_BYTES as u64;
-        let len = sources.iter().map(|Source { spec, .. }| spec.bytes.end - spec.bytes.start).sum::<u64>() as usize;
+        let len = sources
+            .iter()
+            .map(|Source { spec, .. }| spec.bytes.end - spec.bytes.start)
+            .sum::<u64>() as usize;
         assert!(len > 0, "a mapping of no bytes");
         let skip = (sources[0].spec.bytes.start % block) as usize;
         let pages_len = (skip + len).next_multiple_of(BLOCK_BYTES);
@@ -112,16 +140,33 @@ impl MappedMemory {
         let start = pages.start.as_ptr();
         let mut at = 0;
         // From here on, a drop unmaps everything.
-        let mut mapping = MappedMemory { parts: Vec::new(), pages, start, skip, len, userfault_level: UserfaultLevel::Full, options };
+        let mut mapping = MappedMemory {
+            parts: Vec::new(),
+            pages,
+            start,
+            skip,
+            len,
+            userfault_level: UserfaultLevel::Full,
+            options,
+        };
         for source in sources {
             let end = at + source.spec.blocks().count() * BLOCK_BYTES;
-            let part = Arc::new(Part::new(source.clone(), PartPages::new(&mapping.pages, at..end), &mapping.options));
+            let part = Arc::new(Part::new(
+                source.clone(),
+                PartPages::new(&mapping.pages, at..end),
+                &mapping.options,
+            ));
             agent::order(Order::Map(Arc::clone(&part))).map_err(MapError::io("start a thread"))?;
             mapping.parts.push(part);
             at = end;
         }
         // A mapping that has not started has no stores, so its drop need not wait for the pager.
-        let release = |_: &MapError| mapping.parts.iter().for_each(|part| part.lock().is_released = true);
+        let release = |_: &MapError| {
+            mapping
+                .parts
+                .iter()
+                .for_each(|part| part.lock().is_released = true)
+        };
         mapping.userfault_level = mapping.await_start().inspect_err(release)?;
         Ok(mapping)
     }
@@ -129,15 +174,28 @@ impl MappedMemory {
     /// Waits until all parts are registered, and returns the lowest userfault level.
     fn await_start(&self) -> Result<UserfaultLevel, MapError> {
         let deadline = Instant::now() + START_TIMEOUT;
-        self.parts.iter().try_fold(UserfaultLevel::Full, |lowest, part| {
-            part.wait_while(&self.options.cancellation, |state| state.started.is_none() && Instant::now() < deadline)?;
-            let userfault_level = part.lock().started.take().unwrap_or(Err(MapError::NoPager(io::ErrorKind::TimedOut.into())))?;
-            Ok(if userfault_level == UserfaultLevel::Full { lowest } else { userfault_level })
-        })
+        self.parts
+            .iter()
+            .try_fold(UserfaultLevel::Full, |lowest, part| {
+                part.wait_while(&self.options.cancellation, |state| {
+                    state.started.is_none() && Instant::now() < deadline
+                })?;
+                let userfault_level = part
+                    .lock()
+                    .started
+                    .take()
+                    .unwrap_or(Err(MapError::NoPager(io::ErrorKind::TimedOut.into())))?;
+                Ok(if userfault_level == UserfaultLevel::Full {
+                    lowest
+                } else {
+                    userfault_level
+                })
+            })
     }
 
-    /// Notes the address of the first byte in the cluster, for [`mapped_address`](crate::mapped_address). `is_split` says
-    /// that the addresses of the further bytes may not follow it.
+    /// Notes the address of the first byte in the cluster, for
+    /// [`mapped_address`](crate::mapped_address). `is_split` says that the addresses of the further
+    /// bytes may not follow it.
     #[must_use]
     pub fn with_address(self, addr: u64, is_split: bool) -> MappedMemory {
         self.pages.set_address(addr - self.skip as u64, is_split);
@@ -160,7 +218,8 @@ impl MappedMemory {
         sources
     }
 
-    /// First byte. The memory is valid for [`MappedMemory::len`] bytes while the mapping exists, and others change it at any time.
+    /// First byte. The memory is valid for [`MappedMemory::len`] bytes while the mapping exists,
+    /// and others change it at any time.
     #[inline]
     pub fn as_ptr(&self) -> *mut u8 {
         // SAFETY: the first byte is inside the first page.
@@ -200,21 +259,32 @@ impl MappedMemory {
     pub fn allow_stores(&self) -> Result<(), MapError> {
         self.check()?;
         if self.is_read_only() {
-            self.parts.iter().try_for_each(|part| part.pages.allow(false)).map_err(MapError::io("allow stores"))?;
+            self.parts
+                .iter()
+                .try_for_each(|part| part.pages.allow(false))
+                .map_err(MapError::io("allow stores"))?;
             self.pages.set_read_only(false);
         }
         Ok(())
     }
 
-    /// Bytes of the pager's cache at the start of the mapping, if it cannot hold all of the mapping that other machines have.
+    /// Bytes of the pager's cache at the start of the mapping, if it cannot hold all of the mapping
+    /// that other machines have.
     pub fn exceeded_cache(&self) -> Option<u64> {
-        let cached = self.parts.iter().filter(|part| part.is_cached() && self.pages.is_own());
+        let cached = self
+            .parts
+            .iter()
+            .filter(|part| part.is_cached() && self.pages.is_own());
         let needed: u64 = cached.clone().map(|part| part.pages.len()).sum();
-        cached.filter_map(|part| part.lock().cache_bytes).min().filter(|bytes| *bytes < needed)
+        cached
+            .filter_map(|part| part.lock().cache_bytes)
+            .min()
+            .filter(|bytes| *bytes < needed)
     }
 
-    /// Waits until all earlier stores of this thread are in the memory of the servers. On their own machine, that takes no
-    /// time. It waits for a server that does not reply, until that returns or gives the pager up.
+    /// Waits until all earlier stores of this thread are in the memory of the servers. On their own
+    /// machine, that takes no time. It waits for a server that does not reply, until that returns
+    /// or gives the pager up.
     ///
     /// # Errors
     /// [`MapError::Ended`] if some of the memory is gone, and [`MapError::Cancelled`].
@@ -227,11 +297,18 @@ impl MappedMemory {
                 state.syncs_begun += 1;
                 state.syncs_begun
             });
-            send(part, ProgramMessage::Sync { base: part.pages.base() })?;
+            send(
+                part,
+                ProgramMessage::Sync {
+                    base: part.pages.base(),
+                },
+            )?;
             syncs.push((part, number));
         }
         for (part, number) in syncs {
-            part.wait_while(&self.options.cancellation, |state| state.syncs_done < number && state.revoked.is_none())?;
+            part.wait_while(&self.options.cancellation, |state| {
+                state.syncs_done < number && state.revoked.is_none()
+            })?;
         }
         self.check()
     }
@@ -242,14 +319,18 @@ impl MappedMemory {
     /// [`MapError::Ended`] if some of the memory is gone.
     pub fn check(&self) -> Result<(), MapError> {
         if !self.pages.is_own() {
-            return Err(MapError::Ended("it belongs to the process that was forked".to_owned()));
+            return Err(MapError::Ended(
+                "it belongs to the process that was forked".to_owned(),
+            ));
         }
         self.parts.iter().try_for_each(|part| part.check())
     }
 
     pub(crate) fn check_writable(&self) -> Result<(), MapError> {
         match self.is_read_only() {
-            true => Err(MapError::Place("the mapping is read-only: map the memory for writing".to_owned())),
+            true => Err(MapError::Place(
+                "the mapping is read-only: map the memory for writing".to_owned(),
+            )),
             false => Ok(()),
         }
     }
@@ -270,7 +351,8 @@ pub(crate) fn send(part: &Arc<Part>, message: ProgramMessage) -> Result<(), MapE
 
 impl Drop for MappedMemory {
     fn drop(&mut self) {
-        // The child of a fork has neither the pages nor the agent, and another thread may have held the lock of a part.
+        // The child of a fork has neither the pages nor the agent, and another thread may have held
+        // the lock of a part.
         if !self.pages.is_own() {
             return;
         }
@@ -279,11 +361,11 @@ impl Drop for MappedMemory {
             // After an error the pager must keep the mapping, because its pages are still there.
             part.pages.remove().is_ok() && agent::order(Order::Unmap(Arc::clone(part))).is_ok()
         });
-        // The pager may end together with this program, as in a container. Without a cancellation, there is no error.
-        let _ = self
-            .parts
-            .iter()
-            .try_for_each(|part| part.wait_while(&Cancellation::default(), |state| !state.is_released));
+        // The pager may end together with this program, as in a container. Without a cancellation,
+        // there is no error.
+        let _ = self.parts.iter().try_for_each(|part| {
+            part.wait_while(&Cancellation::default(), |state| !state.is_released)
+        });
         if self.options.start.is_some() {
             self.parts.clear();
             await_release(&self.pages);

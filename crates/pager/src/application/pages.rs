@@ -13,8 +13,8 @@ use crate::application::reservation::Reservation;
 
 /// Pages inside a reservation. Their addresses stay reserved while this exists.
 ///
-/// No Rust reference covers them except atomics, and an access to a page that is gone is a signal, as the documentation of
-/// `MappedMemory` says. That is the reason for each `unsafe` block here.
+/// No Rust reference covers them except atomics, and an access to a page that is gone is a signal,
+/// as the documentation of `MappedMemory` says. That is the reason for each `unsafe` block here.
 #[derive(Debug)]
 pub(crate) struct PartPages {
     reservation: Arc<Reservation>,
@@ -26,8 +26,14 @@ impl PartPages {
     /// # Panics
     /// If the bytes are not inside the reservation.
     pub(crate) fn new(reservation: &Arc<Reservation>, bytes: Range<usize>) -> PartPages {
-        assert!(bytes.start < bytes.end && bytes.end <= reservation.len, "bytes {bytes:?} of a reservation");
-        PartPages { reservation: Arc::clone(reservation), bytes }
+        assert!(
+            bytes.start < bytes.end && bytes.end <= reservation.len,
+            "bytes {bytes:?} of a reservation"
+        );
+        PartPages {
+            reservation: Arc::clone(reservation),
+            bytes,
+        }
     }
 
     /// Address of the first page.
@@ -44,7 +50,8 @@ impl PartPages {
         self.reservation.is_read_only()
     }
 
-    /// Maps a file without access. The child of a fork does not get it, because the kernel would not report its faults.
+    /// Maps a file without access. The child of a fork does not get it, because the kernel would
+    /// not report its faults.
     pub(crate) fn map(&self, file: impl AsFd, offset: u64) -> io::Result<()> {
         let none = ProtFlags::empty();
         let flags = MapFlags::SHARED | MapFlags::FIXED;
@@ -55,12 +62,17 @@ impl PartPages {
 
     /// Allows loads, and stores unless the mapping is read-only.
     pub(crate) fn allow(&self, is_read_only: bool) -> io::Result<()> {
-        let flags = if is_read_only { MprotectFlags::READ } else { MprotectFlags::READ | MprotectFlags::WRITE };
+        let flags = if is_read_only {
+            MprotectFlags::READ
+        } else {
+            MprotectFlags::READ | MprotectFlags::WRITE
+        };
         // SAFETY: see the type.
         Ok(unsafe { mm::mprotect(self.start(), self.bytes.len(), flags) }?)
     }
 
-    /// Takes all pages out of the page table, so that each access is a fault. The file keeps their bytes.
+    /// Takes all pages out of the page table, so that each access is a fault. The file keeps their
+    /// bytes.
     pub(crate) fn hide(&self) -> io::Result<()> {
         self.advise(Advice::LinuxDontneedLocked)
     }

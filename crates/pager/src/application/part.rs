@@ -1,4 +1,5 @@
-//! The part of a mapping that belongs to one server: the state that its callers share with the agent.
+//! The part of a mapping that belongs to one server: the state that its callers share with the
+//! agent.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -41,8 +42,8 @@ pub(crate) struct Part {
     pub(crate) is_read_only: bool,
     pub(crate) wait_max: Option<Duration>,
     pub(crate) session: Option<u128>,
-    /// A leaf lock, held while the agent changes the pages. It is not of `parking_lot`, whose table of waiting threads may
-    /// stay locked in the child of a fork.
+    /// A leaf lock, held while the agent changes the pages. It is not of `parking_lot`, whose table
+    /// of waiting threads may stay locked in the child of a fork.
     state: Mutex<PartState>,
     /// Signalled after each change of `state`.
     changed: Condvar,
@@ -71,8 +72,21 @@ pub(crate) struct PartState {
 
 impl Part {
     pub(crate) fn new(source: Source, pages: PartPages, options: &MapOptions) -> Part {
-        let MapOptions { is_read_only, wait_max, session, .. } = *options;
-        Part { source, pages, is_read_only, wait_max, session, state: Mutex::default(), changed: Condvar::new() }
+        let MapOptions {
+            is_read_only,
+            wait_max,
+            session,
+            ..
+        } = *options;
+        Part {
+            source,
+            pages,
+            is_read_only,
+            wait_max,
+            session,
+            state: Mutex::default(),
+            changed: Condvar::new(),
+        }
     }
 
     pub(crate) fn is_cached(&self) -> bool {
@@ -87,12 +101,16 @@ impl Part {
     /// Blocks that have these addresses of the part.
     pub(crate) fn blocks_at(&self, addresses: &Range<u64>) -> Range<u64> {
         let (first, base) = (self.source.spec.blocks().start, self.pages.base());
-        first + (addresses.start - base) / BLOCK_SIZE..first + (addresses.end - base).div_ceil(BLOCK_SIZE)
+        first + (addresses.start - base) / BLOCK_SIZE
+            ..first + (addresses.end - base).div_ceil(BLOCK_SIZE)
     }
 
     /// Fails if the mapping has ended.
     pub(crate) fn check(&self) -> Result<(), MapError> {
-        self.lock().revoked.clone().map_or(Ok(()), |reason| Err(MapError::Ended(reason)))
+        self.lock()
+            .revoked
+            .clone()
+            .map_or(Ok(()), |reason| Err(MapError::Ended(reason)))
     }
 
     /// Ignores poison, because each field is valid by itself.
@@ -114,7 +132,11 @@ impl Part {
         is_waiting: impl Fn(&mut PartState) -> bool,
     ) -> Result<(), Cancelled> {
         loop {
-            let waited = self.changed.wait_timeout_while(self.lock(), cancellation.step(WAIT_STEP), &is_waiting);
+            let waited = self.changed.wait_timeout_while(
+                self.lock(),
+                cancellation.step(WAIT_STEP),
+                &is_waiting,
+            );
             if !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out() {
                 return Ok(());
             }

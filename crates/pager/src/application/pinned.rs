@@ -12,11 +12,12 @@ use mcomp_wire::mapping::UserfaultLevel;
 use crate::application::mapping::{MappedMemory, send};
 use crate::application::part::{Part, PartState};
 use crate::error::MapError;
-use crate::message::{ProgramMessage, PinReply};
+use crate::message::{PinReply, ProgramMessage};
 
 /// Time in which all pages must be writable at once.
 const PIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay after the first attempt. It doubles each time, so that many threads that retry leave the processor to the pager.
+/// Delay after the first attempt. It doubles each time, so that many threads that retry leave the
+/// processor to the pager.
 const RETRY_DELAY: Duration = Duration::from_micros(200);
 /// Longest delay between two attempts.
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(25);
@@ -39,13 +40,15 @@ pub struct PinnedPages {
 }
 
 impl MappedMemory {
-    /// Keeps the pages of these bytes writable in this program, for 1.5 s; with a short `mapping.lease`, for two fifths of it.
+    /// Keeps the pages of these bytes writable in this program, for 1.5 s; with a short
+    /// `mapping.lease`, for two fifths of it.
     ///
-    /// The kernel accesses buffers of io_uring(7) and O_DIRECT without the page table. Without a pin, snapshots and other
-    /// machines can miss what it writes there. Requests, snapshots and other machines that need pinned pages wait meanwhile.
-    /// On another machine than the server's, later recalls and [`MappedMemory::sync`] wait too.
-    /// The call waits for the cut of a snapshot.
-    /// With [`UserfaultLevel::UserCode`](mcomp_wire::mapping::UserfaultLevel::UserCode), a pin also lets all system calls use the pages.
+    /// The kernel accesses buffers of io_uring(7) and O_DIRECT without the page table. Without a
+    /// pin, snapshots and other machines can miss what it writes there. Requests, snapshots and
+    /// other machines that need pinned pages wait meanwhile. On another machine than the server's,
+    /// later recalls and [`MappedMemory::sync`] wait too. The call waits for the cut of a snapshot.
+    /// With [`UserfaultLevel::UserCode`](mcomp_wire::mapping::UserfaultLevel::UserCode), a pin also
+    /// lets all system calls use the pages.
     ///
     /// # Errors
     /// - [`MapError::Place`] if the bytes are not all inside the mapping, or if it is read-only.
@@ -53,7 +56,9 @@ impl MappedMemory {
     pub fn pin(&self, bytes: Range<usize>) -> Result<PinnedPages, MapError> {
         self.check_writable()?;
         // The length of a reversed range is too large.
-        let first = self.array::<u8>(bytes.start, bytes.end.wrapping_sub(bytes.start))?.addr();
+        let first = self
+            .array::<u8>(bytes.start, bytes.end.wrapping_sub(bytes.start))?
+            .addr();
         let addresses = first as u64..(first + bytes.len()) as u64;
         let mut deadline = None;
         let mut delay = RETRY_DELAY;
@@ -74,7 +79,9 @@ impl MappedMemory {
                 Err(_) => {}
             }
             if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + PIN_TIMEOUT) {
-                return Err(MapError::NotPinned("others need them all the time, or they exceed the cache"));
+                return Err(MapError::NotPinned(
+                    "others need them all the time, or they exceed the cache",
+                ));
             }
             self.options.cancellation.sleep(delay)?;
             delay = MAX_RETRY_DELAY.min(2 * delay);
@@ -82,9 +89,18 @@ impl MappedMemory {
     }
 
     fn try_pin(&self, addresses: &Range<u64>) -> Result<PinnedPages, PinReply> {
-        let mut pinned = PinnedPages { pins: Vec::new(), end: None, process: process_number() };
-        for part in self.parts.iter().filter(|_| self.userfault_level() != UserfaultLevel::Plain) {
-            let own = addresses.start.max(part.addresses().start)..addresses.end.min(part.addresses().end);
+        let mut pinned = PinnedPages {
+            pins: Vec::new(),
+            end: None,
+            process: process_number(),
+        };
+        for part in self
+            .parts
+            .iter()
+            .filter(|_| self.userfault_level() != UserfaultLevel::Plain)
+        {
+            let own = addresses.start.max(part.addresses().start)
+                ..addresses.end.min(part.addresses().end);
             if own.is_empty() {
                 continue;
             }
@@ -93,7 +109,9 @@ impl MappedMemory {
             let pin = LAST_PIN.fetch_add(1, Relaxed) + 1;
             pinned.pins.push((Arc::clone(part), pin));
             let reply = self.ask_for_pin(part, pin, &own);
-            let PinReply::Granted(time) = reply else { return Err(reply) };
+            let PinReply::Granted(time) = reply else {
+                return Err(reply);
+            };
             pinned.end = Some(pinned.end.map_or(asked + time, |end| end.min(asked + time)));
             if pinned.has_expired() {
                 return Err(PinReply::Rejected);
@@ -105,15 +123,31 @@ impl MappedMemory {
     /// Silence counts as a rejection, and so does a cancellation. Call [`unpin`] in any case.
     fn ask_for_pin(&self, part: &Arc<Part>, pin: u64, addresses: &Range<u64>) -> PinReply {
         part.lock().pins.insert(pin, None);
-        if send(part, ProgramMessage::Pin { base: part.pages.base(), pin, blocks: part.blocks_at(addresses) }).is_ok() {
+        if send(
+            part,
+            ProgramMessage::Pin {
+                base: part.pages.base(),
+                pin,
+                blocks: part.blocks_at(addresses),
+            },
+        )
+        .is_ok()
+        {
             let deadline = Instant::now() + PIN_TIMEOUT;
             let is_waiting = |state: &mut PartState| {
-                state.pins.get(&pin) == Some(&None) && state.revoked.is_none() && Instant::now() < deadline
+                state.pins.get(&pin) == Some(&None)
+                    && state.revoked.is_none()
+                    && Instant::now() < deadline
             };
             // The caller checks the cancellation too.
             let _ = part.wait_while(&self.options.cancellation, is_waiting);
         }
-        part.lock().pins.get(&pin).copied().flatten().unwrap_or(PinReply::Rejected)
+        part.lock()
+            .pins
+            .get(&pin)
+            .copied()
+            .flatten()
+            .unwrap_or(PinReply::Rejected)
     }
 }
 
@@ -132,7 +166,9 @@ impl PinnedPages {
         let has_expired = self.has_expired();
         match self.end_pins() && !has_expired {
             true => Ok(()),
-            false => Err(MapError::NotPinned("the pin has expired, or the server has restarted")),
+            false => Err(MapError::NotPinned(
+                "the pin has expired, or the server has restarted",
+            )),
         }
     }
 
@@ -140,12 +176,17 @@ impl PinnedPages {
         self.end.is_some_and(|end| Instant::now() >= end)
     }
 
-    /// Returns whether all pagers still knew their pins. The child of a fork leaves them to its parent.
+    /// Returns whether all pagers still knew their pins. The child of a fork leaves them to its
+    /// parent.
     fn end_pins(&mut self) -> bool {
         if self.process != process_number() {
             return false;
         }
-        self.pins.drain(..).filter(|(part, pin)| !unpin(part, *pin)).count() == 0
+        self.pins
+            .drain(..)
+            .filter(|(part, pin)| !unpin(part, *pin))
+            .count()
+            == 0
     }
 }
 

@@ -1,8 +1,9 @@
 //! Addresses of a mapping, which stay reserved in the child of a fork.
 //!
-//! The child does not get the mapped pages. Its heap or the stack of a thread would soon take their place, and old pointers
-//! would lead there. So a handler of pthread_atfork(3) fills each hole with inaccessible pages. It finds the holes in a list
-//! without locks, because the thread that holds a lock does not exist in the child.
+//! The child does not get the mapped pages. Its heap or the stack of a thread would soon take their
+//! place, and old pointers would lead there. So a handler of pthread_atfork(3) fills each hole with
+//! inaccessible pages. It finds the holes in a list without locks, because the thread that holds a
+//! lock does not exist in the child.
 //!
 //! The same list tells whether a buffer of the program lies in a mapping.
 
@@ -60,7 +61,8 @@ enum Origin {
     Lent,
 }
 
-// SAFETY: the pages belong to the process, not to a thread, and the type itself never accesses them.
+// SAFETY: the pages belong to the process, not to a thread, and the type itself never accesses
+// them.
 unsafe impl Send for Reservation {}
 // SAFETY: as for Send.
 unsafe impl Sync for Reservation {}
@@ -68,7 +70,8 @@ unsafe impl Sync for Reservation {}
 impl Reservation {
     /// Reserves `len` bytes at `start`, or at any free address.
     pub(crate) fn new(start: Option<NonZeroUsize>, len: usize) -> io::Result<Reservation> {
-        reserve(start.map_or(0, NonZeroUsize::get), len).map(|start| Reservation::listed(start, len, Origin::Free))
+        reserve(start.map_or(0, NonZeroUsize::get), len)
+            .map(|start| Reservation::listed(start, len, Origin::Free))
     }
 
     /// # Safety
@@ -80,11 +83,19 @@ impl Reservation {
     /// Reserves the same addresses in the child of a fork.
     pub(crate) fn renew(&self) -> io::Result<Reservation> {
         let Reservation { start, len, .. } = *self;
-        let is_same =
-            |entry: &ReservedRange| (entry.start.load(SeqCst), entry.len.load(SeqCst)) == (start.addr().get(), len);
+        let is_same = |entry: &ReservedRange| {
+            (entry.start.load(SeqCst), entry.len.load(SeqCst)) == (start.addr().get(), len)
+        };
         match entries().find(|entry| is_same(entry) && entry.is_inherited.swap(false, SeqCst)) {
-            Some(entry) => Ok(Reservation { start, len, entry, process: process_number(), origin: Origin::Renewed }),
-            None => reserve(start.addr().get(), len).map(|start| Reservation::listed(start, len, Origin::Renewed)),
+            Some(entry) => Ok(Reservation {
+                start,
+                len,
+                entry,
+                process: process_number(),
+                origin: Origin::Renewed,
+            }),
+            None => reserve(start.addr().get(), len)
+                .map(|start| Reservation::listed(start, len, Origin::Renewed)),
         }
     }
 
@@ -109,12 +120,19 @@ impl Reservation {
     }
 
     fn listed(start: NonNull<u8>, len: usize, origin: Origin) -> Reservation {
-        let unused = entries().find(|entry| entry.len.compare_exchange(0, len, SeqCst, SeqCst).is_ok());
+        let unused =
+            entries().find(|entry| entry.len.compare_exchange(0, len, SeqCst, SeqCst).is_ok());
         let entry = unused.unwrap_or_else(|| add_entry(len));
         entry.start.store(start.addr().get(), SeqCst);
         LOWEST.fetch_min(start.addr().get(), SeqCst);
         HIGHEST.fetch_max(start.addr().get() + len, SeqCst);
-        Reservation { start, len, entry, process: process_number(), origin }
+        Reservation {
+            start,
+            len,
+            entry,
+            process: process_number(),
+            origin,
+        }
     }
 }
 
@@ -122,9 +140,16 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         if self.is_own() && self.origin == Origin::Renewed {
             let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED;
-            // SAFETY: this process has reserved the pages. An access through the older mapping is a SIGSEGV again.
-            let replaced =
-                unsafe { mm::mmap_anonymous(self.start.as_ptr().cast(), self.len, ProtFlags::empty(), flags) };
+            // SAFETY: this process has reserved the pages. An access through the older mapping is a
+            // SIGSEGV again.
+            let replaced = unsafe {
+                mm::mmap_anonymous(
+                    self.start.as_ptr().cast(),
+                    self.len,
+                    ProtFlags::empty(),
+                    flags,
+                )
+            };
             debug_assert!(replaced.is_ok(), "mmap over our own pages");
             self.entry.is_inherited.store(true, SeqCst);
         } else if self.is_own() {
@@ -133,7 +158,8 @@ impl Drop for Reservation {
             if self.origin == Origin::Lent {
                 return;
             }
-            // SAFETY: this process has reserved the pages, and every reference into them borrows from their owner.
+            // SAFETY: this process has reserved the pages, and every reference into them borrows
+            // from their owner.
             let unmapped = unsafe { mm::munmap(self.start.as_ptr().cast(), self.len) };
             debug_assert!(unmapped.is_ok(), "munmap of our own pages");
         }
@@ -159,7 +185,8 @@ fn search(at: usize) -> Option<u64> {
 
 /// Whether the byte at `pointer` lies in a read-only mapping of this process.
 pub fn is_mapped_read_only(pointer: *const u8) -> bool {
-    entries().any(|entry| entry.address_of(pointer.addr()).is_some() && entry.is_read_only.load(SeqCst))
+    entries()
+        .any(|entry| entry.address_of(pointer.addr()).is_some() && entry.is_read_only.load(SeqCst))
 }
 
 /// Whether the byte at `pointer` lies in a mapping of a split allocation.
@@ -170,7 +197,9 @@ pub fn is_mapped_split(pointer: *const u8) -> bool {
 impl ReservedRange {
     fn address_of(&self, at: usize) -> Option<u64> {
         let start = self.start.load(SeqCst);
-        let offset = at.checked_sub(start).filter(|offset| *offset < self.len.load(SeqCst))?;
+        let offset = at
+            .checked_sub(start)
+            .filter(|offset| *offset < self.len.load(SeqCst))?;
         // Another thread may have reused the entry between the two loads.
         let is_stable = start != 0 && start == self.start.load(SeqCst);
         is_stable.then(|| self.addr.load(SeqCst) + offset as u64)
@@ -179,10 +208,22 @@ impl ReservedRange {
 
 /// Maps inaccessible pages at `start`, or at any free address if that is 0.
 fn reserve(start: usize, len: usize) -> io::Result<NonNull<u8>> {
-    let fixed = if start == 0 { MapFlags::empty() } else { MapFlags::FIXED_NOREPLACE };
+    let fixed = if start == 0 {
+        MapFlags::empty()
+    } else {
+        MapFlags::FIXED_NOREPLACE
+    };
     let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | fixed;
-    // SAFETY: the kernel chooses the address, or refuses one that is in use. So the pages overlap nothing.
-    let pages = unsafe { mm::mmap_anonymous(ptr::without_provenance_mut(start), len, ProtFlags::empty(), flags)? };
+    // SAFETY: the kernel chooses the address, or refuses one that is in use. So the pages overlap
+    // nothing.
+    let pages = unsafe {
+        mm::mmap_anonymous(
+            ptr::without_provenance_mut(start),
+            len,
+            ProtFlags::empty(),
+            flags,
+        )?
+    };
     Ok(NonNull::new(pages.cast()).expect("mmap returns no null pointer"))
 }
 
@@ -193,13 +234,17 @@ fn entries() -> impl Iterator<Item = &'static ReservedRange> {
 }
 
 fn add_entry(len: usize) -> &'static ReservedRange {
-    let entry: &ReservedRange = Box::leak(Box::new(ReservedRange { len: len.into(), ..ReservedRange::default() }));
+    let entry: &ReservedRange = Box::leak(Box::new(ReservedRange {
+        len: len.into(),
+        ..ReservedRange::default()
+    }));
     let earlier = ENTRIES.update(SeqCst, SeqCst, |first| {
         entry.next.store(first, SeqCst);
         ptr::from_ref(entry).cast_mut()
     });
     if earlier.is_null() {
-        // SAFETY: the handler makes only system calls and atomic accesses. Without memory for it, holes stay open.
+        // SAFETY: the handler makes only system calls and atomic accesses. Without memory for it,
+        // holes stay open.
         unsafe { libc::pthread_atfork(None, None, Some(fill_holes)) };
     }
     entry

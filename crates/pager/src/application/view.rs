@@ -4,7 +4,8 @@ use std::hint::black_box;
 use std::marker::PhantomData;
 use std::ops::Range;
 use std::sync::atomic::{
-    AtomicI8, AtomicI16, AtomicI32, AtomicI64, AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering::Relaxed,
+    AtomicI8, AtomicI16, AtomicI32, AtomicI64, AtomicU8, AtomicU16, AtomicU32, AtomicU64,
+    Ordering::Relaxed,
 };
 use std::time::{Duration, Instant};
 
@@ -130,8 +131,8 @@ impl<T: Element> View<'_, T> {
 }
 
 impl<'a> View<'a, u64> {
-    /// The value at `index`, for atomic operations. In a loop, this is faster than [`MappedMemory::atomic_u64`], because only the
-    /// index is checked.
+    /// The value at `index`, for atomic operations. In a loop, this is faster than
+    /// [`MappedMemory::atomic_u64`], because only the index is checked.
     ///
     /// # Panics
     /// If there is no such value.
@@ -153,7 +154,8 @@ impl MappedMemory {
     /// The word of 8 bytes at `at`, for atomic operations that all programs and clients see.
     ///
     /// # Errors
-    /// [`MapError::Place`] if `at` is not a multiple of 8, counted from address 0 of the cluster, or outside of the mapping.
+    /// [`MapError::Place`] if `at` is not a multiple of 8, counted from address 0 of the cluster,
+    /// or outside of the mapping.
     #[inline]
     pub fn atomic_u64(&self, at: usize) -> Result<&AtomicU64, MapError> {
         let word: *mut u64 = self.array(at, 1)?;
@@ -183,13 +185,18 @@ impl MappedMemory {
         Ok(unsafe { AtomicU8::from_ptr(byte) })
     }
 
-    /// The whole mapping as an array of numbers. Bytes that are too few for a last number are left out.
+    /// The whole mapping as an array of numbers. Bytes that are too few for a last number are left
+    /// out.
     ///
     /// # Errors
     /// [`MapError::Place`] if the first byte is not aligned for this type.
     pub fn view<T: Element>(&self) -> Result<View<'_, T>, MapError> {
         let len = self.len() / size_of::<T>();
-        Ok(View { first: self.array(0, len)?, len, of_mapping: PhantomData })
+        Ok(View {
+            first: self.array(0, len)?,
+            len,
+            of_mapping: PhantomData,
+        })
     }
 
     /// Copies bytes out of the mapping. Others may change them meanwhile.
@@ -217,8 +224,9 @@ impl MappedMemory {
 
     /// Loads from the pages of these bytes in rising order, so that they arrive in large runs.
     ///
-    /// That saves round trips before accesses in another order. The pages stay until a writer needs them, or until the cache is
-    /// full. Each load may wait or end the program like any other. The call can be cancelled between two of them.
+    /// That saves round trips before accesses in another order. The pages stay until a writer needs
+    /// them, or until the cache is full. Each load may wait or end the program like any other. The
+    /// call can be cancelled between two of them.
     ///
     /// # Errors
     /// - [`MapError::Place`] if the bytes are not all inside the mapping.
@@ -237,11 +245,15 @@ impl MappedMemory {
     }
 
     /// The first of these bytes in each page.
-    pub(crate) fn byte_of_each_page(&self, bytes: Range<usize>) -> Result<impl Iterator<Item = &AtomicU8>, MapError> {
+    pub(crate) fn byte_of_each_page(
+        &self,
+        bytes: Range<usize>,
+    ) -> Result<impl Iterator<Item = &AtomicU8>, MapError> {
         // The length of a reversed range is too large.
         let first = self.array::<u8>(bytes.start, bytes.end.wrapping_sub(bytes.start))?;
         let second_page = BLOCK_BYTES - first.addr() % BLOCK_BYTES;
-        let offsets = (0..bytes.len().min(1)).chain((second_page..bytes.len()).step_by(BLOCK_BYTES));
+        let offsets =
+            (0..bytes.len().min(1)).chain((second_page..bytes.len()).step_by(BLOCK_BYTES));
         // SAFETY: as in `atomic_u64`.
         Ok(offsets.map(move |offset| unsafe { AtomicU8::from_ptr(first.add(offset)) }))
     }
@@ -249,10 +261,16 @@ impl MappedMemory {
     /// Address of `len` values from byte `at` on: mapped and aligned.
     #[inline]
     pub(crate) fn array<T>(&self, at: usize, len: usize) -> Result<*mut T, MapError> {
-        let end = len.checked_mul(size_of::<T>()).and_then(|bytes| bytes.checked_add(at));
+        let end = len
+            .checked_mul(size_of::<T>())
+            .and_then(|bytes| bytes.checked_add(at));
         let first = self.as_ptr().wrapping_add(at).cast::<T>();
         let is_inside = end.is_some_and(|end| end <= self.len());
-        if is_inside && first.is_aligned() { Ok(first) } else { Err(self.bad_place::<T>(at, len, is_inside)) }
+        if is_inside && first.is_aligned() {
+            Ok(first)
+        } else {
+            Err(self.bad_place::<T>(at, len, is_inside))
+        }
     }
 
     #[cold]
@@ -261,10 +279,14 @@ impl MappedMemory {
         let bytes = size_of::<T>();
         let size = self.len();
         MapError::Place(match is_inside {
-            true => format!("byte {at} of the mapping is not aligned to {}", align_of::<T>()),
+            true => format!(
+                "byte {at} of the mapping is not aligned to {}",
+                align_of::<T>()
+            ),
             false => {
                 format!(
-                    "{len} values of {bytes} bytes from byte {at} on are outside of the mapping, which has {size} bytes"
+                    "{len} values of {bytes} bytes from byte {at} on are outside of the mapping, \
+                     which has {size} bytes"
                 )
             }
         })

@@ -1,7 +1,7 @@
 //! The cached blocks of one server, and the mappings of them.
 //!
-//! The file is as large as the server's memory, and has holes where the pager holds no block. The pager never maps it,
-//! so it cannot wait for one of its own pages.
+//! The file is as large as the server's memory, and has holes where the pager holds no block. The
+//! pager never maps it, so it cannot wait for one of its own pages.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -37,10 +37,14 @@ impl CacheFile {
     pub(crate) fn new(k_bytes: u64) -> io::Result<CacheFile> {
         let file = File::from(memfd_create("mcomp-cache", MemfdFlags::CLOEXEC)?);
         file.set_len(k_bytes)?;
-        Ok(CacheFile { file, specs: BTreeMap::new() })
+        Ok(CacheFile {
+            file,
+            specs: BTreeMap::new(),
+        })
     }
 
-    /// Allocates the pages for a long fetch. That is most of the work for a grant, and can be done while it is on its way.
+    /// Allocates the pages for a long fetch. That is most of the work for a grant, and can be done
+    /// while it is on its way.
     pub(crate) fn reserve(&self, fetch: &Fetch) {
         if is_reserved(fetch) {
             // Without memory, the write of the grant fails too.
@@ -48,17 +52,25 @@ impl CacheFile {
         }
     }
 
-    /// Frees the reserved pages of a fetch that has ended, except those of the blocks that were `granted`.
-    pub(crate) fn unreserve(&mut self, fetch: &Fetch, granted: Option<&Range<u64>>) -> io::Result<()> {
+    /// Frees the reserved pages of a fetch that has ended, except those of the blocks that were
+    /// `granted`.
+    pub(crate) fn unreserve(
+        &mut self,
+        fetch: &Fetch,
+        granted: Option<&Range<u64>>,
+    ) -> io::Result<()> {
         let Range { start, end } = fetch.blocks;
-        let others = granted.map_or([start..end, end..end], |granted| [start..granted.start, granted.end..end]);
+        let others = granted.map_or([start..end, end..end], |granted| {
+            [start..granted.start, granted.end..end]
+        });
         others
             .iter()
             .filter(|blocks| is_reserved(fetch) && !blocks.is_empty())
             .try_for_each(|blocks| self.discard(blocks))
     }
 
-    /// Fills holes with `bytes`, or with zeros if there are none. Programs see the pages only after a fault.
+    /// Fills holes with `bytes`, or with zeros if there are none. Programs see the pages only after
+    /// a fault.
     pub(crate) fn fill(&self, blocks: &Range<u64>, bytes: &[u8]) -> io::Result<()> {
         if bytes.is_empty() {
             // The kernel clears each new page when it is first shown.
@@ -77,12 +89,20 @@ impl CacheFile {
     }
 
     fn mappings_of(&self, blocks: &Range<u64>) -> impl Iterator<Item = &Arc<PageTable>> {
-        let specs = self.specs.values().filter(|spec| overlap(&spec.info.spec.blocks(), blocks));
+        let specs = self
+            .specs
+            .values()
+            .filter(|spec| overlap(&spec.info.spec.blocks(), blocks));
         specs.flat_map(|spec| &spec.mappings)
     }
 
     fn allocate(&self, flags: FallocateFlags, blocks: &Range<u64>) -> io::Result<()> {
-        Ok(fallocate(&self.file, flags, blocks.start * BLOCK_SIZE, (blocks.end - blocks.start) * BLOCK_SIZE)?)
+        Ok(fallocate(
+            &self.file,
+            flags,
+            blocks.start * BLOCK_SIZE,
+            (blocks.end - blocks.start) * BLOCK_SIZE,
+        )?)
     }
 }
 
@@ -94,16 +114,21 @@ impl Pages for CacheFile {
     type Error = io::Error;
 
     fn protect(&mut self, blocks: &Range<u64>) {
-        self.mappings_of(blocks).for_each(|mapping| mapping.protect(blocks));
+        self.mappings_of(blocks)
+            .for_each(|mapping| mapping.protect(blocks));
     }
 
     fn read(&mut self, blocks: &Range<u64>, out: &mut Vec<u8>) -> io::Result<()> {
         let at = out.len();
         out.resize(at + ((blocks.end - blocks.start) * BLOCK_SIZE) as usize, 0);
-        self.file.read_exact_at(&mut out[at..], blocks.start * BLOCK_SIZE)
+        self.file
+            .read_exact_at(&mut out[at..], blocks.start * BLOCK_SIZE)
     }
 
     fn discard(&mut self, blocks: &Range<u64>) -> io::Result<()> {
-        self.allocate(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, blocks)
+        self.allocate(
+            FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+            blocks,
+        )
     }
 }

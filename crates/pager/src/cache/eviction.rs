@@ -1,8 +1,9 @@
 //! The size of a pager's caches, and the choice of the blocks that leave.
 //!
-//! The caches may take half of the memory that is free, counting themselves as free. The largest one evicts. It chooses a random
-//! area, because a pager sees no hits and cannot know recent use. Repeated passes over 1.125 times the cache then move a
-//! fifth of the bytes. Evicting the oldest area would move all of them.
+//! The caches may take half of the memory that is free, counting themselves as free. The largest
+//! one evicts. It chooses a random area, because a pager sees no hits and cannot know recent use.
+//! Repeated passes over 1.125 times the cache then move a fifth of the bytes. Evicting the oldest
+//! area would move all of them.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -65,18 +66,34 @@ impl Excess {
 
 impl CacheSizes {
     pub(crate) fn new(limit_bytes: Option<u64>) -> CacheSizes {
-        CacheSizes { limit_bytes, state: Mutex::new(SizesState { max_blocks: BLOCKS_MIN, ..SizesState::default() }) }
+        CacheSizes {
+            limit_bytes,
+            state: Mutex::new(SizesState {
+                max_blocks: BLOCKS_MIN,
+                ..SizesState::default()
+            }),
+        }
     }
 
     /// Notes the blocks of a cache. If another one has to evict, this wakes it.
     pub(crate) fn report(&self, token: u64, blocks: u64, waker: &Arc<Waker>) -> Excess {
         let mut state = self.lock();
-        state.caches.entry(token).or_insert_with(|| (0, Arc::clone(waker))).0 = blocks;
+        state
+            .caches
+            .entry(token)
+            .or_insert_with(|| (0, Arc::clone(waker)))
+            .0 = blocks;
         let excess = state.blocks().saturating_sub(state.max_blocks);
-        let larger = state.caches.values().filter(|(other, _)| excess > 0 && *other > blocks);
+        let larger = state
+            .caches
+            .values()
+            .filter(|(other, _)| excess > 0 && *other > blocks);
         let largest = larger.max_by_key(|(blocks, _)| *blocks);
         largest.iter().for_each(|(_, waker)| waker.wake());
-        Excess { blocks: excess, is_largest: largest.is_none() }
+        Excess {
+            blocks: excess,
+            is_largest: largest.is_none(),
+        }
     }
 
     pub(crate) fn remove(&self, token: u64) {
@@ -96,7 +113,12 @@ impl CacheSizes {
             let free_bytes = MutexGuard::unlocked(&mut state, mcomp_shm::free_memory);
             let half = free_bytes.map(|bytes| (bytes / BLOCK_SIZE + state.blocks()) / 2);
             let limit = self.limit_bytes.map(|bytes| bytes / BLOCK_SIZE);
-            state.max_blocks = half.into_iter().chain(limit).min().unwrap_or(BLOCKS_UNKNOWN).max(BLOCKS_MIN);
+            state.max_blocks = half
+                .into_iter()
+                .chain(limit)
+                .min()
+                .unwrap_or(BLOCKS_UNKNOWN)
+                .max(BLOCKS_MIN);
         }
         state
     }
@@ -122,22 +144,29 @@ pub(crate) struct Eviction {
 
 impl Eviction {
     pub(crate) fn note_grant(&mut self, blocks: &Range<u64>) {
-        self.areas.extend(areas_of(blocks).filter(|area| self.listed.insert(*area)));
+        self.areas
+            .extend(areas_of(blocks).filter(|area| self.listed.insert(*area)));
         self.recent.push_front(blocks.clone());
         self.recent.truncate(RECENT_GRANTS);
     }
 
     /// The part of `ahead` that a fault at `block` may fetch.
     ///
-    /// In a full cache, random accesses have as many cached neighbours as a scan. But a scan misses at the border of an evicted
-    /// area, or at the end of its last grant. So any other fault fetches only its own block.
+    /// In a full cache, random accesses have as many cached neighbours as a scan. But a scan misses
+    /// at the border of an evicted area, or at the end of its last grant. So any other fault
+    /// fetches only its own block.
     pub(crate) fn limit(&self, block: u64, ahead: Range<u64>) -> Range<u64> {
         if !self.is_full || [0, AREA_BLOCKS - 1].contains(&(block % AREA_BLOCKS)) {
             return ahead;
         }
-        let continued =
-            self.recent.iter().filter(|grant| (grant.start.saturating_sub(2)..grant.end + 2).contains(&block));
-        let reach = continued.map(|grant| GROWTH * (grant.end - grant.start)).max().unwrap_or(1);
+        let continued = self
+            .recent
+            .iter()
+            .filter(|grant| (grant.start.saturating_sub(2)..grant.end + 2).contains(&block));
+        let reach = continued
+            .map(|grant| GROWTH * (grant.end - grant.start))
+            .max()
+            .unwrap_or(1);
         common(&ahead, &((block + 1).saturating_sub(reach)..block + reach))
     }
 
@@ -179,8 +208,14 @@ mod tests {
         assert_eq!(eviction.limit(300, 300..556), 300..556);
         eviction.is_full = true;
         assert_eq!(eviction.limit(300, 300..556), 300..301);
-        assert_eq!([eviction.limit(512, 512..768), eviction.limit(511, 256..512)], [512..768, 256..512]);
+        assert_eq!(
+            [eviction.limit(512, 512..768), eviction.limit(511, 256..512)],
+            [512..768, 256..512]
+        );
         eviction.note_grant(&(300..304));
-        assert_eq!([eviction.limit(304, 304..560), eviction.limit(299, 44..300)], [304..320, 284..300]);
+        assert_eq!(
+            [eviction.limit(304, 304..560), eviction.limit(299, 44..300)],
+            [304..320, 284..300]
+        );
     }
 }

@@ -1,8 +1,9 @@
 //! Leases of a machine's pager, by its own clock.
 //!
-//! A lease counts from the moment at which an exchange was sent, so it ends here no later than at the home. The pager stops a
-//! fifth of the lease earlier. If it does not run then, its programs hide their pages themselves, and the servers of this
-//! machine stop their stores. For that they watch a timer of the kernel. It has expired while a stop is due, and in [`LeaseOverrun`].
+//! A lease counts from the moment at which an exchange was sent, so it ends here no later than at
+//! the home. The pager stops a fifth of the lease earlier. If it does not run then, its programs
+//! hide their pages themselves, and the servers of this machine stop their stores. For that they
+//! watch a timer of the kernel. It has expired while a stop is due, and in [`LeaseOverrun`].
 
 use std::collections::HashMap;
 use std::io;
@@ -14,7 +15,8 @@ use mcomp_net::boot_time;
 use mcomp_wire::mapping::PagerState;
 use parking_lot::Mutex;
 use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
 };
 
 /// Renewals in one lease.
@@ -48,10 +50,15 @@ struct LeasesState {
 impl Lease {
     /// The lease after the reply to an exchange that was sent at `sent`.
     pub(crate) fn new(sent: Duration, length: Duration) -> Lease {
-        Lease { renew_at: sent + length / HEARTBEATS, stop_at: sent + time_to_stop(length), end: sent + length }
+        Lease {
+            renew_at: sent + length / HEARTBEATS,
+            stop_at: sent + time_to_stop(length),
+            end: sent + length,
+        }
     }
 
-    /// Whether a new lease is worth a system call. The second case is a server that has started with a shorter lease.
+    /// Whether a new lease is worth a system call. The second case is a server that has started
+    /// with a shorter lease.
     pub(crate) fn is_renewed_by(&self, new: &Lease) -> bool {
         self.until_renewal().is_zero() || new.renew_at < self.renew_at
     }
@@ -74,7 +81,10 @@ pub(crate) fn time_to_stop(lease: Duration) -> Duration {
 
 impl Leases {
     pub(crate) fn new() -> io::Result<Leases> {
-        Ok(Leases { timer: timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?, state: Mutex::default() })
+        Ok(Leases {
+            timer: timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?,
+            state: Mutex::default(),
+        })
     }
 
     /// Notes the lease of an uplink before it shows pages under it.
@@ -82,7 +92,8 @@ impl Leases {
         self.change(|state| state.live.insert(token, lease));
     }
 
-    /// Notes that the programs of an uplink have lost their pages. Returns whether it must attach again to ask its home.
+    /// Notes that the programs of an uplink have lost their pages. Returns whether it must attach
+    /// again to ask its home.
     pub(crate) fn note_suspended(&self, token: u64) -> bool {
         self.change(|state| {
             let must_ask = state.overrun.must_suspend(token);
@@ -114,7 +125,8 @@ impl Leases {
         self.change(|state| ask(&state.overrun))
     }
 
-    /// Looks for a lease that has ended before its stop. Then it makes a change, and sets the timer.
+    /// Looks for a lease that has ended before its stop. Then it makes a change, and sets the
+    /// timer.
     fn change<T>(&self, change: impl FnOnce(&mut LeasesState) -> T) -> T {
         let (mut state, now) = (self.state.lock(), boot_time());
         if state.live.values().any(|lease| lease.end <= now) {
@@ -122,13 +134,24 @@ impl Leases {
         }
         let result = change(&mut state);
         let next_stop = state.live.values().map(|lease| lease.stop_at).min();
-        let expiry = if state.overrun.may_exchange() { next_stop } else { Some(now) };
+        let expiry = if state.overrun.may_exchange() {
+            next_stop
+        } else {
+            Some(now)
+        };
         // Setting the timer would make it unreadable for a moment.
-        let stays_expired = [expiry, state.expiry].iter().all(|time| time.is_some_and(|time| time <= now));
+        let stays_expired = [expiry, state.expiry]
+            .iter()
+            .all(|time| time.is_some_and(|time| time <= now));
         if expiry != state.expiry && !stays_expired {
-            let it_value = Timespec::try_from(expiry.unwrap_or_default()).expect("a time since the boot");
-            let once = Itimerspec { it_interval: Timespec::default(), it_value };
-            timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &once).expect("a valid timer and time");
+            let it_value =
+                Timespec::try_from(expiry.unwrap_or_default()).expect("a time since the boot");
+            let once = Itimerspec {
+                it_interval: Timespec::default(),
+                it_value,
+            };
+            timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &once)
+                .expect("a valid timer and time");
             state.expiry = expiry;
         }
         result
@@ -149,7 +172,11 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     fn expires(leases: &Leases) -> bool {
-        event::wait([event::readable(&leases.timer)], Some(Duration::from_secs(60))).unwrap()[0]
+        event::wait(
+            [event::readable(&leases.timer)],
+            Some(Duration::from_secs(60)),
+        )
+        .unwrap()[0]
     }
 
     #[test]

@@ -16,16 +16,18 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::cache::eviction::CacheSizes;
 use crate::cache::lease::Leases;
-use crate::cache::uplink::{Departure, UplinkHandle, PagerSettings, Uplink, Uplinks};
+use crate::cache::uplink::{Departure, PagerSettings, Uplink, UplinkHandle, Uplinks};
 use crate::event;
 use crate::message::{self, CacheId};
 use crate::program::Program;
 
-/// Pager for the programs of one job, or of one user. It caches the blocks that they map of other machines.
+/// Pager for the programs of one job, or of one user. It caches the blocks that they map of other
+/// machines.
 pub struct MachinePager {
     listener: Listener,
     uplinks: Arc<Uplinks>,
-    /// The last uplink for each server. The inner lock is held while one connects, which has a deadline.
+    /// The last uplink for each server. The inner lock is held while one connects, which has a
+    /// deadline.
     uplink_handles: Mutex<HashMap<CacheId, Arc<Mutex<Weak<UplinkHandle>>>>>,
     /// Number of threads for programs and uplinks. Taken before the lock of the leases.
     threads: Mutex<usize>,
@@ -42,29 +44,51 @@ impl MachinePager {
     /// `AddrInUse` if this user has a pager of the same name.
     pub fn bind(settings: PagerSettings) -> io::Result<MachinePager> {
         let listener = Listener::bind(&Endpoint::Unix(message::pager_socket(&settings.name)))?;
-        // Each process needs three descriptors for each server, and a cache is a file as large as the server's memory. The
-        // limit of processor time may be that of one program. After an error the inherited limit stays.
+        // Each process needs three descriptors for each server, and a cache is a file as large as
+        // the server's memory. The limit of processor time may be that of one program. After an
+        // error the inherited limit stays.
         for resource in [Resource::Nofile, Resource::Fsize, Resource::Cpu] {
             let maximum = getrlimit(resource).maximum;
-            let _ = setrlimit(resource, Rlimit { current: maximum, maximum });
+            let _ = setrlimit(
+                resource,
+                Rlimit {
+                    current: maximum,
+                    maximum,
+                },
+            );
         }
         let leases = Leases::new()?;
         let sizes = CacheSizes::new(settings.cache_bytes);
         let (is_draining, is_stopping, has_lost_stores) = Default::default();
-        let uplinks = Arc::new(Uplinks { settings, leases, sizes, is_draining, is_stopping, has_lost_stores });
+        let uplinks = Arc::new(Uplinks {
+            settings,
+            leases,
+            sizes,
+            is_draining,
+            is_stopping,
+            has_lost_stores,
+        });
         let (uplink_handles, threads, changed, is_ending) = Default::default();
-        Ok(MachinePager { listener, uplinks, uplink_handles, threads, changed, is_ending })
+        Ok(MachinePager {
+            listener,
+            uplinks,
+            uplink_handles,
+            threads,
+            changed,
+            is_ending,
+        })
     }
 
-    /// Serves programs until [`MachinePager::drain`] or [`MachinePager::stop`] ends it, or until it has had no work for the
-    /// time `idle`.
+    /// Serves programs until [`MachinePager::drain`] or [`MachinePager::stop`] ends it, or until it
+    /// has had no work for the time `idle`.
     ///
     /// # Errors
     /// Stores were lost, or programs may have loaded stale bytes because the process was suspended.
     pub fn run(&self, idle: Option<Duration>) -> io::Result<()> {
         std::thread::scope(|scope| {
             let serve = move |stream| {
-                // The program starts the next pager. This one would keep the name, and accept no other program of the job.
+                // The program starts the next pager. This one would keep the name, and accept no
+                // other program of the job.
                 let threads = self.threads.lock();
                 if self.is_ending.load(Relaxed) {
                     return Ok(());
@@ -76,24 +100,32 @@ impl MachinePager {
                 })
             };
             let accept = move || event::accept_programs(&self.listener, &[], serve);
-            Builder::new().name("pager-accept".to_owned()).spawn_scoped(scope, accept)?;
+            Builder::new()
+                .name("pager-accept".to_owned())
+                .spawn_scoped(scope, accept)?;
             self.await_end(idle);
             self.listener.close();
             io::Result::Ok(())
         })?;
         match (self.uplinks.has_lost_stores.load(Relaxed), self.is_stale()) {
-            (true, _) => Err(io::Error::other("stores of programs have not reached their server: run `mcomp health`")),
-            (_, true) => Err(io::Error::other("the pager was suspended for longer than mapping.lease: start it again")),
+            (true, _) => Err(io::Error::other(
+                "stores of programs have not reached their server: run `mcomp health`",
+            )),
+            (_, true) => Err(io::Error::other(
+                "the pager was suspended for longer than mapping.lease: start it again",
+            )),
             _ => Ok(()),
         }
     }
 
-    /// Sends all stores to the servers. [`MachinePager::run`] serves the programs on, and returns after the last one.
+    /// Sends all stores to the servers. [`MachinePager::run`] serves the programs on, and returns
+    /// after the last one.
     pub fn drain(&self) {
         self.announce(&self.uplinks.is_draining);
     }
 
-    /// Ends all mappings. [`MachinePager::run`] returns when their stores are at the servers, or after a lease without a reply.
+    /// Ends all mappings. [`MachinePager::run`] returns when their stores are at the servers, or
+    /// after a lease without a reply.
     pub fn stop(&self) {
         self.announce(&self.uplinks.is_stopping);
     }
@@ -101,7 +133,10 @@ impl MachinePager {
     fn announce(&self, flag: &AtomicBool) {
         flag.store(true, Relaxed);
         let slots: Vec<_> = self.uplink_handles.lock().values().cloned().collect();
-        slots.iter().filter_map(|slot| slot.lock().upgrade()).for_each(|uplink_handle| uplink_handle.waker.wake());
+        slots
+            .iter()
+            .filter_map(|slot| slot.lock().upgrade())
+            .for_each(|uplink_handle| uplink_handle.waker.wake());
         let _threads = self.threads.lock();
         self.changed.notify_all();
     }
@@ -111,11 +146,22 @@ impl MachinePager {
     }
 
     fn await_end(&self, idle: Option<Duration>) {
-        let Uplinks { is_draining, is_stopping, .. } = &*self.uplinks;
+        let Uplinks {
+            is_draining,
+            is_stopping,
+            ..
+        } = &*self.uplinks;
         let mut threads = self.threads.lock();
-        while !(is_stopping.load(Relaxed) || is_draining.load(Relaxed) && *threads == 0 || self.is_stale()) {
+        while !(is_stopping.load(Relaxed)
+            || is_draining.load(Relaxed) && *threads == 0
+            || self.is_stale())
+        {
             match idle {
-                Some(idle) if self.changed.wait_for(&mut threads, idle).timed_out() && *threads == 0 => break,
+                Some(idle)
+                    if self.changed.wait_for(&mut threads, idle).timed_out() && *threads == 0 =>
+                {
+                    break;
+                }
                 Some(_) => {}
                 None => self.changed.wait(&mut threads),
             }
@@ -123,7 +169,12 @@ impl MachinePager {
         self.is_ending.store(true, Relaxed);
     }
 
-    fn spawn<'a>(&'a self, scope: &'a Scope<'a, '_>, name: &str, main: impl FnOnce() + Send + 'a) -> io::Result<()> {
+    fn spawn<'a>(
+        &'a self,
+        scope: &'a Scope<'a, '_>,
+        name: &str,
+        main: impl FnOnce() + Send + 'a,
+    ) -> io::Result<()> {
         self.spawn_locked(self.threads.lock(), scope, name, main)
     }
 
@@ -134,11 +185,13 @@ impl MachinePager {
         name: &str,
         main: impl FnOnce() + Send + 'a,
     ) -> io::Result<()> {
-        Builder::new().name(name.to_owned()).spawn_scoped(scope, move || {
-            main();
-            *self.threads.lock() -= 1;
-            self.changed.notify_all();
-        })?;
+        Builder::new()
+            .name(name.to_owned())
+            .spawn_scoped(scope, move || {
+                main();
+                *self.threads.lock() -= 1;
+                self.changed.notify_all();
+            })?;
         *threads += 1;
         Ok(())
     }
@@ -147,10 +200,17 @@ impl MachinePager {
     fn admit<'a>(&'a self, scope: &'a Scope<'a, '_>, stream: UnixStream) -> io::Result<()> {
         let (program, cache) = Program::greet(stream)?;
         let id = cache.filter(|_| !program.is_plain());
-        let id = id.ok_or_else(|| io::Error::other("a program needs the id of a cache, and userfaultfd"))?;
+        let id = id.ok_or_else(|| {
+            io::Error::other("a program needs the id of a cache, and userfaultfd")
+        })?;
         match self.uplink_handle(scope, id) {
             Ok(uplink_handle) => {
-                uplink_handle.programs.lock().iter_mut().zip([program]).for_each(|(programs, new)| programs.push(new));
+                uplink_handle
+                    .programs
+                    .lock()
+                    .iter_mut()
+                    .zip([program])
+                    .for_each(|(programs, new)| programs.push(new));
                 uplink_handle.waker.wake();
             }
             Err(error) => program.end(&error.to_string()),
@@ -159,31 +219,50 @@ impl MachinePager {
     }
 
     /// Returns the entrance of an open uplink.
-    fn uplink_handle<'a>(&'a self, scope: &'a Scope<'a, '_>, id: CacheId) -> io::Result<Arc<UplinkHandle>> {
+    fn uplink_handle<'a>(
+        &'a self,
+        scope: &'a Scope<'a, '_>,
+        id: CacheId,
+    ) -> io::Result<Arc<UplinkHandle>> {
         let slot = Arc::clone(self.uplink_handles.lock().entry(id).or_default());
         let mut slot = slot.lock();
-        if let Some(uplink_handle) = slot.upgrade().filter(|uplink_handle| uplink_handle.programs.lock().is_some()) {
+        if let Some(uplink_handle) = slot
+            .upgrade()
+            .filter(|uplink_handle| uplink_handle.programs.lock().is_some())
+        {
             return Ok(uplink_handle);
         }
         let uplink = Uplink::open(&self.uplinks, id)?;
         let uplink_handle = Arc::clone(&uplink.uplink_handle);
-        self.spawn(scope, "pager-uplink", move || uplink.run(|departure| self.see_off(scope, departure)))?;
+        self.spawn(scope, "pager-uplink", move || {
+            uplink.run(|departure| self.see_off(scope, departure))
+        })?;
         *slot = Arc::downgrade(&uplink_handle);
         Ok(uplink_handle)
     }
 
-    /// Closes the sessions of a process that has ended, so that its allocations can be reused at once. Keeps its pages protected.
+    /// Closes the sessions of a process that has ended, so that its allocations can be reused at
+    /// once. Keeps its pages protected.
     fn see_off<'a>(&'a self, scope: &'a Scope<'a, '_>, departure: Departure) {
-        let Departure { program, sessions, remains, is_announced } = departure;
+        let Departure {
+            program,
+            sessions,
+            remains,
+            is_announced,
+        } = departure;
         if !sessions.is_empty() || remains.is_some() {
             // Without a thread, the sessions expire.
             let _ = self.spawn(scope, "pager-session", move || {
                 if !sessions.is_empty() && (is_announced || program.await_exit()) {
-                    sessions.into_iter().for_each(&self.uplinks.settings.close_session);
+                    sessions
+                        .into_iter()
+                        .for_each(&self.uplinks.settings.close_session);
                 }
                 // An announced exit waits for this drop.
                 drop(program);
-                remains.into_iter().for_each(|remains| remains.outlast(|| self.is_ending.load(Relaxed)));
+                remains
+                    .into_iter()
+                    .for_each(|remains| remains.outlast(|| self.is_ending.load(Relaxed)));
             });
         }
     }

@@ -1,10 +1,14 @@
-//! The thread of a machine's pager for one server: [`Cache`] with programs, a connection and a clock.
+//! The thread of a machine's pager for one server: [`Cache`] with programs, a connection and a
+//! clock.
 //!
-//! The thread waits for faults, programs and the server at once, so its state needs no lock. Two things change independently:
+//! The thread waits for faults, programs and the server at once, so its state needs no lock. Two
+//! things change independently:
 //!
-//! - An uplink is *live* while it has a lease. Otherwise it is *stopped*: programs have no pages, and their faults wait. It
-//!   starts like that, and becomes live when the server confirms its return.
-//! - It is *open* while it accepts programs. It closes after the last one. Then it gives all changed blocks, and detaches.
+//! - An uplink is *live* while it has a lease. Otherwise it is *stopped*: programs have no pages,
+//!   and their faults wait. It starts like that, and becomes live when the server confirms its
+//!   return.
+//! - It is *open* while it accepts programs. It closes after the last one. Then it gives all
+//!   changed blocks, and detaches.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io;
@@ -35,18 +39,21 @@ mod users;
 
 use users::{CacheUser, WaitingFault};
 
-/// Time without mappings after which the connection to a program ends. The cache is gone with the last of them.
+/// Time without mappings after which the connection to a program ends. The cache is gone with the
+/// last of them.
 const IDLE_TIME: Duration = Duration::from_secs(1);
 /// Bounds of the delay between attempts to connect.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(250);
-/// Time for which a closed uplink keeps stores. A server that is stopped or down gives no pager up, so it may still take them.
+/// Time for which a closed uplink keeps stores. A server that is stopped or down gives no pager up,
+/// so it may still take them.
 const KEEP_TIME: Duration = Duration::from_secs(86_400);
 /// Size of a cache whose stop may outlast the lease, 64 MiB.
 const LARGE_CACHE_BLOCKS: u64 = 16_384;
 /// Longest time for discards between two exchanges. Freeing a large cache takes seconds.
 const DISCARD_TIME: Duration = Duration::from_millis(20);
-/// Time after which the clock of a process shows that a thread runs: two ticks of the slowest kernel.
+/// Time after which the clock of a process shows that a thread runs: two ticks of the slowest
+/// kernel.
 const ACCOUNTING_TIME: Duration = Duration::from_millis(20);
 
 /// Opens a connection to the server with this id, within this time. The error is a sentence.
@@ -64,7 +71,8 @@ pub struct PagerSettings {
     pub cache_bytes: Option<u64>,
     /// Source of connections.
     pub connect: Connector,
-    /// Closes a session of a program that has ended. It has a thread of its own, and the exit of the program waits for it.
+    /// Closes a session of a program that has ended. It has a thread of its own, and the exit of
+    /// the program waits for it.
     pub close_session: Box<dyn Fn(u128) + Send + Sync>,
 }
 
@@ -127,8 +135,8 @@ pub(crate) struct Uplink {
     numbers: HashMap<MappingSpec, u32>,
     last_number: u32,
     faults: Vec<WaitingFault>,
-    /// Blocks that have just arrived for a fault, each with the time until which it stays. Without that, two machines
-    /// could pass a block back and forth before either program runs.
+    /// Blocks that have just arrived for a fault, each with the time until which it stays. Without
+    /// that, two machines could pass a block back and forth before either program runs.
     fresh: Vec<(u64, Instant)>,
     flushes: VecDeque<Flush>,
     discards: VecDeque<Discard>,
@@ -142,7 +150,8 @@ pub(crate) struct Uplink {
     is_detached: bool,
 }
 
-/// Blocks whose changes must reach the server. It is complete when none is left, and the last exchange is confirmed.
+/// Blocks whose changes must reach the server. It is complete when none is left, and the last
+/// exchange is confirmed.
 struct Flush {
     blocks: Range<u64>,
     /// The program that waits for it. Its connection stays open until then.
@@ -164,9 +173,16 @@ impl Uplink {
         let token = getrandom::u64()?.clamp(1, u64::MAX - 1);
         let mut uplink = Uplink {
             shared: Arc::clone(shared),
-            uplink_handle: Arc::new(UplinkHandle { programs: Mutex::new(Some(Vec::new())), waker: Arc::new(Waker::new()?) }),
+            uplink_handle: Arc::new(UplinkHandle {
+                programs: Mutex::new(Some(Vec::new())),
+                waker: Arc::new(Waker::new()?),
+            }),
             id,
-            attach: Attach { token, resumes: false, machine: shared.settings.machine.clone() },
+            attach: Attach {
+                token,
+                resumes: false,
+                machine: shared.settings.machine.clone(),
+            },
             connection: None,
             lease: None,
             hiding_until: None,
@@ -205,7 +221,8 @@ impl Uplink {
     pub(crate) fn run(mut self, depart: impl Fn(Departure)) {
         let served = self.serve(&depart);
         if served.is_err() {
-            // Stopped programs still have the file. Without its pages, their next access waits for the SIGBUS.
+            // Stopped programs still have the file. Without its pages, their next access waits for
+            // the SIGBUS.
             let _ = self.pages.discard(&self.all_blocks());
         }
         self.shared.leases.remove(self.attach.token);
@@ -213,11 +230,15 @@ impl Uplink {
         if let Err(error) = served {
             let is_stale = self.shared.leases.overrun(LeaseOverrun::is_stale);
             if is_stale {
-                self.users.iter().for_each(|user| user.program.notify(&PagerMessage::Stale));
+                self.users
+                    .iter()
+                    .for_each(|user| user.program.notify(&PagerMessage::Stale));
             }
             self.close(&error.to_string());
             let has_lost_stores = self.cache.has_changes();
-            self.shared.has_lost_stores.fetch_or(has_lost_stores, Relaxed);
+            self.shared
+                .has_lost_stores
+                .fetch_or(has_lost_stores, Relaxed);
             tracing::error!(server = self.id.server, %error, has_lost_stores, "the cache of a server was given up");
             self.abandon();
         }
@@ -245,8 +266,13 @@ impl Uplink {
             self.show_pages();
             let is_busy = self.communicate()?;
             self.finish_flushes();
-            let has_work = self.is_detached || !self.discards.is_empty() || is_busy && self.has_work();
-            let timeout = if has_work { Duration::ZERO } else { self.idle_time() };
+            let has_work =
+                self.is_detached || !self.discards.is_empty() || is_busy && self.has_work();
+            let timeout = if has_work {
+                Duration::ZERO
+            } else {
+                self.idle_time()
+            };
             self.wait(timeout)?;
         }
         Ok(())
@@ -259,14 +285,20 @@ impl Uplink {
     fn close_if_due(&mut self) {
         if !self.is_draining && self.shared.is_draining.load(Relaxed) {
             self.is_draining = true;
-            self.flushes.push_back(Flush { blocks: self.all_blocks(), program: None, done: None });
+            self.flushes.push_back(Flush {
+                blocks: self.all_blocks(),
+                program: None,
+                done: None,
+            });
         }
         if !self.users.is_empty() {
             self.used_at = Instant::now();
         }
         let has_users = !self.users.is_empty();
         // Each mapping and each flush has a reference to its program.
-        self.users.retain(|user| Arc::strong_count(&user.program) > 1 || user.used_at.elapsed() < IDLE_TIME);
+        self.users.retain(|user| {
+            Arc::strong_count(&user.program) > 1 || user.used_at.elapsed() < IDLE_TIME
+        });
         if self.shared.is_stopping.load(Relaxed) {
             self.close("the pager of this machine was stopped");
         } else if self.users.is_empty() && (has_users || self.used_at.elapsed() >= IDLE_TIME) {
@@ -277,13 +309,16 @@ impl Uplink {
     /// Ends all mappings for a reason.
     fn close(&mut self, reason: &str) {
         for user in std::mem::take(&mut self.users) {
-            user.mappings.iter().for_each(|mapping| self.end_mapping(mapping, None));
+            user.mappings
+                .iter()
+                .for_each(|mapping| self.end_mapping(mapping, None));
             user.program.end(reason);
         }
         self.close_unused();
     }
 
-    /// Ends the connections of programs without mappings. One that is about to map tries again with a new uplink.
+    /// Ends the connections of programs without mappings. One that is about to map tries again with
+    /// a new uplink.
     fn close_unused(&mut self) {
         *self.uplink_handle.programs.lock() = None;
         self.users.clear();
@@ -291,7 +326,9 @@ impl Uplink {
     }
 
     fn stop_if_due(&mut self) -> io::Result<()> {
-        let Some(lease) = self.lease else { return Ok(()) };
+        let Some(lease) = self.lease else {
+            return Ok(());
+        };
         if self.hiding_until.is_none() {
             if lease.left().is_zero() || self.must_suspend() {
                 self.begin_stop();
@@ -312,27 +349,38 @@ impl Uplink {
         self.stop()
     }
 
-    /// Stops while some programs may still have pages. If that outlasts the lease, the pager is in doubt. But programs that
-    /// have not run meanwhile have loaded nothing, so it does not matter then what this server has taken.
+    /// Stops while some programs may still have pages. If that outlasts the lease, the pager is in
+    /// doubt. But programs that have not run meanwhile have loaded nothing, so it does not matter
+    /// then what this server has taken.
     fn stop_beside_stopped_programs(&mut self) -> io::Result<()> {
         let times = |users: &[CacheUser]| -> Option<Vec<Duration>> {
-            users.iter().filter(|user| user.owed_hides > 0).map(|user| user.program.processor_time()).collect()
+            users
+                .iter()
+                .filter(|user| user.owed_hides > 0)
+                .map(|user| user.program.processor_time())
+                .collect()
         };
         let before = times(&self.users).filter(|_| !self.must_suspend());
         self.stop()?;
         if before.is_some() && !self.shared.leases.overrun(LeaseOverrun::may_exchange) {
             std::thread::sleep(ACCOUNTING_TIME);
             if times(&self.users) == before {
-                self.shared.leases.note_pager_state(self.attach.token, Some(PagerState::Expired));
+                self.shared
+                    .leases
+                    .note_pager_state(self.attach.token, Some(PagerState::Expired));
             }
         }
         Ok(())
     }
 
-    /// Emptying a large cache takes seconds, which would end in doubt. Programs that run can hide their pages much faster. A
-    /// small cache does not wait for that, because a program may be stopped.
+    /// Emptying a large cache takes seconds, which would end in doubt. Programs that run can hide
+    /// their pages much faster. A small cache does not wait for that, because a program may be
+    /// stopped.
     fn begin_stop(&mut self) {
-        tracing::warn!(server = self.id.server, "the lease was not renewed, so programs wait for this server");
+        tracing::warn!(
+            server = self.id.server,
+            "the lease was not renewed, so programs wait for this server"
+        );
         self.disconnect();
         for user in &mut self.users {
             user.owed_hides += 1;
@@ -343,13 +391,20 @@ impl Uplink {
     }
 
     fn must_suspend(&self) -> bool {
-        self.shared.leases.overrun(|overrun| overrun.must_suspend(self.attach.token))
+        self.shared
+            .leases
+            .overrun(|overrun| overrun.must_suspend(self.attach.token))
     }
 
     /// Takes all pages from the programs, and keeps their changes for the server.
     fn stop(&mut self) -> io::Result<()> {
         self.cache.suspend(&mut self.pages)?;
-        (self.lease, self.hiding_until, self.write_back, self.eviction) = Default::default();
+        (
+            self.lease,
+            self.hiding_until,
+            self.write_back,
+            self.eviction,
+        ) = Default::default();
         self.report_size();
         self.end_lease();
         Ok(())
@@ -362,27 +417,41 @@ impl Uplink {
         }
     }
 
-    /// Whether a closed uplink leaves a server that does not reply. That is an error if the server may lose blocks by it.
+    /// Whether a closed uplink leaves a server that does not reply. That is an error if the server
+    /// may lose blocks by it.
     fn has_waited_enough(&self) -> io::Result<bool> {
         if !self.is_closed || self.lease.is_some() {
             return Ok(false);
         }
-        let holds_up_others = self.shared.leases.overrun(|overrun| overrun.awaits(self.attach.token));
+        let holds_up_others = self
+            .shared
+            .leases
+            .overrun(|overrun| overrun.awaits(self.attach.token));
         let is_needed = holds_up_others || self.cache.may_be_writer();
         let time = match is_needed && !self.shared.is_stopping.load(Relaxed) {
             true if holds_up_others => self.expel_after,
             true => self.expel_after.max(KEEP_TIME),
             false => self.lease_time,
         };
-        match (self.replied_at.max(self.used_at).elapsed() >= time, is_needed) {
-            (true, true) => Err(io::Error::other(format!("server {} has not replied for {time:?}", self.id.server))),
+        match (
+            self.replied_at.max(self.used_at).elapsed() >= time,
+            is_needed,
+        ) {
+            (true, true) => Err(io::Error::other(format!(
+                "server {} has not replied for {time:?}",
+                self.id.server
+            ))),
             (has_passed, _) => Ok(has_passed),
         }
     }
 
     fn continue_discards(&mut self) -> io::Result<()> {
         let mut end = None;
-        while let Some(Discard { blocks, mapping, call }) = self.discards.front_mut()
+        while let Some(Discard {
+            blocks,
+            mapping,
+            call,
+        }) = self.discards.front_mut()
             && Instant::now() < *end.get_or_insert_with(|| Instant::now() + DISCARD_TIME)
         {
             self.cache.discard(blocks, &mut self.pages)?;
@@ -400,47 +469,90 @@ impl Uplink {
         let now = Instant::now();
         let pinned = self.pinned();
         let kept = self.kept();
-        let Uplink { cache, pages, discards, .. } = self;
+        let Uplink {
+            cache,
+            pages,
+            discards,
+            ..
+        } = self;
         // Blocks that are about to be discarded stay too, because their bytes are worthless.
-        let staying = pinned.iter().map(|(blocks, _)| blocks).chain(discards.iter().map(|discard| &discard.blocks));
-        let is_pinned = |blocks: &Range<u64>| staying.clone().any(|staying| overlap(staying, blocks));
-        let may_go = |blocks: &Range<u64>| !is_pinned(blocks) && !kept.iter().any(|(block, _)| blocks.contains(block));
+        let staying = pinned
+            .iter()
+            .map(|(blocks, _)| blocks)
+            .chain(discards.iter().map(|discard| &discard.blocks));
+        let is_pinned =
+            |blocks: &Range<u64>| staying.clone().any(|staying| overlap(staying, blocks));
+        let may_go = |blocks: &Range<u64>| {
+            !is_pinned(blocks) && !kept.iter().any(|(block, _)| blocks.contains(block))
+        };
         cache.reply_to_recalls(may_go, pages)?;
         cache.return_discarded();
-        for flush in self.flushes.iter_mut().filter(|flush| !flush.blocks.is_empty() && !is_pinned(&flush.blocks)) {
+        for flush in self
+            .flushes
+            .iter_mut()
+            .filter(|flush| !flush.blocks.is_empty() && !is_pinned(&flush.blocks))
+        {
             cache.return_blocks(&mut flush.blocks, Mode::Read, pages)?;
             if cache.room() == 0 {
                 break;
             }
         }
-        self.eviction.evict(self.excess.own_blocks(), may_go, cache, pages)?;
+        self.eviction
+            .evict(self.excess.own_blocks(), may_go, cache, pages)?;
         let has_write_back = self.write_back.visit(now, is_pinned, cache, pages)?;
-        for WaitingFault { mapping, block, fault, .. } in &self.faults {
+        for WaitingFault {
+            mapping,
+            block,
+            fault,
+            ..
+        } in &self.faults
+        {
             let number = self.numbers.get(&mapping.registration.spec);
-            if number.is_some_and(|number| pages.specs[number].is_allowed) && cache.may_fetch(*block, fault.mode()) {
-                let ahead =
-                    if self.excess.is_large() { *block..block + 1 } else { cache.read_ahead(*block, fault.mode()) };
+            if number.is_some_and(|number| pages.specs[number].is_allowed)
+                && cache.may_fetch(*block, fault.mode())
+            {
+                let ahead = if self.excess.is_large() {
+                    *block..block + 1
+                } else {
+                    cache.read_ahead(*block, fault.mode())
+                };
                 let ahead = self.eviction.limit(*block, ahead);
-                cache.fetch(*block, &common(&ahead, &mapping.blocks), fault.mode(), fault.offset());
+                cache.fetch(
+                    *block,
+                    &common(&ahead, &mapping.blocks),
+                    fault.mode(),
+                    fault.offset(),
+                );
             }
         }
         Ok(has_write_back)
     }
 
     fn report_size(&mut self) {
-        self.excess = self.shared.sizes.report(self.attach.token, self.cache.held_blocks(), &self.uplink_handle.waker);
+        self.excess = self.shared.sizes.report(
+            self.attach.token,
+            self.cache.held_blocks(),
+            &self.uplink_handle.waker,
+        );
     }
 
     /// Pinned blocks of all programs, each with the end of its pin.
     fn pinned(&self) -> Vec<(Range<u64>, Instant)> {
-        self.users.iter().flat_map(|user| user.program.pins.list()).collect()
+        self.users
+            .iter()
+            .flat_map(|user| user.program.pins.list())
+            .collect()
     }
 
     /// Blocks that stay for a thread that is about to use them, each with the end of that time.
     fn kept(&mut self) -> Vec<(u64, Instant)> {
         let now = Instant::now();
         self.fresh.retain(|(_, end)| now < *end);
-        let below = self.faults.iter().filter_map(WaitingFault::block_below).filter(|(_, end)| now < *end);
+        let below = self
+            .faults
+            .iter()
+            .filter_map(WaitingFault::block_below)
+            .filter(|(_, end)| now < *end);
         below.chain(self.fresh.iter().copied()).collect()
     }
 
@@ -450,32 +562,50 @@ impl Uplink {
             Some(_) => self.cache.exchange().0.is_empty(),
             None => !self.cache.may_be_writer(),
         };
-        if self.flushes.is_empty() || !is_confirmed || !self.shared.leases.overrun(LeaseOverrun::may_exchange) {
+        if self.flushes.is_empty()
+            || !is_confirmed
+            || !self.shared.leases.overrun(LeaseOverrun::may_exchange)
+        {
             return;
         }
-        while let Some(flush) = self.flushes.pop_front_if(|flush| flush.blocks.is_empty() || self.lease.is_none()) {
-            flush.program.zip(flush.done).iter().for_each(|(program, message)| program.notify(message));
+        while let Some(flush) = self
+            .flushes
+            .pop_front_if(|flush| flush.blocks.is_empty() || self.lease.is_none())
+        {
+            flush
+                .program
+                .zip(flush.done)
+                .iter()
+                .for_each(|(program, message)| program.notify(message));
         }
     }
 
     /// Whether an exchange may have left something for the next one.
     fn has_work(&self) -> bool {
-        let has_messages = self.owes_exchange || !self.announcements.is_empty() || self.cache.has_recalls();
-        let has_blocks = !self.flushes.is_empty() || self.excess.own_blocks() > 0 || self.lease.is_none();
+        let has_messages =
+            self.owes_exchange || !self.announcements.is_empty() || self.cache.has_recalls();
+        let has_blocks =
+            !self.flushes.is_empty() || self.excess.own_blocks() > 0 || self.lease.is_none();
         has_messages || has_blocks || self.cache.has_discarded() || !self.faults.is_empty()
     }
 
     /// Time until the thread has work, unless an event arrives.
     fn idle_time(&mut self) -> Duration {
         let retry = (self.replied_at.elapsed() / 16).clamp(RETRY_MIN, RETRY_MAX);
-        let Some(lease) = self.lease else { return retry };
+        let Some(lease) = self.lease else {
+            return retry;
+        };
         if self.connection.is_none() || !self.shared.leases.overrun(LeaseOverrun::may_exchange) {
             return retry.min(lease.left());
         }
         if self.is_closed && self.flushes.is_empty() {
             return Duration::ZERO;
         }
-        let kept = self.kept().into_iter().map(|(_, end)| end).filter(|_| self.cache.has_recalls());
+        let kept = self
+            .kept()
+            .into_iter()
+            .map(|(_, end)| end)
+            .filter(|_| self.cache.has_recalls());
         let pins = self.pinned().into_iter().map(|(_, end)| end);
         let ends = kept.chain(pins).chain(self.write_back.due());
         ends.map(|end| end.saturating_duration_since(Instant::now()))
@@ -484,11 +614,22 @@ impl Uplink {
 
     /// Waits for events, and takes them.
     fn wait(&mut self, timeout: Duration) -> io::Result<()> {
-        let is_buffered = self.connection.as_ref().is_some_and(Connection::has_buffered);
-        let socket = self.connection.as_ref().map(|connection| connection.stream().as_fd());
-        let own = [event::readable(&*self.uplink_handle.waker)].into_iter().chain(socket.as_ref().map(event::readable));
+        let is_buffered = self
+            .connection
+            .as_ref()
+            .is_some_and(Connection::has_buffered);
+        let socket = self
+            .connection
+            .as_ref()
+            .map(|connection| connection.stream().as_fd());
+        let own = [event::readable(&*self.uplink_handle.waker)]
+            .into_iter()
+            .chain(socket.as_ref().map(event::readable));
         let events = self.users.iter().flat_map(CacheUser::events).chain(own);
-        let ready = event::wait(events, Some(if is_buffered { Duration::ZERO } else { timeout }))?;
+        let ready = event::wait(
+            events,
+            Some(if is_buffered { Duration::ZERO } else { timeout }),
+        )?;
         let (of_users, own) = ready.split_at(CacheUser::EVENTS * self.users.len());
         // From the last one on, because a program may leave.
         for (at, ready) in of_users.chunks(CacheUser::EVENTS).enumerate().rev() {
@@ -503,6 +644,10 @@ impl Uplink {
         } else if !self.is_closed {
             self.last_programs.clear();
         }
-        if is_buffered || own.get(1) == Some(&true) { self.receive_push() } else { Ok(()) }
+        if is_buffered || own.get(1) == Some(&true) {
+            self.receive_push()
+        } else {
+            Ok(())
+        }
     }
 }

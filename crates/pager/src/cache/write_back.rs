@@ -1,8 +1,10 @@
-//! The schedule by which a cache sends changed blocks without a request. It limits what the death of a machine loses.
+//! The schedule by which a cache sends changed blocks without a request. It limits what the death
+//! of a machine loses.
 //!
-//! Suppose that a program stores to an area at time 0, and then no more. The visit at 1 s sends the changed blocks, which keep
-//! the right to store. The visit at 2 s finds them unchanged, and makes them copies. From then on they cannot be lost. If the
-//! program stores all the time instead, the visits are at 1, 2, 4, 8, 16, 32 and 62 s.
+//! Suppose that a program stores to an area at time 0, and then no more. The visit at 1 s sends the
+//! changed blocks, which keep the right to store. The visit at 2 s finds them unchanged, and makes
+//! them copies. From then on they cannot be lost. If the program stores all the time instead, the
+//! visits are at 1, 2, 4, 8, 16, 32 and 62 s.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
@@ -52,11 +54,16 @@ impl WriteBack {
 
     /// Time of the next visit.
     pub(crate) fn due(&self) -> Option<Instant> {
-        let next = self.in_progress.as_ref().map(|_| Instant::now()).or(self.visits.first().map(|(due, _)| *due))?;
+        let next = self
+            .in_progress
+            .as_ref()
+            .map(|_| Instant::now())
+            .or(self.visits.first().map(|(due, _)| *due))?;
         Some(self.paused_until.map_or(next, |end| end.max(next)))
     }
 
-    /// Visits the areas that are due, the oldest first, as far as the exchange has room. Returns whether it has added messages.
+    /// Visits the areas that are due, the oldest first, as far as the exchange has room. Returns
+    /// whether it has added messages.
     pub(crate) fn visit<P: Pages>(
         &mut self,
         now: Instant,
@@ -67,10 +74,17 @@ impl WriteBack {
         let room = cache.room();
         while self.paused_until.is_none_or(|end| now >= end)
             && cache.room() > 0
-            && let Some((number, mut rest)) = self.in_progress.take().or_else(|| self.begin_visit(now, cache))
+            && let Some((number, mut rest)) = self
+                .in_progress
+                .take()
+                .or_else(|| self.begin_visit(now, cache))
         {
             if is_pinned(&rest) {
-                self.areas.entry(number).or_default().changed_at.get_or_insert(now);
+                self.areas
+                    .entry(number)
+                    .or_default()
+                    .changed_at
+                    .get_or_insert(now);
             } else {
                 cache.write_back(&mut rest, pages)?;
                 if !rest.is_empty() {
@@ -78,7 +92,11 @@ impl WriteBack {
                     break;
                 }
             }
-            match self.areas.get(&number).filter(|_| cache.holds_any(&blocks_of(number), Mode::Write)) {
+            match self
+                .areas
+                .get(&number)
+                .filter(|_| cache.holds_any(&blocks_of(number), Mode::Write))
+            {
                 Some(area) => _ = self.visits.insert((now + area.interval, number)),
                 None => _ = self.areas.remove(&number),
             }
@@ -95,7 +113,8 @@ impl WriteBack {
     pub(crate) fn oldest_store(&mut self, cache: &Cache) -> Option<Instant> {
         for (number, area) in &mut self.areas {
             // A recall or a sync may have taken the stores.
-            area.changed_at.take_if(|_| !cache.is_any_dirty(&blocks_of(*number)));
+            area.changed_at
+                .take_if(|_| !cache.is_any_dirty(&blocks_of(*number)));
         }
         self.areas.values().filter_map(|area| area.changed_at).min()
     }
@@ -104,8 +123,15 @@ impl WriteBack {
         self.visits.first().filter(|(due, _)| *due <= now)?;
         let (_, number) = self.visits.pop_first()?;
         let area = self.areas.entry(number).or_default();
-        let factor = if cache.is_any_dirty(&blocks_of(number)) { 2 } else { 1 };
-        *area = Area { interval: (area.interval * factor).clamp(INTERVAL_MIN, INTERVAL_MAX), changed_at: None };
+        let factor = if cache.is_any_dirty(&blocks_of(number)) {
+            2
+        } else {
+            1
+        };
+        *area = Area {
+            interval: (area.interval * factor).clamp(INTERVAL_MIN, INTERVAL_MAX),
+            changed_at: None,
+        };
         Some((number, blocks_of(number)))
     }
 }
@@ -134,14 +160,21 @@ mod tests {
         }
     }
 
-    /// Each second with a visit, and the right that the visit keeps. A program stores to a block until `last_store`.
+    /// Each second with a visit, and the right that the visit keeps. A program stores to a block
+    /// until `last_store`.
     fn visits(last_store: u64) -> Vec<(u64, Mode)> {
         let start = Instant::now();
         let mut cache = Cache::default();
         let mut write_back = WriteBack::default();
         let mut seen = vec![];
         cache.fetch(7, &(7..8), Mode::Write, 0);
-        cache.granted(&Transfer { blocks: 7..8, mode: Mode::Write, has_bytes: true }).unwrap();
+        cache
+            .granted(&Transfer {
+                blocks: 7..8,
+                mode: Mode::Write,
+                has_bytes: true,
+            })
+            .unwrap();
         for second in 0..100 {
             let now = start + Duration::from_secs(second);
             cache.confirm();
@@ -164,6 +197,9 @@ mod tests {
 
     #[test]
     fn a_busy_area_doubles_its_interval() {
-        assert_eq!(visits(99), [1, 2, 4, 8, 16, 32, 62, 92].map(|second| (second, Mode::Write)));
+        assert_eq!(
+            visits(99),
+            [1, 2, 4, 8, 16, 32, 62, 92].map(|second| (second, Mode::Write))
+        );
     }
 }

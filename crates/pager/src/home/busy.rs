@@ -29,11 +29,16 @@ struct Moves {
 }
 
 impl BusyBlocks {
-    /// Counts that an access to byte `offset` of the server's memory takes a block from another machine.
+    /// Counts that an access to byte `offset` of the server's memory takes a block from another
+    /// machine.
     pub(crate) fn count(&mut self, machine: &Arc<str>, offset: u64) {
         let now = Instant::now();
         let access = (Arc::clone(machine), offset);
-        if let Some(moves) = self.0.get_mut(&(offset / BLOCK_SIZE)).filter(|moves| now - moves.last < MEMORY) {
+        if let Some(moves) = self
+            .0
+            .get_mut(&(offset / BLOCK_SIZE))
+            .filter(|moves| now - moves.last < MEMORY)
+        {
             let before = std::mem::replace(&mut moves.access, access);
             if before.0 != *machine {
                 moves.conflicting_holder = Some(before);
@@ -43,25 +48,42 @@ impl BusyBlocks {
             return;
         }
         if self.0.len() >= OBSERVED_MAX {
-            let busiest: Vec<u64> = self.busiest().map(|moves| moves.access.1 / BLOCK_SIZE).collect();
+            let busiest: Vec<u64> = self
+                .busiest()
+                .map(|moves| moves.access.1 / BLOCK_SIZE)
+                .collect();
             self.0.retain(|block, _| busiest.contains(block));
         }
-        self.0.insert(offset / BLOCK_SIZE, Moves { count: 1, first: now, last: now, access, conflicting_holder: None });
+        self.0.insert(
+            offset / BLOCK_SIZE,
+            Moves {
+                count: 1,
+                first: now,
+                last: now,
+                access,
+                conflicting_holder: None,
+            },
+        );
     }
 
     /// Reports the blocks of a server whose memory begins at `first_addr`.
     pub(crate) fn report(&self, first_addr: u64) -> Vec<BusyBlock> {
         let report = |moves: &Moves| {
             let accesses = [&moves.access, moves.conflicting_holder.as_ref()?];
-            let mut accesses = accesses.map(|(machine, offset)| (machine.to_string(), first_addr + offset));
+            let mut accesses =
+                accesses.map(|(machine, offset)| (machine.to_string(), first_addr + offset));
             accesses.sort_by_key(|(_, addr)| *addr);
-            Some(BusyBlock { moves_per_second: moves.per_second(), accesses })
+            Some(BusyBlock {
+                moves_per_second: moves.per_second(),
+                accesses,
+            })
         };
         self.busiest().filter_map(report).collect()
     }
 
     fn busiest(&self) -> impl Iterator<Item = &Moves> {
-        let is_busy = |moves: &&Moves| moves.conflicting_holder.is_some() && moves.last.elapsed() < MEMORY;
+        let is_busy =
+            |moves: &&Moves| moves.conflicting_holder.is_some() && moves.last.elapsed() < MEMORY;
         let mut busy: Vec<&Moves> = self.0.values().filter(is_busy).collect();
         busy.sort_by_key(|moves| Reverse(moves.per_second()));
         busy.into_iter().take(REPORTED_MAX)

@@ -1,7 +1,9 @@
-//! The server as the home of blocks that other machines map: [`Home`] with a segment, threads and a clock.
+//! The server as the home of blocks that other machines map: [`Home`] with a segment, threads and a
+//! clock.
 //!
-//! One lock guards all of it. It is held while at most 1 MiB is copied, and while the blocks of a pager that is expired or
-//! leaves are searched. A server without pagers does not take it for requests.
+//! One lock guards all of it. It is held while at most 1 MiB is copied, and while the blocks of a
+//! pager that is expired or leaves are searched. A server without pagers does not take it for
+//! requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,7 +16,9 @@ use mcomp_coherence::{Blocks, Holders, Home, Need, PagerId, PinState, common, ov
 use mcomp_net::PeerOrigin;
 use mcomp_shm::Segment;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{MappingSpec, MappingInfo, MappingReport, MappingsReport, Mode, PagerReport, PagerState, ToPager};
+use mcomp_wire::mapping::{
+    MappingInfo, MappingReport, MappingSpec, MappingsReport, Mode, PagerReport, PagerState, ToPager,
+};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use crate::areas::{self, AREA_BLOCKS};
@@ -34,7 +38,8 @@ pub use link::{LinkError, PagerLink};
 const RECALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Areas that a cut recalls at a time.
 const CUT_AREAS: usize = 4;
-/// Writable blocks that a pager may have at the beginning of a cut, 4 MiB. All machines wait for them.
+/// Writable blocks that a pager may have at the beginning of a cut, 4 MiB. All machines wait for
+/// them.
 const CUT_BLOCKS_MAX: usize = 1024;
 
 /// Token of a pager while it is given up. No pager can attach with it.
@@ -51,8 +56,8 @@ pub enum NotReturned {
     Late(Arc<str>),
     /// An expired pager may have changed a block.
     #[error(
-        "the pager of machine {0:?} is expired, and has not returned mapped memory: wait for that machine, or give up its \
-         last stores with `mcomp map accept-loss`"
+        "the pager of machine {0:?} is expired, and has not returned mapped memory: wait for that \
+         machine, or give up its last stores with `mcomp map accept-loss`"
     )]
     Expired(Arc<str>),
 }
@@ -70,8 +75,8 @@ pub(crate) struct Directory {
     pub(crate) faults: AtomicU64,
     /// SeqCst: a request either sees it, or the first pager waits for that request.
     has_pagers: AtomicBool,
-    /// Shared while grants are prepared. Exclusive while a link is replaced or its pager becomes expired, so that its thread hides no
-    /// block that programs use again. Taken before `state`.
+    /// Shared while grants are prepared. Exclusive while a link is replaced or its pager becomes
+    /// expired, so that its thread hides no block that programs use again. Taken before `state`.
     granting: RwLock<()>,
     state: Mutex<DirectoryState>,
     /// Signalled after each change of `state`.
@@ -86,13 +91,15 @@ struct DirectoryState {
     pagers: BTreeMap<PagerId, RemotePager>,
     busy: BusyBlocks,
     last_pin: u64,
-    /// The pins of faults that are not ready, each with the waker of its thread and the state that this knows.
+    /// The pins of faults that are not ready, each with the waker of its thread and the state that
+    /// this knows.
     fault_pins: BTreeMap<u64, (Arc<Waker>, PinState)>,
     /// Number of answered recalls.
     returns: u64,
     /// Ticks of the timer since the pagers were read from the segment.
     ticks: u64,
-    /// The first of these, which do not count: pagers still rely on the lease of an earlier server, which may have been longer.
+    /// The first of these, which do not count: pagers still rely on the lease of an earlier server,
+    /// which may have been longer.
     excess_ticks: u64,
     is_stopping: bool,
 }
@@ -108,17 +115,20 @@ struct RemotePager {
     waker: Option<Arc<Waker>>,
     /// Its claims by their numbers.
     mappings: BTreeMap<u32, RemoteMapping>,
-    /// Tags of rejected claims by their numbers, until it confirms their end. An earlier server may have allowed them.
+    /// Tags of rejected claims by their numbers, until it confirms their end. An earlier server may
+    /// have allowed them.
     rejected: BTreeMap<u32, u64>,
     /// Whether it has announced all claims to this process.
     is_announced: bool,
     /// It holds no block outside of the areas with these numbers.
     areas: BTreeSet<u64>,
-    /// Those with writable blocks when it became expired. Reports search only these, because a cache may be very large.
+    /// Those with writable blocks when it became expired. Reports search only these, because a
+    /// cache may be very large.
     poisoned_areas: Vec<u64>,
     /// Ticks since its last exchange.
     quiet_ticks: u64,
-    /// Ticks for which it has owed a reply. After a whole lease its exchanges are rejected, so the lease runs out.
+    /// Ticks for which it has owed a reply. After a whole lease its exchanges are rejected, so the
+    /// lease runs out.
     owing_ticks: u64,
     /// Whether it has fetched while it owed that reply. Then it is not stopped.
     has_fetched_in_debt: bool,
@@ -143,22 +153,31 @@ impl RemotePager {
 
     /// Blocks to which it may store, if it has this number.
     fn writable(&self, id: PagerId, segment: &Segment) -> impl Iterator<Item = u64> {
-        self.blocks(segment).filter(move |block| is_writer(segment, 1 << id, *block))
+        self.blocks(segment)
+            .filter(move |block| is_writer(segment, 1 << id, *block))
     }
 
     fn find_poisoned_areas(&mut self, id: PagerId, segment: &Segment) {
-        let is_poisoned = |area: &u64| blocks_of(segment, *area).any(|block| is_writer(segment, 1 << id, block));
+        let is_poisoned =
+            |area: &u64| blocks_of(segment, *area).any(|block| is_writer(segment, 1 << id, block));
         self.poisoned_areas = self.areas.iter().copied().filter(is_poisoned).collect();
     }
 
     /// Number of its poisoned blocks, if it is expired and has this number.
     fn poisoned_blocks(&self, id: PagerId, segment: &Segment) -> u64 {
-        let blocks = self.poisoned_areas.iter().flat_map(|area| blocks_of(segment, *area));
-        blocks.filter(|block| is_writer(segment, 1 << id, *block) && segment.is_torn(*block)).count() as u64
+        let blocks = self
+            .poisoned_areas
+            .iter()
+            .flat_map(|area| blocks_of(segment, *area));
+        blocks
+            .filter(|block| is_writer(segment, 1 << id, *block) && segment.is_torn(*block))
+            .count() as u64
     }
 
     fn has_revoked(&self) -> bool {
-        self.mappings.values().any(|mapping| mapping.revoked.is_some())
+        self.mappings
+            .values()
+            .any(|mapping| mapping.revoked.is_some())
     }
 }
 
@@ -181,7 +200,10 @@ impl DirectoryState {
     }
 
     fn machine_of(&self, pager: PagerId) -> Arc<str> {
-        self.pagers.get(&pager).map(|pager| Arc::clone(&pager.machine)).unwrap_or_default()
+        self.pagers
+            .get(&pager)
+            .map(|pager| Arc::clone(&pager.machine))
+            .unwrap_or_default()
     }
 }
 
@@ -220,20 +242,30 @@ impl Directory {
         directory
     }
 
-    /// Takes the pagers of an earlier server from the segment. The live ones get a new lease, in which they can connect again.
-    /// No link and no pin may exist.
+    /// Takes the pagers of an earlier server from the segment. The live ones get a new lease, in
+    /// which they can connect again. No link and no pin may exist.
     pub(crate) fn load(&self) {
         let segment = &self.segment;
         let lease = self.lease();
         let pagers = pagers_in(segment);
-        segment.set_pager_lease(if pagers.is_empty() { lease } else { lease.max(segment.pager_lease()) });
+        segment.set_pager_lease(if pagers.is_empty() {
+            lease
+        } else {
+            lease.max(segment.pager_lease())
+        });
         let excess = segment.pager_lease().saturating_sub(lease);
         let excess_ticks = excess.div_duration_f64(self.rules.time_of(1)).ceil() as u64;
         self.change(|state| {
             self.has_pagers.store(!pagers.is_empty(), SeqCst);
             let last_pin = state.last_pin;
             let is_stopping = state.is_stopping;
-            *state = DirectoryState { pagers, excess_ticks, last_pin, is_stopping, ..DirectoryState::default() };
+            *state = DirectoryState {
+                pagers,
+                excess_ticks,
+                last_pin,
+                is_stopping,
+                ..DirectoryState::default()
+            };
             self.recover(state);
         });
     }
@@ -262,7 +294,8 @@ impl Directory {
         self.has_pagers.load(SeqCst)
     }
 
-    /// Bits of the pagers that prevent an access of this machine. Without a pin, that may change at any time.
+    /// Bits of the pagers that prevent an access of this machine. Without a pin, that may change at
+    /// any time.
     pub(crate) fn conflicting_holders(&self, block: u64, mode: Mode) -> u128 {
         self.blocks().holders(block).conflicting_holders(None, mode)
     }
@@ -278,16 +311,25 @@ impl Directory {
         let pin = self.add_pin(&mut state, runs);
         let mut patience = Patience::new(state.returns, self.lease());
         while state.pin_state(pin.id) == PinState::Waiting && !state.is_stopping {
-            let Some(deadline) = patience.deadline(state.returns) else { break };
+            let Some(deadline) = patience.deadline(state.returns) else {
+                break;
+            };
             self.changed.wait_until(&mut state, deadline);
         }
         let result = match state.pin_state(pin.id) {
             PinState::Ready => Ok(()),
             PinState::Blocked(pager) => Err(NotReturned::Expired(state.machine_of(pager))),
             PinState::Waiting => {
-                let owing = state.pagers.iter().filter(|(id, _)| state.home.awaits(**id));
+                let owing = state
+                    .pagers
+                    .iter()
+                    .filter(|(id, _)| state.home.awaits(**id));
                 let longest = owing.max_by_key(|(_, pager)| pager.owing_ticks);
-                Err(NotReturned::Late(longest.map(|(id, _)| state.machine_of(*id)).unwrap_or_default()))
+                Err(NotReturned::Late(
+                    longest
+                        .map(|(id, _)| state.machine_of(*id))
+                        .unwrap_or_default(),
+                ))
             }
         };
         drop(state);
@@ -308,21 +350,34 @@ impl Directory {
         state.last_pin += 1;
         state.home.pin(state.last_pin, runs);
         self.advance(state, None);
-        Pin { directory: self, id: state.last_pin }
+        Pin {
+            directory: self,
+            id: state.last_pin,
+        }
     }
 
-    /// Recalls all changed blocks while programs continue. Then it pauses the pagers that have many again, and recalls those.
+    /// Recalls all changed blocks while programs continue. Then it pauses the pagers that have many
+    /// again, and recalls those.
     pub(crate) fn drain(&self) -> Result<(), NotReturned> {
         self.recall_writers(u128::MAX)?;
         let state = self.state.lock();
-        let is_busy =
-            |(id, pager): &(&PagerId, &RemotePager)| pager.writable(**id, &self.segment).nth(CUT_BLOCKS_MAX).is_some();
-        let busy = state.pagers.iter().filter(is_busy).fold(0, |bits, (id, _)| bits | 1 << id);
+        let is_busy = |(id, pager): &(&PagerId, &RemotePager)| {
+            pager
+                .writable(**id, &self.segment)
+                .nth(CUT_BLOCKS_MAX)
+                .is_some()
+        };
+        let busy = state
+            .pagers
+            .iter()
+            .filter(is_busy)
+            .fold(0, |bits, (id, _)| bits | 1 << id);
         drop(state);
         self.pause(busy)
     }
 
-    /// Brings the stores of all live pagers into the segment, and allows no more until [`Directory::end_cut`].
+    /// Brings the stores of all live pagers into the segment, and allows no more until
+    /// [`Directory::end_cut`].
     pub(crate) fn begin_cut(&self) -> Result<(), NotReturned> {
         self.pause(u128::MAX)
     }
@@ -338,17 +393,36 @@ impl Directory {
 
     /// Recalls the writable blocks of the pagers with these bits.
     pub(crate) fn recall_writers(&self, pagers: u128) -> Result<(), NotReturned> {
-        let areas: BTreeSet<u64> = self.state.lock().pagers.values().flat_map(|pager| &pager.areas).copied().collect();
-        let runs = areas.into_iter().map(|area| (blocks_of(&self.segment, area), Need::Save));
-        let exclusive: Vec<_> =
-            runs.filter(|(run, _)| run.clone().any(|block| is_writer(&self.segment, pagers, block))).collect();
-        exclusive.chunks(CUT_AREAS).try_for_each(|runs| self.pin(runs.to_vec()).map(drop))
+        let areas: BTreeSet<u64> = self
+            .state
+            .lock()
+            .pagers
+            .values()
+            .flat_map(|pager| &pager.areas)
+            .copied()
+            .collect();
+        let runs = areas
+            .into_iter()
+            .map(|area| (blocks_of(&self.segment, area), Need::Save));
+        let exclusive: Vec<_> = runs
+            .filter(|(run, _)| {
+                run.clone()
+                    .any(|block| is_writer(&self.segment, pagers, block))
+            })
+            .collect();
+        exclusive
+            .chunks(CUT_AREAS)
+            .try_for_each(|runs| self.pin(runs.to_vec()).map(drop))
     }
 
-    /// Waits until each pager of an earlier server that may map these blocks has announced its mappings, or is given up.
+    /// Waits until each pager of an earlier server that may map these blocks has announced its
+    /// mappings, or is given up.
     pub(crate) fn await_mappings(&self, blocks: &Range<u64>) {
-        let reason = "its mappings are unknown since the start of this server, and some may have to end";
-        self.await_pagers(self.state.lock(), reason, |id, pager| self.may_map_unknown(id, pager, blocks));
+        let reason =
+            "its mappings are unknown since the start of this server, and some may have to end";
+        self.await_pagers(self.state.lock(), reason, |id, pager| {
+            self.may_map_unknown(id, pager, blocks)
+        });
     }
 
     fn may_map_unknown(&self, id: PagerId, pager: &RemotePager, blocks: &Range<u64>) -> bool {
@@ -358,31 +432,54 @@ impl Directory {
     /// Whether a pager may have a claim with this tag.
     pub(crate) fn may_have_tag(&self, tag: u64) -> bool {
         self.state.lock().pagers.values().any(|pager| {
-            let allowed = pager.mappings.values().map(|mapping| &mapping.info.spec.tag);
-            !pager.is_announced || allowed.chain(pager.rejected.values()).any(|known| *known == tag)
+            let allowed = pager
+                .mappings
+                .values()
+                .map(|mapping| &mapping.info.spec.tag);
+            !pager.is_announced
+                || allowed
+                    .chain(pager.rejected.values())
+                    .any(|known| *known == tag)
         })
     }
 
     /// Blocks of the known claims, of all machines, that name no allocation.
     pub(crate) fn mapped_by_address(&self) -> Vec<Range<u64>> {
-        let in_place = self.programs.mappings(|mapping| !mapping.registration.spec.is_allocation);
+        let in_place = self
+            .programs
+            .mappings(|mapping| !mapping.registration.spec.is_allocation);
         let state = self.state.lock();
-        let specs = state.pagers.values().flat_map(|pager| pager.mappings.values()).map(|mapping| &mapping.info.spec);
-        let remote = specs.filter(|spec| !spec.is_allocation).map(MappingSpec::blocks);
-        in_place.iter().map(|mapping| mapping.blocks.clone()).chain(remote).collect()
+        let specs = state
+            .pagers
+            .values()
+            .flat_map(|pager| pager.mappings.values())
+            .map(|mapping| &mapping.info.spec);
+        let remote = specs
+            .filter(|spec| !spec.is_allocation)
+            .map(MappingSpec::blocks);
+        in_place
+            .iter()
+            .map(|mapping| mapping.blocks.clone())
+            .chain(remote)
+            .collect()
     }
 
-    /// Rejects the blocks of a plain mapping to pagers from now on. Returns false if a pager maps one of them already.
+    /// Rejects the blocks of a plain mapping to pagers from now on. Returns false if a pager maps
+    /// one of them already.
     pub(crate) fn keep_at_home(&self, plain: &PageTable) -> bool {
         self.await_mappings(&plain.blocks);
         let state = self.state.lock();
-        let mut mappings = state.pagers.values().flat_map(|pager| pager.mappings.values());
+        let mut mappings = state
+            .pagers
+            .values()
+            .flat_map(|pager| pager.mappings.values());
         let is_alone = !mappings.any(|mapping| overlap(&mapping.info.spec.blocks(), &plain.blocks));
         plain.keeps_at_home.store(is_alone, Relaxed);
         is_alone
     }
 
-    /// Ends known mappings of other machines, and waits until their pagers have confirmed that or are given up.
+    /// Ends known mappings of other machines, and waits until their pagers have confirmed that or
+    /// are given up.
     pub(crate) fn revoke(&self, reason: &str, ends: &dyn Fn(&MappingSpec) -> bool) {
         let mut state = self.state.lock();
         let DirectoryState { home, pagers, .. } = &mut *state;
@@ -395,14 +492,27 @@ impl Directory {
             }
         }
         self.advance(&mut state, None);
-        self.await_pagers(state, &format!("memory that it maps is gone: {reason}"), |_, pager| pager.has_revoked());
+        self.await_pagers(
+            state,
+            &format!("memory that it maps is gone: {reason}"),
+            |_, pager| pager.has_revoked(),
+        );
     }
 
-    /// Ends mappings of other machines without a wait. Returns false without a change if some of `blocks` may be unknown.
-    pub(crate) fn revoke_lazily(&self, reason: &str, blocks: &Range<u64>, ends: &dyn Fn(&MappingSpec) -> bool) -> bool {
+    /// Ends mappings of other machines without a wait. Returns false without a change if some of
+    /// `blocks` may be unknown.
+    pub(crate) fn revoke_lazily(
+        &self,
+        reason: &str,
+        blocks: &Range<u64>,
+        ends: &dyn Fn(&MappingSpec) -> bool,
+    ) -> bool {
         let mut state = self.state.lock();
         let DirectoryState { home, pagers, .. } = &mut *state;
-        if pagers.iter().any(|(id, pager)| self.may_map_unknown(*id, pager, blocks)) {
+        if pagers
+            .iter()
+            .any(|(id, pager)| self.may_map_unknown(*id, pager, blocks))
+        {
             return false;
         }
         for (id, pager) in pagers {
@@ -425,15 +535,25 @@ impl Directory {
         reason: &str,
         is_awaited: impl Fn(PagerId, &RemotePager) -> bool,
     ) {
-        while !state.is_stopping && state.pagers.iter().any(|(id, pager)| is_awaited(*id, pager)) {
-            match self.expired_pagers(&state).into_iter().find(|id| is_awaited(*id, &state.pagers[id])) {
+        while !state.is_stopping
+            && state
+                .pagers
+                .iter()
+                .any(|(id, pager)| is_awaited(*id, pager))
+        {
+            match self
+                .expired_pagers(&state)
+                .into_iter()
+                .find(|id| is_awaited(*id, &state.pagers[id]))
+            {
                 Some(id) => _ = self.expel(&mut state, id, reason, self.rules.accepts_loss),
                 None => self.changed.wait(&mut state),
             }
         }
     }
 
-    /// Grants no blocks of programs that have not registered with this server, because it cannot take their pages.
+    /// Grants no blocks of programs that have not registered with this server, because it cannot
+    /// take their pages.
     pub(crate) fn withhold_missing(&self) {
         // Under the lock, so that no older list replaces a newer one.
         self.change(|state| state.home.withhold(self.programs.missing_blocks()));
@@ -445,43 +565,90 @@ impl Directory {
     }
 
     pub(crate) fn report(&self, first_addr: u64) -> MappingsReport {
-        let report = |machine: &str, MappingInfo { pid, userfault_level, spec }: MappingInfo, is_in_place, faults| {
+        let report = |machine: &str,
+                      MappingInfo {
+                          pid,
+                          userfault_level,
+                          spec,
+                      }: MappingInfo,
+                      is_in_place,
+                      faults| {
             let addr = first_addr + spec.bytes.start;
             let len = spec.bytes.end - spec.bytes.start;
-            MappingReport { machine: machine.to_owned(), pid, userfault: userfault_level, is_in_place, addr, len, faults }
+            MappingReport {
+                machine: machine.to_owned(),
+                pid,
+                userfault: userfault_level,
+                is_in_place,
+                addr,
+                len,
+                faults,
+            }
         };
-        let in_place = self.programs.mappings(|mapping| mapping.is_admitted.load(Relaxed)).into_iter();
-        let mut mappings: Vec<_> =
-            in_place.map(|one| report(&self.machine, one.info(), true, one.faults.load(Relaxed))).collect();
+        let in_place = self
+            .programs
+            .mappings(|mapping| mapping.is_admitted.load(Relaxed))
+            .into_iter();
+        let mut mappings: Vec<_> = in_place
+            .map(|one| report(&self.machine, one.info(), true, one.faults.load(Relaxed)))
+            .collect();
         let state = self.state.lock();
         for pager in state.pagers.values() {
-            mappings
-                .extend(pager.mappings.values().map(|one| report(&pager.machine, one.info.clone(), false, one.faults)));
+            mappings.extend(
+                pager
+                    .mappings
+                    .values()
+                    .map(|one| report(&pager.machine, one.info.clone(), false, one.faults)),
+            );
         }
-        let pagers = state.pagers.iter().map(|(id, pager)| self.report_pager(*id, pager)).collect();
+        let pagers = state
+            .pagers
+            .iter()
+            .map(|(id, pager)| self.report_pager(*id, pager))
+            .collect();
         let busy_blocks = state.busy.report(first_addr);
         drop(state);
         mappings.sort_by_key(|mapping| std::cmp::Reverse(mapping.faults));
         mappings.truncate(mcomp_wire::limits::MAX_REPORTED_MAPPINGS);
-        MappingsReport { mappings, busy_blocks, faults: self.faults.load(SeqCst), pagers }
+        MappingsReport {
+            mappings,
+            busy_blocks,
+            faults: self.faults.load(SeqCst),
+            pagers,
+        }
     }
 
     /// See [`crate::Pager::report_pagers`].
     pub(crate) fn report_pagers(&self) -> (Vec<PagerReport>, u64) {
         // Marks are set and cleared under this lock.
         let state = self.state.lock();
-        let pagers: Vec<_> = state.pagers.iter().map(|(id, pager)| self.report_pager(*id, pager)).collect();
+        let pagers: Vec<_> = state
+            .pagers
+            .iter()
+            .map(|(id, pager)| self.report_pager(*id, pager))
+            .collect();
         let poisoned_blocks = pagers.iter().map(|pager| pager.poisoned_blocks).sum();
-        (pagers, self.segment.torn_blocks().saturating_sub(poisoned_blocks))
+        (
+            pagers,
+            self.segment.torn_blocks().saturating_sub(poisoned_blocks),
+        )
     }
 
     fn report_pager(&self, id: PagerId, pager: &RemotePager) -> PagerReport {
         let is_expired = self.pager_state(id) != PagerState::Live;
         let quiet = self.rules.time_of(pager.quiet_ticks);
-        let poisoned_blocks = if is_expired { pager.poisoned_blocks(id, &self.segment) } else { 0 };
+        let poisoned_blocks = if is_expired {
+            pager.poisoned_blocks(id, &self.segment)
+        } else {
+            0
+        };
         let reported = pager.oldest_store.map(|time| time.elapsed());
         // An expired pager may have stored right after its last report.
-        let oldest_store = if is_expired { (poisoned_blocks > 0).then(|| reported.unwrap_or(quiet)) } else { reported };
+        let oldest_store = if is_expired {
+            (poisoned_blocks > 0).then(|| reported.unwrap_or(quiet))
+        } else {
+            reported
+        };
         let ms = |time: Duration| time.as_millis() as u64;
         PagerReport {
             machine: pager.machine.to_string(),
@@ -511,12 +678,15 @@ impl Directory {
         self.advance(&mut state, None);
     }
 
-    /// Serves what is possible after a change, and wakes the threads that have work. `own` is the pager of this thread.
+    /// Serves what is possible after a change, and wakes the threads that have work. `own` is the
+    /// pager of this thread.
     fn advance(&self, state: &mut DirectoryState, own: Option<PagerId>) {
         state.home.advance(&mut self.blocks());
         let has_messages = |id: PagerId| Some(id) != own && state.home.unsent(id) > 0;
         let waiting = state.pagers.iter().filter(|(id, _)| has_messages(**id));
-        waiting.filter_map(|(_, pager)| pager.waker.as_deref()).for_each(Waker::wake);
+        waiting
+            .filter_map(|(_, pager)| pager.waker.as_deref())
+            .for_each(Waker::wake);
         for (id, (waker, known)) in &mut state.fault_pins {
             if let Some(present) = state.home.pin_state(*id).filter(|present| present != known) {
                 *known = present;
@@ -531,11 +701,15 @@ impl Directory {
     }
 
     fn blocks(&self) -> SegmentBlocks<'_> {
-        SegmentBlocks { segment: &self.segment, has_pagers: self.has_pagers() }
+        SegmentBlocks {
+            segment: &self.segment,
+            has_pagers: self.has_pagers(),
+        }
     }
 }
 
-/// Deadline of a pin. It moves while pagers return blocks, because many blocks take long on a slow network.
+/// Deadline of a pin. It moves while pagers return blocks, because many blocks take long on a slow
+/// network.
 struct Patience {
     returns: u64,
     deadline: Instant,
@@ -545,7 +719,11 @@ struct Patience {
 impl Patience {
     fn new(returns: u64, lease: Duration) -> Patience {
         let now = Instant::now();
-        Patience { returns, deadline: now + RECALL_TIMEOUT, limit: now + lease.max(RECALL_TIMEOUT) }
+        Patience {
+            returns,
+            deadline: now + RECALL_TIMEOUT,
+            limit: now + lease.max(RECALL_TIMEOUT),
+        }
     }
 
     /// The deadline, unless it has passed.
@@ -560,11 +738,26 @@ impl Patience {
 
 /// The pagers that have a token in the segment.
 fn pagers_in(segment: &Segment) -> BTreeMap<PagerId, RemotePager> {
-    let earlier = (0..).zip(segment.pager_tokens()).filter(|(_, token)| *token != 0);
+    let earlier = (0..)
+        .zip(segment.pager_tokens())
+        .filter(|(_, token)| *token != 0);
     let mut pagers: BTreeMap<_, _> = earlier
-        .map(|(id, token)| (id, RemotePager { token, machine: "unknown".into(), ..RemotePager::default() }))
+        .map(|(id, token)| {
+            (
+                id,
+                RemotePager {
+                    token,
+                    machine: "unknown".into(),
+                    ..RemotePager::default()
+                },
+            )
+        })
         .collect();
-    let areas = if pagers.is_empty() { 0 } else { segment.blocks().div_ceil(AREA_BLOCKS) };
+    let areas = if pagers.is_empty() {
+        0
+    } else {
+        segment.blocks().div_ceil(AREA_BLOCKS)
+    };
     for area in 0..areas {
         let holders = blocks_of(segment, area).fold(0, |all, block| all | segment.holders(block));
         let holding = pagers.iter_mut().filter(|(id, _)| holders >> **id & 1 == 1);
@@ -595,18 +788,26 @@ impl Blocks for SegmentBlocks<'_> {
 
     fn holders(&self, block: u64) -> Holders {
         match self.has_pagers {
-            true => Holders { pagers: self.segment.holders(block), is_exclusive: self.segment.is_exclusive(block) },
+            true => Holders {
+                pagers: self.segment.holders(block),
+                is_exclusive: self.segment.is_exclusive(block),
+            },
             false => Holders::default(),
         }
     }
 
     fn set_holders(&mut self, block: u64, holders: Holders) {
-        self.segment.set_holders(block, holders.pagers, holders.is_exclusive);
+        self.segment
+            .set_holders(block, holders.pagers, holders.is_exclusive);
     }
 
     fn write(&mut self, block: u64, bytes: &[u8]) {
-        let span = self.segment.span(block * BLOCK_SIZE, BLOCK_SIZE).expect("a checked block");
-        // Only an exported block can fail. That one has never left, so no correct pager has bytes of it.
+        let span = self
+            .segment
+            .span(block * BLOCK_SIZE, BLOCK_SIZE)
+            .expect("a checked block");
+        // Only an exported block can fail. That one has never left, so no correct pager has bytes
+        // of it.
         if let Err(error) = self.segment.write(span, bytes) {
             tracing::warn!(%error, "a block of a pager was not taken");
         }
@@ -633,6 +834,10 @@ impl Blocks for SegmentBlocks<'_> {
     }
 
     fn set_pager_state(&mut self, pager: PagerId, pager_state: PagerState) {
-        self.segment.set_pager_state(pager, pager_state != PagerState::Live, pager_state == PagerState::LeaseBroken);
+        self.segment.set_pager_state(
+            pager,
+            pager_state != PagerState::Live,
+            pager_state == PagerState::LeaseBroken,
+        );
     }
 }

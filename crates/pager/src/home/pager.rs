@@ -1,7 +1,7 @@
 //! The server as the pager of its segment: it registers mappings and serves their faults.
 //!
-//! One thread accepts programs, and each process has a thread for its messages and one for its faults. So a program whose
-//! address space is locked delays only requests for its blocks.
+//! One thread accepts programs, and each process has a thread for its messages and one for its
+//! faults. So a program whose address space is locked delays only requests for its blocks.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,17 +23,22 @@ use crate::home::programs::Programs;
 use crate::home::timers::Timers;
 use crate::{event, message};
 
-mod messages;
 mod faults;
+mod messages;
 
 /// A mapping may have escaped its revocation.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum NotRevoked {
     /// The mappings are not all known.
-    #[error("the server is stopping, or a program that maps its memory has not connected to it: continue or end it")]
+    #[error(
+        "the server is stopping, or a program that maps its memory has not connected to it: \
+         continue or end it"
+    )]
     Unknown,
     /// Only its own program can stop the stores of a plain mapping.
-    #[error("process {0} maps the memory without userfaultfd, and does not reply: continue or end it")]
+    #[error(
+        "process {0} maps the memory without userfaultfd, and does not reply: continue or end it"
+    )]
     Plain(u32),
 }
 
@@ -54,7 +59,8 @@ struct Context {
     close_session: OnceLock<Box<dyn Fn(u128) + Send + Sync>>,
     /// Whether pins are rejected. SeqCst: a pin either sees it, or the cut waits for that pin.
     is_cutting: AtomicBool,
-    /// Whether a pin waits for the end of the cut. Relaxed: it is only a reason to give a slow cut up.
+    /// Whether a pin waits for the end of the cut. Relaxed: it is only a reason to give a slow cut
+    /// up.
     has_waiting_pin: AtomicBool,
     /// Threads of programs. Taken alone.
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -62,7 +68,10 @@ struct Context {
 
 /// Name of this machine.
 pub fn host_name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned()
 }
 
 /// Blocks of a write of these bytes, for [`Pager::pin`].
@@ -71,8 +80,11 @@ pub fn written_runs(bytes: Range<u64>) -> impl Iterator<Item = (Range<u64>, Need
     let end = bytes.end.div_ceil(BLOCK_SIZE);
     let inner_start = bytes.start.div_ceil(BLOCK_SIZE);
     let inner_end = inner_start.max(bytes.end / BLOCK_SIZE);
-    let runs =
-        [(start..inner_start, Need::Write), (inner_start..inner_end, Need::Overwrite), (inner_end..end, Need::Write)];
+    let runs = [
+        (start..inner_start, Need::Write),
+        (inner_start..inner_end, Need::Overwrite),
+        (inner_end..end, Need::Write),
+    ];
     runs.into_iter().filter(|(run, _)| !run.is_empty())
 }
 
@@ -83,8 +95,9 @@ impl std::fmt::Debug for Context {
 }
 
 impl Pager {
-    /// Starts to serve mappings of a segment whose blocks are not replicated. Call it before the segment is used, because an
-    /// earlier server may have exported blocks. Programs of this user and of `users` may map the segment.
+    /// Starts to serve mappings of a segment whose blocks are not replicated. Call it before the
+    /// segment is used, because an earlier server may have exported blocks. Programs of this user
+    /// and of `users` may map the segment.
     ///
     /// # Errors
     /// Those of the system calls. Without a pager, exported blocks cannot be used.
@@ -96,9 +109,17 @@ impl Pager {
     ) -> io::Result<Pager> {
         let programs = Programs::new(segment).map_err(io::Error::other)?;
         segment.set_page_tables(Arc::clone(&programs) as _);
-        let listener = kept.open_unix(&message::server_socket(segment.file_id().map_err(io::Error::other)?))?;
+        let listener = kept.open_unix(&message::server_socket(
+            segment.file_id().map_err(io::Error::other)?,
+        ))?;
         let timers = Arc::new(Timers::new(&programs));
-        let directory = Arc::new(Directory::new(segment, &programs, &timers, rules, &host_name()));
+        let directory = Arc::new(Directory::new(
+            segment,
+            &programs,
+            &timers,
+            rules,
+            &host_name(),
+        ));
         directory.withhold_missing();
         let context = Context {
             listener,
@@ -112,14 +133,24 @@ impl Pager {
             threads: Mutex::default(),
         };
         // After an error, the drop ends the threads that were started.
-        let pager = Pager { context: Arc::new(context), acceptor: Mutex::default() };
+        let pager = Pager {
+            context: Arc::new(context),
+            acceptor: Mutex::default(),
+        };
         pager.context.spawn("map-settle", |context| {
-            context.programs.settle(&context.segment, || context.directory.withhold_missing());
+            context
+                .programs
+                .settle(&context.segment, || context.directory.withhold_missing());
         })?;
         let accepting = Arc::clone(&pager.context);
-        *pager.acceptor.lock() =
-            Some(Builder::new().name("map-accept".to_owned()).spawn(move || accepting.accept(&users))?);
-        pager.context.spawn("map-leases", |context| context.directory.run_timer())?;
+        *pager.acceptor.lock() = Some(
+            Builder::new()
+                .name("map-accept".to_owned())
+                .spawn(move || accepting.accept(&users))?,
+        );
+        pager
+            .context
+            .spawn("map-leases", |context| context.directory.run_timer())?;
         Ok(pager)
     }
 
@@ -128,13 +159,19 @@ impl Pager {
         &self.context.listener
     }
 
-    /// Sets the check for new mappings, which returns the reason if one is not allowed. Programs wait until it is set. After each
-    /// change of the rules, call [`Pager::revoke`].
+    /// Sets the check for new mappings, which returns the reason if one is not allowed. Programs
+    /// wait until it is set. After each change of the rules, call [`Pager::revoke`].
     ///
     /// # Panics
     /// If it is set already.
-    pub fn set_check(&self, check: impl Fn(&MappingSpec) -> Result<(), String> + Send + Sync + 'static) {
-        assert!(self.context.directory.check.set(Box::new(check)).is_ok(), "a pager has one check");
+    pub fn set_check(
+        &self,
+        check: impl Fn(&MappingSpec) -> Result<(), String> + Send + Sync + 'static,
+    ) {
+        assert!(
+            self.context.directory.check.set(Box::new(check)).is_ok(),
+            "a pager has one check"
+        );
     }
 
     /// Sets the function that closes a session of a process that has ended. It may wait.
@@ -142,25 +179,46 @@ impl Pager {
     /// # Panics
     /// If it is set already.
     pub fn set_session_closer(&self, close: impl Fn(u128) + Send + Sync + 'static) {
-        assert!(self.context.close_session.set(Box::new(close)).is_ok(), "a pager has one function for sessions");
+        assert!(
+            self.context.close_session.set(Box::new(close)).is_ok(),
+            "a pager has one function for sessions"
+        );
     }
 
-    /// Ends each mapping that overlaps `bytes` and satisfies `ends`, on all machines. When it returns, they store nothing
-    /// more. A pager that does not confirm that is given up, which takes up to a lease.
+    /// Ends each mapping that overlaps `bytes` and satisfies `ends`, on all machines. When it
+    /// returns, they store nothing more. A pager that does not confirm that is given up, which
+    /// takes up to a lease.
     ///
     /// # Errors
     /// Some mappings may remain.
-    pub fn revoke(&self, reason: &str, bytes: Range<u64>, ends: impl Fn(&MappingSpec) -> bool) -> Result<(), NotRevoked> {
-        let Context { programs, directory, .. } = &*self.context;
+    pub fn revoke(
+        &self,
+        reason: &str,
+        bytes: Range<u64>,
+        ends: impl Fn(&MappingSpec) -> bool,
+    ) -> Result<(), NotRevoked> {
+        let Context {
+            programs,
+            directory,
+            ..
+        } = &*self.context;
         let blocks = bytes.start / BLOCK_SIZE..bytes.end.div_ceil(BLOCK_SIZE);
         let is_complete = programs.await_missing(&blocks).is_ok();
         directory.await_mappings(&blocks);
         self.revoke_known(reason, |spec| spec.overlaps(&bytes) && ends(spec));
         let is_interrupted = directory.has_pagers() && directory.is_stopping();
-        if let Some(plain) = programs.plain(&blocks).iter().find(|mapping| mapping.revoked_at.lock().is_some()) {
+        if let Some(plain) = programs
+            .plain(&blocks)
+            .iter()
+            .find(|mapping| mapping.revoked_at.lock().is_some())
+        {
             return Err(NotRevoked::Plain(plain.program.pid));
         }
-        if is_complete && !is_interrupted { Ok(()) } else { Err(NotRevoked::Unknown) }
+        if is_complete && !is_interrupted {
+            Ok(())
+        } else {
+            Err(NotRevoked::Unknown)
+        }
     }
 
     /// Ends all mappings like [`Pager::revoke`], and gives up all expired pagers.
@@ -168,10 +226,12 @@ impl Pager {
     /// # Errors
     /// Some mappings may remain.
     pub fn revoke_all(&self, reason: &str) -> Result<(), NotRevoked> {
-        self.revoke(reason, 0..u64::MAX, |_| true).inspect(|()| self.context.directory.expel_expired(reason))
+        self.revoke(reason, 0..u64::MAX, |_| true)
+            .inspect(|()| self.context.directory.expel_expired(reason))
     }
 
-    /// Gives up the expired pagers that have writable blocks, and serves the last bytes of these. Returns their number.
+    /// Gives up the expired pagers that have writable blocks, and serves the last bytes of these.
+    /// Returns their number.
     pub fn accept_loss(&self) -> u64 {
         self.context.directory.accept_loss()
     }
@@ -182,8 +242,12 @@ impl Pager {
     /// A program is stopped, and the server cannot take its pages.
     pub fn check_revocable(&self) -> Result<(), NotRevoked> {
         let programs = &self.context.programs;
-        programs.await_missing(&(0..u64::MAX)).map_err(|_| NotRevoked::Unknown)?;
-        programs.find_expired().map_or(Ok(()), |mapping| Err(NotRevoked::Plain(mapping.program.pid)))
+        programs
+            .await_missing(&(0..u64::MAX))
+            .map_err(|_| NotRevoked::Unknown)?;
+        programs.find_expired().map_or(Ok(()), |mapping| {
+            Err(NotRevoked::Plain(mapping.program.pid))
+        })
     }
 
     /// A program for which requests, allocations or snapshots may wait without end.
@@ -206,9 +270,15 @@ impl Pager {
         self.context.programs.revoke(reason, &|_| true);
     }
 
-    /// Like [`Pager::revoke_known`], but neither waits for a pager nor gives one up. An expired one learns of it before its
-    /// programs continue. Returns false without a change while a pager with unknown mappings may map some of `blocks`.
-    pub fn revoke_lazily(&self, reason: &str, blocks: &Range<u64>, ends: impl Fn(&MappingSpec) -> bool) -> bool {
+    /// Like [`Pager::revoke_known`], but neither waits for a pager nor gives one up. An expired one
+    /// learns of it before its programs continue. Returns false without a change while a pager with
+    /// unknown mappings may map some of `blocks`.
+    pub fn revoke_lazily(
+        &self,
+        reason: &str,
+        blocks: &Range<u64>,
+        ends: impl Fn(&MappingSpec) -> bool,
+    ) -> bool {
         let is_known = self.context.directory.revoke_lazily(reason, blocks, &ends);
         if is_known {
             self.context.programs.revoke(reason, &ends);
@@ -221,7 +291,8 @@ impl Pager {
         self.context.directory.mapped_by_address()
     }
 
-    /// Whether a mapping with this tag may exist on any machine. That includes all mappings that this server does not know yet.
+    /// Whether a mapping with this tag may exist on any machine. That includes all mappings that
+    /// this server does not know yet.
     pub fn may_have_tag(&self, tag: u64) -> bool {
         self.context.programs.may_have_tag(tag) || self.context.directory.may_have_tag(tag)
     }
@@ -237,7 +308,8 @@ impl Pager {
         self.context.directory.has_pagers()
     }
 
-    /// Stops the stores of programs that may have loaded stale bytes. Call it before each request that changes the memory.
+    /// Stops the stores of programs that may have loaded stale bytes. Call it before each request
+    /// that changes the memory.
     #[inline]
     pub fn check_leases(&self) {
         self.context.timers.check();
@@ -251,20 +323,29 @@ impl Pager {
         self.context.directory.pin(runs)
     }
 
-    /// Fetches the stores of other machines while they continue. Pagers that have changed much meanwhile are emptied again, and
-    /// their stores wait until [`Pager::end_cut`]. So [`Pager::begin_cut`] has little to do, and the others wait only for that.
+    /// Fetches the stores of other machines while they continue. Pagers that have changed much
+    /// meanwhile are emptied again, and their stores wait until [`Pager::end_cut`]. So
+    /// [`Pager::begin_cut`] has little to do, and the others wait only for that.
     pub fn drain(&self) -> Result<(), NotReturned> {
         self.context.directory.drain()
     }
 
-    /// Brings the stores of all live pagers into the segment. Further ones wait until [`Pager::end_cut`]. So do new
-    /// pins of programs, because the switch must not wait for one.
+    /// Brings the stores of all live pagers into the segment. Further ones wait until
+    /// [`Pager::end_cut`]. So do new pins of programs, because the switch must not wait for one.
     pub fn begin_cut(&self) -> Result<(), NotReturned> {
-        let Context { directory, programs, is_cutting, has_waiting_pin, .. } = &*self.context;
+        let Context {
+            directory,
+            programs,
+            is_cutting,
+            has_waiting_pin,
+            ..
+        } = &*self.context;
         has_waiting_pin.store(false, Relaxed);
         is_cutting.store(true, SeqCst);
         programs.await_pins();
-        directory.begin_cut().inspect_err(|_| is_cutting.store(false, SeqCst))
+        directory
+            .begin_cut()
+            .inspect_err(|_| is_cutting.store(false, SeqCst))
     }
 
     /// Whether programs may be waiting for [`Pager::end_cut`].
@@ -272,25 +353,46 @@ impl Pager {
         self.has_pagers() || self.context.has_waiting_pin.load(Relaxed)
     }
 
-    /// Lets other machines store again. All blocks of plain mappings count as changed in each epoch.
+    /// Lets other machines store again. All blocks of plain mappings count as changed in each
+    /// epoch.
     pub fn end_cut(&self) {
-        let Context { directory, programs, segment, is_cutting, .. } = &*self.context;
+        let Context {
+            directory,
+            programs,
+            segment,
+            is_cutting,
+            ..
+        } = &*self.context;
         is_cutting.store(false, SeqCst);
         directory.end_cut();
-        programs.plain(&(0..u64::MAX)).iter().for_each(|mapping| segment.mark_changed(mapping.blocks.clone()));
+        programs
+            .plain(&(0..u64::MAX))
+            .iter()
+            .for_each(|mapping| segment.mark_changed(mapping.blocks.clone()));
     }
 
-    /// Processes that map the segment in place, in order. 0 stands for those that have not registered with this server.
+    /// Processes that map the segment in place, in order. 0 stands for those that have not
+    /// registered with this server.
     pub fn in_place(&self) -> Vec<u32> {
-        let Context { segment, programs, .. } = &*self.context;
-        let Ok(mappings) = segment.mappings() else { return vec![0] };
-        let pids: BTreeSet<u32> = mappings.iter().map(|one| programs.pid_of(one.number).unwrap_or(0)).collect();
+        let Context {
+            segment, programs, ..
+        } = &*self.context;
+        let Ok(mappings) = segment.mappings() else {
+            return vec![0];
+        };
+        let pids: BTreeSet<u32> = mappings
+            .iter()
+            .map(|one| programs.pid_of(one.number).unwrap_or(0))
+            .collect();
         pids.into_iter().collect()
     }
 
-    /// Blocks around those to which plain mappings may have stored since the last call. Their `seq` does not show that.
+    /// Blocks around those to which plain mappings may have stored since the last call. Their `seq`
+    /// does not show that.
     pub fn take_plain_blocks(&self) -> Option<Range<u64>> {
-        self.context.programs.take_plain_blocks(&self.context.segment)
+        self.context
+            .programs
+            .take_plain_blocks(&self.context.segment)
     }
 
     /// Recalls the changed blocks of all live pagers once. Their programs continue.
@@ -298,12 +400,14 @@ impl Pager {
         self.context.directory.recall_writers(u128::MAX)
     }
 
-    /// Ends the connections of all pagers, after a move has closed the memory. No pager changes the segment until it opens.
+    /// Ends the connections of all pagers, after a move has closed the memory. No pager changes the
+    /// segment until it opens.
     pub fn disconnect_pagers(&self) {
         self.context.directory.disconnect_all();
     }
 
-    /// Reads the pagers from the segment again, after a move has replaced its contents. They then connect as after a restart.
+    /// Reads the pagers from the segment again, after a move has replaced its contents. They then
+    /// connect as after a restart.
     pub fn reload_pagers(&self) {
         self.context.directory.load();
     }
@@ -313,12 +417,14 @@ impl Pager {
         self.context.directory.report(self.context.addr_of(0))
     }
 
-    /// Lists the pagers. Also returns the number of torn and lost blocks at that instant, without those of expired pagers.
+    /// Lists the pagers. Also returns the number of torn and lost blocks at that instant, without
+    /// those of expired pagers.
     pub fn report_pagers(&self) -> (Vec<PagerReport>, u64) {
         self.context.directory.report_pagers()
     }
 
-    /// Ends all waits for other machines, because the server stops. They keep their blocks for the next server.
+    /// Ends all waits for other machines, because the server stops. They keep their blocks for the
+    /// next server.
     pub fn stop_waiting(&self) {
         self.context.directory.stop();
     }
@@ -328,7 +434,8 @@ impl Pager {
         self.context.directory.is_stopping()
     }
 
-    /// Ends the threads. Programs go on with the pages that they have, and register with the next server.
+    /// Ends the threads. Programs go on with the pages that they have, and register with the next
+    /// server.
     pub fn stop(&self) {
         self.stop_waiting();
         // The acceptor ends, so no thread starts afterwards.
@@ -350,9 +457,15 @@ impl Drop for Pager {
 }
 
 impl Context {
-    fn spawn(self: &Arc<Context>, name: &str, main: impl FnOnce(&Context) + Send + 'static) -> io::Result<()> {
+    fn spawn(
+        self: &Arc<Context>,
+        name: &str,
+        main: impl FnOnce(&Context) + Send + 'static,
+    ) -> io::Result<()> {
         let context = Arc::clone(self);
-        let thread = Builder::new().name(name.to_owned()).spawn(move || main(&context))?;
+        let thread = Builder::new()
+            .name(name.to_owned())
+            .spawn(move || main(&context))?;
         let mut threads = self.threads.lock();
         threads.retain(|thread| !thread.is_finished());
         threads.push(thread);

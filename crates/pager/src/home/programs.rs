@@ -29,7 +29,8 @@ pub(crate) struct Programs {
     missing: Mutex<Missing>,
     /// Signalled when a program has come, replied or left, and at the end.
     changed: Condvar,
-    /// Blocks around all plain mappings since the last call of [`Programs::take_plain_blocks`]. Taken alone.
+    /// Blocks around all plain mappings since the last call of [`Programs::take_plain_blocks`].
+    /// Taken alone.
     plain_blocks: Mutex<Option<Range<u64>>>,
 }
 
@@ -41,13 +42,15 @@ struct Known {
     specs: HashMap<MappingSpec, usize>,
 }
 
-/// Mappings that exist, and whose program has no connection: they are from the time of an earlier server, or the connection has
-/// broken. The server cannot protect their pages.
+/// Mappings that exist, and whose program has no connection: they are from the time of an earlier
+/// server, or the connection has broken. The server cannot protect their pages.
 struct Missing {
     mappings: Vec<LockedMapping>,
-    /// Process of each whose connection has broken. After its end, a lock may still be with the child of a fork.
+    /// Process of each whose connection has broken. After its end, a lock may still be with the
+    /// child of a fork.
     programs: HashMap<u32, Arc<Program>>,
-    /// Whether blocks may be exported that no known program maps. Their program may have ended while there was no server.
+    /// Whether blocks may be exported that no known program maps. Their program may have ended
+    /// while there was no server.
     has_unknown_blocks: bool,
     wait_until: Instant,
     /// Time of the next check whether they still exist.
@@ -84,13 +87,16 @@ impl Programs {
         }
         let mut known = self.known.write();
         if known.programs.len() >= PROGRAMS_MAX {
-            return Err(format!("{PROGRAMS_MAX} processes map the memory of the server already: end some"));
+            return Err(format!(
+                "{PROGRAMS_MAX} processes map the memory of the server already: end some"
+            ));
         }
         known.programs.push(Arc::clone(program));
         Ok(())
     }
 
-    /// Removes a process. Its mappings are missing until their file locks are gone, because it may still load their pages.
+    /// Removes a process. Its mappings are missing until their file locks are gone, because it may
+    /// still load their pages.
     pub(crate) fn disconnect(&self, program: &Arc<Program>) {
         let is_own = |mapping: &PageTable| Arc::ptr_eq(&mapping.program, program);
         let mut left = self.mappings(is_own);
@@ -100,8 +106,15 @@ impl Programs {
             let number = mapping.registration.number;
             let is_plain = mapping.keeps_at_home.load(Relaxed);
             // The program may have registered it on a new connection.
-            if self.mappings(|other| other.registration.number == number && !is_own(other)).is_empty() {
-                missing.mappings.push(LockedMapping { number, blocks: mapping.blocks.clone(), is_plain });
+            if self
+                .mappings(|other| other.registration.number == number && !is_own(other))
+                .is_empty()
+            {
+                missing.mappings.push(LockedMapping {
+                    number,
+                    blocks: mapping.blocks.clone(),
+                    is_plain,
+                });
                 missing.programs.insert(number, Arc::clone(program));
                 missing.wait_until = Instant::now() + RETURN_TIMEOUT;
             }
@@ -116,12 +129,20 @@ impl Programs {
     pub(crate) fn add(&self, mapping: Arc<PageTable>) -> Option<usize> {
         let number = mapping.registration.number;
         let mut missing = self.missing.lock();
-        let was_plain = missing.mappings.iter().any(|missing| missing.number == number && missing.is_plain);
+        let was_plain = missing
+            .mappings
+            .iter()
+            .any(|missing| missing.number == number && missing.is_plain);
         mapping.keeps_at_home.store(was_plain, Relaxed);
         missing.mappings.retain(|missing| missing.number != number);
         missing.programs.remove(&number);
-        let Known { mappings, specs, .. } = &mut *self.known.write();
-        let count = *specs.entry(mapping.registration.spec.clone()).and_modify(|count| *count += 1).or_insert(1);
+        let Known {
+            mappings, specs, ..
+        } = &mut *self.known.write();
+        let count = *specs
+            .entry(mapping.registration.spec.clone())
+            .and_modify(|count| *count += 1)
+            .or_insert(1);
         mappings.push(mapping);
         self.changed.notify_all();
         (count == 1).then_some(specs.len())
@@ -130,19 +151,29 @@ impl Programs {
     pub(crate) fn remove(&self, mapping: &PageTable) {
         // With this lock, a thread that waits for the end of the mapping cannot miss it.
         let _missing = self.missing.lock();
-        self.known.write().remove(|known| std::ptr::eq(known, mapping));
+        self.known
+            .write()
+            .remove(|known| std::ptr::eq(known, mapping));
         self.changed.notify_all();
     }
 
     /// The known mappings for which `is_chosen` is true.
     pub(crate) fn mappings(&self, is_chosen: impl Fn(&PageTable) -> bool) -> Vec<Arc<PageTable>> {
-        self.known.read().mappings.iter().filter(|mapping| is_chosen(mapping)).cloned().collect()
+        self.known
+            .read()
+            .mappings
+            .iter()
+            .filter(|mapping| is_chosen(mapping))
+            .cloned()
+            .collect()
     }
 
     /// Waits until no program has a pin.
     pub(crate) fn await_pins(&self) {
         let programs = self.known.read().programs.clone();
-        programs.iter().for_each(|program| program.pins.await_end(&(0..u64::MAX)));
+        programs
+            .iter()
+            .for_each(|program| program.pins.await_end(&(0..u64::MAX)));
     }
 
     /// Plain mappings of any of these blocks.
@@ -153,27 +184,45 @@ impl Programs {
     /// Notes that a plain mapping is about to store to these blocks.
     pub(crate) fn note_plain(&self, blocks: &Range<u64>) {
         let mut around = self.plain_blocks.lock();
-        *around = around.take().into_iter().chain([blocks.clone()]).reduce(around_both);
+        *around = around
+            .take()
+            .into_iter()
+            .chain([blocks.clone()])
+            .reduce(around_both);
     }
 
     /// Blocks around those to which plain mappings may have stored since the last call.
     pub(crate) fn take_plain_blocks(&self, segment: &Segment) -> Option<Range<u64>> {
         let mut around = self.plain_blocks.lock();
-        let present = segment.mappings().map_or(Some(0..segment.blocks()), |mappings| around_plain(&mappings));
+        let present = segment
+            .mappings()
+            .map_or(Some(0..segment.blocks()), |mappings| {
+                around_plain(&mappings)
+            });
         std::mem::replace(&mut *around, present)
     }
 
     /// Process id of the mapping with this number, if it is known.
     pub(crate) fn pid_of(&self, number: u32) -> Option<u32> {
-        let known = self.mappings(|mapping| mapping.registration.number == number).pop();
-        known.map(|mapping| mapping.program.pid).or_else(|| Some(self.missing.lock().programs.get(&number)?.pid))
+        let known = self
+            .mappings(|mapping| mapping.registration.number == number)
+            .pop();
+        known
+            .map(|mapping| mapping.program.pid)
+            .or_else(|| Some(self.missing.lock().programs.get(&number)?.pid))
     }
 
     /// Whether a plain mapping keeps any of these blocks from other machines. It may be missing.
     pub(crate) fn keep_at_home(&self, blocks: &Range<u64>) -> bool {
         let missing = self.missing.lock();
-        missing.mappings.iter().any(|mapping| mapping.is_plain && overlap(&mapping.blocks, blocks))
-            || self.plain(blocks).iter().any(|mapping| mapping.keeps_at_home.load(Relaxed))
+        missing
+            .mappings
+            .iter()
+            .any(|mapping| mapping.is_plain && overlap(&mapping.blocks, blocks))
+            || self
+                .plain(blocks)
+                .iter()
+                .any(|mapping| mapping.keeps_at_home.load(Relaxed))
     }
 
     /// Blocks of the mappings that overlap `blocks`, also of missing ones.
@@ -181,7 +230,11 @@ impl Programs {
         let (missing, known) = (self.missing.lock(), self.known.read());
         let all = missing.mappings.iter().map(|mapping| &mapping.blocks);
         let all = all.chain(known.mappings.iter().map(|mapping| &mapping.blocks));
-        merged(all.filter(|mapped| overlap(mapped, blocks)).cloned().collect())
+        merged(
+            all.filter(|mapped| overlap(mapped, blocks))
+                .cloned()
+                .collect(),
+        )
     }
 
     /// Whether a mapping with this tag may exist. The tag of a missing one is unknown.
@@ -214,11 +267,19 @@ impl Programs {
 
     /// Blocks of the mappings that are missing.
     pub(crate) fn missing_blocks(&self) -> Vec<Range<u64>> {
-        merged(self.missing.lock().mappings.iter().map(|mapping| mapping.blocks.clone()).collect())
+        merged(
+            self.missing
+                .lock()
+                .mappings
+                .iter()
+                .map(|mapping| mapping.blocks.clone())
+                .collect(),
+        )
     }
 
-    /// Main function of the thread that waits for missing mappings. When each is known or has ended, it takes all blocks back.
-    /// After that, only blocks of known programs are exported. Calls `on_change` whenever fewer mappings may be missing.
+    /// Main function of the thread that waits for missing mappings. When each is known or has
+    /// ended, it takes all blocks back. After that, only blocks of known programs are exported.
+    /// Calls `on_change` whenever fewer mappings may be missing.
     pub(crate) fn settle(&self, segment: &Segment, on_change: impl Fn()) {
         let (mut missing, mut has_warned) = (self.missing.lock(), false);
         while !missing.is_stopping {
@@ -228,24 +289,32 @@ impl Programs {
             MutexGuard::unlocked(&mut missing, &on_change);
             let has_unknown_blocks = missing.has_unknown_blocks;
             if is_complete
-                && (!has_unknown_blocks || MutexGuard::unlocked(&mut missing, || segment.take_back_all()).is_ok())
+                && (!has_unknown_blocks
+                    || MutexGuard::unlocked(&mut missing, || segment.take_back_all()).is_ok())
             {
                 missing.has_unknown_blocks = false;
                 has_warned = false;
-                let is_calm = |missing: &mut Missing| missing.mappings.is_empty() && missing.wait_until == since;
-                self.changed.wait_while(&mut missing, |missing| is_calm(missing) && !missing.is_stopping);
+                let is_calm = |missing: &mut Missing| {
+                    missing.mappings.is_empty() && missing.wait_until == since
+                };
+                self.changed.wait_while(&mut missing, |missing| {
+                    is_calm(missing) && !missing.is_stopping
+                });
                 continue;
             }
             if Instant::now() >= missing.wait_until && !std::mem::replace(&mut has_warned, true) {
                 tracing::warn!(
-                    "a program that maps the memory has not connected to this server, so snapshots and other users of its \
-                     blocks wait: continue or end it (`fuser {}` shows its process id)",
+                    "a program that maps the memory has not connected to this server, so \
+                     snapshots and other users of its blocks wait: continue or end it (`fuser {}` \
+                     shows its process id)",
                     segment.path().display()
                 );
             }
-            let is_waiting =
-                |missing: &mut Missing| !missing.is_stopping && (is_complete || !missing.mappings.is_empty());
-            self.changed.wait_while_for(&mut missing, is_waiting, CHECK_INTERVAL);
+            let is_waiting = |missing: &mut Missing| {
+                !missing.is_stopping && (is_complete || !missing.mappings.is_empty())
+            };
+            self.changed
+                .wait_while_for(&mut missing, is_waiting, CHECK_INTERVAL);
         }
     }
 
@@ -253,10 +322,16 @@ impl Programs {
     pub(crate) fn revoke(&self, reason: &str, ends: &dyn Fn(&MappingSpec) -> bool) {
         // A repeated call does not wait again for a stopped program.
         let is_repeated = |mapping: &PageTable| {
-            mapping.revoked_at.lock().is_some_and(|at| mapping.program.is_plain() || at.elapsed() >= REVOKE_TIMEOUT)
+            mapping
+                .revoked_at
+                .lock()
+                .is_some_and(|at| mapping.program.is_plain() || at.elapsed() >= REVOKE_TIMEOUT)
         };
-        let ending = self.mappings(|mapping| ends(&mapping.registration.spec) && !is_repeated(mapping));
-        let Some(segment) = self.segment.upgrade().filter(|_| !ending.is_empty()) else { return };
+        let ending =
+            self.mappings(|mapping| ends(&mapping.registration.spec) && !is_repeated(mapping));
+        let Some(segment) = self.segment.upgrade().filter(|_| !ending.is_empty()) else {
+            return;
+        };
         for mapping in &ending {
             // No fault is served afterwards.
             let serving = mapping.program.has_overrun.lock();
@@ -271,11 +346,13 @@ impl Programs {
         self.await_all(&ending, |_| false);
     }
 
-    /// A plain mapping whose program does not reply to a ping. Its state in /proc would not show a frozen container.
+    /// A plain mapping whose program does not reply to a ping. Its state in /proc would not show a
+    /// frozen container.
     pub(crate) fn find_expired(&self) -> Option<Arc<PageTable>> {
         let plain = self.plain(&(0..u64::MAX));
         plain.iter().for_each(|mapping| mapping.program.ping());
-        self.await_all(&plain, |mapping| mapping.program.pinged_at.lock().is_none()).cloned()
+        self.await_all(&plain, |mapping| mapping.program.pinged_at.lock().is_none())
+            .cloned()
     }
 
     pub(crate) fn note_reply(&self, program: &Program) {
@@ -286,22 +363,35 @@ impl Programs {
 
     /// A plain mapping that has outlived its revocation.
     pub(crate) fn find_unrevoked(&self) -> Option<Arc<PageTable>> {
-        let is_late =
-            |mapping: &Arc<PageTable>| mapping.revoked_at.lock().is_some_and(|at| at.elapsed() >= REVOKE_TIMEOUT);
+        let is_late = |mapping: &Arc<PageTable>| {
+            mapping
+                .revoked_at
+                .lock()
+                .is_some_and(|at| at.elapsed() >= REVOKE_TIMEOUT)
+        };
         self.plain(&(0..u64::MAX)).into_iter().find(is_late)
     }
 
-    /// Waits until each mapping has ended or is done. Returns one that is neither after [`REVOKE_TIMEOUT`].
+    /// Waits until each mapping has ended or is done. Returns one that is neither after
+    /// [`REVOKE_TIMEOUT`].
     fn await_all<'a>(
         &self,
         mut mappings: &'a [Arc<PageTable>],
         is_done: impl Fn(&PageTable) -> bool,
     ) -> Option<&'a Arc<PageTable>> {
         let wait_until = Instant::now() + REVOKE_TIMEOUT;
-        let is_known = |mapping| self.known.read().mappings.iter().any(|known| Arc::ptr_eq(known, mapping));
+        let is_known = |mapping| {
+            self.known
+                .read()
+                .mappings
+                .iter()
+                .any(|known| Arc::ptr_eq(known, mapping))
+        };
         let mut missing = self.missing.lock();
         loop {
-            mappings = &mappings[mappings.iter().position(|mapping| is_known(mapping) && !is_done(mapping))?..];
+            mappings = &mappings[mappings
+                .iter()
+                .position(|mapping| is_known(mapping) && !is_done(mapping))?..];
             if missing.is_stopping || Instant::now() >= wait_until {
                 return mappings.first();
             }
@@ -310,25 +400,44 @@ impl Programs {
     }
 
     fn exists(&self, number: u32) -> bool {
-        self.segment.upgrade().is_some_and(|segment| segment.has_mapping(number).unwrap_or(true))
+        self.segment
+            .upgrade()
+            .is_some_and(|segment| segment.has_mapping(number).unwrap_or(true))
     }
 
-    /// Forgets missing mappings that have ended. The kernel searches all locks for each, so this takes at most a fifth of the time.
+    /// Forgets missing mappings that have ended. The kernel searches all locks for each, so this
+    /// takes at most a fifth of the time.
     fn forget_ended(&self, missing: &mut Missing) {
         let began = Instant::now();
         if began >= missing.check_due {
-            let Missing { mappings, programs, .. } = missing;
-            let has_ended =
-                |number| programs.get(&number).is_some_and(|program| program.has_ended()) || !self.exists(number);
-            let ended: Vec<_> = mappings.extract_if(.., |mapping| has_ended(mapping.number)).collect();
-            ended.iter().for_each(|mapping| _ = programs.remove(&mapping.number));
+            let Missing {
+                mappings, programs, ..
+            } = missing;
+            let has_ended = |number| {
+                programs
+                    .get(&number)
+                    .is_some_and(|program| program.has_ended())
+                    || !self.exists(number)
+            };
+            let ended: Vec<_> = mappings
+                .extract_if(.., |mapping| has_ended(mapping.number))
+                .collect();
+            ended
+                .iter()
+                .for_each(|mapping| _ = programs.remove(&mapping.number));
             missing.check_due = began + 5 * began.elapsed();
         }
     }
 
-    /// Waits until no mapping of any of these blocks is missing, at most until the end of the time for that.
+    /// Waits until no mapping of any of these blocks is missing, at most until the end of the time
+    /// for that.
     pub(crate) fn await_missing(&self, blocks: &Range<u64>) -> Result<(), MissingProgram> {
-        let is_needed = |missing: &Missing| missing.mappings.iter().any(|mapping| overlap(&mapping.blocks, blocks));
+        let is_needed = |missing: &Missing| {
+            missing
+                .mappings
+                .iter()
+                .any(|mapping| overlap(&mapping.blocks, blocks))
+        };
         let mut missing = self.missing.lock();
         while is_needed(&missing) {
             self.forget_ended(&mut missing);
@@ -359,9 +468,12 @@ impl Known {
 impl PageTables for Programs {
     fn protect(&self, number: Option<u32>, blocks: Range<u64>) -> Result<(), MissingProgram> {
         self.await_missing(&blocks)?;
-        let is_meant = |mapping: &PageTable| number.is_none_or(|number| mapping.registration.number == number);
+        let is_meant =
+            |mapping: &PageTable| number.is_none_or(|number| mapping.registration.number == number);
         // The list is free during the system call, which may wait for the program's kernel.
-        for mapping in self.mappings(|mapping| overlap(&mapping.blocks, &blocks) && is_meant(mapping)) {
+        for mapping in
+            self.mappings(|mapping| overlap(&mapping.blocks, &blocks) && is_meant(mapping))
+        {
             mapping.program.pins.await_end(&blocks);
             mapping.protect(&blocks);
         }
@@ -372,18 +484,28 @@ impl PageTables for Programs {
         self.await_missing(&(0..u64::MAX))?;
         let has_unknown_blocks = self.missing.lock().has_unknown_blocks;
         match self.segment.upgrade() {
-            Some(segment) if has_unknown_blocks => Ok(std::iter::once(0..segment.blocks()).collect()),
+            Some(segment) if has_unknown_blocks => {
+                Ok(std::iter::once(0..segment.blocks()).collect())
+            }
             _ => Ok(self.loadable(&(0..u64::MAX))),
         }
     }
 
     fn is_mapped(&self, block: u64) -> bool {
-        self.known.read().mappings.iter().any(|mapping| mapping.blocks.contains(&block))
+        self.known
+            .read()
+            .mappings
+            .iter()
+            .any(|mapping| mapping.blocks.contains(&block))
     }
 }
 
 fn around_plain(mappings: &[LockedMapping]) -> Option<Range<u64>> {
-    mappings.iter().filter(|mapping| mapping.is_plain).map(|mapping| mapping.blocks.clone()).reduce(around_both)
+    mappings
+        .iter()
+        .filter(|mapping| mapping.is_plain)
+        .map(|mapping| mapping.blocks.clone())
+        .reduce(around_both)
 }
 
 fn around_both(one: Range<u64>, other: Range<u64>) -> Range<u64> {
@@ -393,6 +515,10 @@ fn around_both(one: Range<u64>, other: Range<u64>) -> Range<u64> {
 /// The same blocks in ranges that do not overlap, in their order.
 fn merged(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges.sort_unstable_by_key(|blocks| blocks.start);
-    ranges.dedup_by(|next, last| (next.start <= last.end).then(|| last.end = last.end.max(next.end)).is_some());
+    ranges.dedup_by(|next, last| {
+        (next.start <= last.end)
+            .then(|| last.end = last.end.max(next.end))
+            .is_some()
+    });
     ranges
 }

@@ -1,11 +1,13 @@
 //! The leases of programs that map memory in place and through a pager, as their server sees them.
 //!
-//! A program whose pager did not stop in time may load stale bytes. The pager withholds what the program stores to a cache,
-//! but stores in place need no pager. So the program gives the pager's timer to the server. While that has expired, the server
-//! protects the program's pages, and lets its faults wait.
+//! A program whose pager did not stop in time may load stale bytes. The pager withholds what the
+//! program stores to a cache, but stores in place need no pager. So the program gives the pager's
+//! timer to the server. While that has expired, the server protects the program's pages, and lets
+//! its faults wait.
 //!
-//! Until then, the program has seen nothing that is newer than its stale bytes. So its stores count as made before the
-//! suspend. To keep that true after a jump in time, the server looks at the timers before it executes a request.
+//! Until then, the program has seen nothing that is newer than its stale bytes. So its stores count
+//! as made before the suspend. To keep that true after a jump in time, the server looks at the
+//! timers before it executes a request.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -32,7 +34,8 @@ pub(crate) struct Timers {
     programs: Arc<Programs>,
     /// Taken before the locks of programs.
     watched: Mutex<Vec<Watched>>,
-    /// Milliseconds of [`boot_time`]. A thread that sees a time sees the protections of the look before it.
+    /// Milliseconds of [`boot_time`]. A thread that sees a time sees the protections of the look
+    /// before it.
     next_look: AtomicU64,
 }
 
@@ -44,18 +47,36 @@ struct Watched {
 
 impl Timers {
     pub(crate) fn new(programs: &Arc<Programs>) -> Timers {
-        Timers { programs: Arc::clone(programs), watched: Mutex::default(), next_look: NEVER.into() }
+        Timers {
+            programs: Arc::clone(programs),
+            watched: Mutex::default(),
+            next_look: NEVER.into(),
+        }
     }
 
     /// Adds a timer of a program.
-    pub(crate) fn watch(&self, program: &Arc<Program>, number: u64, timer: OwnedFd) -> io::Result<()> {
+    pub(crate) fn watch(
+        &self,
+        program: &Arc<Program>,
+        number: u64,
+        timer: OwnedFd,
+    ) -> io::Result<()> {
         let mut watched = self.watched.lock();
-        let at = watched.iter().position(|one| Arc::ptr_eq(&one.program, program)).unwrap_or_else(|| {
-            watched.push(Watched { program: Arc::clone(program), timers: Vec::new(), has_expired: false });
-            watched.len() - 1
-        });
+        let at = watched
+            .iter()
+            .position(|one| Arc::ptr_eq(&one.program, program))
+            .unwrap_or_else(|| {
+                watched.push(Watched {
+                    program: Arc::clone(program),
+                    timers: Vec::new(),
+                    has_expired: false,
+                });
+                watched.len() - 1
+            });
         if watched[at].timers.len() >= TIMERS_MAX {
-            return Err(io::Error::other(format!("a program has more than {TIMERS_MAX} timers")));
+            return Err(io::Error::other(format!(
+                "a program has more than {TIMERS_MAX} timers"
+            )));
         }
         watched[at].timers.push((number, timer));
         self.look(&mut watched);
@@ -65,15 +86,23 @@ impl Timers {
     /// Removes one timer of a program, or all.
     pub(crate) fn forget(&self, program: &Arc<Program>, number: Option<u64>) {
         let mut watched = self.watched.lock();
-        if let Some(one) = watched.iter_mut().find(|one| Arc::ptr_eq(&one.program, program)) {
-            one.timers.retain(|(own, _)| number.is_some_and(|number| number != *own));
+        if let Some(one) = watched
+            .iter_mut()
+            .find(|one| Arc::ptr_eq(&one.program, program))
+        {
+            one.timers
+                .retain(|(own, _)| number.is_some_and(|number| number != *own));
             self.look(&mut watched);
         }
     }
 
-    /// Whether a program was in doubt at the last look. A later look sees all mappings that are known now.
+    /// Whether a program was in doubt at the last look. A later look sees all mappings that are
+    /// known now.
     pub(crate) fn has_expired(&self, program: &Arc<Program>) -> bool {
-        self.watched.lock().iter().any(|one| Arc::ptr_eq(&one.program, program) && one.has_expired)
+        self.watched
+            .lock()
+            .iter()
+            .any(|one| Arc::ptr_eq(&one.program, program) && one.has_expired)
     }
 
     /// Looks at the timers, unless that was done a moment ago.
@@ -87,8 +116,11 @@ impl Timers {
     #[cold]
     fn look_if_due(&self) {
         let is_due = || boot_time().as_millis() as u64 >= self.next_look.load(Acquire);
-        // The wait has a bound, because a program with a locked address space delays the thread that protects it.
-        if let Some(mut watched) = is_due().then(|| self.watched.try_lock_for(LOOK_INTERVAL)).flatten()
+        // The wait has a bound, because a program with a locked address space delays the thread
+        // that protects it.
+        if let Some(mut watched) = is_due()
+            .then(|| self.watched.try_lock_for(LOOK_INTERVAL))
+            .flatten()
             && is_due()
         {
             self.look(&mut watched);
@@ -97,15 +129,25 @@ impl Timers {
 
     fn look(&self, watched: &mut Vec<Watched>) {
         let next_look = (boot_time() + LOOK_INTERVAL).as_millis() as u64;
-        for Watched { program, timers, has_expired } in watched.iter_mut() {
+        for Watched {
+            program,
+            timers,
+            has_expired,
+        } in watched.iter_mut()
+        {
             let has_overrun = timers.iter().any(|(_, timer)| event::is_readable(timer));
             if std::mem::replace(has_expired, has_overrun) != has_overrun {
                 *program.has_overrun.lock() = has_overrun;
-                let mappings = self.programs.mappings(|mapping| has_overrun && Arc::ptr_eq(&mapping.program, program));
-                mappings.iter().for_each(|mapping| mapping.protect(&mapping.blocks));
+                let mappings = self
+                    .programs
+                    .mappings(|mapping| has_overrun && Arc::ptr_eq(&mapping.program, program));
+                mappings
+                    .iter()
+                    .for_each(|mapping| mapping.protect(&mapping.blocks));
             }
         }
         watched.retain(|one| !one.timers.is_empty());
-        self.next_look.store(if watched.is_empty() { NEVER } else { next_look }, Release);
+        self.next_look
+            .store(if watched.is_empty() { NEVER } else { next_look }, Release);
     }
 }

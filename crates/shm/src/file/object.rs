@@ -1,8 +1,10 @@
 //! The file of a segment: its name, its owner and its lock.
 //!
-//! A segment is the POSIX shared memory object `/mcomp.<cluster>.<id>`, on Linux a file in /dev/shm.
+//! A segment is the POSIX shared memory object `/mcomp.<cluster>.<id>`, on Linux a file in
+//! /dev/shm.
 //!
-//! An exclusive flock(2) ensures that a segment has one server. Such a lock belongs to the open file description:
+//! An exclusive flock(2) ensures that a segment has one server. Such a lock belongs to the open
+//! file description:
 //! - A second open fails even in the same process.
 //! - Closing another descriptor of the file keeps the lock, unlike a POSIX record lock.
 //! - The lock ends with its last holder, also after a kill, so there are no stale locks.
@@ -21,8 +23,8 @@ use crate::file::identity;
 /// Folder of POSIX shared memory objects on Linux.
 pub(crate) const FOLDER: &str = "/dev/shm";
 
-/// Maximum wait for the file lock. A server that was just killed holds it until the kernel has freed its memory, and `list`
-/// and `probe` hold it for an instant.
+/// Maximum wait for the file lock. A server that was just killed holds it until the kernel has
+/// freed its memory, and `list` and `probe` hold it for an instant.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Interval between two tries to lock the file. flock(2) has no timeout.
 pub(crate) const LOCK_RETRY_DELAY: Duration = Duration::from_millis(5);
@@ -46,7 +48,10 @@ pub struct FileId {
 
 impl FileId {
     pub(crate) fn of(metadata: &std::fs::Metadata) -> FileId {
-        FileId { device: metadata.dev(), inode: metadata.ino() }
+        FileId {
+            device: metadata.dev(),
+            inode: metadata.ino(),
+        }
     }
 }
 
@@ -66,16 +71,20 @@ pub(crate) fn path(cluster: &str, id: u32) -> PathBuf {
     Path::new(FOLDER).join(format!("mcomp.{cluster}.{id}"))
 }
 
-/// Server id in a file name of this cluster, `None` for any other name. Each id has one name, without leading zeros or sign.
+/// Server id in a file name of this cluster, `None` for any other name. Each id has one name,
+/// without leading zeros or sign.
 pub(crate) fn parse_id(name: &str, cluster: &str) -> Option<u32> {
-    let digits = name.strip_prefix("mcomp.")?.strip_prefix(cluster)?.strip_prefix('.')?;
+    let digits = name
+        .strip_prefix("mcomp.")?
+        .strip_prefix(cluster)?
+        .strip_prefix('.')?;
     let id: u32 = digits.parse().ok()?;
     (id.to_string() == digits).then_some(id)
 }
 
 impl SegmentFile {
-    /// Opens a segment's file and checks its owner and mode. Symbolic links are not followed, because every user can create
-    /// them in /dev/shm.
+    /// Opens a segment's file and checks its owner and mode. Symbolic links are not followed,
+    /// because every user can create them in /dev/shm.
     pub(crate) fn open(cluster: &str, id: u32, how: OpenMode) -> Result<SegmentFile, ShmError> {
         let path = path(cluster, id);
         let flags = match how {
@@ -89,7 +98,10 @@ impl SegmentFile {
         let flags = rustix::shm::OFlags::from_bits_retain(flags.bits());
         match rustix::shm::open(name, flags, Mode::RUSR | Mode::WUSR) {
             Ok(fd) => {
-                let file = SegmentFile { file: fd.into(), path };
+                let file = SegmentFile {
+                    file: fd.into(),
+                    path,
+                };
                 file.check_owner()?;
                 Ok(file)
             }
@@ -100,11 +112,15 @@ impl SegmentFile {
         }
     }
 
-    /// Opens a file outside of /dev/shm to read it, with the same checks. Returns `None` if it does not exist.
+    /// Opens a file outside of /dev/shm to read it, with the same checks. Returns `None` if it does
+    /// not exist.
     pub(crate) fn open_path(path: &Path) -> Result<Option<SegmentFile>, ShmError> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = match rustix::fs::open(path, flags, Mode::empty()) {
-            Ok(fd) => SegmentFile { file: fd.into(), path: path.into() },
+            Ok(fd) => SegmentFile {
+                file: fd.into(),
+                path: path.into(),
+            },
             Err(Errno::NOENT | Errno::NOTDIR) => return Ok(None),
             Err(errno) => return Err(ShmError::io("open", path, errno)),
         };
@@ -119,16 +135,27 @@ impl SegmentFile {
             return Err(ShmError::NotAFile { path: path() });
         }
         if stat.uid() != identity::user_id() {
-            return Err(ShmError::Foreign { path: path(), owner: stat.uid(), ours: identity::user_id() });
+            return Err(ShmError::Foreign {
+                path: path(),
+                owner: stat.uid(),
+                ours: identity::user_id(),
+            });
         }
         if stat.mode() & 0o077 != 0 {
-            return Err(ShmError::Exposed { path: path(), mode: stat.mode() & 0o7777 });
+            return Err(ShmError::Exposed {
+                path: path(),
+                mode: stat.mode() & 0o7777,
+            });
         }
         Ok(())
     }
 
     pub(crate) fn stat(&self) -> Result<std::fs::Metadata, ShmError> {
-        self.file.metadata().map_err(|source| ShmError::Io { action: "stat", path: self.path.clone(), source })
+        self.file.metadata().map_err(|source| ShmError::Io {
+            action: "stat",
+            path: self.path.clone(),
+            source,
+        })
     }
 
     /// Size of the file.
@@ -157,17 +184,23 @@ impl SegmentFile {
         Ok(())
     }
 
-    /// Whether the path still leads to this file. Another process may have replaced the file between its open and its lock.
+    /// Whether the path still leads to this file. Another process may have replaced the file
+    /// between its open and its lock.
     pub(crate) fn is_current(&self) -> Result<bool, ShmError> {
         let mine = self.stat()?;
         match std::fs::symlink_metadata(&self.path) {
             Ok(named) => Ok((named.dev(), named.ino()) == (mine.dev(), mine.ino())),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
-            Err(source) => Err(ShmError::Io { action: "stat", path: self.path.clone(), source }),
+            Err(source) => Err(ShmError::Io {
+                action: "stat",
+                path: self.path.clone(),
+                source,
+            }),
         }
     }
 
-    /// Removes the path. Processes that have the file open keep it. The caller has the lock, and the file is current.
+    /// Removes the path. Processes that have the file open keep it. The caller has the lock, and
+    /// the file is current.
     pub(crate) fn unlink(&self) -> Result<(), ShmError> {
         match rustix::fs::unlink(&self.path) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
@@ -179,8 +212,16 @@ impl SegmentFile {
 /// Error for a file that this user may not open, with its owner.
 fn foreign(path: PathBuf) -> ShmError {
     match std::fs::symlink_metadata(&path) {
-        Ok(stat) => ShmError::Foreign { owner: stat.uid(), ours: identity::user_id(), path },
-        Err(source) => ShmError::Io { action: "open", path, source },
+        Ok(stat) => ShmError::Foreign {
+            owner: stat.uid(),
+            ours: identity::user_id(),
+            path,
+        },
+        Err(source) => ShmError::Io {
+            action: "open",
+            path,
+            source,
+        },
     }
 }
 

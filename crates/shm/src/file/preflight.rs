@@ -1,8 +1,9 @@
 //! Check for free memory before an allocation.
 //!
-//! On a full /dev/shm, `posix_fallocate` fails, but fills the rest first. At the limit of a memory cgroup or of the machine, the
-//! kernel kills a process. So all three limits are checked first. Other programs may allocate memory after the check; then
-//! only the limit of /dev/shm still gives an error.
+//! On a full /dev/shm, `posix_fallocate` fails, but fills the rest first. At the limit of a memory
+//! cgroup or of the machine, the kernel kills a process. So all three limits are checked first.
+//! Other programs may allocate memory after the check; then only the limit of /dev/shm still gives
+//! an error.
 
 use std::fmt;
 use std::fs;
@@ -36,9 +37,13 @@ impl Limiter {
     /// Advice to the operator if the resource is too small.
     fn remedy(&self) -> &'static str {
         match self {
-            Limiter::Shm => "`mount -o remount,size=... /dev/shm`, purge unused segments, or choose a smaller k",
+            Limiter::Shm => {
+                "`mount -o remount,size=... /dev/shm`, purge unused segments, or choose a smaller k"
+            }
             Limiter::Machine => "stop other programs, or choose a smaller k",
-            Limiter::Cgroup(_) => "raise the memory limit of the service or container, or choose a smaller k",
+            Limiter::Cgroup(_) => {
+                "raise the memory limit of the service or container, or choose a smaller k"
+            }
         }
     }
 }
@@ -60,30 +65,58 @@ pub(crate) fn check(needed_bytes: u64) -> Result<(), ShmError> {
 
 /// Error for an allocation that failed after the check had passed.
 pub(crate) fn full(needed_bytes: u64) -> ShmError {
-    compare(needed_bytes, &rooms()).err().unwrap_or_else(|| ShmError::Full {
-        needed_bytes,
-        free_bytes: 0,
-        total_bytes: 0,
-        what: "/dev/shm (another program has just filled it)".into(),
-        remedy: Limiter::Shm.remedy(),
-    })
+    compare(needed_bytes, &rooms())
+        .err()
+        .unwrap_or_else(|| ShmError::Full {
+            needed_bytes,
+            free_bytes: 0,
+            total_bytes: 0,
+            what: "/dev/shm (another program has just filled it)".into(),
+            remedy: Limiter::Shm.remedy(),
+        })
 }
 
-/// Memory that one server may take for shadow pages before it reads the free memory again, 0 if too little is free.
+/// Memory that one server may take for shadow pages before it reads the free memory again, 0 if too
+/// little is free.
 ///
-/// It is a small part of the free memory, because other servers may take as much at the same time. The limit of /dev/shm
-/// does not count: there an allocation fails without harm.
+/// It is a small part of the free memory, because other servers may take as much at the same time.
+/// The limit of /dev/shm does not count: there an allocation fails without harm.
 pub(crate) fn portion_bytes() -> u64 {
-    let usable = |capacity: &Capacity| capacity.free_bytes.saturating_sub(capacity.total_bytes / 32) / 16;
-    rooms().iter().filter(|capacity| capacity.limiter != Limiter::Shm).map(usable).min().unwrap_or(1 << 20)
+    let usable = |capacity: &Capacity| {
+        capacity
+            .free_bytes
+            .saturating_sub(capacity.total_bytes / 32)
+            / 16
+    };
+    rooms()
+        .iter()
+        .filter(|capacity| capacity.limiter != Limiter::Shm)
+        .map(usable)
+        .min()
+        .unwrap_or(1 << 20)
 }
 
 /// Error for a cut that found no memory after `saved_bytes` of shadow pages.
 pub(crate) fn cut_full(saved_bytes: u64) -> ShmError {
-    let smallest = rooms().into_iter().min_by_key(|capacity| capacity.free_bytes);
-    let Capacity { limiter, free_bytes, total_bytes } =
-        smallest.unwrap_or(Capacity { limiter: Limiter::Shm, free_bytes: 0, total_bytes: 0 });
-    ShmError::CutFull { saved_bytes, free_bytes, total_bytes, what: limiter.to_string(), remedy: limiter.remedy() }
+    let smallest = rooms()
+        .into_iter()
+        .min_by_key(|capacity| capacity.free_bytes);
+    let Capacity {
+        limiter,
+        free_bytes,
+        total_bytes,
+    } = smallest.unwrap_or(Capacity {
+        limiter: Limiter::Shm,
+        free_bytes: 0,
+        total_bytes: 0,
+    });
+    ShmError::CutFull {
+        saved_bytes,
+        free_bytes,
+        total_bytes,
+        what: limiter.to_string(),
+        remedy: limiter.remedy(),
+    }
 }
 
 fn compare(needed_bytes: u64, capacities: &[Capacity]) -> Result<(), ShmError> {
@@ -101,8 +134,15 @@ fn compare(needed_bytes: u64, capacities: &[Capacity]) -> Result<(), ShmError> {
 
 /// Free memory of all resources on this machine. Resources that cannot be read are left out.
 pub fn rooms() -> Vec<Capacity> {
-    let mut capacities: Vec<Capacity> = shm_capacity().into_iter().chain(machine_capacity()).collect();
-    capacities.extend(cgroups("memory").iter().filter_map(|folder| cgroup_capacity(folder)));
+    let mut capacities: Vec<Capacity> = shm_capacity()
+        .into_iter()
+        .chain(machine_capacity())
+        .collect();
+    capacities.extend(
+        cgroups("memory")
+            .iter()
+            .filter_map(|folder| cgroup_capacity(folder)),
+    );
     capacities
 }
 
@@ -110,8 +150,13 @@ pub fn rooms() -> Vec<Capacity> {
 pub fn free_memory() -> Option<u64> {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let of_machine = number_after(&meminfo, "MemAvailable:").map(|kib| kib.saturating_mul(1024));
-    let of_cgroups = cgroups("memory").into_iter().filter_map(|folder| cgroup_capacity(&folder));
-    of_cgroups.map(|capacity| capacity.free_bytes).chain(of_machine).min()
+    let of_cgroups = cgroups("memory")
+        .into_iter()
+        .filter_map(|folder| cgroup_capacity(&folder));
+    of_cgroups
+        .map(|capacity| capacity.free_bytes)
+        .chain(of_machine)
+        .min()
 }
 
 fn shm_capacity() -> Option<Capacity> {
@@ -144,10 +189,13 @@ fn number_after(text: &str, key: &str) -> Option<u64> {
     rest.split_whitespace().next()?.parse().ok()
 }
 
-/// Folders of the cgroups whose limits of `controller`, such as "memory", apply to this process: its own group and all
-/// parents, for cgroup versions 1 and 2.
+/// Folders of the cgroups whose limits of `controller`, such as "memory", apply to this process:
+/// its own group and all parents, for cgroup versions 1 and 2.
 pub fn cgroups(controller: &str) -> Vec<PathBuf> {
-    cgroups_of(&fs::read_to_string("/proc/self/cgroup").unwrap_or_default(), controller)
+    cgroups_of(
+        &fs::read_to_string("/proc/self/cgroup").unwrap_or_default(),
+        controller,
+    )
 }
 
 /// Folders of the cgroups in `membership`, which is the text of /proc/self/cgroup.
@@ -155,14 +203,22 @@ fn cgroups_of(membership: &str, controller: &str) -> Vec<PathBuf> {
     let mut folders = Vec::new();
     for line in membership.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else { continue };
+        let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else {
+            continue;
+        };
         let root = match controllers {
             "" => PathBuf::from("/sys/fs/cgroup"),
-            list if list.split(',').any(|one| one == controller) => Path::new("/sys/fs/cgroup").join(controller),
+            list if list.split(',').any(|one| one == controller) => {
+                Path::new("/sys/fs/cgroup").join(controller)
+            }
             _ => continue,
         };
         let own = root.join(group.trim_start_matches('/'));
-        folders.extend(own.ancestors().take_while(|folder| folder.starts_with(&root)).map(Path::to_path_buf));
+        folders.extend(
+            own.ancestors()
+                .take_while(|folder| folder.starts_with(&root))
+                .map(Path::to_path_buf),
+        );
     }
     folders
 }
@@ -172,11 +228,16 @@ fn cgroup_capacity(folder: &Path) -> Option<Capacity> {
     let text = |name: &str| fs::read_to_string(folder.join(name)).ok();
     let limit = text("memory.max").or_else(|| text("memory.limit_in_bytes"))?;
     let usage = text("memory.current").or_else(|| text("memory.usage_in_bytes"))?;
-    parse_cgroup(folder, &limit, &usage, &text("memory.stat").unwrap_or_default())
+    parse_cgroup(
+        folder,
+        &limit,
+        &usage,
+        &text("memory.stat").unwrap_or_default(),
+    )
 }
 
-/// Free memory of a memory cgroup, from the texts of its files. Cached file pages count as free, because the kernel drops them
-/// before it kills a process. Pages of /dev/shm are in other lists.
+/// Free memory of a memory cgroup, from the texts of its files. Cached file pages count as free,
+/// because the kernel drops them before it kills a process. Pages of /dev/shm are in other lists.
 fn parse_cgroup(folder: &Path, limit: &str, usage: &str, stat: &str) -> Option<Capacity> {
     // No limit is "max" in version 2, and a number near 2^63 in version 1.
     let total_bytes: u64 = limit.trim().parse().ok().filter(|&bytes| bytes < 1 << 62)?;
@@ -199,17 +260,26 @@ mod tests {
     use super::*;
 
     fn capacity(limiter: Limiter, free_bytes: u64) -> Capacity {
-        Capacity { limiter, free_bytes, total_bytes: 1000 }
+        Capacity {
+            limiter,
+            free_bytes,
+            total_bytes: 1000,
+        }
     }
 
     #[test]
     fn the_smallest_resource_decides_and_is_named() {
-        let capacities =
-            [capacity(Limiter::Shm, 500), capacity(Limiter::Cgroup("/g".into()), 300), capacity(Limiter::Machine, 400)];
+        let capacities = [
+            capacity(Limiter::Shm, 500),
+            capacity(Limiter::Cgroup("/g".into()), 300),
+            capacity(Limiter::Machine, 400),
+        ];
         assert!(compare(300, &capacities).is_ok());
         let message = compare(301, &capacities).unwrap_err().to_string();
         assert!(
-            message.starts_with("301 bytes are needed, and memory cgroup /g has 300 free of 1000: raise "),
+            message.starts_with(
+                "301 bytes are needed, and memory cgroup /g has 300 free of 1000: raise "
+            ),
             "{message}"
         );
         assert!(compare(u64::MAX, &[]).is_ok());
@@ -218,23 +288,52 @@ mod tests {
     #[test]
     fn all_parent_cgroups_are_found() {
         let folders = |text: &str| -> Vec<String> {
-            cgroups_of(text, "memory").iter().map(|folder| folder.display().to_string()).collect()
+            cgroups_of(text, "memory")
+                .iter()
+                .map(|folder| folder.display().to_string())
+                .collect()
         };
         assert_eq!(
             folders("0::/user.slice/session\n"),
-            ["/sys/fs/cgroup/user.slice/session", "/sys/fs/cgroup/user.slice", "/sys/fs/cgroup"]
+            [
+                "/sys/fs/cgroup/user.slice/session",
+                "/sys/fs/cgroup/user.slice",
+                "/sys/fs/cgroup"
+            ]
         );
-        assert_eq!(folders("9:cpu,memory:/a\n3:cpuset:/b\n"), ["/sys/fs/cgroup/memory/a", "/sys/fs/cgroup/memory"]);
-        assert_eq!(cgroups_of("9:cpu,memory:/a\n3:pids:/b\n", "pids")[0], Path::new("/sys/fs/cgroup/pids/b"));
+        assert_eq!(
+            folders("9:cpu,memory:/a\n3:cpuset:/b\n"),
+            ["/sys/fs/cgroup/memory/a", "/sys/fs/cgroup/memory"]
+        );
+        assert_eq!(
+            cgroups_of("9:cpu,memory:/a\n3:pids:/b\n", "pids")[0],
+            Path::new("/sys/fs/cgroup/pids/b")
+        );
         assert!(folders("nonsense\n\n").is_empty());
     }
 
     #[test]
     fn cached_pages_of_a_cgroup_count_as_free() {
         let folder = Path::new("/g");
-        let free = |limit, usage, stat| parse_cgroup(folder, limit, usage, stat).map(|capacity| capacity.free_bytes);
-        assert_eq!(free("1000\n", "700\n", "anon 500\ninactive_file 150\nactive_file 50\n"), Some(500));
-        assert_eq!(free("1000\n", "700\n", "inactive_file 1\ntotal_inactive_file 100\n"), Some(400));
+        let free = |limit, usage, stat| {
+            parse_cgroup(folder, limit, usage, stat).map(|capacity| capacity.free_bytes)
+        };
+        assert_eq!(
+            free(
+                "1000\n",
+                "700\n",
+                "anon 500\ninactive_file 150\nactive_file 50\n"
+            ),
+            Some(500)
+        );
+        assert_eq!(
+            free(
+                "1000\n",
+                "700\n",
+                "inactive_file 1\ntotal_inactive_file 100\n"
+            ),
+            Some(400)
+        );
         assert_eq!(free("1000\n", "1200\n", ""), Some(0));
         assert_eq!(free("max\n", "700\n", ""), None);
         assert_eq!(free("9223372036854771712\n", "700\n", ""), None);
@@ -242,9 +341,13 @@ mod tests {
 
     #[test]
     fn memory_of_the_machine_includes_swap() {
-        let text = "MemTotal: 100 kB\nMemFree: 1 kB\nMemAvailable: 60 kB\nSwapTotal: 50 kB\nSwapFree: 20 kB\n";
+        let text = "MemTotal: 100 kB\nMemFree: 1 kB\nMemAvailable: 60 kB\nSwapTotal: 50 \
+                    kB\nSwapFree: 20 kB\n";
         let machine = parse_machine(text).unwrap();
-        assert_eq!((machine.free_bytes, machine.total_bytes), (80 * 1024, 150 * 1024));
+        assert_eq!(
+            (machine.free_bytes, machine.total_bytes),
+            (80 * 1024, 150 * 1024)
+        );
         assert_eq!(parse_machine("MemTotal: 100 kB\n"), None);
     }
 

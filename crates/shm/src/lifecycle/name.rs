@@ -1,10 +1,11 @@
 //! The name of a served segment, which a cleaner of /dev/shm or a person may remove or replace.
 //!
-//! The server continues with the open file, but the memory would end with its process. Linux cannot link a deleted file
-//! again. So a server that stops moves the memory to a new file with the name. Without the name or the room, it
-//! saves the memory on disk.
+//! The server continues with the open file, but the memory would end with its process. Linux cannot
+//! link a deleted file again. So a server that stops moves the memory to a new file with the name.
+//! Without the name or the room, it saves the memory on disk.
 //!
-//! - The new file is locked, and its magic is written last. Other servers treat it like a segment that is being created.
+//! - The new file is locked, and its magic is written last. Other servers treat it like a segment
+//!   that is being created.
 //! - Another file with the name is never deleted. It gets the suffix `.displaced`.
 
 use std::fs;
@@ -48,28 +49,38 @@ impl Segment {
 
     /// Whether the file has no name at all.
     fn is_deleted(&self) -> bool {
-        self.file.file.metadata().is_ok_and(|stat| stat.nlink() == 0)
+        self.file
+            .file
+            .metadata()
+            .is_ok_and(|stat| stat.nlink() == 0)
     }
 
-    /// Checks that the next server would have the name and the memory that it needs, and that no mapping would end for it.
+    /// Checks that the next server would have the name and the memory that it needs, and that no
+    /// mapping would end for it.
     ///
     /// # Errors
-    /// [`ShmError::Foreign`] and [`ShmError::Busy`] for the file that has the name now, [`ShmError::Mapped`] for this one, or
-    /// [`ShmError::Full`].
+    /// [`ShmError::Foreign`] and [`ShmError::Busy`] for the file that has the name now,
+    /// [`ShmError::Mapped`] for this one, or [`ShmError::Full`].
     pub fn check_regain_name(&self, cluster: &str) -> Result<(), ShmError> {
         self.is_name_taken(cluster)?;
         if !self.is_deleted() {
             return Ok(());
         }
         if is_mapped(&self.file)? {
-            return Err(ShmError::Mapped { path: self.path().to_owned() });
+            return Err(ShmError::Mapped {
+                path: self.path().to_owned(),
+            });
         }
         let regions = self.map.regions();
-        preflight::check(if regions.has_registers() { regions.shadow_offset } else { HEADER_BYTES as u64 })
+        preflight::check(if regions.has_registers() {
+            regions.shadow_offset
+        } else {
+            HEADER_BYTES as u64
+        })
     }
 
-    /// Leaves the memory of a segment without its name for the next server. Call it after [`Segment::mark_clean`]; no
-    /// operation may follow.
+    /// Leaves the memory of a segment without its name for the next server. Call it after
+    /// [`Segment::mark_clean`]; no operation may follow.
     ///
     /// # Errors
     /// That of the disk, if /dev/shm has failed too. The memory is lost then.
@@ -87,11 +98,13 @@ impl Segment {
             return Ok(Kept::Saved);
         };
         // This comes last, because it loses the memory if another program takes the freed room.
-        self.regain_name(cluster, &header, self.may_free()).map_err(|_| error)?;
+        self.regain_name(cluster, &header, self.may_free())
+            .map_err(|_| error)?;
         Ok(Kept::Named)
     }
 
-    /// Makes the path lead to this memory again. With `frees`, each part is freed before its copy is allocated.
+    /// Makes the path lead to this memory again. With `frees`, each part is freed before its copy
+    /// is allocated.
     fn regain_name(&self, cluster: &str, header: &HeaderCopy, frees: bool) -> Result<(), ShmError> {
         let path = self.path();
         if self.is_name_taken(cluster)? {
@@ -115,13 +128,19 @@ impl Segment {
             return Err(error);
         }
         // A cleaner may have removed the new file too.
-        if target.is_current()? { Ok(()) } else { Err(ShmError::Missing { path: target.path }) }
+        if target.is_current()? {
+            Ok(())
+        } else {
+            Err(ShmError::Missing { path: target.path })
+        }
     }
 
     /// Whether another file has the name. Fails if that file must keep it.
     fn is_name_taken(&self, cluster: &str) -> Result<bool, ShmError> {
         let path = self.path().to_owned();
-        let Ok(stat) = fs::symlink_metadata(&path) else { return Ok(false) };
+        let Ok(stat) = fs::symlink_metadata(&path) else {
+            return Ok(false);
+        };
         let owner = stat.uid();
         let ours = identity::user_id();
         // The folder is sticky, so only root can rename the file of another user.
@@ -135,7 +154,12 @@ impl Segment {
         }
     }
 
-    fn move_to(&self, target: &SegmentFile, header: &HeaderCopy, frees: bool) -> Result<(), ShmError> {
+    fn move_to(
+        &self,
+        target: &SegmentFile,
+        header: &HeaderCopy,
+        frees: bool,
+    ) -> Result<(), ShmError> {
         let regions = self.map.regions();
         let failure = |source| self.failure("copy the memory to", source);
         allocate(target, 0, HEADER_BYTES as u64)?;
@@ -143,7 +167,10 @@ impl Segment {
         let mut buffer = vec![0; STEP_BYTES as usize];
         for (offset, len_bytes) in steps(regions) {
             let part = &mut buffer[..len_bytes];
-            self.file.file.read_exact_at(part, offset).map_err(failure)?;
+            self.file
+                .file
+                .read_exact_at(part, offset)
+                .map_err(failure)?;
             if frees {
                 self.free(offset, len_bytes as u64);
             }
@@ -153,7 +180,8 @@ impl Segment {
         header.finish(target, regions)
     }
 
-    /// Whether a copy needs the room of this file, and may have it. Mappings and other replicas would read zeros.
+    /// Whether a copy needs the room of this file, and may have it. Mappings and other replicas
+    /// would read zeros.
     fn may_free(&self) -> bool {
         let regions = self.map.regions();
         let is_short = preflight::check(regions.shadow_offset).is_err();
@@ -163,10 +191,19 @@ impl Segment {
 
     /// Frees a range of the retired file. After an error, the range only stays allocated.
     fn free(&self, offset: u64, len_bytes: u64) {
-        let _ = fallocate(&self.file.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len_bytes);
+        let _ = fallocate(
+            &self.file.file,
+            FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+            offset,
+            len_bytes,
+        );
     }
 
     fn failure(&self, action: &'static str, source: io::Error) -> ShmError {
-        ShmError::Io { action, path: self.path().to_owned(), source }
+        ShmError::Io {
+            action,
+            path: self.path().to_owned(),
+            source,
+        }
     }
 }

@@ -1,7 +1,8 @@
-//! Opening a segment to serve it: creation of a new one, or take-over of the one that an earlier server left.
+//! Opening a segment to serve it: creation of a new one, or take-over of the one that an earlier
+//! server left.
 //!
-//! The server is the process that has locked the file to which the path leads. A step that loses a race with another server
-//! or with a purge returns `None`, and [`Segment::open`] starts again.
+//! The server is the process that has locked the file to which the path leads. A step that loses a
+//! race with another server or with a purge returns `None`, and [`Segment::open`] starts again.
 
 use std::time::Instant;
 
@@ -15,7 +16,9 @@ use crate::file::identity;
 use crate::file::image::HeaderCopy;
 use crate::file::object::{LOCK_RETRY_DELAY, LOCK_TIMEOUT, OpenMode, SegmentFile};
 use crate::file::preflight;
-use crate::layout::{BLOCK_BYTES, LAYOUT_VERSION, MAGIC, Regions, SegmentHeader, SegmentSpec, SegmentState};
+use crate::layout::{
+    BLOCK_BYTES, LAYOUT_VERSION, MAGIC, Regions, SegmentHeader, SegmentSpec, SegmentState,
+};
 use crate::map::{Access, Map};
 use crate::recovery::{RecoveryReport, end_old_cut, recover_blocks};
 use crate::segment::{Opened, Segment};
@@ -28,12 +31,13 @@ const MIN_PART_BYTES: u64 = 16 << 20;
 impl Segment {
     /// Opens the segment of this specification to serve it, or creates it.
     ///
-    /// Every field of an existing header is checked before anything changes. Then the unfinished writes of a killed server
-    /// are repeated from their redo slots. A block whose slot is damaged becomes torn: it is rejected until it is written
-    /// completely.
+    /// Every field of an existing header is checked before anything changes. Then the unfinished
+    /// writes of a killed server are repeated from their redo slots. A block whose slot is damaged
+    /// becomes torn: it is rejected until it is written completely.
     ///
     /// # Errors
-    /// - [`ShmError::Spec`], [`ShmError::Full`], [`ShmError::Layout`] and [`ShmError::Mismatch`] need an operator.
+    /// - [`ShmError::Spec`], [`ShmError::Full`], [`ShmError::Layout`] and [`ShmError::Mismatch`]
+    ///   need an operator.
     /// - [`ShmError::Busy`]: another server has the segment open.
     /// - [`ShmError::Unfinished`]: another server is creating the segment.
     pub fn open(spec: &SegmentSpec) -> Result<(Segment, Opened), ShmError> {
@@ -70,7 +74,8 @@ fn open_existing(
     }
     let header = HeaderCopy::of(&file)?;
     if is_leftover(&header, &file)? {
-        // Its creation or removal was interrupted. This process has the lock, so no other one is working on it.
+        // Its creation or removal was interrupted. This process has the lock, so no other one is
+        // working on it.
         file.unlink()?;
         return Ok(None);
     }
@@ -78,8 +83,8 @@ fn open_existing(
     take_over(file, regions).map(Some)
 }
 
-/// The error for a segment that another process has locked. A mismatch comes first, because stopping the other
-/// process would not fix it.
+/// The error for a segment that another process has locked. A mismatch comes first, because
+/// stopping the other process would not fix it.
 fn error_if_locked(spec: &SegmentSpec, file: SegmentFile) -> Result<ShmError, ShmError> {
     let header = HeaderCopy::of(&file)?;
     if header.is_unfinished() {
@@ -89,11 +94,14 @@ fn error_if_locked(spec: &SegmentSpec, file: SegmentFile) -> Result<ShmError, Sh
     if !is_leftover(&header, &file)? {
         header.verify_for(spec, &file)?;
     }
-    Ok(ShmError::Busy { pid: header.pid(), path: file.path })
+    Ok(ShmError::Busy {
+        pid: header.pid(),
+        path: file.path,
+    })
 }
 
-/// Whether the file has no memory to serve, because it is unfinished or retired. In an unknown layout version the state
-/// could have another meaning, so that is an error.
+/// Whether the file has no memory to serve, because it is unfinished or retired. In an unknown
+/// layout version the state could have another meaning, so that is an error.
 fn is_leftover(header: &HeaderCopy, file: &SegmentFile) -> Result<bool, ShmError> {
     if header.is_unfinished() {
         return Ok(true);
@@ -104,16 +112,24 @@ fn is_leftover(header: &HeaderCopy, file: &SegmentFile) -> Result<bool, ShmError
 
 /// Takes over a segment that has passed all checks.
 ///
-/// Only the header and the block table are populated, which keeps a restart short for any k. The first access to a data page
-/// costs a soft fault of less than a microsecond.
+/// Only the header and the block table are populated, which keeps a restart short for any k. The
+/// first access to a data page costs a soft fault of less than a microsecond.
 fn take_over(file: SegmentFile, regions: Regions) -> Result<(Segment, Opened), ShmError> {
     let map = map_file(&file, regions)?;
     populate(&map, &file, 0, regions.data_offset)?;
     let header = map.header();
     let clean = header.state.load(Relaxed) == SegmentState::CLEAN;
     let epoch = end_old_cut(header);
-    let RecoveryReport { repaired, torn, newly_torn } = recover_blocks(&map, epoch);
-    let incarnation = header.incarnation.load(Relaxed).saturating_add(1).max(identity::unix_ms());
+    let RecoveryReport {
+        repaired,
+        torn,
+        newly_torn,
+    } = recover_blocks(&map, epoch);
+    let incarnation = header
+        .incarnation
+        .load(Relaxed)
+        .saturating_add(1)
+        .max(identity::unix_ms());
     header.incarnation.store(incarnation, SeqCst);
     header.pid.store(std::process::id(), Relaxed);
     header.state.store(SegmentState::SERVING, SeqCst);
@@ -121,7 +137,14 @@ fn take_over(file: SegmentFile, regions: Regions) -> Result<(Segment, Opened), S
     // The earlier server may have been killed between the two words of this gate.
     segment.set_move_gate(segment.move_gate());
     segment.punch_shadow()?;
-    Ok((segment, Opened::TakenOver { clean, repaired, torn: newly_torn }))
+    Ok((
+        segment,
+        Opened::TakenOver {
+            clean,
+            repaired,
+            torn: newly_torn,
+        },
+    ))
 }
 
 /// Creates the segment. `None` means that another process was faster: start again.
@@ -130,7 +153,9 @@ fn create(spec: &SegmentSpec) -> Result<Option<(Segment, Opened)>, ShmError> {
     let regions = spec.regions();
     preflight::check(regions.shadow_offset)?;
     let file = match SegmentFile::open(&spec.cluster, spec.id, OpenMode::New) {
-        Err(ShmError::Io { source, .. }) if source.kind() == std::io::ErrorKind::AlreadyExists => return Ok(None),
+        Err(ShmError::Io { source, .. }) if source.kind() == std::io::ErrorKind::AlreadyExists => {
+            return Ok(None);
+        }
         opened => opened?,
     };
     if !file.lock()? || !file.is_current()? {
@@ -152,24 +177,28 @@ fn create(spec: &SegmentSpec) -> Result<Option<(Segment, Opened)>, ShmError> {
 /// Sets the file's size, allocates all regions except the shadow area, and maps the file.
 fn allocate_and_map(file: &SegmentFile, regions: Regions) -> Result<Map, ShmError> {
     allocate(file, 0, regions.shadow_offset)?;
-    ftruncate(&file.file, regions.file_bytes).map_err(|errno| ShmError::io("size", &file.path, errno))?;
+    ftruncate(&file.file, regions.file_bytes)
+        .map_err(|errno| ShmError::io("size", &file.path, errno))?;
     let map = map_file(file, regions)?;
     populate_in_parallel(&map, file, regions.shadow_offset)?;
     Ok(map)
 }
 
-/// Populates the file up to `end`, with one thread for each core. The kernel zeroes the pages, which is a large part of the
-/// time that a creation takes.
+/// Populates the file up to `end`, with one thread for each core. The kernel zeroes the pages,
+/// which is a large part of the time that a creation takes.
 fn populate_in_parallel(map: &Map, file: &SegmentFile, end: u64) -> Result<(), ShmError> {
     let threads = std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64);
     let part = end.div_ceil(threads).next_multiple_of(MIN_PART_BYTES);
     std::thread::scope(|scope| {
         let start = |offset: u64| {
             let thread = std::thread::Builder::new().name("populate".to_owned());
-            thread.spawn_scoped(scope, move || populate(map, file, offset, part.min(end - offset)))
+            thread.spawn_scoped(scope, move || {
+                populate(map, file, offset, part.min(end - offset))
+            })
         };
         let threads: Vec<_> = (0..end).step_by(part as usize).map(start).collect();
-        // If a thread cannot be started, the first access to each page of its part causes a fault instead.
+        // If a thread cannot be started, the first access to each page of its part causes a fault
+        // instead.
         let mut started = threads.into_iter().flatten();
         started.try_for_each(|thread| thread.join().expect("populating does not panic"))
     })
@@ -183,8 +212,8 @@ fn map_file(file: &SegmentFile, regions: Regions) -> Result<Map, ShmError> {
     })
 }
 
-/// Allocates memory for a range of the file, or nothing. `ftruncate` alone would succeed on a full /dev/shm, and the first
-/// access would be a SIGBUS.
+/// Allocates memory for a range of the file, or nothing. `ftruncate` alone would succeed on a full
+/// /dev/shm, and the first access would be a SIGBUS.
 pub(crate) fn allocate(file: &SegmentFile, offset: u64, len_bytes: u64) -> Result<(), ShmError> {
     loop {
         match fallocate(&file.file, FallocateFlags::empty(), offset, len_bytes) {
@@ -196,12 +225,18 @@ pub(crate) fn allocate(file: &SegmentFile, offset: u64, len_bytes: u64) -> Resul
     }
 }
 
-pub(crate) fn populate(map: &Map, file: &SegmentFile, offset: u64, len_bytes: u64) -> Result<(), ShmError> {
-    map.populate(offset, len_bytes).map_err(|source| ShmError::Io {
-        action: "populate",
-        path: file.path.clone(),
-        source,
-    })
+pub(crate) fn populate(
+    map: &Map,
+    file: &SegmentFile,
+    offset: u64,
+    len_bytes: u64,
+) -> Result<(), ShmError> {
+    map.populate(offset, len_bytes)
+        .map_err(|source| ShmError::Io {
+            action: "populate",
+            path: file.path.clone(),
+            source,
+        })
 }
 
 /// Writes the header of a new segment. The magic comes last: a header with a magic is complete.
@@ -251,7 +286,12 @@ fn cluster_field(cluster: &str) -> [u8; 64] {
 /// Stores `bytes` in words of the same total size.
 pub(crate) fn store_bytes(words: &[AtomicU64], bytes: &[u8]) {
     let (chunks, rest) = bytes.as_chunks::<8>();
-    assert!(rest.is_empty() && chunks.len() == words.len(), "{} bytes into {} words", bytes.len(), words.len());
+    assert!(
+        rest.is_empty() && chunks.len() == words.len(),
+        "{} bytes into {} words",
+        bytes.len(),
+        words.len()
+    );
     for (word, chunk) in words.iter().zip(chunks) {
         word.store(u64::from_le_bytes(*chunk), Relaxed);
     }

@@ -1,7 +1,7 @@
 //! Inspection of a segment: whether a server could open it now.
 //!
-//! [`probe`] makes the checks of [`Segment::open`](crate::Segment::open) without its changes. The result may be stale a
-//! moment later, so use it for messages only.
+//! [`probe`] makes the checks of [`Segment::open`](crate::Segment::open) without its changes. The
+//! result may be stale a moment later, so use it for messages only.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -30,11 +30,12 @@ pub enum SegmentProbe {
     Unfinished,
 }
 
-/// Inspects the segment of this specification. This locks the file in shared mode for an instant; a server that starts
-/// meanwhile waits for the lock.
+/// Inspects the segment of this specification. This locks the file in shared mode for an instant; a
+/// server that starts meanwhile waits for the lock.
 ///
 /// # Errors
-/// Those of [`Segment::open`](crate::Segment::open), and [`ShmError::Missing`] if there is no segment.
+/// Those of [`Segment::open`](crate::Segment::open), and [`ShmError::Missing`] if there is no
+/// segment.
 pub fn probe(spec: &SegmentSpec) -> Result<SegmentProbe, ShmError> {
     spec.check()?;
     let file = SegmentFile::open(&spec.cluster, spec.id, OpenMode::ReadOnly)?;
@@ -47,7 +48,11 @@ pub fn probe(spec: &SegmentSpec) -> Result<SegmentProbe, ShmError> {
         (state, served) => {
             header.verify_for(spec, &file)?;
             let clean = state == SegmentState::Clean;
-            Ok(served.map_or(SegmentProbe::Left { clean }, |pid| SegmentProbe::Served { pid }))
+            Ok(
+                served.map_or(SegmentProbe::Left { clean }, |pid| SegmentProbe::Served {
+                    pid,
+                }),
+            )
         }
     }
 }
@@ -59,7 +64,8 @@ pub fn segment_path(cluster: &str, id: u32) -> PathBuf {
 
 /// Owner of the segment of a server, if there is one on this machine.
 ///
-/// Any user can create a segment for a cluster that has none here. No user can replace that of another one.
+/// Any user can create a segment for a cluster that has none here. No user can replace that of
+/// another one.
 pub fn segment_owner(cluster: &str, id: u32) -> Option<u32> {
     segment_file(cluster, id).map(|(_, owner)| owner)
 }
@@ -67,12 +73,19 @@ pub fn segment_owner(cluster: &str, id: u32) -> Option<u32> {
 /// Like [`segment_owner`], with the file.
 pub fn segment_file(cluster: &str, id: u32) -> Option<(FileId, u32)> {
     let metadata = std::fs::symlink_metadata(object::path(cluster, id)).ok()?;
-    metadata.is_file().then(|| (FileId::of(&metadata), metadata.uid()))
+    metadata
+        .is_file()
+        .then(|| (FileId::of(&metadata), metadata.uid()))
 }
 
-/// Names of all clusters with segments on this machine, in order. Segments of other users are included.
+/// Names of all clusters with segments on this machine, in order. Segments of other users are
+/// included.
 pub fn clusters() -> Result<Vec<String>, ShmError> {
-    let unreadable = |source| ShmError::Io { action: "list", path: object::FOLDER.into(), source };
+    let unreadable = |source| ShmError::Io {
+        action: "list",
+        path: object::FOLDER.into(),
+        source,
+    };
     let mut clusters = BTreeSet::new();
     for entry in std::fs::read_dir(object::FOLDER).map_err(unreadable)? {
         let name = entry.map_err(unreadable)?.file_name();
@@ -95,9 +108,15 @@ mod tests {
     #[test]
     fn only_segment_names_have_a_cluster() {
         assert_eq!(cluster_of("mcomp.demo-1_x.12").as_deref(), Some("demo-1_x"));
-        for name in
-            ["mcomp.demo.01", "mcomp.demo.x", "mcomp.de.mo.1", "mcomp..1", "demo.1", "mcomp.demo", "sem.mcomp.1"]
-        {
+        for name in [
+            "mcomp.demo.01",
+            "mcomp.demo.x",
+            "mcomp.de.mo.1",
+            "mcomp..1",
+            "demo.1",
+            "mcomp.demo",
+            "sem.mcomp.1",
+        ] {
             assert_eq!(cluster_of(name), None, "{name}");
         }
     }

@@ -1,9 +1,11 @@
 //! Memory that waits on disk for the next server, because its segment could not get its name again.
 //!
-//! The file has the regions before the shadow area, with holes for pages of zeros, and then their CRC-32.
+//! The file has the regions before the shadow area, with holes for pages of zeros, and then their
+//! CRC-32.
 //!
 //! - The file is complete or absent. It is written under another name, which is locked meanwhile.
-//! - The next server deletes it before it serves. So the file is never older than the memory, also after a reboot.
+//! - The next server deletes it before it serves. So the file is never older than the memory, also
+//!   after a reboot.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -39,7 +41,9 @@ impl SavedMemory {
 
     /// The place beside the file with the server's metadata.
     pub fn beside(metadata_file: &Path) -> SavedMemory {
-        SavedMemory { path: metadata_file.with_extension(SavedMemory::EXTENSION) }
+        SavedMemory {
+            path: metadata_file.with_extension(SavedMemory::EXTENSION),
+        }
     }
 
     /// Path of the complete file.
@@ -52,10 +56,13 @@ impl SavedMemory {
         let needed_bytes = segment.bytes_used() + segment.table_bytes();
         let disk = rustix::fs::statvfs(self.folder());
         // A file system without a limit reports zero blocks.
-        disk.is_ok_and(|disk| disk.f_blocks == 0 || disk.f_bavail.saturating_mul(disk.f_frsize) >= needed_bytes)
+        disk.is_ok_and(|disk| {
+            disk.f_blocks == 0 || disk.f_bavail.saturating_mul(disk.f_frsize) >= needed_bytes
+        })
     }
 
-    /// Saves and retires `segment`, with this copy of its header. After an error, the segment still has its bytes.
+    /// Saves and retires `segment`, with this copy of its header. After an error, the segment still
+    /// has its bytes.
     pub(crate) fn save(&self, segment: &Segment, header: &HeaderCopy) -> Result<(), ShmError> {
         let part = self.path.with_extension(SavedMemory::PART_EXTENSION);
         let save = || {
@@ -63,7 +70,12 @@ impl SavedMemory {
                 return Err(ErrorKind::StorageFull.into());
             }
             let mut options = File::options();
-            options.write(true).create(true).truncate(true).mode(0o600).custom_flags(libc::O_NOFOLLOW);
+            options
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .custom_flags(libc::O_NOFOLLOW);
             let file = options.open(&part)?;
             file.lock()?;
             write_memory(segment, header, &file)?;
@@ -80,18 +92,23 @@ impl SavedMemory {
         Ok(())
     }
 
-    /// Makes the segment from the saved memory, if there is any, and deletes the file. Call this before [`Segment::open`].
+    /// Makes the segment from the saved memory, if there is any, and deletes the file. Call this
+    /// before [`Segment::open`].
     ///
     /// # Errors
-    /// [`ShmError::Saving`], [`ShmError::NameTaken`], [`ShmError::Full`], and those of a file that is damaged or does not match
-    /// `spec`. The file stays then.
+    /// [`ShmError::Saving`], [`ShmError::NameTaken`], [`ShmError::Full`], and those of a file that
+    /// is damaged or does not match `spec`. The file stays then.
     pub fn load(&self, spec: &SegmentSpec) -> Result<(), ShmError> {
-        if fs::symlink_metadata(&self.path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
+        if fs::symlink_metadata(&self.path)
+            .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+        {
             // The start fails at the metadata in the same folder, with a better error.
             return Ok(());
         }
         self.remove_part()?;
-        let Some(saved) = SegmentFile::open_path(&self.path)? else { return Ok(()) };
+        let Some(saved) = SegmentFile::open_path(&self.path)? else {
+            return Ok(());
+        };
         let header = HeaderCopy::of(&saved)?;
         let header_crc = crc32fast::hash(header.bytes());
         let header = header.in_this_boot()?;
@@ -110,13 +127,17 @@ impl SavedMemory {
             return Err(ShmError::Missing { path: target.path });
         }
         saved.unlink()?;
-        self.sync_folder().map_err(|source| self.failure("sync the removal of", source))
+        self.sync_folder()
+            .map_err(|source| self.failure("sync the removal of", source))
     }
 
-    /// Removes the file of a server that was killed while it saved. Fails if that server still runs.
+    /// Removes the file of a server that was killed while it saved. Fails if that server still
+    /// runs.
     fn remove_part(&self) -> Result<(), ShmError> {
         let path = self.path.with_extension(SavedMemory::PART_EXTENSION);
-        let Some(part) = SegmentFile::open_path(&path)? else { return Ok(()) };
+        let Some(part) = SegmentFile::open_path(&path)? else {
+            return Ok(());
+        };
         // The writer of an empty file may be about to lock it.
         let is_empty = part.file_bytes()? == 0;
         if !part.lock()? {
@@ -125,12 +146,20 @@ impl SavedMemory {
         if is_empty { Ok(()) } else { part.unlink() }
     }
 
-    /// Removes what an interrupted load has left under the name of the segment. Fails for any other file.
+    /// Removes what an interrupted load has left under the name of the segment. Fails for any other
+    /// file.
     fn free_name(&self, spec: &SegmentSpec, header: &HeaderCopy) -> Result<(), ShmError> {
-        let taken = |path| ShmError::NameTaken { path, saved: self.path.clone() };
+        let taken = |path| ShmError::NameTaken {
+            path,
+            saved: self.path.clone(),
+        };
         let other = match SegmentFile::open(&spec.cluster, spec.id, OpenMode::ReadWrite) {
             Err(ShmError::Missing { .. }) => return Ok(()),
-            Err(ShmError::Foreign { path, .. } | ShmError::Exposed { path, .. } | ShmError::NotAFile { path }) => {
+            Err(
+                ShmError::Foreign { path, .. }
+                | ShmError::Exposed { path, .. }
+                | ShmError::NotAFile { path },
+            ) => {
                 return Err(taken(path));
             }
             other => other?,
@@ -153,7 +182,11 @@ impl SavedMemory {
     }
 
     fn failure(&self, action: &'static str, source: io::Error) -> ShmError {
-        ShmError::Io { action, path: self.path.clone(), source }
+        ShmError::Io {
+            action,
+            path: self.path.clone(),
+            source,
+        }
     }
 }
 
@@ -185,16 +218,29 @@ fn write_memory(segment: &Segment, header: &HeaderCopy, file: &File) -> io::Resu
 /// Appends `part` at `offset`, with holes for pages of zeros.
 fn write_sparse(file: &File, part: &[u8], offset: u64) -> io::Result<()> {
     file.set_len(offset + part.len() as u64)?;
-    let pages = (offset..).step_by(BLOCK_BYTES).zip(part.chunks(BLOCK_BYTES));
+    let pages = (offset..)
+        .step_by(BLOCK_BYTES)
+        .zip(part.chunks(BLOCK_BYTES));
     let mut used = pages.filter(|(_, page)| *page != [0; BLOCK_BYTES]);
     used.try_for_each(|(offset, page)| file.write_all_at(page, offset))
 }
 
 /// Copies all regions except the header to `target`, and checks the CRC.
-fn read_memory(saved: &SegmentFile, header_crc: u32, target: &SegmentFile, regions: &Regions) -> Result<(), ShmError> {
-    let failure = |source| ShmError::Io { action: "load the memory from", path: saved.path.clone(), source };
+fn read_memory(
+    saved: &SegmentFile,
+    header_crc: u32,
+    target: &SegmentFile,
+    regions: &Regions,
+) -> Result<(), ShmError> {
+    let failure = |source| ShmError::Io {
+        action: "load the memory from",
+        path: saved.path.clone(),
+        source,
+    };
     if saved.file_bytes()? != regions.shadow_offset + size_of_val(&header_crc) as u64 {
-        return Err(ShmError::Damaged { path: saved.path.clone() });
+        return Err(ShmError::Damaged {
+            path: saved.path.clone(),
+        });
     }
     allocate(target, 0, regions.shadow_offset)?;
     let mut crc = Hasher::new_with_initial(header_crc);
@@ -206,9 +252,14 @@ fn read_memory(saved: &SegmentFile, header_crc: u32, target: &SegmentFile, regio
         target.file.write_all_at(part, offset).map_err(failure)?;
     }
     let mut stored = [0; 4];
-    saved.file.read_exact_at(&mut stored, regions.shadow_offset).map_err(failure)?;
+    saved
+        .file
+        .read_exact_at(&mut stored, regions.shadow_offset)
+        .map_err(failure)?;
     if u32::from_le_bytes(stored) != crc.finalize() {
-        return Err(ShmError::Damaged { path: saved.path.clone() });
+        return Err(ShmError::Damaged {
+            path: saved.path.clone(),
+        });
     }
     Ok(())
 }

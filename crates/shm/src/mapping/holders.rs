@@ -1,10 +1,12 @@
-//! Blocks that pagers of other machines hold. The segment stores the holders, so that the next server knows them.
+//! Blocks that pagers of other machines hold. The segment stores the holders, so that the next
+//! server knows them.
 //!
-//! A block is *away* while a pager may store to it. Its bytes here are stale then. Operations of [`Segment`] do not
-//! check that, because the server recalls blocks before it uses them (crate `coherence`).
+//! A block is *away* while a pager may store to it. Its bytes here are stale then. Operations of
+//! [`Segment`] do not check that, because the server recalls blocks before it uses them (crate
+//! `coherence`).
 //!
-//! A reader needs no more than one look at the flag before it copies. If the block leaves meanwhile, the bytes here
-//! are still those of an instant during the read.
+//! A reader needs no more than one look at the flag before it copies. If the block leaves
+//! meanwhile, the bytes here are still those of an instant during the read.
 
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -61,18 +63,25 @@ impl Segment {
         has_bit(&self.header().uninformed_pagers, pager)
     }
 
-    /// Stores that before the memory is zeroed, and clears it after the pager has ended the mapping.
+    /// Stores that before the memory is zeroed, and clears it after the pager has ended the
+    /// mapping.
     pub fn set_uninformed(&self, pager: u8, is_uninformed: bool) {
         set_bit(&self.header().uninformed_pagers, pager, is_uninformed);
     }
 
-    /// Blocks outside of which a pager maps none. The next server needs that until the pager has announced its claims.
+    /// Blocks outside of which a pager maps none. The next server needs that until the pager has
+    /// announced its claims.
     pub fn pager_span(&self, pager: u8) -> Range<u64> {
         let word = self.header().pager_spans[usize::from(pager)].load(Relaxed);
-        word & SPAN_MAX..if word >> 32 == SPAN_MAX { u64::MAX } else { word >> 32 }
+        word & SPAN_MAX..if word >> 32 == SPAN_MAX {
+            u64::MAX
+        } else {
+            word >> 32
+        }
     }
 
-    /// Stores that span before the pager learns that a claim is allowed. Beyond 16 TiB it becomes wider.
+    /// Stores that span before the pager learns that a claim is allowed. Beyond 16 TiB it becomes
+    /// wider.
     pub fn set_pager_span(&self, pager: u8, blocks: &Range<u64>) {
         let word = blocks.start.min(SPAN_MAX) | blocks.end.min(SPAN_MAX) << 32;
         self.header().pager_spans[usize::from(pager)].store(word, Release);
@@ -85,22 +94,27 @@ impl Segment {
 
     /// Stores that lease before a pager learns of it.
     pub fn set_pager_lease(&self, lease: Duration) {
-        self.header().pager_lease_ms.store(lease.as_millis() as u64, Release);
+        self.header()
+            .pager_lease_ms
+            .store(lease.as_millis() as u64, Release);
     }
 
-    /// One bit for each pager that holds the block. Blocks without replicas use the words of the ballots for that.
+    /// One bit for each pager that holds the block. Blocks without replicas use the words of the
+    /// ballots for that.
     pub fn holders(&self, block: u64) -> u128 {
         let entry = self.map.entry(block);
         u128::from(entry.promised.load(Relaxed)) | u128::from(entry.accepted.load(Relaxed)) << 64
     }
 
-    /// Whether a pager may store to the block. Acquire: the bytes that it gave were written before the flag was cleared.
+    /// Whether a pager may store to the block. Acquire: the bytes that it gave were written before
+    /// the flag was cleared.
     #[inline]
     pub fn is_exclusive(&self, block: u64) -> bool {
         self.map.entry(block).flags.load(Acquire) & FLAG_EXCLUSIVE != 0
     }
 
-    /// Changes one holder of a block. A block that is away has its holder after each step, so the server may be killed.
+    /// Changes one holder of a block. A block that is away has its holder after each step, so the
+    /// server may be killed.
     pub fn set_holders(&self, block: u64, pagers: u128, is_exclusive: bool) {
         let entry = self.map.entry(block);
         if !is_exclusive {
@@ -117,7 +131,13 @@ impl Segment {
 
     /// The last pager that could store to the block. Its number may belong to another pager by now.
     pub fn last_pager(&self, block: u64) -> Option<u8> {
-        self.map.entry(block).last_pager.load(Relaxed).checked_sub(1)?.try_into().ok()
+        self.map
+            .entry(block)
+            .last_pager
+            .load(Relaxed)
+            .checked_sub(1)?
+            .try_into()
+            .ok()
     }
 
     /// Whether programs of this machine may store to the block.
@@ -135,7 +155,8 @@ impl Segment {
         self.map.entry(block).flags.load(Relaxed) & FLAG_LOST != 0
     }
 
-    /// Marks a block as lost with its pager. It counts as torn until it is written completely or accepted.
+    /// Marks a block as lost with its pager. It counts as torn until it is written completely or
+    /// accepted.
     pub fn lose(&self, block: u64) {
         self.set_lost(block, true);
     }
@@ -145,15 +166,18 @@ impl Segment {
         self.is_lost(block) && self.set_lost(block, false)
     }
 
-    /// Serves the older bytes of all lost blocks again, except those of expired pagers. Returns the number of these blocks.
+    /// Serves the older bytes of all lost blocks again, except those of expired pagers. Returns the
+    /// number of these blocks.
     pub fn accept_lost_blocks(&self) -> u64 {
-        (0..self.blocks()).filter(|block| !self.is_exclusive(*block) && self.unpoison(*block)).count() as u64
+        (0..self.blocks())
+            .filter(|block| !self.is_exclusive(*block) && self.unpoison(*block))
+            .count() as u64
     }
 
     /// Sets or clears the mark of a lost block, and returns whether it has changed.
     ///
-    /// A cut must have the marks of its own instant. So this is a change like any other, which saves the shadow page. Its
-    /// record writes the first byte again.
+    /// A cut must have the marks of its own instant. So this is a change like any other, which
+    /// saves the shadow page. Its record writes the first byte again.
     fn set_lost(&self, block: u64, is_lost: bool) -> bool {
         let slot = RedoSlot::lock(&self.map);
         let guard = self.lock_block(block);
@@ -162,7 +186,15 @@ impl Segment {
             return false;
         }
         let first_byte = self.map.word(block, 0).load(Relaxed).to_le_bytes()[0];
-        slot.record_fill(&BlockSpan { block, within: 0, len_bytes: 1, skip_bytes: 0 }, first_byte);
+        slot.record_fill(
+            &BlockSpan {
+                block,
+                within: 0,
+                len_bytes: 1,
+                skip_bytes: 0,
+            },
+            first_byte,
+        );
         let flags = &self.map.entry(block).flags;
         let was_torn = self.is_torn(block);
         self.change(block, &guard, &slot, false, || {
@@ -179,8 +211,9 @@ impl Segment {
         true
     }
 
-    /// Zeroes a span for a new owner. Unlike [`Segment::fill`], it also zeroes a part of a torn block, which stays torn. So
-    /// the bytes of the old owner do not return if the block is accepted.
+    /// Zeroes a span for a new owner. Unlike [`Segment::fill`], it also zeroes a part of a torn
+    /// block, which stays torn. So the bytes of the old owner do not return if the block is
+    /// accepted.
     ///
     /// # Errors
     /// [`BlockError::Mapped`]; the blocks before that one have been zeroed then.
@@ -193,18 +226,25 @@ impl Segment {
                 self.take_back(part.block, &mut guard)?;
             }
             self.change(part.block, &guard, &slot, part.is_whole(), || {
-                // SAFETY: the part lies inside its block, which is mapped and writable. No part is longer than `zeros`.
-                unsafe { copy::to_shared(zeros.as_ptr(), self.map.block(part.block).add(part.within), part.len_bytes) };
+                // SAFETY: the part lies inside its block, which is mapped and writable. No part is
+                // longer than `zeros`.
+                unsafe {
+                    copy::to_shared(
+                        zeros.as_ptr(),
+                        self.map.block(part.block).add(part.within),
+                        part.len_bytes,
+                    )
+                };
             });
         }
         Ok(())
     }
 
-    /// Removes a block from the page tables of all programs, so that their next load is a fault. The caller serves no
-    /// fault of the block meanwhile.
+    /// Removes a block from the page tables of all programs, so that their next load is a fault.
+    /// The caller serves no fault of the block meanwhile.
     ///
-    /// Only a hole in the file has this effect, and the file has the only copy. So this is a change with a record in a
-    /// redo slot, which writes the same bytes again.
+    /// Only a hole in the file has this effect, and the file has the only copy. So this is a change
+    /// with a record in a redo slot, which writes the same bytes again.
     ///
     /// # Errors
     /// [`BlockError`]; nothing has changed then.
@@ -214,12 +254,21 @@ impl Segment {
         let mut bytes = [0; BLOCK_BYTES];
         // SAFETY: the block is mapped, and both are one block long.
         unsafe { copy::from_shared(self.map.block(block), bytes.as_mut_ptr(), BLOCK_BYTES) };
-        slot.record(&BlockSpan { block, within: 0, len_bytes: BLOCK_BYTES, skip_bytes: 0 }, &bytes);
+        slot.record(
+            &BlockSpan {
+                block,
+                within: 0,
+                len_bytes: BLOCK_BYTES,
+                skip_bytes: 0,
+            },
+            &bytes,
+        );
         let file = &self.file.file;
         let offset = self.map.regions().data_offset + block * BLOCK_BYTES as u64;
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         self.change(block, &guard, &slot, true, || {
-            // In a full /dev/shm another file may get the page in between. The bytes then wait in the redo slot.
+            // In a full /dev/shm another file may get the page in between. The bytes then wait in
+            // the redo slot.
             while fallocate(file, hole, offset, BLOCK_BYTES as u64).is_err()
                 || file.write_all_at(&bytes, offset).is_err()
             {

@@ -1,7 +1,7 @@
 //! The copy of a move: the source reads blocks and inherited words, and the target stores them.
 //!
-//! The target uses no redo slots, because a copy that a kill interrupts begins again with [`Segment::wipe`]. Its gate is
-//! closed meanwhile, so no reader uses the bytes.
+//! The target uses no redo slots, because a copy that a kill interrupts begins again with
+//! [`Segment::wipe`]. Its gate is closed meanwhile, so no reader uses the bytes.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
@@ -37,8 +37,8 @@ const RESTORE_EPOCH: usize = 1;
 const INCARNATION: usize = 2;
 
 impl Segment {
-    /// The `seq` of a block, or `None` if the block was never written. Each change of its bytes or marks raises it, except the
-    /// stores of plain mappings.
+    /// The `seq` of a block, or `None` if the block was never written. Each change of its bytes or
+    /// marks raises it, except the stores of plain mappings.
     #[inline]
     pub fn written_seq(&self, block: u64) -> Option<u64> {
         let entry = self.map.entry(block);
@@ -46,8 +46,13 @@ impl Segment {
         (seq != 0 || entry.change_epoch.load(Relaxed) != 0).then_some(seq)
     }
 
-    /// Copies a block, also a torn one. Returns its `seq` and its state, or `None` if programs may store to it.
-    pub fn read_for_move(&self, block: u64, bytes: &mut [u8; BLOCK_BYTES]) -> Option<(u64, BlockState)> {
+    /// Copies a block, also a torn one. Returns its `seq` and its state, or `None` if programs may
+    /// store to it.
+    pub fn read_for_move(
+        &self,
+        block: u64,
+        bytes: &mut [u8; BLOCK_BYTES],
+    ) -> Option<(u64, BlockState)> {
         let guard = self.lock_block(block);
         if guard.is_exported() {
             return None;
@@ -55,13 +60,28 @@ impl Segment {
         // SAFETY: the block is mapped, and both are one block long.
         unsafe { copy::from_shared(self.map.block(block), bytes.as_mut_ptr(), BLOCK_BYTES) };
         let change_epoch = self.map.entry(block).change_epoch.load(Relaxed);
-        let (is_torn, is_lost, block_use) = (self.is_torn(block), self.is_lost(block), self.block_use(block));
-        Some((guard.seq, BlockState { change_epoch, is_torn, is_lost, block_use }))
+        let (is_torn, is_lost, block_use) = (
+            self.is_torn(block),
+            self.is_lost(block),
+            self.block_use(block),
+        );
+        Some((
+            guard.seq,
+            BlockState {
+                change_epoch,
+                is_torn,
+                is_lost,
+                block_use,
+            },
+        ))
     }
 
     /// Replaces a block of a segment that a move has closed.
     pub fn write_for_move(&self, block: u64, state: BlockState, bytes: &[u8; BLOCK_BYTES]) {
-        debug_assert!(self.is_closed_by_move(), "block {block} arrives in open memory");
+        debug_assert!(
+            self.is_closed_by_move(),
+            "block {block} arrives in open memory"
+        );
         let (entry, guard) = (self.map.entry(block), self.lock_block(block));
         // First, so that `wipe` finds the block after a kill.
         entry.seq.store((guard.seq | 1).wrapping_add(1), SeqCst);
@@ -75,18 +95,22 @@ impl Segment {
         };
         let old_flags = entry.flags.swap(flags, Release);
         self.torn.fetch_add(u64::from(flags & FLAG_TORN), Relaxed);
-        self.torn.fetch_sub(u64::from(old_flags & FLAG_TORN), Relaxed);
+        self.torn
+            .fetch_sub(u64::from(old_flags & FLAG_TORN), Relaxed);
         self.set_block_use(block, state.block_use);
     }
 
     /// Makes a segment that a move has closed like a new one, with a new id. No program may map it.
     ///
-    /// The incarnation changes first. By that, a reader of the earlier memory notices that the gate has been closed.
+    /// The incarnation changes first. By that, a reader of the earlier memory notices that the gate
+    /// has been closed.
     pub fn wipe(&self) {
         let header = self.header();
         let incarnation = header.incarnation.fetch_add(1, SeqCst).wrapping_add(1);
         self.set_life(ReplicaState::Unknown);
-        self.inherited().skip(INCARNATION + 1).for_each(|word| word.store(0, SeqCst));
+        self.inherited()
+            .skip(INCARNATION + 1)
+            .for_each(|word| word.store(0, SeqCst));
         store_bytes(&header.segment_id, uuid::Uuid::new_v4().as_bytes());
         header.created_unix_ms.store(incarnation, SeqCst);
         header.cut.store(FIRST_EPOCH << 1, SeqCst);
@@ -109,7 +133,8 @@ impl Segment {
         }
     }
 
-    /// The words of the header and of the progress records that the target inherits. No thread may change them meanwhile.
+    /// The words of the header and of the progress records that the target inherits. No thread may
+    /// change them meanwhile.
     pub fn inherited_words(&self) -> Vec<u64> {
         self.inherited().map(|word| word.load(SeqCst)).collect()
     }
@@ -125,7 +150,14 @@ impl Segment {
         }
         let incarnation = self.incarnation().max(words[INCARNATION].saturating_add(1));
         for (at, (word, value)) in self.inherited().zip(words).enumerate() {
-            word.store(if at == INCARNATION { incarnation } else { *value }, SeqCst);
+            word.store(
+                if at == INCARNATION {
+                    incarnation
+                } else {
+                    *value
+                },
+                SeqCst,
+            );
         }
         Ok(())
     }
@@ -133,14 +165,35 @@ impl Segment {
     /// The inherited words, in the order of docs/internals/segment.md.
     fn inherited(&self) -> impl Iterator<Item = &AtomicU64> {
         let header = self.header();
-        let epochs = [&header.cut, &header.restore_epoch, &header.incarnation, &header.created_unix_ms];
+        let epochs = [
+            &header.cut,
+            &header.restore_epoch,
+            &header.incarnation,
+            &header.created_unix_ms,
+        ];
         let log = [&header.applied_log, &header.applied_index, &header.ended];
-        let pager_states = [&header.expired_pagers, &header.broken_leases, &header.uninformed_pagers];
-        let pagers = header.pagers.iter().chain(&header.pager_spans).chain(pager_states.into_iter().flatten());
+        let pager_states = [
+            &header.expired_pagers,
+            &header.broken_leases,
+            &header.uninformed_pagers,
+        ];
+        let pagers = header
+            .pagers
+            .iter()
+            .chain(&header.pager_spans)
+            .chain(pager_states.into_iter().flatten());
         let records = (0..self.progress_records()).map(|record| self.map.progress(record));
-        let records = records
-            .flat_map(|record| record.session.iter().chain(&record.origin).chain([&record.left_at, &record.word]));
+        let records = records.flat_map(|record| {
+            record
+                .session
+                .iter()
+                .chain(&record.origin)
+                .chain([&record.left_at, &record.word])
+        });
         let identity = epochs.into_iter().chain(&header.segment_id).chain(log);
-        identity.chain(pagers).chain([&header.pager_lease_ms]).chain(records)
+        identity
+            .chain(pagers)
+            .chain([&header.pager_lease_ms])
+            .chain(records)
     }
 }

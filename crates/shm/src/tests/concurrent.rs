@@ -15,8 +15,8 @@ fn is_uniform(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == bytes[0])
 }
 
-/// Eight threads write blocks of one value each, and read them back. They share three blocks, which a read-only mapping reads as
-/// well. No reader may see two values in one block.
+/// Eight threads write blocks of one value each, and read them back. They share three blocks, which
+/// a read-only mapping reads as well. No reader may see two values in one block.
 #[test]
 fn readers_never_see_a_mixed_block() {
     const ROUNDS: u64 = 4_000;
@@ -32,11 +32,16 @@ fn readers_never_see_a_mixed_block() {
                     let span = segment.span((writer + round) % 3 * BLOCK, BLOCK).unwrap();
                     bytes.fill((writer * 31 + round) as u8);
                     segment.write(span, &bytes).unwrap();
-                    let other = segment.span((writer + round / 2) % 3 * BLOCK, BLOCK).unwrap();
+                    let other = segment
+                        .span((writer + round / 2) % 3 * BLOCK, BLOCK)
+                        .unwrap();
                     segment.read_into(other, &mut bytes).unwrap();
                     assert!(is_uniform(&bytes), "the server has read a mixed block");
                     if reader.read_into(other, &mut bytes).is_ok() {
-                        assert!(is_uniform(&bytes), "the read-only mapping has a mixed block");
+                        assert!(
+                            is_uniform(&bytes),
+                            "the read-only mapping has a mixed block"
+                        );
                     }
                 }
             });
@@ -53,24 +58,33 @@ fn no_update_is_lost() {
         for _ in 0..8 {
             scope.spawn(|| {
                 for _ in 0..ROUNDS {
-                    segment.update8(segment.word8(64).unwrap(), |old| Some(old + 1)).unwrap();
-                    // Both halves grow by one. If the update were not atomic, a thread would find them different.
+                    segment
+                        .update8(segment.word8(64).unwrap(), |old| Some(old + 1))
+                        .unwrap();
+                    // Both halves grow by one. If the update were not atomic, a thread would find
+                    // them different.
                     let both = |old: u128| Some(old + (1 << 64 | 1));
-                    let old = segment.update16(segment.word16(128).unwrap(), both).unwrap();
+                    let old = segment
+                        .update16(segment.word16(128).unwrap(), both)
+                        .unwrap();
                     assert_eq!(old as u64, (old >> 64) as u64);
                 }
             });
         }
     });
-    assert_eq!(segment.update8(segment.word8(64).unwrap(), |_| None), Ok(8 * ROUNDS));
+    assert_eq!(
+        segment.update8(segment.word8(64).unwrap(), |_| None),
+        Ok(8 * ROUNDS)
+    );
 }
 
 /// Number of blocks of each writer in the tests of cuts.
 const CHAIN: u64 = 6;
 
-/// Writes 1, 2, 3 … to the blocks of writer `me` in turn. Each block is full of pairs: this value, and the last value that the
-/// other writer had finished before. In an exact cut the blocks of each writer contain its last values without a gap. They
-/// name no value of the other writer that the cut does not contain.
+/// Writes 1, 2, 3 … to the blocks of writer `me` in turn. Each block is full of pairs: this value,
+/// and the last value that the other writer had finished before. In an exact cut the blocks of each
+/// writer contain its last values without a gap. They name no value of the other writer that the
+/// cut does not contain.
 fn write_chain(segment: &Segment, me: usize, done: &[AtomicU64; 2], stop: &AtomicBool) {
     let _stop = StopOnDrop(stop);
     let mut bytes = [0; BLOCK as usize];
@@ -84,25 +98,38 @@ fn write_chain(segment: &Segment, me: usize, done: &[AtomicU64; 2], stop: &Atomi
             pair[8..].copy_from_slice(&seen.to_le_bytes());
         }
         let block = me as u64 * CHAIN + value % CHAIN;
-        segment.write(segment.span(block * BLOCK, BLOCK).unwrap(), &bytes).unwrap();
+        segment
+            .write(segment.span(block * BLOCK, BLOCK).unwrap(), &bytes)
+            .unwrap();
         done[me].store(value, SeqCst);
     }
 }
 
 /// Makes a cut and checks it. The error describes the first mistake.
-fn cut_and_check(segment: &Segment, reader: &SegmentReader, done: &[AtomicU64; 2]) -> Result<(), String> {
+fn cut_and_check(
+    segment: &Segment,
+    reader: &SegmentReader,
+    done: &[AtomicU64; 2],
+) -> Result<(), String> {
     let epoch = segment.epoch() + 1;
     let before = [done[0].load(SeqCst), done[1].load(SeqCst)];
     segment.switch(epoch).unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
-    let blocks: Vec<(u64, u64)> =
-        (0..2 * CHAIN).map(|block| cut_pair(reader, block, epoch, deadline)).collect::<Result<_, _>>()?;
+    let blocks: Vec<(u64, u64)> = (0..2 * CHAIN)
+        .map(|block| cut_pair(reader, block, epoch, deadline))
+        .collect::<Result<_, _>>()?;
     segment.release(epoch);
     segment.end_cut().unwrap();
-    let newest: Vec<u64> =
-        blocks.chunks(CHAIN as usize).map(|chain| chain.iter().map(|pair| pair.0).max().unwrap_or(0)).collect();
+    let newest: Vec<u64> = blocks
+        .chunks(CHAIN as usize)
+        .map(|chain| chain.iter().map(|pair| pair.0).max().unwrap_or(0))
+        .collect();
     for writer in 0..2 {
-        check_chain(&blocks[writer * CHAIN as usize..][..CHAIN as usize], newest[writer], newest[1 - writer])?;
+        check_chain(
+            &blocks[writer * CHAIN as usize..][..CHAIN as usize],
+            newest[writer],
+            newest[1 - writer],
+        )?;
         if newest[writer] < before[writer] {
             return Err(format!(
                 "value {} was written before the cut, but the cut does not contain it",
@@ -114,14 +141,29 @@ fn cut_and_check(segment: &Segment, reader: &SegmentReader, done: &[AtomicU64; 2
 }
 
 /// The pair that fills a block of the cut.
-fn cut_pair(reader: &SegmentReader, block: u64, epoch: u64, deadline: Instant) -> Result<(u64, u64), String> {
+fn cut_pair(
+    reader: &SegmentReader,
+    block: u64,
+    epoch: u64,
+    deadline: Instant,
+) -> Result<(u64, u64), String> {
     let mut bytes = [0; BLOCK as usize];
-    let meta = reader.cut_block(block, epoch, &mut bytes, deadline).map_err(|error| error.to_string())?;
+    let meta = reader
+        .cut_block(block, epoch, &mut bytes, deadline)
+        .map_err(|error| error.to_string())?;
     // Writers continue. That must not change the block in the cut.
-    let again = reader.cut_meta(block, epoch, deadline).map_err(|error| error.to_string())?;
-    assert!(reader.mutant != Mutant::None || again == meta, "block {block} has two change epochs");
+    let again = reader
+        .cut_meta(block, epoch, deadline)
+        .map_err(|error| error.to_string())?;
+    assert!(
+        reader.mutant != Mutant::None || again == meta,
+        "block {block} has two change epochs"
+    );
     // Only without a mutant, because the bytes alone must reveal a mutant.
-    assert!(reader.mutant != Mutant::None || meta.change_epoch < epoch, "block {block} is newer than the cut");
+    assert!(
+        reader.mutant != Mutant::None || meta.change_epoch < epoch,
+        "block {block} is newer than the cut"
+    );
     let pairs = bytes.as_chunks::<16>().0;
     if pairs.iter().any(|pair| *pair != pairs[0]) {
         return Err(format!("block {block} is mixed"));
@@ -136,10 +178,14 @@ fn check_chain(chain: &[(u64, u64)], newest: u64, newest_of_other: u64) -> Resul
         let age = (newest + CHAIN - at as u64) % CHAIN;
         let wanted = newest.saturating_sub(age);
         if newest >= CHAIN && value != wanted {
-            return Err(format!("block {at} of a writer has {value} instead of {wanted}; the newest is {newest}"));
+            return Err(format!(
+                "block {at} of a writer has {value} instead of {wanted}; the newest is {newest}"
+            ));
         }
         if seen > newest_of_other {
-            return Err(format!("value {value} names {seen} of the other writer, which has only {newest_of_other}"));
+            return Err(format!(
+                "value {value} names {seen} of the other writer, which has only {newest_of_other}"
+            ));
         }
     }
     Ok(())
@@ -151,7 +197,11 @@ fn cut_during_writes(cuts: u32, mutant: Mutant) -> Result<(), String> {
     let mut segment = scratch.segment(2 * CHAIN);
     let mut reader = SegmentReader::open(&scratch.cluster, 0).unwrap();
     (segment.mutant, reader.mutant) = (mutant, mutant);
-    let (segment, done, stop) = (&segment, [AtomicU64::new(0), AtomicU64::new(0)], AtomicBool::new(false));
+    let (segment, done, stop) = (
+        &segment,
+        [AtomicU64::new(0), AtomicU64::new(0)],
+        AtomicBool::new(false),
+    );
     thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
         for me in 0..2 {
@@ -174,7 +224,10 @@ fn cuts_during_writes_are_exact() {
 #[test]
 fn mutant_without_shadow_pages_is_found() {
     let result = cut_during_writes(20_000, Mutant::NaiveCopy);
-    assert!(result.is_err(), "20,000 copies without shadow pages passed for exact cuts");
+    assert!(
+        result.is_err(),
+        "20,000 copies without shadow pages passed for exact cuts"
+    );
 }
 
 /// `end_cut` frees shadow pages while writers save blocks in them.
@@ -192,7 +245,9 @@ fn no_writer_uses_freed_shadow_pages() {
                     if stop.load(Relaxed) {
                         return;
                     }
-                    let span = segment.span((writer + round) % 4 * BLOCK + 8 * writer, 8).unwrap();
+                    let span = segment
+                        .span((writer + round) % 4 * BLOCK + 8 * writer, 8)
+                        .unwrap();
                     segment.write(span, &round.to_le_bytes()).unwrap();
                 }
             });
@@ -201,7 +256,9 @@ fn no_writer_uses_freed_shadow_pages() {
             segment.switch(segment.epoch() + 1).unwrap();
             segment.end_cut().unwrap();
             // A writer that saved a page too late would have allocated it again.
-            let allocated = std::os::unix::fs::MetadataExt::blocks(&std::fs::metadata(segment.path()).unwrap()) * 512;
+            let allocated =
+                std::os::unix::fs::MetadataExt::blocks(&std::fs::metadata(segment.path()).unwrap())
+                    * 512;
             assert_eq!(allocated, 4096 + 4096 + 4 * BLOCK + super::SLOTS_BYTES);
         }
     });

@@ -25,7 +25,8 @@ enum Op {
 fn offset() -> impl Strategy<Value = usize> {
     prop_oneof![
         0..K,
-        (0..BLOCKS as usize, 0..16usize).prop_map(|(block, near)| (block * 4096 + near).saturating_sub(8))
+        (0..BLOCKS as usize, 0..16usize)
+            .prop_map(|(block, near)| (block * 4096 + near).saturating_sub(8))
     ]
 }
 
@@ -37,16 +38,26 @@ fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
         (offset(), len(), any::<u8>()).prop_map(|(at, len, seed)| {
             let len = len.min(K - at);
-            Op::Write(at, (0..len).map(|i| (i as u8).wrapping_mul(31).wrapping_add(seed)).collect())
+            Op::Write(
+                at,
+                (0..len)
+                    .map(|i| (i as u8).wrapping_mul(31).wrapping_add(seed))
+                    .collect(),
+            )
         }),
-        (offset(), len(), any::<u8>()).prop_map(|(at, len, byte)| Op::Fill(at, len.min(K - at), byte)),
-        (offset(), offset(), len()).prop_map(|(from, to, len)| Op::Copy(from, to, len.min(K - from.max(to)))),
-        (offset(), len()).prop_map(|(at, len)| Op::Read(at, len.min(K - at))),
-        (offset(), len(), proptest::option::of(0..3 * 4096usize)).prop_map(|(at, len, differ)| Op::Compare(
+        (offset(), len(), any::<u8>()).prop_map(|(at, len, byte)| Op::Fill(
             at,
             len.min(K - at),
-            differ
+            byte
         )),
+        (offset(), offset(), len()).prop_map(|(from, to, len)| Op::Copy(
+            from,
+            to,
+            len.min(K - from.max(to))
+        )),
+        (offset(), len()).prop_map(|(at, len)| Op::Read(at, len.min(K - at))),
+        (offset(), len(), proptest::option::of(0..3 * 4096usize))
+            .prop_map(|(at, len, differ)| Op::Compare(at, len.min(K - at), differ)),
         (offset(), any::<u64>()).prop_map(|(at, delta)| Op::Add8(at / 8 * 8, delta)),
         (offset(), any::<u128>()).prop_map(|(at, new)| Op::Swap16(at / 16 * 16, new)),
         Just(Op::Cut),
@@ -82,7 +93,9 @@ fn apply(segment: &Segment, model: &mut [u8], op: Op) {
             assert_eq!(appended[..3], [7; 3]);
             assert_eq!(appended[3..], model[at..at + len]);
             let mut seen = Vec::new();
-            segment.for_each_block(span(at, len), |bytes| seen.extend_from_slice(bytes)).unwrap();
+            segment
+                .for_each_block(span(at, len), |bytes| seen.extend_from_slice(bytes))
+                .unwrap();
             assert_eq!(seen, model[at..at + len]);
         }
         Op::Compare(at, len, differ) => {
@@ -91,19 +104,32 @@ fn apply(segment: &Segment, model: &mut [u8], op: Op) {
             if let Some(index) = differ {
                 bytes[index] ^= 1;
             }
-            assert_eq!(segment.compare(span(at, len), &bytes).unwrap(), differ.map(|index| index as u64));
+            assert_eq!(
+                segment.compare(span(at, len), &bytes).unwrap(),
+                differ.map(|index| index as u64)
+            );
         }
         Op::Add8(at, delta) => {
             let old = u64::from_le_bytes(model[at..at + 8].try_into().unwrap());
             let new = old.wrapping_add(delta);
             let word = segment.word8(at as u64).unwrap();
-            assert_eq!(segment.update8(word, |old| Some(old.wrapping_add(delta))).unwrap(), old);
+            assert_eq!(
+                segment
+                    .update8(word, |old| Some(old.wrapping_add(delta)))
+                    .unwrap(),
+                old
+            );
             assert_eq!(segment.update8(word, |_| None).unwrap(), new);
             model[at..at + 8].copy_from_slice(&new.to_le_bytes());
         }
         Op::Swap16(at, new) => {
             let old = u128::from_le_bytes(model[at..at + 16].try_into().unwrap());
-            assert_eq!(segment.update16(segment.word16(at as u64).unwrap(), |_| Some(new)).unwrap(), old);
+            assert_eq!(
+                segment
+                    .update16(segment.word16(at as u64).unwrap(), |_| Some(new))
+                    .unwrap(),
+                old
+            );
             model[at..at + 16].copy_from_slice(&new.to_le_bytes());
         }
         Op::Cut => toggle_cut(segment),

@@ -5,7 +5,10 @@ use mcomp_moves::{Gate, Stage};
 use super::Scratch;
 use crate::{BLOCK_BYTES, InvalidWords, Progress, ReadError, Segment, SegmentReader};
 
-const INCOMING: Gate = Gate { stage: Stage::Incoming, attempt: 7 };
+const INCOMING: Gate = Gate {
+    stage: Stage::Incoming,
+    attempt: 7,
+};
 
 fn copy(source: &Segment, target: &Segment) {
     target.set_move_gate(INCOMING);
@@ -21,7 +24,10 @@ fn copy(source: &Segment, target: &Segment) {
 #[test]
 fn the_gate_outlives_its_server_and_stops_readers() {
     let scratch = Scratch::new();
-    let closed = Gate { stage: Stage::Closed, attempt: 300 };
+    let closed = Gate {
+        stage: Stage::Closed,
+        attempt: 300,
+    };
     let segment = scratch.segment(1);
     segment.close_unchanged();
     assert!(!segment.close_for_move(closed), "a restore has begun");
@@ -33,7 +39,10 @@ fn the_gate_outlives_its_server_and_stops_readers() {
     let reader = SegmentReader::open(&scratch.cluster, 0).unwrap();
     let read = || reader.read_as_client(reader.span(0, 1).unwrap(), &mut [0], 1);
     assert!(matches!(read(), Err(ReadError::Restored)));
-    segment.set_move_gate(Gate { stage: Stage::Open, ..closed });
+    segment.set_move_gate(Gate {
+        stage: Stage::Open,
+        ..closed
+    });
     assert!(read().is_ok());
 }
 
@@ -47,28 +56,77 @@ fn a_copy_has_the_state_of_its_source_and_nothing_older() {
     source.switch(5).unwrap();
     source.release(5);
     source.end_cut().unwrap();
-    source.fill(source.span(4096, 2 * 4096).unwrap(), 1).unwrap();
+    source
+        .fill(source.span(4096, 2 * 4096).unwrap(), 1)
+        .unwrap();
     source.lose(2);
     source.set_applied_index(11, 12);
     source.set_pager_token(127, 13);
     source.assign_progress(4095, 14, 15);
-    let progress = Progress { record: 4095, request: 2 };
-    source.accumulate(&[source.span(4096, 1).unwrap()], &[0], Some(progress), |_, _| {}).unwrap();
+    let progress = Progress {
+        record: 4095,
+        request: 2,
+    };
+    source
+        .accumulate(
+            &[source.span(4096, 1).unwrap()],
+            &[0],
+            Some(progress),
+            |_, _| {},
+        )
+        .unwrap();
 
     copy(&source, &target);
     let block_of = |segment: &Segment, block| {
         let mut bytes = [0; BLOCK_BYTES];
-        (segment.read_for_move(block, &mut bytes).unwrap().1, segment.holders(block), bytes)
+        (
+            segment.read_for_move(block, &mut bytes).unwrap().1,
+            segment.holders(block),
+            bytes,
+        )
     };
-    (0..4).for_each(|block| assert_eq!(block_of(&target, block), block_of(&source, block), "block {block}"));
-    assert_eq!((target.torn_blocks(), target.bytes_used(), target.written_seq(3)), (1, 2 * 4096, None));
-    assert_eq!((target.segment_id(), target.epoch(), target.applied_index(11)), (source.segment_id(), 5, 12));
-    assert_eq!((target.pager_tokens().last(), target.finished_parts(progress)), (Some(13), Some(1)));
+    (0..4).for_each(|block| {
+        assert_eq!(
+            block_of(&target, block),
+            block_of(&source, block),
+            "block {block}"
+        )
+    });
+    assert_eq!(
+        (
+            target.torn_blocks(),
+            target.bytes_used(),
+            target.written_seq(3)
+        ),
+        (1, 2 * 4096, None)
+    );
+    assert_eq!(
+        (
+            target.segment_id(),
+            target.epoch(),
+            target.applied_index(11)
+        ),
+        (source.segment_id(), 5, 12)
+    );
+    assert_eq!(
+        (
+            target.pager_tokens().last(),
+            target.finished_parts(progress)
+        ),
+        (Some(13), Some(1))
+    );
     assert!(target.incarnation() > source.incarnation());
 
     target.wipe();
     assert_ne!(target.segment_id(), source.segment_id());
-    assert_eq!((target.log_id(), target.torn_blocks(), target.progress_owner(4095)), (0, 0, None));
+    assert_eq!(
+        (
+            target.log_id(),
+            target.torn_blocks(),
+            target.progress_owner(4095)
+        ),
+        (0, 0, None)
+    );
 }
 
 #[test]
@@ -77,7 +135,13 @@ fn invalid_words_change_nothing() {
     let segment = scratch.segment(1);
     let words = segment.inherited_words();
     let with = |at: usize, value| [&words[..at], &[value], &words[at + 1..]].concat();
-    for invalid in [Vec::new(), words[1..].to_vec(), with(0, 0), with(0, 3), with(1, 0)] {
+    for invalid in [
+        Vec::new(),
+        words[1..].to_vec(),
+        with(0, 0),
+        with(0, 3),
+        with(1, 0),
+    ] {
         assert_eq!(segment.inherit(&invalid), Err(InvalidWords));
     }
     assert_eq!(segment.inherited_words(), words);

@@ -34,7 +34,8 @@ fn only_one_thread_has_the_semaphore() {
             scope.spawn(|| {
                 for _ in 0..5_000 {
                     let _guard = lock(&word);
-                    // Two accesses instead of an atomic increment: only the semaphore prevents lost counts.
+                    // Two accesses instead of an atomic increment: only the semaphore prevents lost
+                    // counts.
                     let seen = counter.load(Relaxed);
                     counter.store(seen + 1, Relaxed);
                 }

@@ -15,10 +15,29 @@ fn spans_outside_the_segment_are_rejected() {
 
 #[test]
 fn block_spans_cover_a_span_exactly() {
-    let parts: Vec<BlockSpan> = Span::new(4000, 4300, 16384).unwrap().block_spans().collect();
-    let part = |block, within, len_bytes, skip_bytes| BlockSpan { block, within, len_bytes, skip_bytes };
-    assert_eq!(parts, [part(0, 4000, 96, 0), part(1, 0, 4096, 96), part(2, 0, 108, 4192)]);
-    let mut backwards: Vec<BlockSpan> = Span::new(4000, 4300, 16384).unwrap().block_spans().rev().collect();
+    let parts: Vec<BlockSpan> = Span::new(4000, 4300, 16384)
+        .unwrap()
+        .block_spans()
+        .collect();
+    let part = |block, within, len_bytes, skip_bytes| BlockSpan {
+        block,
+        within,
+        len_bytes,
+        skip_bytes,
+    };
+    assert_eq!(
+        parts,
+        [
+            part(0, 4000, 96, 0),
+            part(1, 0, 4096, 96),
+            part(2, 0, 108, 4192)
+        ]
+    );
+    let mut backwards: Vec<BlockSpan> = Span::new(4000, 4300, 16384)
+        .unwrap()
+        .block_spans()
+        .rev()
+        .collect();
     backwards.reverse();
     assert_eq!(backwards, parts);
     assert_eq!(Span::new(4096, 0, 16384).unwrap().block_spans().count(), 0);

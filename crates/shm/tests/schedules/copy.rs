@@ -1,4 +1,5 @@
-//! Replacement for `src/copy.rs`: it copies words of the model's memory, each in a step of the schedule.
+//! Replacement for `src/copy.rs`: it copies words of the model's memory, each in a step of the
+//! schedule.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -26,12 +27,19 @@ fn at(address: *const u8) -> Option<Named> {
 }
 
 fn steps(len_bytes: usize) -> impl Iterator<Item = usize> {
-    assert!(len_bytes.is_multiple_of(8), "{len_bytes} bytes are not whole words");
+    assert!(
+        len_bytes.is_multiple_of(8),
+        "{len_bytes} bytes are not whole words"
+    );
     (0..len_bytes).step_by(8)
 }
 
 fn load(word: Named) -> u64 {
-    if machine::access(true) { memory::load(machine::me(), word.word, Relaxed) } else { 0 }
+    if machine::access(true) {
+        memory::load(machine::me(), word.word, Relaxed)
+    } else {
+        0
+    }
 }
 
 fn store(word: Named, value: u64) {
@@ -47,7 +55,8 @@ pub(crate) unsafe fn from_shared(shared: *const u8, private: *mut u8, len_bytes:
     for step in steps(len_bytes) {
         // SAFETY: the caller's promise.
         let (from, to) = unsafe { (shared.add(step), private.add(step).cast::<u64>()) };
-        // SAFETY: a slot's page is in the array of a `Map` and aligned, and one thread runs at a time.
+        // SAFETY: a slot's page is in the array of a `Map` and aligned, and one thread runs at a
+        // time.
         let value = at(from).map_or_else(|| unsafe { from.cast::<u64>().read() }, load);
         // SAFETY: as for `from`.
         unsafe { to.write_unaligned(value) };
@@ -61,7 +70,12 @@ pub(crate) unsafe fn to_shared(private: *const u8, shared: *mut u8, len_bytes: u
     let caller = Location::caller();
     for step in steps(len_bytes) {
         // SAFETY: the caller's promise.
-        let (value, to) = unsafe { (private.add(step).cast::<u64>().read_unaligned(), shared.add(step)) };
+        let (value, to) = unsafe {
+            (
+                private.add(step).cast::<u64>().read_unaligned(),
+                shared.add(step),
+            )
+        };
         let to = at(to).expect("a word of a block");
         if machine::access(true) {
             mistake::store_in_time(caller, to.name, move || store(to, value));

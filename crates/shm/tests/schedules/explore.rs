@@ -1,7 +1,8 @@
 //! Runs a model under many schedules: all with a limited number of preemptions, or random ones.
 //!
-//! shuttle provides the threads, the random schedulers, and the printed schedule of a failure. This test adds [`Exhaustive`],
-//! which also tries each value that a load may return, and threads that can die.
+//! shuttle provides the threads, the random schedulers, and the printed schedule of a failure. This
+//! test adds [`Exhaustive`], which also tries each value that a load may return, and threads that
+//! can die.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -37,8 +38,8 @@ pub(crate) fn point() {
 
 /// Tries all schedules with a limited number of preemptions, and in each all values of each load.
 ///
-/// This is a depth-first search. Each execution repeats the choices of the previous one up to the last choice with an untried
-/// option, and takes that option.
+/// This is a depth-first search. Each execution repeats the choices of the previous one up to the
+/// last choice with an untried option, and takes that option.
 struct Exhaustive {
     choices: Vec<Choice>,
     /// Index of the next choice in this execution.
@@ -83,7 +84,11 @@ impl Exhaustive {
 impl Scheduler for Exhaustive {
     fn new_execution(&mut self) -> Option<Schedule> {
         if self.has_begun {
-            while self.choices.last().is_some_and(|choice| choice.way + 1 == choice.ways) {
+            while self
+                .choices
+                .last()
+                .is_some_and(|choice| choice.way + 1 == choice.ways)
+            {
                 self.choices.pop();
             }
             self.choices.last_mut()?.way += 1;
@@ -93,10 +98,18 @@ impl Scheduler for Exhaustive {
         Some(Schedule::new(0))
     }
 
-    fn next_task(&mut self, runnable: &[&Task], current: Option<TaskId>, is_yielding: bool) -> Option<TaskId> {
+    fn next_task(
+        &mut self,
+        runnable: &[&Task],
+        current: Option<TaskId>,
+        is_yielding: bool,
+    ) -> Option<TaskId> {
         // shuttle also offers sleeping threads, as spurious wakes.
-        let awake: Vec<TaskId> =
-            runnable.iter().map(|task| task.id()).filter(|task| !machine::is_asleep(usize::from(*task))).collect();
+        let awake: Vec<TaskId> = runnable
+            .iter()
+            .map(|task| task.id())
+            .filter(|task| !machine::is_asleep(usize::from(*task)))
+            .collect();
         let current = current.filter(|current| awake.contains(current));
         let others = awake.iter().copied().filter(|task| Some(*task) != current);
         let ways: Vec<TaskId> = match current {
@@ -131,7 +144,11 @@ pub(crate) trait Model: Fn() + Send + Sync + Clone + 'static {}
 
 impl<T: Fn() + Send + Sync + Clone + 'static> Model for T {}
 
-fn run(scheduler: impl Scheduler + 'static, persistence: FailurePersistence, model: impl Model) -> usize {
+fn run(
+    scheduler: impl Scheduler + 'static,
+    persistence: FailurePersistence,
+    model: impl Model,
+) -> usize {
     Runner::new(scheduler, config(persistence)).run(move || {
         memory::clear();
         machine::clear();
@@ -141,28 +158,50 @@ fn run(scheduler: impl Scheduler + 'static, persistence: FailurePersistence, mod
     })
 }
 
-/// Runs the model under all schedules with at most so many preemptions. A failure occurs in each run of the test.
+/// Runs the model under all schedules with at most so many preemptions. A failure occurs in each
+/// run of the test.
 pub(crate) fn all(preemptions_max: usize, model: impl Model) {
-    let executions = run(Exhaustive::new(preemptions_max, usize::MAX), FailurePersistence::None, model);
+    let executions = run(
+        Exhaustive::new(preemptions_max, usize::MAX),
+        FailurePersistence::None,
+        model,
+    );
     eprintln!("{executions} executions: all with at most {preemptions_max} preemptions");
 }
 
-/// Runs the model under so many random schedules. Half of them are of the kind that finds rare orders (PCT).
+/// Runs the model under so many random schedules. Half of them are of the kind that finds rare
+/// orders (PCT).
 pub(crate) fn random(executions: usize, model: impl Model) {
-    let seed = std::env::var("MCOMP_TEST_SEED").map_or_else(|_| new_seed(), |text| text.parse().expect("a number"));
+    let seed = std::env::var("MCOMP_TEST_SEED")
+        .map_or_else(|_| new_seed(), |text| text.parse().expect("a number"));
     eprintln!("repeat with MCOMP_TEST_SEED={seed}");
     let half = scaled(executions as u64 / 2) as usize;
-    run(RandomScheduler::new_from_seed(seed, half), FailurePersistence::Print, model.clone());
-    run(PctScheduler::new_from_seed(seed, 4, half), FailurePersistence::Print, model);
+    run(
+        RandomScheduler::new_from_seed(seed, half),
+        FailurePersistence::Print,
+        model.clone(),
+    );
+    run(
+        PctScheduler::new_from_seed(seed, 4, half),
+        FailurePersistence::Print,
+        model,
+    );
 }
 
-/// Runs the model under so many schedules, the same ones each time, to find the places that it reaches.
+/// Runs the model under so many schedules, the same ones each time, to find the places that it
+/// reaches.
 pub(crate) fn sample(executions: usize, model: impl Model) {
-    run(RandomScheduler::new_from_seed(1, executions), FailurePersistence::Print, model);
+    run(
+        RandomScheduler::new_from_seed(1, executions),
+        FailurePersistence::Print,
+        model,
+    );
 }
 
 fn new_seed() -> u64 {
-    std::time::UNIX_EPOCH.elapsed().map_or(0, |now| now.as_micros() as u64)
+    std::time::UNIX_EPOCH
+        .elapsed()
+        .map_or(0, |now| now.as_micros() as u64)
 }
 
 /// Whether the model fails in one of so many executions, half of them random and half systematic.
@@ -170,7 +209,11 @@ pub(crate) fn fails(executions: usize, model: impl Model) -> bool {
     // A scale below 1 would let mistakes pass.
     let half = executions.max(scaled(executions as u64) as usize) / 2;
     let fails_with = |scheduler: Box<dyn Scheduler + Send>| {
-        catch_unwind(AssertUnwindSafe(|| run(scheduler, FailurePersistence::None, model.clone()))).is_err()
+        catch_unwind(AssertUnwindSafe(|| {
+            run(scheduler, FailurePersistence::None, model.clone())
+        }))
+        .is_err()
     };
-    fails_with(Box::new(RandomScheduler::new_from_seed(1, half))) || fails_with(Box::new(Exhaustive::new(2, half)))
+    fails_with(Box::new(RandomScheduler::new_from_seed(1, half)))
+        || fails_with(Box::new(Exhaustive::new(2, half)))
 }

@@ -1,6 +1,8 @@
-//! Replacement for `src/layout.rs`: the words of a header, a block and a redo slot that the protocol uses.
+//! Replacement for `src/layout.rs`: the words of a header, a block and a redo slot that the
+//! protocol uses.
 //!
-//! Words whose memory order matters are words of the model's memory. The others are plain, which keeps models small.
+//! Words whose memory order matters are words of the model's memory. The others are plain, which
+//! keeps models small.
 
 use crate::sync::atomic::{AtomicU32, AtomicU64};
 
@@ -35,7 +37,11 @@ pub(crate) enum SegmentState {
 
 impl SegmentState {
     pub(crate) fn from_word(word: u32) -> SegmentState {
-        [SegmentState::Retired, SegmentState::Serving, SegmentState::Clean][word as usize]
+        [
+            SegmentState::Retired,
+            SegmentState::Serving,
+            SegmentState::Clean,
+        ][word as usize]
     }
 }
 
@@ -124,5 +130,9 @@ impl RedoRecord {
 }
 
 fn semaphore(name: &'static str, of: u64, has_conflicts: bool) -> AtomicU32 {
-    if has_conflicts { AtomicU32::shared(name, of, 0) } else { AtomicU32::plain(name, 0) }
+    if has_conflicts {
+        AtomicU32::shared(name, of, 0)
+    } else {
+        AtomicU32::plain(name, 0)
+    }
 }

@@ -1,7 +1,8 @@
 //! Threads of a model: start, sleep and death.
 //!
-//! A killed thread has executed its instructions up to some point and none after it. Here every access to shared memory is such
-//! a point. A thread dies by unwinding, and its destructors have no effect on the shared memory.
+//! A killed thread has executed its instructions up to some point and none after it. Here every
+//! access to shared memory is such a point. A thread dies by unwinding, and its destructors have no
+//! effect on the shared memory.
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -59,14 +60,24 @@ pub(crate) fn clear() {
 
 /// Creates a word with a name.
 pub(crate) fn named(name: &'static str, of: u64, value: u64) -> Named {
-    let named = Named { name, of, word: memory::word(value) };
+    let named = Named {
+        name,
+        of,
+        word: memory::word(value),
+    };
     with(|machine| machine.words.push(named));
     named
 }
 
 /// The word `name` of a block or slot.
 pub(crate) fn word_of(name: &str, of: u64) -> Word {
-    let word = with(|machine| machine.words.iter().find(|word| word.name == name && word.of == of).copied());
+    let word = with(|machine| {
+        machine
+            .words
+            .iter()
+            .find(|word| word.name == name && word.of == of)
+            .copied()
+    });
     word.expect("a word of the model").word
 }
 
@@ -131,7 +142,8 @@ pub(crate) fn survive() {
     memory::see_all(me());
 }
 
-/// Called before each access to shared memory. Returns `false` if the thread is dying, and the access has no effect.
+/// Called before each access to shared memory. Returns `false` if the thread is dying, and the
+/// access has no effect.
 pub(crate) fn access(is_point: bool) -> bool {
     if std::thread::panicking() {
         return false;
@@ -146,7 +158,10 @@ pub(crate) fn access(is_point: bool) -> bool {
     });
     let dies = dies
         || thread_state(me, |state| {
-            state.left.as_mut().is_some_and(|left| left.checked_sub(1).map(|less| *left = less).is_none())
+            state
+                .left
+                .as_mut()
+                .is_some_and(|left| left.checked_sub(1).map(|less| *left = less).is_none())
         });
     if dies {
         die();
@@ -155,8 +170,15 @@ pub(crate) fn access(is_point: bool) -> bool {
 }
 
 fn die() -> ! {
-    // Wakes all sleepers. If the whole server dies, they die as well. Otherwise they continue to sleep.
-    let handles: Vec<_> = with(|machine| machine.threads.iter().filter_map(|state| state.handle.clone()).collect());
+    // Wakes all sleepers. If the whole server dies, they die as well. Otherwise they continue to
+    // sleep.
+    let handles: Vec<_> = with(|machine| {
+        machine
+            .threads
+            .iter()
+            .filter_map(|state| state.handle.clone())
+            .collect()
+    });
     handles.iter().for_each(shuttle::thread::Thread::unpark);
     resume_unwind(Box::new(Death))
 }
@@ -181,12 +203,19 @@ pub(crate) fn sleep(word: Named, seen: u64) {
 
 /// Whether a thread sleeps until a wake.
 pub(crate) fn is_asleep(thread: usize) -> bool {
-    with(|machine| machine.sleepers.iter().any(|(sleeper, _)| *sleeper == thread))
+    with(|machine| {
+        machine
+            .sleepers
+            .iter()
+            .any(|(sleeper, _)| *sleeper == thread)
+    })
 }
 
 /// Wakes all threads that sleep on the word.
 pub(crate) fn wake_all(word: Named) {
-    while with(|machine| machine.sleepers.iter().any(|(_, on)| *on == word)) && !mistake::is_wake_lost() {
+    while with(|machine| machine.sleepers.iter().any(|(_, on)| *on == word))
+        && !mistake::is_wake_lost()
+    {
         wake(word);
     }
 }

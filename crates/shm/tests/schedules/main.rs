@@ -1,20 +1,22 @@
 //! Model checking of the protocol of blocks, cuts and semaphores.
 //!
-//! The files of `src` with the protocol are compiled a second time, unchanged, on a model of the machine. A test decides when
-//! each thread continues. Loads return every value that the C++ memory model allows. Threads can die at any access, and the
-//! machine can make mistakes on purpose.
+//! The files of `src` with the protocol are compiled a second time, unchanged, on a model of the
+//! machine. A test decides when each thread continues. Loads return every value that the C++ memory
+//! model allows. Threads can die at any access, and the machine can make mistakes on purpose.
 //!
-//! Small models run under all schedules with a few preemptions, larger ones under random schedules. Random tests print the
-//! seed that repeats a failure. `MCOMP_TEST_SCALE=100` runs a hundred times as many random schedules.
+//! Small models run under all schedules with a few preemptions, larger ones under random schedules.
+//! Random tests print the seed that repeats a failure. `MCOMP_TEST_SCALE=100` runs a hundred times
+//! as many random schedules.
 //!
 //! Leaves out:
 //! - compiler fences, because the machine executes instructions in program order;
 //! - copies with inline assembly, because the model copies words;
-//! - the kernel's part (`pread`, holes, futexes), whose assumed behaviour is in `sync` and `shadow`;
+//! - the kernel's part (`pread`, holes, futexes), whose assumed behaviour is in `sync` and
+//!   `shadow`;
 //! - the limits of the memory model in `memory`.
 #![allow(unsafe_code, dead_code, unreachable_pub)]
-// UNSAFETY: the protocol copies through raw pointers. Here they are addresses in an array of this process, which `map` creates
-// and only `copy` accesses.
+// UNSAFETY: the protocol copies through raw pointers. Here they are addresses in an array of this
+// process, which `map` creates and only `copy` accesses.
 
 // The protocol.
 #[path = "../../src/accumulate.rs"]

@@ -15,7 +15,8 @@ pub(crate) struct Regions {
     pub(crate) k_bytes: u64,
     pub(crate) slot_count: u32,
     pub(crate) progress_count: u32,
-    /// Whether threads may compete for a semaphore. Otherwise semaphores are plain words, and no steps of the schedule.
+    /// Whether threads may compete for a semaphore. Otherwise semaphores are plain words, and no
+    /// steps of the schedule.
     pub(crate) has_conflicts: bool,
 }
 
@@ -32,8 +33,8 @@ impl Regions {
 
 /// A segment in an array.
 ///
-/// For blocks and shadow pages the array only provides addresses, by which `copy` finds the words of the model's memory. The
-/// pages of redo slots are in the array itself.
+/// For blocks and shadow pages the array only provides addresses, by which `copy` finds the words
+/// of the model's memory. The pages of redo slots are in the array itself.
 pub(crate) struct Map {
     regions: Regions,
     header: SegmentHeader,
@@ -52,10 +53,16 @@ unsafe impl Sync for Map {}
 impl Map {
     pub(crate) fn new(regions: Regions) -> Map {
         let (blocks, slots) = (regions.blocks() as usize, regions.slot_count as usize);
-        let array: Box<[_]> = (0..(2 * blocks + slots) * WORDS).map(|_| UnsafeCell::new(0)).collect();
+        let array: Box<[_]> = (0..(2 * blocks + slots) * WORDS)
+            .map(|_| UnsafeCell::new(0))
+            .collect();
         let mut words = Vec::new();
         for (at, cell) in array[..2 * blocks * WORDS].iter().enumerate() {
-            let name = if at < blocks * WORDS { "data" } else { "shadow" };
+            let name = if at < blocks * WORDS {
+                "data"
+            } else {
+                "shadow"
+            };
             let named = machine::named(name, (at / WORDS % blocks) as u64, 0);
             copy::register(cell.get().addr(), named);
             words.push(AtomicU64::of(named));
@@ -63,10 +70,16 @@ impl Map {
         Map {
             regions,
             header: SegmentHeader::new(),
-            entries: (0..regions.blocks()).map(|block| BlockEntry::new(block, regions.has_conflicts)).collect(),
-            slots: (0..regions.slot_count).map(|slot| RedoRecord::new(slot.into(), regions.has_conflicts)).collect(),
+            entries: (0..regions.blocks())
+                .map(|block| BlockEntry::new(block, regions.has_conflicts))
+                .collect(),
+            slots: (0..regions.slot_count)
+                .map(|slot| RedoRecord::new(slot.into(), regions.has_conflicts))
+                .collect(),
             progress: (0..regions.progress_count)
-                .map(|_| ProgressRecord { word: AtomicU64::plain("progress", 0) })
+                .map(|_| ProgressRecord {
+                    word: AtomicU64::plain("progress", 0),
+                })
                 .collect(),
             words,
             array,

@@ -1,16 +1,19 @@
-//! A memory whose loads may return old values: the part of the C++20 memory model that the protocol needs.
+//! A memory whose loads may return old values: the part of the C++20 memory model that the protocol
+//! needs.
 //!
-//! Each word keeps all its values in the order of the stores. Each thread has a *view*: for each word, the oldest value that the
-//! thread may still see. A load returns any value from there on, and the explorer tries them all. A view grows with the
-//! thread's own accesses, acquire loads of release stores, fences, and the order of all SeqCst operations. This is the
-//! operational form of RC11 by Kang and others ("promising semantics", here without promises), without the subtleties of
-//! psc. `proof_memory` compares it with the known litmus tests.
+//! Each word keeps all its values in the order of the stores. Each thread has a *view*: for each
+//! word, the oldest value that the thread may still see. A load returns any value from there on,
+//! and the explorer tries them all. A view grows with the thread's own accesses, acquire loads of
+//! release stores, fences, and the order of all SeqCst operations. This is the operational form of
+//! RC11 by Kang and others ("promising semantics", here without promises), without the subtleties
+//! of psc. `proof_memory` compares it with the known litmus tests.
 //!
 //! Leaves out:
-//! - Load buffering: a load never returns a value that is stored later. A store would have to overtake an earlier load. Readers
-//!   of the protocol do not store, and its writers end with release stores.
-//! - Other orders of the stores to one word than that of their execution. No word of the protocol has two writers at the same
-//!   time, except for read-modify-writes.
+//! - Load buffering: a load never returns a value that is stored later. A store would have to
+//!   overtake an earlier load. Readers of the protocol do not store, and its writers end with
+//!   release stores.
+//! - Other orders of the stores to one word than that of their execution. No word of the protocol
+//!   has two writers at the same time, except for read-modify-writes.
 //! - Old values in a compare-and-swap that fails: it sees the newest value.
 
 use std::cell::RefCell;
@@ -48,7 +51,8 @@ struct Thread {
     acquirable: View,
     /// View that a relaxed store passes on: that of the last release fence.
     released: View,
-    /// Whether the next load returns the newest value. True after a wait, because no store stays invisible for ever.
+    /// Whether the next load returns the newest value. True after a wait, because no store stays
+    /// invisible for ever.
     is_fresh: bool,
 }
 
@@ -72,14 +76,25 @@ fn with<T>(act: impl FnOnce(&mut Memory) -> T) -> T {
 
 /// Resets the memory for a new execution.
 pub(crate) fn clear() {
-    with(|memory| *memory = Memory { threads: vec![Thread::default()], ..Memory::default() });
+    with(|memory| {
+        *memory = Memory {
+            threads: vec![Thread::default()],
+            ..Memory::default()
+        }
+    });
 }
 
 /// Creates a word. All threads see its first value.
 pub(crate) fn word(value: u64) -> Word {
     with(|memory| {
-        assert!(memory.words.len() < WORDS_MAX, "more than {WORDS_MAX} words");
-        memory.words.push(vec![Message { value, view: View::default() }]);
+        assert!(
+            memory.words.len() < WORDS_MAX,
+            "more than {WORDS_MAX} words"
+        );
+        memory.words.push(vec![Message {
+            value,
+            view: View::default(),
+        }]);
         Word((memory.words.len() - 1) as u16)
     })
 }
@@ -130,12 +145,17 @@ impl Memory {
         message.value
     }
 
-    /// Appends a value. A read-modify-write also passes on the view of the value that it replaces, `passed_on`.
+    /// Appends a value. A read-modify-write also passes on the view of the value that it replaces,
+    /// `passed_on`.
     fn append(&mut self, thread: usize, word: Word, value: u64, order: Ordering, passed_on: View) {
         let (at, time) = (usize::from(word.0), self.newest(word) + 1);
         let mine = &mut self.threads[thread];
         mine.now.0[at] = time;
-        let mut view = if releases(order) { mine.now } else { mine.released };
+        let mut view = if releases(order) {
+            mine.now
+        } else {
+            mine.released
+        };
         view.join(&passed_on);
         view.0[at] = time;
         mine.acquirable.join(&view);
@@ -164,12 +184,22 @@ pub(crate) fn store(thread: usize, word: Word, value: u64, order: Ordering) {
 }
 
 /// Replaces the newest value with the result of `change`, if there is one. Returns the old value.
-pub(crate) fn modify(thread: usize, word: Word, order: Ordering, change: impl FnOnce(u64) -> Option<u64>) -> u64 {
+pub(crate) fn modify(
+    thread: usize,
+    word: Word,
+    order: Ordering,
+    change: impl FnOnce(u64) -> Option<u64>,
+) -> u64 {
     with(|memory| {
         let newest = memory.newest(word);
         let old = memory.words[usize::from(word.0)][usize::from(newest)].value;
         let new = change(old);
-        memory.see(thread, word, newest, if new.is_some() { order } else { Relaxed });
+        memory.see(
+            thread,
+            word,
+            newest,
+            if new.is_some() { order } else { Relaxed },
+        );
         if let Some(new) = new {
             let passed_on = memory.words[usize::from(word.0)][usize::from(newest)].view;
             memory.append(thread, word, new, order, passed_on);
@@ -181,7 +211,11 @@ pub(crate) fn modify(thread: usize, word: Word, order: Ordering, change: impl Fn
 /// A fence in a thread.
 pub(crate) fn fence(thread: usize, order: Ordering) {
     with(|memory| {
-        let Memory { threads, consistent, .. } = memory;
+        let Memory {
+            threads,
+            consistent,
+            ..
+        } = memory;
         let mine = &mut threads[thread];
         if acquires(order) {
             let acquirable = mine.acquirable;
@@ -202,7 +236,8 @@ pub(crate) fn wait(thread: usize) {
     with(|memory| memory.thread(thread).is_fresh = true);
 }
 
-/// Current view of a thread. The threads that it starts and the thread that joins it inherit this view.
+/// Current view of a thread. The threads that it starts and the thread that joins it inherit this
+/// view.
 pub(crate) fn view(thread: usize) -> View {
     with(|memory| memory.thread(thread).now)
 }
@@ -214,13 +249,20 @@ pub(crate) fn extend_view(thread: usize, other: &View) {
 
 /// Newest value of a word.
 pub(crate) fn newest(word: Word) -> u64 {
-    with(|memory| memory.words[usize::from(word.0)].last().expect("a word has a value").value)
+    with(|memory| {
+        memory.words[usize::from(word.0)]
+            .last()
+            .expect("a word has a value")
+            .value
+    })
 }
 
 /// Lets a thread see the newest value of every word.
 pub(crate) fn see_all(thread: usize) {
     with(|memory| {
-        let newest: Vec<u16> = (0..memory.words.len()).map(|at| (memory.words[at].len() - 1) as u16).collect();
+        let newest: Vec<u16> = (0..memory.words.len())
+            .map(|at| (memory.words[at].len() - 1) as u16)
+            .collect();
         memory.thread(thread).now.0[..newest.len()].copy_from_slice(&newest);
     });
 }

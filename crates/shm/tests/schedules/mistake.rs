@@ -1,7 +1,7 @@
 //! Deliberate mistakes of the machine.
 //!
-//! A [`Mistake`] makes the machine execute the unchanged protocol wrongly: with a weaker memory order at one line, with a late
-//! store, or with an early or missing load.
+//! A [`Mistake`] makes the machine execute the unchanged protocol wrongly: with a weaker memory
+//! order at one line, with a late store, or with an early or missing load.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -12,7 +12,8 @@ use crate::explore::point;
 use crate::machine::{self, access, me, thread_state};
 use crate::{memory, sync};
 
-/// A line of the protocol with a memory order. `what` is the name of the word, the operation and the order.
+/// A line of the protocol with a memory order. `what` is the name of the word, the operation and
+/// the order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Site {
     pub(crate) file: &'static str,
@@ -26,11 +27,24 @@ pub(crate) enum Mistake {
     /// The memory order is `to` at these sites. A relaxed fence has no effect.
     Weaker { sites: Vec<Site>, to: Ordering },
     /// Stores to `what` in `file` happen after the next change of `until`.
-    Late { file: &'static str, what: &'static str, until: &'static str },
-    /// The load of `what` in `file` happens together with the earlier load of `at`, a word of the same block.
-    Early { file: &'static str, what: &'static str, at: &'static str },
+    Late {
+        file: &'static str,
+        what: &'static str,
+        until: &'static str,
+    },
+    /// The load of `what` in `file` happens together with the earlier load of `at`, a word of the
+    /// same block.
+    Early {
+        file: &'static str,
+        what: &'static str,
+        at: &'static str,
+    },
     /// The load of `what` in `file` is skipped, and returns `value`.
-    Skipped { file: &'static str, what: &'static str, value: u64 },
+    Skipped {
+        file: &'static str,
+        what: &'static str,
+        value: u64,
+    },
     /// A lock of a free semaphore does not set the bit for waiting threads.
     NoWaitersBit,
     /// A wake has no effect.
@@ -59,22 +73,33 @@ pub(crate) fn sites_of(act: impl FnOnce()) -> BTreeSet<Site> {
 
 /// File name of a line in the protocol, `None` for lines of the model.
 fn protocol_file(at: &Location<'static>) -> Option<&'static str> {
-    at.file().contains("/../../src/").then(|| at.file().rsplit('/').next().unwrap_or_default())
+    at.file()
+        .contains("/../../src/")
+        .then(|| at.file().rsplit('/').next().unwrap_or_default())
 }
 
 /// Memory order to use at a site. It is called at each access, so it compares the line first.
-pub(crate) fn order_at(at: &'static Location<'static>, what: impl Fn() -> String, order: Ordering) -> Ordering {
+pub(crate) fn order_at(
+    at: &'static Location<'static>,
+    what: impl Fn() -> String,
+    order: Ordering,
+) -> Ordering {
     if order == Ordering::Relaxed {
         return order;
     }
     let site = || {
         let (file, line) = (protocol_file(at)?, at.line());
-        Some(Site { file, line, what: format!("{} {order:?}", what()) })
+        Some(Site {
+            file,
+            line,
+            what: format!("{} {order:?}", what()),
+        })
     };
     SITES.with_borrow_mut(|sites| sites.iter_mut().for_each(|sites| sites.extend(site())));
     MISTAKE.with_borrow(|mistake| match mistake {
         Some(Mistake::Weaker { sites, to })
-            if sites.iter().any(|weak| weak.line == at.line()) && site().is_some_and(|site| sites.contains(&site)) =>
+            if sites.iter().any(|weak| weak.line == at.line())
+                && site().is_some_and(|site| sites.contains(&site)) =>
         {
             *to
         }
@@ -83,10 +108,15 @@ pub(crate) fn order_at(at: &'static Location<'static>, what: impl Fn() -> String
 }
 
 /// Result of `ask` for the current mistake, if there is one and `at` is in the protocol.
-fn mistake_at<T>(at: &Location<'static>, ask: impl FnOnce(&Mistake, &str) -> Option<T>) -> Option<T> {
+fn mistake_at<T>(
+    at: &Location<'static>,
+    ask: impl FnOnce(&Mistake, &str) -> Option<T>,
+) -> Option<T> {
     MISTAKE.with_borrow(|mistake| {
         // Weaker orders are handled in `order_at`. This is the most common case.
-        let mistake = mistake.as_ref().filter(|mistake| !matches!(mistake, Mistake::Weaker { .. }))?;
+        let mistake = mistake
+            .as_ref()
+            .filter(|mistake| !matches!(mistake, Mistake::Weaker { .. }))?;
         ask(mistake, protocol_file(at)?)
     })
 }
@@ -121,13 +151,22 @@ pub(crate) fn skipped_load(at: &'static Location<'static>, name: &str) -> Option
 
 /// Value that a compare-and-swap of a semaphore stores.
 pub(crate) fn mistaken_exchange(from: u64, to: u64) -> u64 {
-    let is_forgetful = MISTAKE.with_borrow(|mistake| matches!(mistake, Some(Mistake::NoWaitersBit)));
+    let is_forgetful =
+        MISTAKE.with_borrow(|mistake| matches!(mistake, Some(Mistake::NoWaitersBit)));
     let thread_id = u64::from(sync::THREAD_ID);
-    if is_forgetful && from & thread_id == 0 { to & thread_id } else { to }
+    if is_forgetful && from & thread_id == 0 {
+        to & thread_id
+    } else {
+        to
+    }
 }
 
 /// Makes a store now, or later if the machine is mistaken about it.
-pub(crate) fn store_in_time(at: &'static Location<'static>, name: &'static str, store: impl FnOnce() + 'static) {
+pub(crate) fn store_in_time(
+    at: &'static Location<'static>,
+    name: &'static str,
+    store: impl FnOnce() + 'static,
+) {
     let is_late = mistake_at(at, |mistake, in_file| match mistake {
         Mistake::Late { file, what, .. } if *file == in_file && *what == name => Some(()),
         _ => None,
@@ -142,8 +181,9 @@ pub(crate) fn store_in_time(at: &'static Location<'static>, name: &'static str, 
 
 /// Executes the stores that a mistake delays until this change of `name`.
 pub(crate) fn changed(name: &str) {
-    let is_awaited =
-        MISTAKE.with_borrow(|mistake| matches!(mistake, Some(Mistake::Late { until, .. }) if *until == name));
+    let is_awaited = MISTAKE.with_borrow(
+        |mistake| matches!(mistake, Some(Mistake::Late { until, .. }) if *until == name),
+    );
     if is_awaited {
         let late = thread_state(me(), |state| std::mem::take(&mut state.late));
         for store in late {

@@ -1,5 +1,6 @@
-//! Death of a server at any access of an accumulation, and of the next one at any access of its recovery or of the repeated
-//! request. Each operand counts exactly once. With each known mistake, one counts twice or not at all.
+//! Death of a server at any access of an accumulation, and of the next one at any access of its
+//! recovery or of the repeated request. Each operand counts exactly once. With each known mistake,
+//! one counts twice or not at all.
 
 use std::sync::Arc;
 
@@ -15,20 +16,34 @@ use crate::sync::atomic::Ordering::Relaxed;
 const REQUEST_ACCESSES: usize = 100;
 const RECOVERY_ACCESSES: usize = 40;
 
-const FIRST: Progress = Progress { record: 1, request: 7 };
-const SECOND: Progress = Progress { record: 1, request: 9 };
+const FIRST: Progress = Progress {
+    record: 1,
+    request: 7,
+};
+const SECOND: Progress = Progress {
+    record: 1,
+    request: 9,
+};
 
 fn add(words: &mut [u8], operands: &[u8]) {
-    for (word, operand) in words.as_chunks_mut().0.iter_mut().zip(operands.as_chunks().0) {
+    for (word, operand) in words
+        .as_chunks_mut()
+        .0
+        .iter_mut()
+        .zip(operands.as_chunks().0)
+    {
         *word = (u64::from_le_bytes(*word) + u64::from_le_bytes(*operand)).to_le_bytes();
     }
 }
 
-/// Adds [1, 102, 10, 0] to the words of two blocks. The first span has two parts, and the second one repeats a word.
+/// Adds [1, 102, 10, 0] to the words of two blocks. The first span has two parts, and the second
+/// one repeats a word.
 fn request(segment: &Segment, progress: Progress, combine: impl Fn(&mut [u8], &[u8])) {
     let spans = [segment.part(0, 0, 24), segment.part(0, 8, 8)];
     let operands = [1u64, 2, 10, 100].map(u64::to_le_bytes);
-    segment.accumulate(&spans, operands.as_flattened(), Some(progress), combine).expect("not torn");
+    segment
+        .accumulate(&spans, operands.as_flattened(), Some(progress), combine)
+        .expect("not torn");
 }
 
 fn correct_request(segment: &Segment, progress: Progress) {
@@ -36,11 +51,20 @@ fn correct_request(segment: &Segment, progress: Progress) {
 }
 
 fn recover(segment: &Segment) {
-    assert_eq!(recover_blocks(&segment.map, end_old_cut(segment.header())).torn, 0, "a record was incomplete");
+    assert_eq!(
+        recover_blocks(&segment.map, end_old_cut(segment.header())).torn,
+        0,
+        "a record was incomplete"
+    );
 }
 
-/// Runs `act` in a server that dies at any access, or after all of them. `accesses` exceeds their number.
-fn run_and_die(segment: &Arc<Segment>, accesses: usize, act: impl FnOnce(&Segment) + Send + 'static) {
+/// Runs `act` in a server that dies at any access, or after all of them. `accesses` exceeds their
+/// number.
+fn run_and_die(
+    segment: &Arc<Segment>,
+    accesses: usize,
+    act: impl FnOnce(&Segment) + Send + 'static,
+) {
     let (server, limit) = (Arc::clone(segment), choose(accesses));
     let has_ended = Arc::new(std::sync::OnceLock::new());
     let end = Arc::clone(&has_ended);
@@ -50,12 +74,17 @@ fn run_and_die(segment: &Arc<Segment>, accesses: usize, act: impl FnOnce(&Segmen
     };
     start_mortal(Some(limit as u64), run).join();
     machine::survive();
-    assert!(limit + 1 < accesses || has_ended.get().is_some(), "the model leaves out the last steps");
+    assert!(
+        limit + 1 < accesses || has_ended.get().is_some(),
+        "the model leaves out the last steps"
+    );
 }
 
 fn check_sums(segment: &Segment, requests: u64) {
     let mut bytes = [0; 32];
-    segment.read_into(segment.part(0, 0, 32), &mut bytes).expect("not torn");
+    segment
+        .read_into(segment.part(0, 0, 32), &mut bytes)
+        .expect("not torn");
     let words: Vec<u64> = bytes.as_chunks().0.iter().flat_map(words_of).collect();
     assert_eq!(words, [1, 102, 10, 0].map(|sum| sum * requests));
 }
@@ -64,7 +93,9 @@ fn check_sums(segment: &Segment, requests: u64) {
 fn recovery_dies(request: fn(&Segment, Progress)) {
     let segment = Segment::without_conflicts(2);
     request(&segment, FIRST);
-    run_and_die(&segment, REQUEST_ACCESSES, move |server| request(server, SECOND));
+    run_and_die(&segment, REQUEST_ACCESSES, move |server| {
+        request(server, SECOND)
+    });
     run_and_die(&segment, RECOVERY_ACCESSES, recover);
     recover(&segment);
     request(&segment, SECOND);
@@ -81,26 +112,35 @@ fn deaths_during_a_request_and_its_repetition_change_no_sum() {
     explore::all(0, || {
         let segment = Segment::without_conflicts(2);
         for _ in 0..2 {
-            run_and_die(&segment, REQUEST_ACCESSES, |server| correct_request(server, SECOND));
+            run_and_die(&segment, REQUEST_ACCESSES, |server| {
+                correct_request(server, SECOND)
+            });
             recover(&segment);
         }
         // The earlier request arrives too late, and has no effect.
-        [SECOND, SECOND, FIRST].into_iter().for_each(|progress| correct_request(&segment, progress));
+        [SECOND, SECOND, FIRST]
+            .into_iter()
+            .for_each(|progress| correct_request(&segment, progress));
         check_sums(&segment, 1);
     });
 }
 
-/// Recovery must not take back the part of another session, which has changed the block before the repetition.
+/// Recovery must not take back the part of another session, which has changed the block before the
+/// repetition.
 #[test]
 fn sessions_have_separate_progress() {
     explore::all(0, || {
         let segment = Segment::without_conflicts(2);
         let other = Progress { record: 0, ..FIRST };
         for progress in [FIRST, other] {
-            run_and_die(&segment, REQUEST_ACCESSES, move |server| correct_request(server, progress));
+            run_and_die(&segment, REQUEST_ACCESSES, move |server| {
+                correct_request(server, progress)
+            });
             recover(&segment);
         }
-        [FIRST, other].into_iter().for_each(|progress| correct_request(&segment, progress));
+        [FIRST, other]
+            .into_iter()
+            .for_each(|progress| correct_request(&segment, progress));
         check_sums(&segment, 2);
     });
 }
@@ -109,23 +149,59 @@ fn sessions_have_separate_progress() {
 fn deaths_find_every_known_mistake() {
     let executions = REQUEST_ACCESSES * RECOVERY_ACCESSES * 4;
     let mistakes = [
-        ("a part is counted after its change", Mistake::Late { file: "accumulate.rs", what: "progress", until: "seq" }),
-        ("recovery counts a part after its change", Mistake::Late { file: "slot.rs", what: "progress", until: "seq" }),
-        ("the slot gets the word too late", Mistake::Late { file: "slot.rs", what: "next_progress", until: "seq" }),
-        ("a repetition skips no part", Mistake::Skipped { file: "accumulate.rs", what: "progress", value: 0 }),
+        (
+            "a part is counted after its change",
+            Mistake::Late {
+                file: "accumulate.rs",
+                what: "progress",
+                until: "seq",
+            },
+        ),
+        (
+            "recovery counts a part after its change",
+            Mistake::Late {
+                file: "slot.rs",
+                what: "progress",
+                until: "seq",
+            },
+        ),
+        (
+            "the slot gets the word too late",
+            Mistake::Late {
+                file: "slot.rs",
+                what: "next_progress",
+                until: "seq",
+            },
+        ),
+        (
+            "a repetition skips no part",
+            Mistake::Skipped {
+                file: "accumulate.rs",
+                what: "progress",
+                value: 0,
+            },
+        ),
     ];
     for (what, mistake) in mistakes {
-        let is_found = mistaken(mistake, || fails(executions, || recovery_dies(correct_request)));
+        let is_found = mistaken(mistake, || {
+            fails(executions, || recovery_dies(correct_request))
+        });
         assert!(is_found, "the model did not fail: {what}");
     }
-    assert!(fails(executions, || recovery_dies(counts_before_the_change)));
+    assert!(fails(executions, || recovery_dies(
+        counts_before_the_change
+    )));
 }
 
 /// A wrong request that counts each part before `seq` is odd.
 fn counts_before_the_change(segment: &Segment, progress: Progress) {
     request(segment, progress, |words, operands| {
         let finished = segment.finished_parts(progress).expect("the last request") as u64;
-        segment.map.progress(progress.record).word.store(progress.request << 16 | (finished + 1), Relaxed);
+        segment
+            .map
+            .progress(progress.record)
+            .word
+            .store(progress.request << 16 | (finished + 1), Relaxed);
         add(words, operands);
     });
 }

@@ -1,4 +1,5 @@
-//! Blocks: reads return no mix of two writes and no older value than earlier reads, and no update is lost.
+//! Blocks: reads return no mix of two writes and no older value than earlier reads, and no update
+//! is lost.
 
 use std::sync::Arc;
 
@@ -12,7 +13,9 @@ pub(crate) fn mapped_block_is_read() {
     let writes = Arc::clone(&segment);
     let writer = start(move || {
         for value in 1..=2 {
-            writes.write(writes.block(0), &full_of(value)).expect("not torn");
+            writes
+                .write(writes.block(0), &full_of(value))
+                .expect("not torn");
         }
     });
     let (reader, mut bytes, mut last) = (segment.reader(), [0; 16], 0);
@@ -24,7 +27,9 @@ pub(crate) fn mapped_block_is_read() {
         }
     }
     writer.join();
-    reader.read_into(segment.block(0), &mut bytes).expect("no thread writes");
+    reader
+        .read_into(segment.block(0), &mut bytes)
+        .expect("no thread writes");
     assert_eq!(value_of(&bytes), 2, "the last write is lost");
 }
 
@@ -32,11 +37,19 @@ pub(crate) fn mapped_block_is_read() {
 pub(crate) fn block_is_read_by_the_server() {
     let segment = Segment::with_conflicts(1, 2);
     let writes = Arc::clone(&segment);
-    let writer = start(move || writes.write(writes.block(0), &full_of(1)).expect("not torn"));
+    let writer = start(move || {
+        writes
+            .write(writes.block(0), &full_of(1))
+            .expect("not torn")
+    });
     let mut bytes = [0; 16];
-    segment.read_into(segment.block(0), &mut bytes).expect("not torn");
+    segment
+        .read_into(segment.block(0), &mut bytes)
+        .expect("not torn");
     let before = value_of(&bytes);
-    segment.read_into(segment.block(0), &mut bytes).expect("not torn");
+    segment
+        .read_into(segment.block(0), &mut bytes)
+        .expect("not torn");
     assert!(value_of(&bytes) >= before);
     writer.join();
 }
@@ -47,16 +60,24 @@ pub(crate) fn writers_compete() {
     let mut writers = Vec::new();
     for value in [10, 20] {
         let segment = Arc::clone(&segment);
-        writers.push(start(move || segment.write(segment.block(0), &full_of(value)).expect("not torn")));
+        writers.push(start(move || {
+            segment
+                .write(segment.block(0), &full_of(value))
+                .expect("not torn")
+        }));
     }
     let half = Arc::clone(&segment);
-    writers.push(start(move || half.fill(half.part(0, 8, 8), 0).expect("not torn")));
+    writers.push(start(move || {
+        half.fill(half.part(0, 8, 8), 0).expect("not torn")
+    }));
     let (reader, mut bytes) = (segment.reader(), [0; 16]);
     if reader.read_into(segment.block(0), &mut bytes).is_ok() {
         assert_possible(words_of(&bytes));
     }
     writers.into_iter().for_each(Running::join);
-    segment.read_into(segment.block(0), &mut bytes).expect("not torn");
+    segment
+        .read_into(segment.block(0), &mut bytes)
+        .expect("not torn");
     assert_possible(words_of(&bytes));
     assert_ne!(words_of(&bytes)[0], 0, "a write was lost");
 }
@@ -71,11 +92,18 @@ pub(crate) fn adders_compete() {
     let segment = Segment::with_conflicts(1, 2);
     let adds = Arc::clone(&segment);
     let adder = start(move || {
-        adds.update8(adds.word8(8), |old| Some(old + 1)).expect("not torn");
+        adds.update8(adds.word8(8), |old| Some(old + 1))
+            .expect("not torn");
     });
-    segment.update8(segment.word8(8), |old| Some(old + 2)).expect("not torn");
+    segment
+        .update8(segment.word8(8), |old| Some(old + 2))
+        .expect("not torn");
     adder.join();
-    assert_eq!(segment.update8(segment.word8(8), |_| None), Ok(3), "an add was lost");
+    assert_eq!(
+        segment.update8(segment.word8(8), |_| None),
+        Ok(3),
+        "an add was lost"
+    );
 }
 
 #[test]

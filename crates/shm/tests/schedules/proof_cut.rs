@@ -1,8 +1,9 @@
-//! Cuts: the blocks of a cut contain every write that ended before the switch, no write that began after it, and no write
-//! without all earlier ones. The shadow area is freed after its last use by a writer. Late or frozen readers return no wrong
-//! data.
+//! Cuts: the blocks of a cut contain every write that ended before the switch, no write that began
+//! after it, and no write without all earlier ones. The shadow area is freed after its last use by
+//! a writer. Late or frozen readers return no wrong data.
 //!
-//! "Before" means the time of the model's clock, because the reply to a write may reach any process after the write has ended.
+//! "Before" means the time of the model's clock, because the reply to a write may reach any process
+//! after the write has ended.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -31,14 +32,23 @@ pub(crate) struct Log(Arc<Mutex<Vec<Write>>>);
 
 impl Log {
     fn write(&self, segment: &Segment, block: u64, value: u64) {
-        self.record(block, value, || segment.write(segment.block(block), &full_of(value)).expect("not torn"));
+        self.record(block, value, || {
+            segment
+                .write(segment.block(block), &full_of(value))
+                .expect("not torn")
+        });
     }
 
     /// Executes a write, and records when it began and ended.
     pub(crate) fn record(&self, block: u64, value: u64, write: impl FnOnce()) {
         let number = {
             let mut writes = self.0.lock().expect("not poisoned");
-            writes.push(Write { block, value, began: machine::now(), ended: None });
+            writes.push(Write {
+                block,
+                value,
+                began: machine::now(),
+                ended: None,
+            });
             writes.len() - 1
         };
         write();
@@ -52,12 +62,18 @@ impl Log {
         for write in writes.iter() {
             let Write { block, value, .. } = write;
             let was_before = write.ended.is_some_and(|over| over <= began);
-            assert!(!was_before || is_in(write), "{value} of block {block} ended before the switch, and is missing");
+            assert!(
+                !was_before || is_in(write),
+                "{value} of block {block} ended before the switch, and is missing"
+            );
             assert!(
                 write.began < ended || !is_in(write),
                 "{value} of block {block} began after the switch, and is included"
             );
-            for earlier in writes.iter().filter(|earlier| earlier.ended.is_some_and(|over| over <= write.began)) {
+            for earlier in writes
+                .iter()
+                .filter(|earlier| earlier.ended.is_some_and(|over| over <= write.began))
+            {
                 assert!(
                     !is_in(write) || is_in(earlier),
                     "{value} of block {block} is included, and the earlier {} is missing",
@@ -72,9 +88,15 @@ impl Log {
 fn cut_block(reader: &SegmentReader, block: u64) -> u64 {
     let deadline = Instant::now() + Duration::from_secs(3600);
     let mut bytes = [0; 16];
-    let meta = reader.cut_block(block, CUT, &mut bytes, deadline).expect("the cut is active");
+    let meta = reader
+        .cut_block(block, CUT, &mut bytes, deadline)
+        .expect("the cut is active");
     let value = value_of(&bytes);
-    assert_eq!(meta.change_epoch, if value == 0 { 0 } else { FIRST_EPOCH }, "change epoch of {value}");
+    assert_eq!(
+        meta.change_epoch,
+        if value == 0 { 0 } else { FIRST_EPOCH },
+        "change epoch of {value}"
+    );
     value
 }
 
@@ -85,7 +107,9 @@ fn cut_and_check(segment: &Segment, log: &Log, blocks: &[u64]) {
     segment.switch(CUT).expect("newer");
     let ended = machine::now();
     let mut image = [0; 2];
-    blocks.iter().for_each(|block| image[*block as usize] = cut_block(&reader, *block));
+    blocks
+        .iter()
+        .for_each(|block| image[*block as usize] = cut_block(&reader, *block));
     log.check(&image[..segment.blocks() as usize], began, ended);
 }
 
@@ -102,7 +126,8 @@ pub(crate) fn two_blocks_are_cut() {
     writer.join();
 }
 
-/// One thread writes a block twice during a cut. The first or the second write saves the shadow page.
+/// One thread writes a block twice during a cut. The first or the second write saves the shadow
+/// page.
 pub(crate) fn one_block_is_cut() {
     let (segment, log) = (Segment::without_conflicts(1), Log::default());
     let (writes, logged) = (Arc::clone(&segment), log.clone());
@@ -122,12 +147,19 @@ fn dependent_writes_are_cut() {
     let (second, logged) = (Arc::clone(&segment), log.clone());
     let second = start(move || {
         let mut bytes = [0; 16];
-        second.read_into(second.block(0), &mut bytes).expect("not torn");
+        second
+            .read_into(second.block(0), &mut bytes)
+            .expect("not torn");
         // The second write depends on the first, so the first counts as ended.
         if value_of(&bytes) == 1 {
-            logged.0.lock().expect("not poisoned").iter_mut().for_each(|write| {
-                write.ended.get_or_insert(machine::now());
-            });
+            logged
+                .0
+                .lock()
+                .expect("not poisoned")
+                .iter_mut()
+                .for_each(|write| {
+                    write.ended.get_or_insert(machine::now());
+                });
             logged.write(&second, 1, 1);
         }
     });
@@ -136,8 +168,8 @@ fn dependent_writes_are_cut() {
     second.join();
 }
 
-/// A cut ends at any time, and the next one follows. Its reader must not return data of freed pages, and the writer must not use
-/// them.
+/// A cut ends at any time, and the next one follows. Its reader must not return data of freed
+/// pages, and the writer must not use them.
 pub(crate) fn cut_ends_early() {
     let (segment, log) = (Segment::without_conflicts(1), Log::default());
     log.write(&segment, 0, 1);
@@ -164,7 +196,11 @@ pub(crate) fn cut_ends_early() {
 pub(crate) fn cut_ends_during_a_write() {
     let segment = Segment::without_conflicts(1);
     let writes = Arc::clone(&segment);
-    let writer = start(move || writes.write(writes.block(0), &full_of(1)).expect("not torn"));
+    let writer = start(move || {
+        writes
+            .write(writes.block(0), &full_of(1))
+            .expect("not torn")
+    });
     segment.switch(CUT).expect("newer");
     segment.end_cut().expect("the machine has holes");
     writer.join();
@@ -173,22 +209,30 @@ pub(crate) fn cut_ends_during_a_write() {
 /// A cut ends while a reader reads a shadow page.
 pub(crate) fn cut_ends_during_a_read() {
     let segment = Segment::without_conflicts(1);
-    segment.write(segment.block(0), &full_of(1)).expect("not torn");
+    segment
+        .write(segment.block(0), &full_of(1))
+        .expect("not torn");
     segment.switch(CUT).expect("newer");
-    segment.write(segment.block(0), &full_of(2)).expect("not torn");
+    segment
+        .write(segment.block(0), &full_of(2))
+        .expect("not torn");
     let reader = segment.reader();
     let reads = start(move || {
         let mut bytes = [0; 16];
         if let Ok(change_epoch) = reader.cut_attempt(0, CUT, Some(&mut bytes)) {
-            assert_eq!((change_epoch, words_of(&bytes)), (Some(FIRST_EPOCH), [1, 1]), "data of a freed page");
+            assert_eq!(
+                (change_epoch, words_of(&bytes)),
+                (Some(FIRST_EPOCH), [1, 1]),
+                "data of a freed page"
+            );
         }
     });
     segment.end_cut().expect("the machine has holes");
     reads.join();
 }
 
-/// There is no memory for shadow pages, from the start or after the first write. The write continues. The reader gets the blocks
-/// of the cut, or an error.
+/// There is no memory for shadow pages, from the start or after the first write. The write
+/// continues. The reader gets the blocks of the cut, or an error.
 pub(crate) fn cut_is_given_up() {
     let (segment, log) = (Segment::without_conflicts(2), Log::default());
     let is_full_at_first = choose(2) == 0;
@@ -208,7 +252,10 @@ pub(crate) fn cut_is_given_up() {
     let deadline = Instant::now() + Duration::from_secs(3600);
     let read = |block| {
         let mut bytes = [0; 16];
-        reader.cut_block(block, CUT, &mut bytes, deadline).ok().map(|_| value_of(&bytes))
+        reader
+            .cut_block(block, CUT, &mut bytes, deadline)
+            .ok()
+            .map(|_| value_of(&bytes))
     };
     if let (Some(first), Some(second)) = (read(0), read(1)) {
         log.check(&[first, second], began, ended);
@@ -224,7 +271,11 @@ pub(crate) fn client_reads_during_a_restore() {
     let reads = start(move || {
         let mut bytes = [0; 16];
         if reader.read_as_client(span, &mut bytes, 1).is_ok() {
-            assert_eq!(words_of(&bytes), [0, 0], "a client has read memory of a restore");
+            assert_eq!(
+                words_of(&bytes),
+                [0, 0],
+                "a client has read memory of a restore"
+            );
         }
     });
     segment.set_restoring(true);
@@ -234,11 +285,16 @@ pub(crate) fn client_reads_during_a_restore() {
     reads.join();
 }
 
-/// A client on the same machine reads during the hold of a cut. It returns data of the new epoch only after the release.
+/// A client on the same machine reads during the hold of a cut. It returns data of the new epoch
+/// only after the release.
 pub(crate) fn client_reads_during_a_hold() {
     let segment = Segment::without_conflicts(1);
     let writes = Arc::clone(&segment);
-    let writer = start(move || writes.write(writes.block(0), &full_of(1)).expect("not torn"));
+    let writer = start(move || {
+        writes
+            .write(writes.block(0), &full_of(1))
+            .expect("not torn")
+    });
     let is_released = Arc::new(Mutex::new(false));
     let (reader, span, released) = (segment.reader(), segment.block(0), Arc::clone(&is_released));
     let reads = start(move || {

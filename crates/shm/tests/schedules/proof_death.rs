@@ -1,7 +1,7 @@
 //! Death of a server at any access, also of the next one during its recovery.
 //!
-//! Recovery completes the write of an odd block and leaves even blocks as they are. No block becomes torn, and every
-//! acknowledged write is there.
+//! Recovery completes the write of an odd block and leaves even blocks as they are. No block
+//! becomes torn, and every acknowledged write is there.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64 as Plain, Ordering::SeqCst};
@@ -16,7 +16,9 @@ const CUT: u64 = FIRST_EPOCH + 1;
 
 fn block_of(segment: &Segment, block: u64) -> [u64; 2] {
     let mut bytes = [0; 16];
-    segment.read_into(segment.block(block), &mut bytes).expect("not torn");
+    segment
+        .read_into(segment.block(block), &mut bytes)
+        .expect("not torn");
     words_of(&bytes)
 }
 
@@ -36,27 +38,40 @@ impl Progress {
 
     fn check(&self, value: u64) {
         let (begun, acknowledged) = (self.begun.load(SeqCst), self.acknowledged.load(SeqCst));
-        assert!((acknowledged..=begun).contains(&value), "{value}, but {acknowledged} acknowledged and {begun} begun");
+        assert!(
+            (acknowledged..=begun).contains(&value),
+            "{value}, but {acknowledged} acknowledged and {begun} begun"
+        );
     }
 }
 
-/// The server dies during a write of a block, a partial write, a fill or an atomic. The next server dies during its recovery,
-/// and the third one recovers all blocks.
+/// The server dies during a write of a block, a partial write, a fill or an atomic. The next server
+/// dies during its recovery, and the third one recovers all blocks.
 pub(crate) fn server_dies() {
     let segment = Segment::without_conflicts(2);
     let (whole, part) = (Arc::new(Progress::default()), Arc::new(Progress::default()));
     machine::end_at(machine::now() + choose(70) as u64);
     let (writes, progress) = (Arc::clone(&segment), Arc::clone(&whole));
     let first = start(move || {
-        progress.make(1, || writes.write(writes.block(0), &full_of(1)).expect("not torn"));
+        progress.make(1, || {
+            writes
+                .write(writes.block(0), &full_of(1))
+                .expect("not torn")
+        });
         let both = u64::from_le_bytes([2; 8]);
         progress.make(both, || writes.fill(writes.block(0), 2).expect("not torn"));
     });
     let (writes, progress) = (Arc::clone(&segment), Arc::clone(&part));
     let second = start(move || {
-        progress.make(1, || writes.write(writes.part(1, 8, 8), &1u64.to_le_bytes()).expect("not torn"));
+        progress.make(1, || {
+            writes
+                .write(writes.part(1, 8, 8), &1u64.to_le_bytes())
+                .expect("not torn")
+        });
         progress.make(2, || {
-            writes.update8(writes.word8(24), |old| Some(old + 1)).expect("not torn");
+            writes
+                .update8(writes.word8(24), |old| Some(old + 1))
+                .expect("not torn");
         });
     });
     first.join();
@@ -64,7 +79,11 @@ pub(crate) fn server_dies() {
     machine::survive();
     recover_and_die(&segment);
     let report = recover_blocks(&segment.map, end_old_cut(segment.header()));
-    assert_eq!((report.torn, report.newly_torn), (0, 0), "a record was incomplete");
+    assert_eq!(
+        (report.torn, report.newly_torn),
+        (0, 0),
+        "a record was incomplete"
+    );
     let next = Segment::over(Arc::clone(&segment.map));
     let words = block_of(&next, 0);
     assert_eq!(words[0], words[1], "a mix of two writes");
@@ -88,10 +107,16 @@ fn recover_and_die(segment: &Arc<Segment>) {
 /// A server dies during a cut. The reader of the cut continues during the recovery.
 pub(crate) fn cut_is_read_during_recovery() {
     let segment = Segment::without_conflicts(1);
-    segment.write(segment.block(0), &full_of(1)).expect("not torn");
+    segment
+        .write(segment.block(0), &full_of(1))
+        .expect("not torn");
     let victim = Arc::clone(&segment);
     let accesses = choose(32) as u64;
-    let victim = start_mortal(Some(accesses), move || victim.write(victim.block(0), &full_of(2)).expect("not torn"));
+    let victim = start_mortal(Some(accesses), move || {
+        victim
+            .write(victim.block(0), &full_of(2))
+            .expect("not torn")
+    });
     segment.switch(CUT).expect("newer");
     let reader = segment.reader();
     let reads = start(move || {
@@ -102,18 +127,29 @@ pub(crate) fn cut_is_read_during_recovery() {
         }
     });
     victim.join();
-    assert_eq!(recover_blocks(&segment.map, end_old_cut(segment.header())).torn, 0);
-    Segment::over(Arc::clone(&segment.map)).punch_shadow().expect("cannot fail");
+    assert_eq!(
+        recover_blocks(&segment.map, end_old_cut(segment.header())).torn,
+        0
+    );
+    Segment::over(Arc::clone(&segment.map))
+        .punch_shadow()
+        .expect("cannot fail");
     reads.join();
 }
 
 /// A server dies during a write. A client with a read-only mapping continues during the recovery.
 pub(crate) fn block_is_read_during_recovery() {
     let segment = Segment::without_conflicts(1);
-    segment.write(segment.block(0), &full_of(1)).expect("not torn");
+    segment
+        .write(segment.block(0), &full_of(1))
+        .expect("not torn");
     let victim = Arc::clone(&segment);
     let accesses = choose(32) as u64;
-    let victim = start_mortal(Some(accesses), move || victim.write(victim.block(0), &full_of(2)).expect("not torn"));
+    let victim = start_mortal(Some(accesses), move || {
+        victim
+            .write(victim.block(0), &full_of(2))
+            .expect("not torn")
+    });
     let reader = segment.reader();
     let span = segment.block(0);
     let reads = start(move || {

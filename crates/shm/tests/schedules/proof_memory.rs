@@ -1,6 +1,8 @@
-//! Litmus tests of the literature: the outcomes of the model are exactly those that the C++ memory model allows.
+//! Litmus tests of the literature: the outcomes of the model are exactly those that the C++ memory
+//! model allows.
 //!
-//! Each test is repeated with weaker orders, which must allow more outcomes. So the orders prevent an outcome, not the model.
+//! Each test is repeated with weaker orders, which must allow more outcomes. So the orders prevent
+//! an outcome, not the model.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -32,7 +34,10 @@ fn outcomes<const N: usize>(threads: &'static [fn(&Words)]) -> Outcomes<N> {
     let collected = Arc::clone(&found);
     explore::all(2, move || {
         SEEN.take();
-        let words = Arc::new(Words { x: AtomicU64::shared("x", 0, 0), y: AtomicU64::shared("y", 0, 0) });
+        let words = Arc::new(Words {
+            x: AtomicU64::shared("x", 0, 0),
+            y: AtomicU64::shared("y", 0, 0),
+        });
         let run = |thread: &fn(&Words)| {
             let (words, thread) = (Arc::clone(&words), *thread);
             start(move || thread(&words))
@@ -40,7 +45,9 @@ fn outcomes<const N: usize>(threads: &'static [fn(&Words)]) -> Outcomes<N> {
         let running: Vec<Running> = threads.iter().map(run).collect();
         running.into_iter().for_each(Running::join);
         let mut outcome = [0; N];
-        SEEN.take().into_iter().for_each(|(place, value)| outcome[place] = value);
+        SEEN.take()
+            .into_iter()
+            .for_each(|(place, value)| outcome[place] = value);
         collected.lock().expect("not poisoned").insert(outcome);
     });
     found.lock().expect("not poisoned").clone()
@@ -48,10 +55,13 @@ fn outcomes<const N: usize>(threads: &'static [fn(&Words)]) -> Outcomes<N> {
 
 fn all_but<const N: usize>(forbidden: &[[u64; N]]) -> Outcomes<N> {
     let every = (0..1 << N).map(|bits: u64| std::array::from_fn(|place| bits >> place & 1));
-    every.filter(|outcome| !forbidden.contains(outcome)).collect()
+    every
+        .filter(|outcome| !forbidden.contains(outcome))
+        .collect()
 }
 
-/// Message passing: a thread that sees the flag sees the message, if the store is a release and the load an acquire.
+/// Message passing: a thread that sees the flag sees the message, if the store is a release and the
+/// load an acquire.
 #[test]
 fn message_needs_release_and_acquire() {
     let strict = outcomes(&[
@@ -134,13 +144,19 @@ fn message_needs_fences_between_the_accesses() {
 }
 
 /// One thread of store buffering: it stores its own flag, then loads the other one.
-fn store_then_load(mine: &AtomicU64, store: Ordering, theirs: &AtomicU64, load: Ordering, place: usize) {
+fn store_then_load(
+    mine: &AtomicU64,
+    store: Ordering,
+    theirs: &AtomicU64,
+    load: Ordering,
+    place: usize,
+) {
     mine.store(1, store);
     saw(place, theirs.load(load));
 }
 
-/// Store buffering: two threads store their own flag, and then load that of the other. All four accesses must be SeqCst.
-/// Otherwise both may miss the other flag.
+/// Store buffering: two threads store their own flag, and then load that of the other. All four
+/// accesses must be SeqCst. Otherwise both may miss the other flag.
 #[test]
 fn flags_need_four_seqcst_accesses() {
     let all = outcomes(&[
@@ -165,10 +181,15 @@ fn flags_need_four_seqcst_accesses() {
         },
         |w| store_then_load(&w.y, SeqCst, &w.x, SeqCst, 1),
     ]);
-    assert_eq!(swapped, all_but::<2>(&[]), "a read-modify-write does not replace a fence");
+    assert_eq!(
+        swapped,
+        all_but::<2>(&[]),
+        "a read-modify-write does not replace a fence"
+    );
 }
 
-/// Store buffering with SeqCst fences. A writer and a reader of a cut have a fence on one side only.
+/// Store buffering with SeqCst fences. A writer and a reader of a cut have a fence on one side
+/// only.
 #[test]
 fn flags_work_with_seqcst_fences() {
     let fences = outcomes(&[
@@ -234,7 +255,8 @@ fn order_of_independent_stores_needs_seqcst() {
     assert_eq!(acquired, all_but::<4>(&[]));
 }
 
-/// A thread does not return to an older value. A store is also visible through a third thread that has seen it.
+/// A thread does not return to an older value. A store is also visible through a third thread that
+/// has seen it.
 #[test]
 fn memory_is_coherent_and_causal() {
     let twice = outcomes(&[

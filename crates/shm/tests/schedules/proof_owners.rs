@@ -1,6 +1,7 @@
 //! Owners: a client that reads the segment never accepts bytes of the next owner of its memory.
 //!
-//! The word `ended` is the real one. The steps around it are those of `client/src/ops/read.rs` and `server/src/metadata/apply.rs`.
+//! The word `ended` is the real one. The steps around it are those of `client/src/ops/read.rs` and
+//! `server/src/metadata/apply.rs`.
 
 use std::sync::Arc;
 
@@ -46,7 +47,10 @@ fn read_during_a_free(order: Order) {
     };
     raise_if(order == Order::RaisedBeforeTable);
     table.store(ENDED, Relaxed);
-    raise_if(!matches!(order, Order::RaisedBeforeTable | Order::RaisedAfterZeroing));
+    raise_if(!matches!(
+        order,
+        Order::RaisedBeforeTable | Order::RaisedAfterZeroing
+    ));
     segment.write(span, &full_of(1)).expect("not torn");
     raise_if(order == Order::RaisedAfterZeroing);
     reads.join();
@@ -58,7 +62,9 @@ fn read_twice(reader: &SegmentReader, span: Span, table: &AtomicU32, order: Orde
     let (mut confirmed, mut bytes) = (None, [0; 16]);
     for _ in 0..2 {
         let early = load_if(order == Order::LoadedBeforeCopy);
-        let Ok(ended) = reader.read_as_client(span, &mut bytes, RESTORE_EPOCH) else { continue };
+        let Ok(ended) = reader.read_as_client(span, &mut bytes, RESTORE_EPOCH) else {
+            continue;
+        };
         let ended = early.unwrap_or(ended);
         if confirmed != Some(ended) {
             if table.load(Relaxed) == ENDED {
@@ -66,7 +72,11 @@ fn read_twice(reader: &SegmentReader, span: Span, table: &AtomicU32, order: Orde
             }
             confirmed = load_if(order == Order::LoadedAfterConfirmation).or(Some(ended));
         }
-        assert_eq!(value_of(&bytes), 0, "a client has read bytes of the next owner");
+        assert_eq!(
+            value_of(&bytes),
+            0,
+            "a client has read bytes of the next owner"
+        );
     }
 }
 
@@ -78,7 +88,15 @@ fn a_client_never_reads_bytes_of_the_next_owner() {
 #[test]
 fn each_wrong_order_around_ended_is_found() {
     use Order::*;
-    for order in [LoadedBeforeCopy, LoadedAfterConfirmation, RaisedBeforeTable, RaisedAfterZeroing] {
-        assert!(fails(30_000, move || read_during_a_free(order)), "the model did not fail: {order:?}");
+    for order in [
+        LoadedBeforeCopy,
+        LoadedAfterConfirmation,
+        RaisedBeforeTable,
+        RaisedAfterZeroing,
+    ] {
+        assert!(
+            fails(30_000, move || read_during_a_free(order)),
+            "the model did not fail: {order:?}"
+        );
     }
 }

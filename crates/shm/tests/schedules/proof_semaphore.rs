@@ -1,5 +1,5 @@
-//! Semaphores: one owner at a time, which sees all changes of earlier owners, and no lost wake. After a lost wake a thread would
-//! sleep for ever, which shuttle reports as a deadlock.
+//! Semaphores: one owner at a time, which sees all changes of earlier owners, and no lost wake.
+//! After a lost wake a thread would sleep for ever, which shuttle reports as a deadlock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32 as Plain, Ordering::SeqCst};
@@ -26,7 +26,9 @@ fn threads_compete(count: u64) {
     let take = |shared: Arc<Shared>| {
         let guard = semaphore::lock(&shared.semaphore);
         assert_eq!(shared.inside.fetch_add(1, SeqCst), 0, "two owners");
-        shared.guarded.store(shared.guarded.load(Relaxed) + 1, Relaxed);
+        shared
+            .guarded
+            .store(shared.guarded.load(Relaxed) + 1, Relaxed);
         shared.inside.fetch_sub(1, SeqCst);
         drop(guard);
     };
@@ -38,7 +40,11 @@ fn threads_compete(count: u64) {
         .collect();
     take(Arc::clone(&shared));
     started.into_iter().for_each(Running::join);
-    assert_eq!(shared.guarded.load(Relaxed), count, "an owner has missed a change of an earlier one");
+    assert_eq!(
+        shared.guarded.load(Relaxed),
+        count,
+        "an owner has missed a change of an earlier one"
+    );
     assert_eq!(shared.semaphore.load(Relaxed), 0);
 }
 

@@ -34,8 +34,13 @@ impl Segment {
 
     fn new(blocks: u64, slot_count: u32, has_conflicts: bool) -> Arc<Segment> {
         Arc::new(Segment::over(
-            Map::new(Regions { k_bytes: blocks * BLOCK_BYTES as u64, slot_count, progress_count: 2, has_conflicts })
-                .into(),
+            Map::new(Regions {
+                k_bytes: blocks * BLOCK_BYTES as u64,
+                slot_count,
+                progress_count: 2,
+                has_conflicts,
+            })
+            .into(),
         ))
     }
 
@@ -56,7 +61,10 @@ impl Segment {
     }
 
     pub(crate) fn reader(&self) -> SegmentReader {
-        SegmentReader { map: Arc::clone(&self.map), mutant: Mutant::None }
+        SegmentReader {
+            map: Arc::clone(&self.map),
+            mutant: Mutant::None,
+        }
     }
 
     pub(crate) fn header(&self) -> &SegmentHeader {
@@ -74,7 +82,12 @@ impl Segment {
 
     /// The span of a part of a block.
     pub(crate) fn part(&self, block: u64, within: u64, len_bytes: u64) -> Span {
-        Span::new(block * BLOCK_BYTES as u64 + within, len_bytes, self.map.regions().k_bytes).expect("inside")
+        Span::new(
+            block * BLOCK_BYTES as u64 + within,
+            len_bytes,
+            self.map.regions().k_bytes,
+        )
+        .expect("inside")
     }
 
     pub(crate) fn word8(&self, offset: u64) -> Word8 {

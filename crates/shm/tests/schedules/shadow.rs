@@ -1,5 +1,5 @@
-//! Replacement for `src/shadow.rs`: pages in the model's memory. No thread may save a block after the end of the cut, because
-//! it would allocate the page again.
+//! Replacement for `src/shadow.rs`: pages in the model's memory. No thread may save a block after
+//! the end of the cut, because it would allocate the page again.
 
 use std::cell::Cell;
 use std::sync::MutexGuard;
@@ -41,19 +41,29 @@ impl Segment {
     pub(crate) fn write_shadow_page(&self, block: u64) -> bool {
         if !IS_FULL.get() {
             // SAFETY: both have `BLOCK_BYTES`.
-            unsafe { copy::between_shared(self.map.block(block), self.map.shadow(block), BLOCK_BYTES) };
+            unsafe {
+                copy::between_shared(self.map.block(block), self.map.shadow(block), BLOCK_BYTES)
+            };
         }
         !IS_FULL.get()
     }
 
     pub(crate) fn shadow_full(&self) -> ShmError {
-        ShmError::CutFull { saved_bytes: 0, free_bytes: 0, total_bytes: 0, what: String::new(), remedy: "" }
+        ShmError::CutFull {
+            saved_bytes: 0,
+            free_bytes: 0,
+            total_bytes: 0,
+            what: String::new(),
+            remedy: "",
+        }
     }
 
     /// Frees the pages, which contain zeros afterwards. A system call is at least a fence.
     pub(crate) fn punch_shadow(&self) -> Result<(), ShmError> {
         fence(SeqCst);
-        self.map.shadow_words().for_each(|word| word.store(0, Relaxed));
+        self.map
+            .shadow_words()
+            .for_each(|word| word.store(0, Relaxed));
         IS_ALLOCATED.set(false);
         Ok(())
     }

@@ -38,7 +38,10 @@ pub(crate) mod atomic {
 
                 /// Creates a plain atomic.
                 pub(crate) fn plain(name: &'static str, value: $value) -> $name {
-                    $name(Cell::Plain(name, Arc::new(std::sync::atomic::AtomicU64::new(value.into()))))
+                    $name(Cell::Plain(
+                        name,
+                        Arc::new(std::sync::atomic::AtomicU64::new(value.into())),
+                    ))
                 }
 
                 pub(crate) fn named(&self) -> Named {
@@ -71,8 +74,10 @@ pub(crate) mod atomic {
                     order: Ordering,
                     _failure: Ordering,
                 ) -> Result<$value, $value> {
-                    let replace =
-                        |old| (old == u64::from(from)).then(|| mistake::mistaken_exchange(from.into(), to.into()));
+                    let replace = |old| {
+                        (old == u64::from(from))
+                            .then(|| mistake::mistaken_exchange(from.into(), to.into()))
+                    };
                     let old = self.0.modify("exchange", order, replace) as $value;
                     if old == from { Ok(old) } else { Err(old) }
                 }
@@ -90,27 +95,37 @@ pub(crate) mod atomic {
                         is_changed = new.is_some();
                         new.map(Into::into)
                     });
-                    if is_changed { Ok(old as $value) } else { Err(old as $value) }
+                    if is_changed {
+                        Ok(old as $value)
+                    } else {
+                        Err(old as $value)
+                    }
                 }
 
                 #[track_caller]
                 pub(crate) fn fetch_add(&self, value: $value, order: Ordering) -> $value {
-                    self.0.modify("add", order, |old| Some(old.wrapping_add(value.into()))) as $value
+                    self.0
+                        .modify("add", order, |old| Some(old.wrapping_add(value.into())))
+                        as $value
                 }
 
                 #[track_caller]
                 pub(crate) fn fetch_sub(&self, value: $value, order: Ordering) -> $value {
-                    self.0.modify("sub", order, |old| Some(old.wrapping_sub(value.into()))) as $value
+                    self.0
+                        .modify("sub", order, |old| Some(old.wrapping_sub(value.into())))
+                        as $value
                 }
 
                 #[track_caller]
                 pub(crate) fn fetch_and(&self, value: $value, order: Ordering) -> $value {
-                    self.0.modify("and", order, |old| Some(old & u64::from(value))) as $value
+                    self.0
+                        .modify("and", order, |old| Some(old & u64::from(value))) as $value
                 }
 
                 #[track_caller]
                 pub(crate) fn fetch_or(&self, value: $value, order: Ordering) -> $value {
-                    self.0.modify("or", order, |old| Some(old | u64::from(value))) as $value
+                    self.0
+                        .modify("or", order, |old| Some(old | u64::from(value))) as $value
                 }
             }
         };
@@ -148,7 +163,9 @@ pub(crate) mod atomic {
                 Cell::Shared(Named { name, word, .. }) => {
                     let order = mistake::order_at(at, || format!("{name}.store"), order);
                     let word = *word;
-                    mistake::store_in_time(at, name, move || memory::store(machine::me(), word, value, order));
+                    mistake::store_in_time(at, name, move || {
+                        memory::store(machine::me(), word, value, order)
+                    });
                 }
                 Cell::Plain(name, word) => {
                     let word = Arc::clone(word);
@@ -158,7 +175,12 @@ pub(crate) mod atomic {
         }
 
         #[track_caller]
-        fn modify(&self, how: &str, order: Ordering, change: impl FnOnce(u64) -> Option<u64>) -> u64 {
+        fn modify(
+            &self,
+            how: &str,
+            order: Ordering,
+            change: impl FnOnce(u64) -> Option<u64>,
+        ) -> u64 {
             let at = Location::caller();
             if !machine::access(matches!(self, Cell::Shared(_))) {
                 return 0;
@@ -185,7 +207,8 @@ pub(crate) mod atomic {
         if std::thread::panicking() {
             return;
         }
-        // Other fences change only the thread's own views, so a switch to another thread here has no effect.
+        // Other fences change only the thread's own views, so a switch to another thread here has
+        // no effect.
         if order == Ordering::SeqCst {
             explore::point();
         }

@@ -25,26 +25,31 @@ pub enum AccessRanges<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// Returns the memory that the request reads and writes. Servers use only this to check fencing tokens, to count
-    /// bytes, and to find the blocks of a request.
+    /// Returns the memory that the request reads and writes. Servers use only this to check fencing
+    /// tokens, to count bytes, and to find the blocks of a request.
     #[inline]
     pub fn access(&self) -> Access<'a> {
         use AccessRanges::{Batch, None, One, Vector};
         let (reads, writes) = match *self {
-            Request::Read { addr, len } | Request::ReadReplica { addr, len, .. } | Request::Checksum { addr, len } => {
-                (One(addr, len), None)
-            }
+            Request::Read { addr, len }
+            | Request::ReadReplica { addr, len, .. }
+            | Request::Checksum { addr, len } => (One(addr, len), None),
             Request::Compare { addr, data } => (One(addr, data.len() as u64), None),
             Request::ReadV(ranges) => (Vector(ranges), None),
             Request::Write { addr, data } => (None, One(addr, data.len() as u64)),
-            Request::Fill { addr, len, .. } | Request::WriteStaged { addr, len, .. } => (None, One(addr, len)),
+            Request::Fill { addr, len, .. } | Request::WriteStaged { addr, len, .. } => {
+                (None, One(addr, len))
+            }
             Request::Copy { from, to, len, .. } => (One(from, len), One(to, len)),
             Request::Atomic { addr, .. } => (None, One(addr, 8)),
             Request::Cas16 { addr, .. } => (None, One(addr, 16)),
-            Request::WriteV(ranges, _) | Request::Accumulate(_, ranges, _) => (None, Vector(ranges)),
-            Request::Batch(batch) => {
-                (Batch(batch, |item| item.access().reads), Batch(batch, |item| item.access().writes))
+            Request::WriteV(ranges, _) | Request::Accumulate(_, ranges, _) => {
+                (None, Vector(ranges))
             }
+            Request::Batch(batch) => (
+                Batch(batch, |item| item.access().reads),
+                Batch(batch, |item| item.access().writes),
+            ),
         };
         Access { reads, writes }
     }
@@ -54,7 +59,9 @@ impl<'a> AccessRanges<'a> {
     /// Iterates over the ranges as `(address, length)`.
     pub fn iter(self) -> impl Iterator<Item = (u64, u64)> + use<'a> {
         let items = match self {
-            AccessRanges::Batch(batch, of_item) => Some(batch.requests().flat_map(move |item| of_item(&item).own())),
+            AccessRanges::Batch(batch, of_item) => {
+                Some(batch.requests().flat_map(move |item| of_item(&item).own()))
+            }
             _ => None,
         };
         self.own().chain(items.into_iter().flatten())
@@ -67,7 +74,8 @@ impl<'a> AccessRanges<'a> {
             AccessRanges::Vector(ranges) => (None, Some(ranges)),
             AccessRanges::None | AccessRanges::Batch(..) => (None, None),
         };
-        one.into_iter().chain(vector.into_iter().flat_map(|ranges| ranges.iter()))
+        one.into_iter()
+            .chain(vector.into_iter().flat_map(|ranges| ranges.iter()))
     }
 
     /// Returns the number of bytes in all ranges.
@@ -95,25 +103,106 @@ mod tests {
         let mut list = Vec::new();
         Ranges::emit(&[(1, 2), (9, 1)], &mut list);
         let ranges = Ranges::parse(&list).unwrap().0;
-        let sum = Accumulation { op: AccumulateOp::Add, element: ElementType::U8 };
+        let sum = Accumulation {
+            op: AccumulateOp::Add,
+            element: ElementType::U8,
+        };
         let requests: [(Request<'_>, Spans, Spans); 13] = [
             (Request::Read { addr: 1, len: 2 }, &[(1, 2)], &[]),
-            (Request::ReadReplica { addr: 1, len: 2, bytes: false }, &[(1, 2)], &[]),
+            (
+                Request::ReadReplica {
+                    addr: 1,
+                    len: 2,
+                    bytes: false,
+                },
+                &[(1, 2)],
+                &[],
+            ),
             (Request::Checksum { addr: 1, len: 2 }, &[(1, 2)], &[]),
-            (Request::Compare { addr: 1, data: b"ab" }, &[(1, 2)], &[]),
+            (
+                Request::Compare {
+                    addr: 1,
+                    data: b"ab",
+                },
+                &[(1, 2)],
+                &[],
+            ),
             (Request::ReadV(ranges), &[(1, 2), (9, 1)], &[]),
-            (Request::Write { addr: 1, data: b"ab" }, &[], &[(1, 2)]),
-            (Request::Fill { addr: 1, len: 2, byte: 3 }, &[], &[(1, 2)]),
-            (Request::WriteStaged { addr: 1, len: 2, at: 3 }, &[], &[(1, 2)]),
-            (Request::Copy { from: 1, to: 5, len: 2, source: None }, &[(1, 2)], &[(5, 2)]),
-            (Request::Atomic { addr: 8, op: AtomicOp::Add, operand: 1, expected: 0 }, &[], &[(8, 8)]),
-            (Request::Cas16 { addr: 16, expected: 0, new: 1 }, &[], &[(16, 16)]),
+            (
+                Request::Write {
+                    addr: 1,
+                    data: b"ab",
+                },
+                &[],
+                &[(1, 2)],
+            ),
+            (
+                Request::Fill {
+                    addr: 1,
+                    len: 2,
+                    byte: 3,
+                },
+                &[],
+                &[(1, 2)],
+            ),
+            (
+                Request::WriteStaged {
+                    addr: 1,
+                    len: 2,
+                    at: 3,
+                },
+                &[],
+                &[(1, 2)],
+            ),
+            (
+                Request::Copy {
+                    from: 1,
+                    to: 5,
+                    len: 2,
+                    source: None,
+                },
+                &[(1, 2)],
+                &[(5, 2)],
+            ),
+            (
+                Request::Atomic {
+                    addr: 8,
+                    op: AtomicOp::Add,
+                    operand: 1,
+                    expected: 0,
+                },
+                &[],
+                &[(8, 8)],
+            ),
+            (
+                Request::Cas16 {
+                    addr: 16,
+                    expected: 0,
+                    new: 1,
+                },
+                &[],
+                &[(16, 16)],
+            ),
             (Request::WriteV(ranges, b"abc"), &[], &[(1, 2), (9, 1)]),
-            (Request::Accumulate(sum, ranges, b"abc"), &[], &[(1, 2), (9, 1)]),
+            (
+                Request::Accumulate(sum, ranges, b"abc"),
+                &[],
+                &[(1, 2), (9, 1)],
+            ),
         ];
-        let mut data_kinds = Kind::ALL.iter().filter(|kind| kind.is_data() && **kind != Kind::Batch);
-        let tested = |kind: &&Kind| requests.iter().any(|(request, ..)| request.kind() == **kind);
-        assert_eq!(data_kinds.find(|kind| !tested(kind)), None, "add this kind to the list above");
+        let mut data_kinds = Kind::ALL
+            .iter()
+            .filter(|kind| kind.is_data() && **kind != Kind::Batch);
+        let tested = |kind: &&Kind| {
+            requests
+                .iter()
+                .any(|(request, ..)| request.kind() == **kind)
+        };
+        assert_eq!(
+            data_kinds.find(|kind| !tested(kind)),
+            None,
+            "add this kind to the list above"
+        );
         let mut items = Vec::new();
         let mut reads = Vec::new();
         let mut writes = Vec::new();
@@ -121,18 +210,29 @@ mod tests {
             let access = request.access();
             for (ranges, expected) in [(access.reads, reads), (access.writes, writes)] {
                 assert_eq!(ranges.iter().collect::<Vec<_>>(), expected, "{request:?}");
-                assert_eq!(ranges.total(), expected.iter().map(|(_, len)| len).sum::<u64>(), "{request:?}");
+                assert_eq!(
+                    ranges.total(),
+                    expected.iter().map(|(_, len)| len).sum::<u64>(),
+                    "{request:?}"
+                );
             }
             assert_eq!(request.modifies(), !writes.is_empty(), "{request:?}");
         };
         for (request, read, written) in &requests {
             check(request, read, written);
-            if !matches!(request, Request::ReadReplica { .. } | Request::WriteStaged { .. } | Request::Accumulate(..)) {
+            if !matches!(
+                request,
+                Request::ReadReplica { .. } | Request::WriteStaged { .. } | Request::Accumulate(..)
+            ) {
                 emit_item(request, &mut items);
                 reads.extend_from_slice(read);
                 writes.extend_from_slice(written);
             }
         }
-        check(&Request::Batch(BatchItems::parse(&items).unwrap()), &reads, &writes);
+        check(
+            &Request::Batch(BatchItems::parse(&items).unwrap()),
+            &reads,
+            &writes,
+        );
     }
 }

@@ -11,24 +11,39 @@ pub struct Accumulation {
     pub element: ElementType,
 }
 
-/// Applies `$op` to elements of `$type`. The minimum and the maximum keep an element that is not ordered with itself: NaN.
+/// Applies `$op` to elements of `$type`. The minimum and the maximum keep an element that is not
+/// ordered with itself: NaN.
 macro_rules! apply_to {
     ($type:ty, $add:expr, $op:expr, $elements:expr, $operands:expr) => {{
         let (read, write) = (<$type>::from_le_bytes, <$type>::to_le_bytes);
-        let keep = |a: $type, b: $type, is_kept: bool| if is_kept || a.partial_cmp(&a).is_none() { a } else { b };
+        let keep = |a: $type, b: $type, is_kept: bool| {
+            if is_kept || a.partial_cmp(&a).is_none() {
+                a
+            } else {
+                b
+            }
+        };
         match $op {
-            AccumulateOp::Add => combine($elements, $operands, |a, b| write($add(read(a), read(b)))),
-            AccumulateOp::Min => combine($elements, $operands, |a, b| write(keep(read(a), read(b), read(a) < read(b)))),
-            AccumulateOp::Max => combine($elements, $operands, |a, b| write(keep(read(a), read(b), read(a) > read(b)))),
+            AccumulateOp::Add => {
+                combine($elements, $operands, |a, b| write($add(read(a), read(b))))
+            }
+            AccumulateOp::Min => combine($elements, $operands, |a, b| {
+                write(keep(read(a), read(b), read(a) < read(b)))
+            }),
+            AccumulateOp::Max => combine($elements, $operands, |a, b| {
+                write(keep(read(a), read(b), read(a) > read(b)))
+            }),
         }
     }};
 }
 
 impl Accumulation {
-    /// Replaces each element by its result with the operand at the same position. Both slices have the same whole number of
-    /// elements.
+    /// Replaces each element by its result with the operand at the same position. Both slices have
+    /// the same whole number of elements.
     pub fn apply(self, elements: &mut [u8], operands: &[u8]) {
-        debug_assert!(elements.len() == operands.len() && self.is_aligned(0, elements.len() as u64));
+        debug_assert!(
+            elements.len() == operands.len() && self.is_aligned(0, elements.len() as u64)
+        );
         match self.element {
             ElementType::I8 => apply_to!(i8, i8::wrapping_add, self.op, elements, operands),
             ElementType::I16 => apply_to!(i16, i16::wrapping_add, self.op, elements, operands),
@@ -57,8 +72,17 @@ impl Accumulation {
 }
 
 #[inline]
-fn combine<const N: usize>(elements: &mut [u8], operands: &[u8], result: impl Fn([u8; N], [u8; N]) -> [u8; N]) {
-    for (element, operand) in elements.as_chunks_mut().0.iter_mut().zip(operands.as_chunks().0) {
+fn combine<const N: usize>(
+    elements: &mut [u8],
+    operands: &[u8],
+    result: impl Fn([u8; N], [u8; N]) -> [u8; N],
+) {
+    for (element, operand) in elements
+        .as_chunks_mut()
+        .0
+        .iter_mut()
+        .zip(operands.as_chunks().0)
+    {
         *element = result(*element, *operand);
     }
 }
@@ -94,11 +118,28 @@ mod tests {
     fn nan_propagates_from_both_sides() {
         for (a, b) in [(f64::NAN, 1.0), (1.0, f64::NAN)] {
             let wide = results(ElementType::F64, a.to_le_bytes(), b.to_le_bytes());
-            assert!(wide.map(f64::from_le_bytes).iter().all(|result| result.is_nan()));
-            let narrow = results(ElementType::F32, (a as f32).to_le_bytes(), (b as f32).to_le_bytes());
-            assert!(narrow.map(f32::from_le_bytes).iter().all(|result| result.is_nan()));
+            assert!(
+                wide.map(f64::from_le_bytes)
+                    .iter()
+                    .all(|result| result.is_nan())
+            );
+            let narrow = results(
+                ElementType::F32,
+                (a as f32).to_le_bytes(),
+                (b as f32).to_le_bytes(),
+            );
+            assert!(
+                narrow
+                    .map(f32::from_le_bytes)
+                    .iter()
+                    .all(|result| result.is_nan())
+            );
         }
-        let found = results(ElementType::F32, (-2.5f32).to_le_bytes(), (-1f32).to_le_bytes());
+        let found = results(
+            ElementType::F32,
+            (-2.5f32).to_le_bytes(),
+            (-1f32).to_le_bytes(),
+        );
         assert_eq!(found.map(f32::from_le_bytes), [-3.5, -2.5, -1.0]);
     }
 }

@@ -1,12 +1,14 @@
 //! Batches: several data requests in one frame, with their replies in one frame.
 //!
-//! Each item has a header of 8 bytes (kind, flags, status, length), and the body that the request has in a frame of its
-//! own. If an item fails, its reply has the status, and the next items are executed nevertheless. A batch cannot
-//! contain a batch.
+//! Each item has a header of 8 bytes (kind, flags, status, length), and the body that the request
+//! has in a frame of its own. If an item fails, its reply has the status, and the next items are
+//! executed nevertheless. A batch cannot contain a batch.
 //!
-//! An item with the flag `OWNED` has a generation between its header and its body. So one batch can use several allocations.
+//! An item with the flag `OWNED` has a generation between its header and its body. So one batch can
+//! use several allocations.
 //!
-//! The flag `STOPS` on an item makes the whole batch end at its first failure. The reply then ends with the failed item.
+//! The flag `STOPS` on an item makes the whole batch end at its first failure. The reply then ends
+//! with the failed item.
 
 use crate::{Generation, Kind, Malformed, Request, Status, limits};
 
@@ -23,12 +25,14 @@ const STOPS: u8 = 2;
 /// Invariant: each item of a request has a known data kind and a valid body, and there are at most
 /// [`limits::MAX_BATCH`].
 ///
-/// The fields are small, so that [`Request`] has room for a plain tag. Otherwise each `match` on a request costs more.
+/// The fields are small, so that [`Request`] has room for a plain tag. Otherwise each `match` on a
+/// request costs more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchItems<'a> {
     bytes: &'a [u8],
     count: u32,
-    /// Total length of the replies to requests. Computed while they are checked, because it is needed several times.
+    /// Total length of the replies to requests. Computed while they are checked, because it is
+    /// needed several times.
     reply_len: u32,
     modifies: bool,
     stops: bool,
@@ -78,7 +82,10 @@ impl<'a> BatchItems<'a> {
             }
             Ok(())
         })?;
-        let maxima = [(reply_bytes, limits::MAX_PAYLOAD as u64), (touched_bytes, limits::MAX_SPAN)];
+        let maxima = [
+            (reply_bytes, limits::MAX_PAYLOAD as u64),
+            (touched_bytes, limits::MAX_SPAN),
+        ];
         match maxima.into_iter().find(|(length, max)| length > max) {
             Some((length, max)) => Err(Malformed::TooLarge { length, max }),
             None => {
@@ -99,7 +106,13 @@ impl<'a> BatchItems<'a> {
     pub fn parse_reply(body: &'a [u8]) -> Result<BatchItems<'a>, Malformed> {
         // Only requests have flags.
         let has_flags = |item: BatchItem<'_>| item.generation.is_some() || item.stops;
-        let count = for_each_item(body, |item| if has_flags(item) { Err(Malformed::Reserved) } else { Ok(()) })?;
+        let count = for_each_item(body, |item| {
+            if has_flags(item) {
+                Err(Malformed::Reserved)
+            } else {
+                Ok(())
+            }
+        })?;
         Ok(BatchItems {
             bytes: body,
             count: count as u32,
@@ -165,9 +178,15 @@ impl<'a> BatchItems<'a> {
     }
 
     /// Iterates over the requests, each with its own generation if it has one.
-    pub fn owned_requests(&self) -> impl Iterator<Item = (Option<Generation>, Request<'a>)> + use<'a> {
+    pub fn owned_requests(
+        &self,
+    ) -> impl Iterator<Item = (Option<Generation>, Request<'a>)> + use<'a> {
         self.items().map(|item| {
-            (item.generation, Request::parse_single(item.kind, item.body).expect("checked when the batch was parsed"))
+            (
+                item.generation,
+                Request::parse_single(item.kind, item.body)
+                    .expect("checked when the batch was parsed"),
+            )
         })
     }
 }
@@ -179,7 +198,12 @@ pub fn emit_item(request: &Request<'_>, out: &mut Vec<u8>) {
         // Most items are reads or writes, so these have a fast path.
         Request::Read { addr, len } => {
             out.extend_from_slice(
-                [item_head(Kind::Read, Status::Ok, 16), addr.to_le_bytes(), len.to_le_bytes()].as_flattened(),
+                [
+                    item_head(Kind::Read, Status::Ok, 16),
+                    addr.to_le_bytes(),
+                    len.to_le_bytes(),
+                ]
+                .as_flattened(),
             );
         }
         Request::Write { addr, data } => {
@@ -241,7 +265,10 @@ fn for_each_item<'a>(
         count = count + 1;
         rest = after;
         if count > limits::MAX_BATCH {
-            return Err(Malformed::TooMany { count, max: limits::MAX_BATCH });
+            return Err(Malformed::TooMany {
+                count,
+                max: limits::MAX_BATCH,
+            });
         }
         see(item)?;
     }
@@ -250,12 +277,29 @@ fn for_each_item<'a>(
 
 #[inline]
 fn split_item(bytes: &[u8]) -> Result<(BatchItem<'_>, &[u8]), Malformed> {
-    let (head, rest) = bytes.split_first_chunk::<ITEM_HEADER>().ok_or(Malformed::Short)?;
+    let (head, rest) = bytes
+        .split_first_chunk::<ITEM_HEADER>()
+        .ok_or(Malformed::Short)?;
     let head = u64::from_le_bytes(*head);
     let [kind, flags, ..] = head.to_le_bytes();
-    let (generation, rest) = if flags == 0 { (None, rest) } else { split_generation(flags, rest)? };
-    let (body, rest) = rest.split_at_checked((head >> 32) as usize).ok_or(Malformed::Short)?;
-    Ok((BatchItem { kind, status: (head >> 16) as u16, generation, stops: flags & STOPS != 0, body }, rest))
+    let (generation, rest) = if flags == 0 {
+        (None, rest)
+    } else {
+        split_generation(flags, rest)?
+    };
+    let (body, rest) = rest
+        .split_at_checked((head >> 32) as usize)
+        .ok_or(Malformed::Short)?;
+    Ok((
+        BatchItem {
+            kind,
+            status: (head >> 16) as u16,
+            generation,
+            stops: flags & STOPS != 0,
+            body,
+        },
+        rest,
+    ))
 }
 
 #[cold]

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::Malformed;
 
-/// Generation of the allocation to which a request belongs. A server rejects the request if that allocation has ended.
+/// Generation of the allocation to which a request belongs. A server rejects the request if that
+/// allocation has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Generation(NonZeroU64);
 
@@ -30,7 +31,10 @@ impl Generation {
     #[inline]
     pub fn parse(body: &[u8]) -> Result<(Generation, &[u8]), Malformed> {
         let (number, rest) = body.split_first_chunk().ok_or(Malformed::Short)?;
-        Ok((Generation::new(u64::from_le_bytes(*number)).ok_or(Malformed::NoGeneration)?, rest))
+        Ok((
+            Generation::new(u64::from_le_bytes(*number)).ok_or(Malformed::NoGeneration)?,
+            rest,
+        ))
     }
 
     /// Encodes the generation.

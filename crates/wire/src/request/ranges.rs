@@ -6,8 +6,8 @@ const ENTRY: usize = 16;
 
 /// Checked list of `(address, length)` pairs in a frame.
 ///
-/// Invariants: at most as many entries as the kind of the request allows, with at most [`limits::MAX_PAYLOAD`] bytes in
-/// total. The server checks whether the ranges are in its memory.
+/// Invariants: at most as many entries as the kind of the request allows, with at most
+/// [`limits::MAX_PAYLOAD`] bytes in total. The server checks whether the ranges are in its memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Ranges<'a> {
     entries: &'a [u8],
@@ -21,7 +21,10 @@ impl<'a> Ranges<'a> {
     }
 
     /// Like [`Ranges::parse`], with at most `max` entries.
-    pub(crate) fn parse_up_to(max: usize, body: &'a [u8]) -> Result<(Ranges<'a>, &'a [u8]), Malformed> {
+    pub(crate) fn parse_up_to(
+        max: usize,
+        body: &'a [u8],
+    ) -> Result<(Ranges<'a>, &'a [u8]), Malformed> {
         let (head, rest) = body.split_at_checked(8).ok_or(Malformed::Short)?;
         let count = u32::from_le_bytes(head[..4].try_into().expect("four bytes")) as usize;
         if head[4..] != [0; 4] {
@@ -30,13 +33,20 @@ impl<'a> Ranges<'a> {
         if count > max {
             return Err(Malformed::TooMany { count, max });
         }
-        let (entries, rest) = rest.split_at_checked(count * ENTRY).ok_or(Malformed::Short)?;
+        let (entries, rest) = rest
+            .split_at_checked(count * ENTRY)
+            .ok_or(Malformed::Short)?;
         let mut ranges = Ranges { entries, total: 0 };
-        let total = ranges.iter().try_fold(0u64, |sum, (_, len)| sum.checked_add(len));
+        let total = ranges
+            .iter()
+            .try_fold(0u64, |sum, (_, len)| sum.checked_add(len));
         match total {
             Some(total) if total <= limits::MAX_PAYLOAD as u64 => ranges.total = total as usize,
             _ => {
-                return Err(Malformed::TooLarge { length: total.unwrap_or(u64::MAX), max: limits::MAX_PAYLOAD as u64 });
+                return Err(Malformed::TooLarge {
+                    length: total.unwrap_or(u64::MAX),
+                    max: limits::MAX_PAYLOAD as u64,
+                });
             }
         }
         Ok((ranges, rest))

@@ -15,21 +15,52 @@ fn emitted(request: &Request<'_>) -> Vec<u8> {
 
 #[test]
 fn golden_bytes() {
-    let read = Request::Read { addr: 0x0102, len: 3 };
-    assert_eq!(emitted(&read), [2, 1, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
-    let write = Request::Write { addr: 1, data: b"ab" };
+    let read = Request::Read {
+        addr: 0x0102,
+        len: 3,
+    };
+    assert_eq!(
+        emitted(&read),
+        [2, 1, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]
+    );
+    let write = Request::Write {
+        addr: 1,
+        data: b"ab",
+    };
     assert_eq!(emitted(&write), [1, 0, 0, 0, 0, 0, 0, 0, b'a', b'b']);
-    let add = Request::Atomic { addr: 8, op: AtomicOp::Add, operand: 5, expected: 0 };
+    let add = Request::Atomic {
+        addr: 8,
+        op: AtomicOp::Add,
+        operand: 5,
+        expected: 0,
+    };
     let mut expected = [0u8; 32];
     (expected[0], expected[8], expected[16]) = (8, 2, 5);
     assert_eq!(emitted(&add), expected);
     let mut ranges = Vec::new();
     Ranges::emit(&[(9, 1)], &mut ranges);
-    assert_eq!(ranges, [1, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(
+        ranges,
+        [
+            1, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0
+        ]
+    );
     let mut batch = Vec::new();
     emit_item(&write, &mut batch);
-    assert_eq!(batch, [0x11, 0, 0, 0, 10, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'a', b'b']);
-    assert_eq!(AtomicReply { previous: 7, applied: true }.emit(), [7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(
+        batch,
+        [
+            0x11, 0, 0, 0, 10, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'a', b'b'
+        ]
+    );
+    assert_eq!(
+        AtomicReply {
+            previous: 7,
+            applied: true
+        }
+        .emit(),
+        [7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]
+    );
 }
 
 #[test]
@@ -43,16 +74,50 @@ fn requests_round_trip() {
     };
     round_trip(Request::Read { addr: 1, len: 2 });
     round_trip(Request::Write { addr: 1, data: &[] });
-    round_trip(Request::Fill { addr: 1, len: 2, byte: 3 });
-    round_trip(Request::Copy { from: 1, to: 2, len: 3, source: None });
-    round_trip(Request::Copy { from: 1, to: 2, len: 3, source: Generation::new(4) });
-    round_trip(Request::Compare { addr: 1, data: b"xyz" });
+    round_trip(Request::Fill {
+        addr: 1,
+        len: 2,
+        byte: 3,
+    });
+    round_trip(Request::Copy {
+        from: 1,
+        to: 2,
+        len: 3,
+        source: None,
+    });
+    round_trip(Request::Copy {
+        from: 1,
+        to: 2,
+        len: 3,
+        source: Generation::new(4),
+    });
+    round_trip(Request::Compare {
+        addr: 1,
+        data: b"xyz",
+    });
     round_trip(Request::Checksum { addr: 1, len: 9 });
-    round_trip(Request::Cas16 { addr: 16, expected: 1 << 100, new: 2 });
-    round_trip(Request::ReadReplica { addr: 1, len: 9, bytes: true });
-    round_trip(Request::WriteStaged { addr: 1, len: 9, at: 4097 });
+    round_trip(Request::Cas16 {
+        addr: 16,
+        expected: 1 << 100,
+        new: 2,
+    });
+    round_trip(Request::ReadReplica {
+        addr: 1,
+        len: 9,
+        bytes: true,
+    });
+    round_trip(Request::WriteStaged {
+        addr: 1,
+        len: 9,
+        at: 4097,
+    });
     for &op in AtomicOp::ALL {
-        round_trip(Request::Atomic { addr: 8, op, operand: 2, expected: u64::from(op == AtomicOp::CompareExchange) });
+        round_trip(Request::Atomic {
+            addr: 8,
+            op,
+            operand: 2,
+            expected: u64::from(op == AtomicOp::CompareExchange),
+        });
     }
     let mut list = Vec::new();
     Ranges::emit(&[(1, 2), (9, 1)], &mut list);
@@ -60,22 +125,35 @@ fn requests_round_trip() {
     round_trip(Request::ReadV(ranges));
     round_trip(Request::WriteV(ranges, b"abc"));
     for (&op, &element) in AccumulateOp::ALL.iter().cycle().zip(ElementType::ALL) {
-        round_trip(Request::Accumulate(Accumulation { op, element }, ranges, b"abc"));
+        round_trip(Request::Accumulate(
+            Accumulation { op, element },
+            ranges,
+            b"abc",
+        ));
     }
     let mut items = Vec::new();
     emit_item(&Request::Read { addr: 1, len: 2 }, &mut items);
     emit_item(&Request::WriteV(ranges, b"abc"), &mut items);
     round_trip(Request::Batch(BatchItems::parse(&items).unwrap()));
-    let missing = Kind::ALL.iter().find(|kind| kind.is_data() && !kinds.contains(kind));
+    let missing = Kind::ALL
+        .iter()
+        .find(|kind| kind.is_data() && !kinds.contains(kind));
     assert_eq!(missing, None, "add this kind to the list above");
 }
 
 #[test]
 fn an_accumulation_is_checked() {
     let mut body = Vec::new();
-    Accumulation { op: AccumulateOp::Max, element: ElementType::U16 }.emit(&[(4, 2)], &mut body);
+    Accumulation {
+        op: AccumulateOp::Max,
+        element: ElementType::U16,
+    }
+    .emit(&[(4, 2)], &mut body);
     body.extend_from_slice(b"ab");
-    assert_eq!(body[..17], [3, 6, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 4]);
+    assert_eq!(
+        body[..17],
+        [3, 6, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 4]
+    );
     let error_with = |at: usize, byte| {
         let mut body = body.clone();
         body[at] = byte;
@@ -84,8 +162,17 @@ fn an_accumulation_is_checked() {
     assert_eq!(error_with(0, 4), Malformed::Accumulation(4, 6));
     assert_eq!(error_with(1, 0), Malformed::Accumulation(3, 0));
     assert_eq!(error_with(7, 1), Malformed::Reserved);
-    assert_eq!(error_with(9, 64), Malformed::TooMany { count: 16_385, max: limits::MAX_ACCUMULATE_RANGES });
-    assert_eq!(error_with(24, 4), Malformed::LengthMismatch { ranges: 4, data: 2 });
+    assert_eq!(
+        error_with(9, 64),
+        Malformed::TooMany {
+            count: 16_385,
+            max: limits::MAX_ACCUMULATE_RANGES
+        }
+    );
+    assert_eq!(
+        error_with(24, 4),
+        Malformed::LengthMismatch { ranges: 4, data: 2 }
+    );
     let mut items = Vec::new();
     emit_item(&Request::parse(ACCUMULATE, &body).unwrap(), &mut items);
     assert_eq!(BatchItems::parse(&items), Err(Malformed::Kind(ACCUMULATE)));
@@ -106,35 +193,87 @@ fn malformed_requests_are_rejected() {
     assert_eq!(Request::parse(0x10, &[0; 15]), Err(Malformed::Short));
     assert_eq!(Request::parse(0x10, &[0; 17]), Err(Malformed::Trailing(1)));
     assert_eq!(Request::parse(0x16, &[0; 32]), Err(Malformed::AtomicOp(0)));
-    let addition = emitted(&Request::Atomic { addr: 8, op: AtomicOp::Add, operand: 2, expected: 1 });
+    let addition = emitted(&Request::Atomic {
+        addr: 8,
+        op: AtomicOp::Add,
+        operand: 2,
+        expected: 1,
+    });
     assert_eq!(
         Request::parse(0x16, &addition),
         Err(Malformed::Reserved),
         "only a compare-and-swap has an expected value"
     );
     assert_eq!(Request::parse(0x77, &[]), Err(Malformed::Kind(0x77)));
-    let huge = emitted(&Request::Read { addr: 0, len: u64::MAX });
-    assert!(matches!(Request::parse(0x10, &huge), Err(Malformed::TooLarge { .. })));
+    let huge = emitted(&Request::Read {
+        addr: 0,
+        len: u64::MAX,
+    });
+    assert!(matches!(
+        Request::parse(0x10, &huge),
+        Err(Malformed::TooLarge { .. })
+    ));
     let mut nested = Vec::new();
-    emit_item(&Request::Batch(BatchItems::parse(&[]).unwrap()), &mut nested);
-    assert_eq!(BatchItems::parse(&nested), Err(Malformed::Kind(Kind::Batch as u8)));
+    emit_item(
+        &Request::Batch(BatchItems::parse(&[]).unwrap()),
+        &mut nested,
+    );
+    assert_eq!(
+        BatchItems::parse(&nested),
+        Err(Malformed::Kind(Kind::Batch as u8))
+    );
     let mut held = Vec::new();
-    emit_item(&Request::ReadReplica { addr: 0, len: 1, bytes: true }, &mut held);
-    assert_eq!(BatchItems::parse(&held), Err(Malformed::Kind(Kind::ReadReplica as u8)));
+    emit_item(
+        &Request::ReadReplica {
+            addr: 0,
+            len: 1,
+            bytes: true,
+        },
+        &mut held,
+    );
+    assert_eq!(
+        BatchItems::parse(&held),
+        Err(Malformed::Kind(Kind::ReadReplica as u8))
+    );
     let mut staged = Vec::new();
-    emit_item(&Request::WriteStaged { addr: 0, len: 1, at: 0 }, &mut staged);
-    assert_eq!(BatchItems::parse(&staged), Err(Malformed::Kind(Kind::WriteStaged as u8)));
+    emit_item(
+        &Request::WriteStaged {
+            addr: 0,
+            len: 1,
+            at: 0,
+        },
+        &mut staged,
+    );
+    assert_eq!(
+        BatchItems::parse(&staged),
+        Err(Malformed::Kind(Kind::WriteStaged as u8))
+    );
     let mut replied = Vec::new();
     emit_reply_item(Kind::Fill, &mut replied, |out| {
-        Request::Fill { addr: 0, len: 1, byte: 2 }.emit(out);
+        Request::Fill {
+            addr: 0,
+            len: 1,
+            byte: 2,
+        }
+        .emit(out);
         Status::Busy
     });
-    assert_eq!(BatchItems::parse(&replied), Err(Malformed::Reserved), "only replies have a status");
+    assert_eq!(
+        BatchItems::parse(&replied),
+        Err(Malformed::Reserved),
+        "only replies have a status"
+    );
     let mut list = Vec::new();
     Ranges::emit(&[(0, u64::MAX), (0, u64::MAX)], &mut list);
-    assert!(matches!(Ranges::parse(&list), Err(Malformed::TooLarge { .. })));
+    assert!(matches!(
+        Ranges::parse(&list),
+        Err(Malformed::TooLarge { .. })
+    ));
     let claim = [0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0];
-    assert!(matches!(Ranges::parse(&claim), Err(Malformed::TooMany { .. })));
+    assert!(matches!(
+        Ranges::parse(&claim),
+        Err(Malformed::TooMany { .. })
+    ));
 }
 
 #[test]
@@ -147,33 +286,91 @@ fn a_bool_is_0_or_1() {
 
 #[test]
 fn a_replica_says_a_ballot_for_each_block() {
-    let asked = Request::ReadReplica { addr: 4095, len: 4098, bytes: true };
+    let asked = Request::ReadReplica {
+        addr: 4095,
+        len: 4098,
+        bytes: true,
+    };
     let mut body = Vec::new();
     ReadReplicaReply::emit(7, [1, 2, 3].into_iter(), &mut body);
     let ballots = ReadReplicaReply::parse(&body, 4095, 4098).unwrap();
-    assert_eq!((ballots.epoch, ballots.blocks(), ballots.ballot(2), ballots.bytes), (7, 3, 3, &[][..]));
-    assert_eq!(ReadReplicaReply::parse(&body, 4095, 8194), Err(Malformed::Short), "that would be a block more");
+    assert_eq!(
+        (
+            ballots.epoch,
+            ballots.blocks(),
+            ballots.ballot(2),
+            ballots.bytes
+        ),
+        (7, 3, 3, &[][..])
+    );
+    assert_eq!(
+        ReadReplicaReply::parse(&body, 4095, 8194),
+        Err(Malformed::Short),
+        "that would be a block more"
+    );
     body.resize(body.len() + 4098, 9);
-    assert_eq!(ReadReplicaReply::parse(&body, 4095, 4098).unwrap().bytes, [9; 4098]);
+    assert_eq!(
+        ReadReplicaReply::parse(&body, 4095, 4098).unwrap().bytes,
+        [9; 4098]
+    );
     assert_eq!(asked.reply_len(), body.len() as u64);
-    assert_eq!(ReadReplicaReply::parse(&body[1..], 4095, 4098), Err(Malformed::Trailing(4097)));
+    assert_eq!(
+        ReadReplicaReply::parse(&body[1..], 4095, 4098),
+        Err(Malformed::Trailing(4097))
+    );
 }
 
-/// Bytes that are neither in the request nor in its reply cost the client nothing, so their number must be limited.
+/// Bytes that are neither in the request nor in its reply cost the client nothing, so their number
+/// must be limited.
 #[test]
 fn a_batch_touches_no_more_than_one_request_may() {
     let batch = |requests: &[Request<'_>]| {
         let mut items = Vec::new();
-        requests.iter().for_each(|request| emit_item(request, &mut items));
+        requests
+            .iter()
+            .for_each(|request| emit_item(request, &mut items));
         BatchItems::parse(&items).map(|batch| Request::Batch(batch).touched_len())
     };
     let half = limits::MAX_SPAN / 2;
-    let fill = Request::Fill { addr: 0, len: half, byte: 0 };
+    let fill = Request::Fill {
+        addr: 0,
+        len: half,
+        byte: 0,
+    };
     let read = Request::Read { addr: 0, len: 8 };
-    assert_eq!(batch(&[fill, read, Request::Copy { from: 0, to: 1, len: half, source: None }]), Ok(limits::MAX_SPAN));
-    let too_large = Err(Malformed::TooLarge { length: limits::MAX_SPAN + 1, max: limits::MAX_SPAN });
-    assert_eq!(batch(&[fill, Request::Copy { from: 0, to: 1, len: half + 1, source: None }]), too_large);
-    assert_eq!(batch(&[fill, fill, Request::Checksum { addr: 0, len: 1 }]), too_large);
+    assert_eq!(
+        batch(&[
+            fill,
+            read,
+            Request::Copy {
+                from: 0,
+                to: 1,
+                len: half,
+                source: None
+            }
+        ]),
+        Ok(limits::MAX_SPAN)
+    );
+    let too_large = Err(Malformed::TooLarge {
+        length: limits::MAX_SPAN + 1,
+        max: limits::MAX_SPAN,
+    });
+    assert_eq!(
+        batch(&[
+            fill,
+            Request::Copy {
+                from: 0,
+                to: 1,
+                len: half + 1,
+                source: None
+            }
+        ]),
+        too_large
+    );
+    assert_eq!(
+        batch(&[fill, fill, Request::Checksum { addr: 0, len: 1 }]),
+        too_large
+    );
 }
 
 proptest! {
@@ -188,19 +385,60 @@ proptest! {
 
 #[test]
 fn an_item_may_have_a_generation() {
-    let (read, write) = (Request::Read { addr: 1, len: 2 }, Request::Write { addr: 3, data: b"ab" });
+    let (read, write) = (
+        Request::Read { addr: 1, len: 2 },
+        Request::Write {
+            addr: 3,
+            data: b"ab",
+        },
+    );
     let (generation, mut items) = (Generation::new(9), Vec::new());
     emit_item(&read, &mut items);
     let at = items.len();
     emit_item(&write, &mut items);
     emit_item_generation(generation.unwrap(), at, &mut items);
-    assert_eq!(items[at..][..16], [Kind::Write as u8, 1, 0, 0, 10, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(
+        items[at..][..16],
+        [
+            Kind::Write as u8,
+            1,
+            0,
+            0,
+            10,
+            0,
+            0,
+            0,
+            9,
+            0,
+            0,
+            0,
+            0,
+            0,
+            0,
+            0
+        ]
+    );
     let batch = BatchItems::parse(&items).unwrap();
-    assert_eq!(batch.owned_requests().collect::<Vec<_>>(), [(None, read), (generation, write)]);
+    assert_eq!(
+        batch.owned_requests().collect::<Vec<_>>(),
+        [(None, read), (generation, write)]
+    );
     assert_eq!(Request::Batch(batch).newest_generation(), generation);
     items[at + ITEM_HEADER] = 0;
     assert_eq!(BatchItems::parse(&items), Err(Malformed::NoGeneration));
     items.clear();
-    emit_item(&Request::Copy { from: 1, to: 2, len: 3, source: generation }, &mut items);
-    assert_eq!(BatchItems::parse(&items), Err(Malformed::Trailing(8)), "an item has only one generation");
+    emit_item(
+        &Request::Copy {
+            from: 1,
+            to: 2,
+            len: 3,
+            source: generation,
+        },
+        &mut items,
+    );
+    assert_eq!(
+        BatchItems::parse(&items),
+        Err(Malformed::Trailing(8)),
+        "an item has only one generation"
+    );
 }

@@ -37,13 +37,20 @@ impl Barrier {
     fn wait(&self) -> c_int {
         // The store comes first, so the page moves once.
         let number = self.arrived.fetch_add(1, SeqCst) + 1;
-        let Some(full) = number.checked_next_multiple_of(self.parties.load(SeqCst)) else { return libc::EINVAL };
+        let Some(full) = number.checked_next_multiple_of(self.parties.load(SeqCst)) else {
+            return libc::EINVAL;
+        };
         Wait::new(Limit::Never).until(|| self.arrived.load(SeqCst) >= full);
         self.left.fetch_add(1, SeqCst);
-        if number == full { libc::PTHREAD_BARRIER_SERIAL_THREAD } else { 0 }
+        if number == full {
+            libc::PTHREAD_BARRIER_SERIAL_THREAD
+        } else {
+            0
+        }
     }
 
-    /// The program may reuse the memory after this call. So it waits until the last round has seen its end, as glibc does.
+    /// The program may reuse the memory after this call. So it waits until the last round has seen
+    /// its end, as glibc does.
     fn destroy(&self) -> c_int {
         let arrived = self.arrived.load(SeqCst);
         if !arrived.is_multiple_of(self.parties.load(SeqCst)) {

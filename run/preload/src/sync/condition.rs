@@ -1,8 +1,9 @@
 //! Condition variables that lie in shared memory, or whose mutex does.
 //!
-//! The first waiter stores a random *round* in the variable, and all waiters wait until it is gone. A signal clears it, so it
-//! wakes all waiters, which POSIX allows. A woken waiter stores nothing. So the program may reuse or unmap the variable right
-//! after a broadcast, also while a waiter is stopped.
+//! The first waiter stores a random *round* in the variable, and all waiters wait until it is gone.
+//! A signal clears it, so it wakes all waiters, which POSIX allows. A woken waiter stores nothing.
+//! So the program may reuse or unmap the variable right after a broadcast, also while a waiter is
+//! stopped.
 
 use std::ffi::c_int;
 use std::mem::MaybeUninit;
@@ -17,7 +18,8 @@ use crate::views::{self, View};
 const BYTES: usize = size_of::<pthread_cond_t>();
 /// The low bits of [`Condition::state`], which count the waiters.
 const WAITERS: u64 = (1 << 20) - 1;
-/// Time for which the waiter of a local variable sleeps. It cannot see signals, so each of its wakes is spurious.
+/// Time for which the waiter of a local variable sleeps. It cannot see signals, so each of its
+/// wakes is spurious.
 const LOCAL_WAIT: std::time::Duration = std::time::Duration::from_millis(2);
 
 /// A `pthread_cond_t`. glibc initializes it, and the first field begins as 0.
@@ -43,7 +45,11 @@ replace! {
 
 impl Object<Condition> {
     #[inline]
-    fn wait(self, mutex: *mut pthread_mutex_t, limit: impl FnOnce(&Condition) -> Limit) -> Option<c_int> {
+    fn wait(
+        self,
+        mutex: *mut pthread_mutex_t,
+        limit: impl FnOnce(&Condition) -> Limit,
+    ) -> Option<c_int> {
         (views::at(self.0).is_some() || views::at(mutex).is_some()).then(|| {
             // SAFETY: the caller has passed a variable and its mutex.
             unsafe { self.wait_shared(mutex, Wait::new(limit(&*self.0))) }
@@ -57,7 +63,8 @@ impl Object<Condition> {
             return libc::EINVAL;
         }
         let round = self.if_shared(Condition::enter);
-        let leave = || _ = round.map(|round| self.if_still_shared(|condition| condition.leave(round)));
+        let leave =
+            || _ = round.map(|round| self.if_still_shared(|condition| condition.leave(round)));
         // SAFETY: the caller's promise.
         let unlocked = unsafe { libc::pthread_mutex_unlock(mutex) };
         if unlocked != 0 {
@@ -79,7 +86,9 @@ impl Object<Condition> {
                 break code;
             }
         };
-        Some(resume()).filter(|locked| *locked != 0).unwrap_or(result)
+        Some(resume())
+            .filter(|locked| *locked != 0)
+            .unwrap_or(result)
     }
 
     fn if_still_shared<R>(self, work: impl FnOnce(&Condition) -> R) -> Option<R> {
@@ -90,9 +99,18 @@ impl Object<Condition> {
 impl Condition {
     /// Counts a waiter, and returns its round.
     fn enter(&self, view: &View) -> u64 {
-        let new_round = getrandom::u64().unwrap_or_else(|_| owner(view).reverse_bits()) & !WAITERS | (WAITERS + 1);
-        let entered = |state: u64| if state & WAITERS == 0 { new_round + 1 } else { state.wrapping_add(1) };
-        let (Ok(before) | Err(before)) = self.state.fetch_update(SeqCst, SeqCst, |state| Some(entered(state)));
+        let new_round = getrandom::u64().unwrap_or_else(|_| owner(view).reverse_bits()) & !WAITERS
+            | (WAITERS + 1);
+        let entered = |state: u64| {
+            if state & WAITERS == 0 {
+                new_round + 1
+            } else {
+                state.wrapping_add(1)
+            }
+        };
+        let (Ok(before) | Err(before)) = self
+            .state
+            .fetch_update(SeqCst, SeqCst, |state| Some(entered(state)));
         entered(before) & !WAITERS
     }
 
@@ -102,7 +120,9 @@ impl Condition {
 
     /// Uncounts a waiter that has got no signal.
     fn leave(&self, round: u64) {
-        let _ = self.state.fetch_update(SeqCst, SeqCst, |state| (state & !WAITERS == round).then(|| state - 1));
+        let _ = self.state.fetch_update(SeqCst, SeqCst, |state| {
+            (state & !WAITERS == round).then(|| state - 1)
+        });
     }
 
     /// Without waiters there is no store, so the page does not move.
@@ -113,7 +133,8 @@ impl Condition {
         0
     }
 
-    /// The place of the clock differs between versions of glibc. So this compares with a new variable that has the monotonic one.
+    /// The place of the clock differs between versions of glibc. So this compares with a new
+    /// variable that has the monotonic one.
     fn clock(&self) -> clockid_t {
         let mut attributes = MaybeUninit::uninit();
         let mut monotonic = MaybeUninit::<pthread_cond_t>::zeroed();
@@ -124,7 +145,15 @@ impl Condition {
             libc::pthread_cond_init(monotonic.as_mut_ptr(), attributes.as_ptr());
             monotonic.as_ptr().cast::<[u8; BYTES]>().read()
         };
-        let has_bit = self.attributes.iter().zip(&monotonic[8..]).any(|(own, bit)| own.load(Relaxed) & bit != 0);
-        if has_bit { CLOCK_MONOTONIC } else { CLOCK_REALTIME }
+        let has_bit = self
+            .attributes
+            .iter()
+            .zip(&monotonic[8..])
+            .any(|(own, bit)| own.load(Relaxed) & bit != 0);
+        if has_bit {
+            CLOCK_MONOTONIC
+        } else {
+            CLOCK_REALTIME
+        }
     }
 }

@@ -1,10 +1,11 @@
 //! Mutexes in shared memory.
 //!
-//! glibc stores the id of the owning thread, which a thread of another machine may have too. So these functions store an
-//! [`owner`] in a word of their own. glibc still initializes the mutex.
+//! glibc stores the id of the owning thread, which a thread of another machine may have too. So
+//! these functions store an [`owner`] in a word of their own. glibc still initializes the mutex.
 //!
-//! The owner of a robust mutex is dead when its mapping has ended, as the home server of the mutex confirms. A program that is only
-//! stopped or cut off keeps its mapping, and may store again. A thread that ends with a robust mutex marks it itself.
+//! The owner of a robust mutex is dead when its mapping has ended, as the home server of the mutex
+//! confirms. A program that is only stopped or cut off keeps its mapping, and may store again. A
+//! thread that ends with a robust mutex marks it itself.
 
 use std::cell::RefCell;
 use std::ffi::c_int;
@@ -31,7 +32,8 @@ const NOT_RECOVERABLE: u64 = 2;
 const TYPE: u32 = 3;
 const ROBUST: u32 = 16;
 const PRIORITY: u32 = 32 | 64;
-/// Time of a wait at which a waiter first asks whether the owner is dead, and the interval of its further questions.
+/// Time of a wait at which a waiter first asks whether the owner is dead, and the interval of its
+/// further questions.
 const FIRST_QUESTION: Duration = Duration::from_millis(20);
 const QUESTION_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -49,7 +51,8 @@ pub(crate) struct Mutex {
 }
 
 thread_local! {
-    /// The robust mutexes that this thread holds. Destructors of the program may still change the list, so it has none itself.
+    /// The robust mutexes that this thread holds. Destructors of the program may still change the
+    /// list, so it has none itself.
     static HELD: ManuallyDrop<RefCell<Vec<Object<Mutex>>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
 }
 
@@ -71,17 +74,21 @@ replace! {
 }
 
 impl Object<Mutex> {
-    /// glibc keeps the mutexes in the heap. The kernel marks robust ones at the end of a thread, and cannot wait for a page then.
+    /// glibc keeps the mutexes in the heap. The kernel marks robust ones at the end of a thread,
+    /// and cannot wait for a page then.
     #[inline]
     fn check_new(self) -> c_int {
         // SAFETY: glibc has just initialized it.
         if heap::contains(self.0) && unsafe { (*self.0).kind.load(Relaxed) } & ROBUST != 0 {
             say(
-                "a robust mutex in the heap would miss the end of its owner: put it into a small block, or a static one",
+                "a robust mutex in the heap would miss the end of its owner: put it into a small \
+                 block, or a static one",
             );
             return libc::ENOTSUP;
         }
-        self.if_shared(|mutex, _| mutex.check_kind().err()).flatten().unwrap_or(0)
+        self.if_shared(|mutex, _| mutex.check_kind().err())
+            .flatten()
+            .unwrap_or(0)
     }
 
     #[inline]
@@ -98,10 +105,18 @@ impl Mutex {
         if self.owner.load(Relaxed) == me {
             match (kind & TYPE).cast_signed() {
                 libc::PTHREAD_MUTEX_RECURSIVE => {
-                    self.depth.store(self.depth.load(Relaxed).checked_add(1).ok_or(libc::EAGAIN)?, Relaxed);
+                    self.depth.store(
+                        self.depth
+                            .load(Relaxed)
+                            .checked_add(1)
+                            .ok_or(libc::EAGAIN)?,
+                        Relaxed,
+                    );
                     return Ok(0);
                 }
-                libc::PTHREAD_MUTEX_ERRORCHECK if !matches!(limit, Limit::Now) => return Err(libc::EDEADLK),
+                libc::PTHREAD_MUTEX_ERRORCHECK if !matches!(limit, Limit::Now) => {
+                    return Err(libc::EDEADLK);
+                }
                 _ => {}
             }
         }
@@ -113,7 +128,9 @@ impl Mutex {
                 FREE => false,
                 DIED => true,
                 NOT_RECOVERABLE => return Err(libc::ENOTRECOVERABLE),
-                _ if kind & ROBUST != 0 && (wait.elapsed() >= next_question || wait.left().is_err()) => {
+                _ if kind & ROBUST != 0
+                    && (wait.elapsed() >= next_question || wait.left().is_err()) =>
+                {
                     next_question = wait.elapsed() + QUESTION_INTERVAL;
                     self.has_ended(view, seen)
                 }
@@ -121,16 +138,27 @@ impl Mutex {
             };
             if seen != FREE && !is_dead {
                 wait.sleep()?;
-            } else if self.owner.compare_exchange(seen, me, Acquire, Relaxed).is_ok() {
-                return Ok(if kind & ROBUST == 0 { 0 } else { self.begin_to_hold(is_dead) });
+            } else if self
+                .owner
+                .compare_exchange(seen, me, Acquire, Relaxed)
+                .is_ok()
+            {
+                return Ok(if kind & ROBUST == 0 {
+                    0
+                } else {
+                    self.begin_to_hold(is_dead)
+                });
             }
         }
     }
 
     fn unlock(&self, view: &View) -> c_int {
         let kind = self.kind.load(Relaxed);
-        let is_checked =
-            [libc::PTHREAD_MUTEX_RECURSIVE, libc::PTHREAD_MUTEX_ERRORCHECK].contains(&(kind & TYPE).cast_signed());
+        let is_checked = [
+            libc::PTHREAD_MUTEX_RECURSIVE,
+            libc::PTHREAD_MUTEX_ERRORCHECK,
+        ]
+        .contains(&(kind & TYPE).cast_signed());
         if (is_checked || kind & ROBUST != 0) && self.owner.load(Relaxed) != owner(view) {
             return libc::EPERM;
         }
@@ -141,12 +169,20 @@ impl Mutex {
         if kind & ROBUST != 0 {
             HELD.with(|held| held.borrow_mut().retain(|other| !ptr::eq(other.0, self)));
         }
-        self.owner.store(if self.is_inconsistent.load(Relaxed) == 0 { FREE } else { NOT_RECOVERABLE }, Release);
+        self.owner.store(
+            if self.is_inconsistent.load(Relaxed) == 0 {
+                FREE
+            } else {
+                NOT_RECOVERABLE
+            },
+            Release,
+        );
         0
     }
 
     fn make_consistent(&self, view: &View) -> c_int {
-        let is_repaired = self.owner.load(Relaxed) == owner(view) && self.is_inconsistent.swap(0, Relaxed) == 1;
+        let is_repaired =
+            self.owner.load(Relaxed) == owner(view) && self.is_inconsistent.swap(0, Relaxed) == 1;
         if is_repaired { 0 } else { libc::EINVAL }
     }
 
@@ -157,7 +193,10 @@ impl Mutex {
             return Err(libc::EINVAL);
         }
         if kind & PRIORITY != 0 {
-            say("a mutex with a priority protocol does not work across machines: use PTHREAD_PRIO_NONE");
+            say(
+                "a mutex with a priority protocol does not work across machines: use \
+                 PTHREAD_PRIO_NONE",
+            );
             return Err(libc::ENOTSUP);
         }
         Ok(kind)
@@ -165,7 +204,10 @@ impl Mutex {
 
     fn begin_to_hold(&self, had_dead_owner: bool) -> c_int {
         THREAD_END.arm();
-        HELD.with(|held| held.borrow_mut().push(Object(ptr::from_ref(self).cast_mut())));
+        HELD.with(|held| {
+            held.borrow_mut()
+                .push(Object(ptr::from_ref(self).cast_mut()))
+        });
         if !had_dead_owner {
             return 0;
         }
@@ -185,16 +227,30 @@ impl Mutex {
         static HAS_SAID: AtomicBool = AtomicBool::new(false);
         let explain = |refusal: &KeeperError| {
             if !HAS_SAID.swap(true, Relaxed) {
-                say(refusal.clone().during("find out whether the owner of a robust mutex lives"));
+                say(refusal
+                    .clone()
+                    .during("find out whether the owner of a robust mutex lives"));
             }
         };
         let keeper = link::connect().inspect_err(explain);
-        keeper.and_then(|keeper| keeper.call(&Request::IsMapped { object: view.object, offset, tag })) == Ok(false)
+        keeper.and_then(|keeper| {
+            keeper.call(&Request::IsMapped {
+                object: view.object,
+                offset,
+                tag,
+            })
+        }) == Ok(false)
     }
 }
 
 fn mark_held() {
     // After a fork or an unmapping, the thread is no longer the owner.
-    let mark = |mutex: &Mutex, view: &View| mutex.owner.compare_exchange(owner(view), DIED, Release, Relaxed);
-    HELD.with(|held| held.take()).into_iter().for_each(|mutex| _ = mutex.if_shared(mark));
+    let mark = |mutex: &Mutex, view: &View| {
+        mutex
+            .owner
+            .compare_exchange(owner(view), DIED, Release, Relaxed)
+    };
+    HELD.with(|held| held.take())
+        .into_iter()
+        .for_each(|mutex| _ = mutex.if_shared(mark));
 }

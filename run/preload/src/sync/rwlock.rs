@@ -12,7 +12,8 @@ use crate::sync::wait::{Limit, Object, THREAD_BITS, Time, Wait, owner};
 /// The bit above an [`owner`].
 const WRITER: u64 = 1 << (TAG_BITS + THREAD_BITS);
 
-/// The first word of a `pthread_rwlock_t`: the number of readers, or [`WRITER`] with the owner. glibc initializes it with zeros.
+/// The first word of a `pthread_rwlock_t`: the number of readers, or [`WRITER`] with the owner.
+/// glibc initializes it with zeros.
 #[repr(C)]
 struct RwLock(AtomicU64);
 
@@ -63,7 +64,15 @@ impl Object<RwLock> {
 
 impl RwLock {
     fn leave(&self) -> c_int {
-        let next = |state: u64| if state & WRITER == 0 { state.checked_sub(1) } else { Some(0) };
-        self.0.fetch_update(Release, Relaxed, next).map_or(libc::EPERM, |_| 0)
+        let next = |state: u64| {
+            if state & WRITER == 0 {
+                state.checked_sub(1)
+            } else {
+                Some(0)
+            }
+        };
+        self.0
+            .fetch_update(Release, Relaxed, next)
+            .map_or(libc::EPERM, |_| 0)
     }
 }

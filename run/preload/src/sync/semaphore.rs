@@ -10,7 +10,8 @@ use rustix::io::Errno;
 use crate::refusal::fail;
 use crate::sync::wait::{Limit, Object, Time, Wait, allow_cancellation};
 
-/// The value of a `sem_t`. It has the same place in glibc, so sem_init(3) and sem_getvalue(3) need no replacement.
+/// The value of a `sem_t`. It has the same place in glibc, so sem_init(3) and sem_getvalue(3) need
+/// no replacement.
 #[repr(C)]
 struct Semaphore(AtomicI32);
 
@@ -42,7 +43,9 @@ impl Semaphore {
             if !matches!(limit, Limit::Now) {
                 allow_cancellation(cleanup);
             }
-            self.0.fetch_update(Acquire, Relaxed, |value| (value > 0).then(|| value - 1)).is_ok()
+            self.0
+                .fetch_update(Acquire, Relaxed, |value| (value > 0).then(|| value - 1))
+                .is_ok()
         })
     }
 

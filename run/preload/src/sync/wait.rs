@@ -1,8 +1,9 @@
 //! Waits for words of shared memory.
 //!
-//! One kernel cannot wake the threads of another. So a waiter only loads, and sleeps in between. A load of a cached page costs no
-//! message, and the store of another machine takes the page away. A sleep lasts an eighth of the time waited so far, and at most
-//! 10 ms. So a wait is at most an eighth longer than necessary, and a long one costs a hundred loads a second.
+//! One kernel cannot wake the threads of another. So a waiter only loads, and sleeps in between. A
+//! load of a cached page costs no message, and the store of another machine takes the page away. A
+//! sleep lasts an eighth of the time waited so far, and at most 10 ms. So a wait is at most an
+//! eighth longer than necessary, and a long one costs a hundred loads a second.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -27,7 +28,11 @@ unsafe extern "C-unwind" {
 }
 
 unsafe extern "C" {
-    fn _pthread_cleanup_push(buffer: *mut CleanupBuffer, routine: extern "C" fn(*mut c_void), argument: *mut c_void);
+    fn _pthread_cleanup_push(
+        buffer: *mut CleanupBuffer,
+        routine: extern "C" fn(*mut c_void),
+        argument: *mut c_void,
+    );
     fn _pthread_cleanup_pop(buffer: *mut CleanupBuffer, executes: c_int);
 }
 
@@ -60,10 +65,16 @@ impl<T> Object<T> {
     }
 }
 
-/// The owner of a lock. Thread ids repeat between machines, so it begins with the tag of the mapping.
+/// The owner of a lock. Thread ids repeat between machines, so it begins with the tag of the
+/// mapping.
 pub(crate) fn owner(view: &View) -> u64 {
     if THREAD.get() == 0 {
-        THREAD.set(rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned());
+        THREAD.set(
+            rustix::thread::gettid()
+                .as_raw_nonzero()
+                .get()
+                .cast_unsigned(),
+        );
     }
     view.tag << THREAD_BITS | u64::from(THREAD.get())
 }
@@ -90,7 +101,8 @@ pub(crate) enum Limit {
 
 impl Time {
     pub(crate) fn on(self, clock: clockid_t) -> Limit {
-        self.get().map_or(Limit::Never, |time| Limit::At(clock, time))
+        self.get()
+            .map_or(Limit::Never, |time| Limit::At(clock, time))
     }
 
     pub(crate) fn relative(self) -> Limit {
@@ -134,7 +146,11 @@ impl Wait {
             Limit::At(clock, time) => duration(time)?.saturating_sub(duration(now(clock)?)?),
             Limit::After(time) => duration(time)?.saturating_sub(self.elapsed()),
         };
-        if left.is_zero() { Err(libc::ETIMEDOUT) } else { Ok(left) }
+        if left.is_zero() {
+            Err(libc::ETIMEDOUT)
+        } else {
+            Ok(left)
+        }
     }
 
     /// Sleeps once. The errors are those of [`Wait::left`].
@@ -144,26 +160,50 @@ impl Wait {
 
     /// Sleeps with this mask of signals, and returns whether a handler has run.
     fn sleep_with(&mut self, mask: Option<&sigset_t>) -> Result<bool, c_int> {
-        let time = (self.elapsed() / 8).clamp(SLEEP_MIN, SLEEP_MAX).min(self.left()?);
+        let time = (self.elapsed() / 8)
+            .clamp(SLEEP_MIN, SLEEP_MAX)
+            .min(self.left()?);
         self.began.get_or_insert_with(Instant::now);
-        let mut time = timespec { tv_sec: 0, tv_nsec: time.subsec_nanos().into() };
+        let mut time = timespec {
+            tv_sec: 0,
+            tv_nsec: time.subsec_nanos().into(),
+        };
         let mask = mask.map_or(ptr::null(), ptr::from_ref);
         let earlier = errno();
-        // SAFETY: there are no descriptors, and the other pointers are valid or null. ppoll(3) would be a cancellation point.
-        let result = unsafe { libc::syscall(libc::SYS_ppoll, 0_usize, 0_usize, &raw mut time, mask, MASK_BYTES) };
+        // SAFETY: there are no descriptors, and the other pointers are valid or null. ppoll(3)
+        // would be a cancellation point.
+        let result = unsafe {
+            libc::syscall(
+                libc::SYS_ppoll,
+                0_usize,
+                0_usize,
+                &raw mut time,
+                mask,
+                MASK_BYTES,
+            )
+        };
         set_errno(earlier);
         Ok(result != 0)
     }
 
-    /// Like [`Wait::until`], and fails with `EINTR` where a system call would. A handler could run unnoticed between two sleeps,
-    /// so its signal is blocked there. `is_done` gets the cleanup for a cancellation.
-    pub(crate) fn until_interrupted(mut self, is_done: impl Fn(&Wait, &dyn Fn()) -> bool) -> Result<(), c_int> {
+    /// Like [`Wait::until`], and fails with `EINTR` where a system call would. A handler could run
+    /// unnoticed between two sleeps, so its signal is blocked there. `is_done` gets the cleanup for
+    /// a cancellation.
+    pub(crate) fn until_interrupted(
+        mut self,
+        is_done: impl Fn(&Wait, &dyn Fn()) -> bool,
+    ) -> Result<(), c_int> {
         if is_done(&self, &|| {}) {
             return Ok(());
         }
         self.left()?;
-        let earlier = interrupting_signals(self.has_limit()).map(|signals| set_mask(libc::SIG_BLOCK, &signals));
-        let restore = || earlier.iter().for_each(|mask| _ = set_mask(libc::SIG_SETMASK, mask));
+        let earlier = interrupting_signals(self.has_limit())
+            .map(|signals| set_mask(libc::SIG_BLOCK, &signals));
+        let restore = || {
+            earlier
+                .iter()
+                .for_each(|mask| _ = set_mask(libc::SIG_SETMASK, mask))
+        };
         let result = loop {
             match self.sleep_with(earlier.as_ref()) {
                 Ok(true) if earlier.is_some() => break Err(libc::EINTR),
@@ -187,14 +227,16 @@ impl Wait {
     }
 }
 
-/// Ends the thread if the program has cancelled it. `cleanup` runs before the handlers of the program then.
+/// Ends the thread if the program has cancelled it. `cleanup` runs before the handlers of the
+/// program then.
 pub(crate) fn allow_cancellation(mut cleanup: &dyn Fn()) {
     extern "C" fn run(cleanup: *mut c_void) {
         // SAFETY: the argument below, whose frame still exists.
         unsafe { (*cleanup.cast::<&dyn Fn()>())() }
     }
     let mut buffer = CleanupBuffer::uninit();
-    // SAFETY: the buffer and the argument outlive their registration. No caller in this library has a value with a destructor.
+    // SAFETY: the buffer and the argument outlive their registration. No caller in this library has
+    // a value with a destructor.
     unsafe {
         _pthread_cleanup_push(&raw mut buffer, run, (&raw mut cleanup).cast());
         pthread_testcancel();
@@ -212,15 +254,25 @@ pub(crate) fn set_mask(how: c_int, signals: &sigset_t) -> sigset_t {
     }
 }
 
-/// The signals whose handlers end a wait, if there are any. A sleep does not tell which signal has ended it, but a program with
-/// such a handler must expect `EINTR`.
+/// The signals whose handlers end a wait, if there are any. A sleep does not tell which signal has
+/// ended it, but a program with such a handler must expect `EINTR`.
 fn interrupting_signals(has_limit: bool) -> Option<sigset_t> {
-    let faults = [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGABRT, libc::SIGTRAP, libc::SIGSYS];
+    let faults = [
+        libc::SIGSEGV,
+        libc::SIGBUS,
+        libc::SIGFPE,
+        libc::SIGILL,
+        libc::SIGABRT,
+        libc::SIGTRAP,
+        libc::SIGSYS,
+    ];
     let mut found = None;
-    for signal in
-        (1..=libc::SIGSYS).chain(libc::SIGRTMIN()..=libc::SIGRTMAX()).filter(|signal| !faults.contains(signal))
+    for signal in (1..=libc::SIGSYS)
+        .chain(libc::SIGRTMIN()..=libc::SIGRTMAX())
+        .filter(|signal| !faults.contains(signal))
     {
-        // SAFETY: the calls write only the action and the set. Zeros are the default action, and the empty set.
+        // SAFETY: the calls write only the action and the set. Zeros are the default action, and
+        // the empty set.
         unsafe {
             let mut action: libc::sigaction = std::mem::zeroed();
             libc::sigaction(signal, ptr::null(), &raw mut action);
@@ -234,13 +286,25 @@ fn interrupting_signals(has_limit: bool) -> Option<sigset_t> {
 }
 
 fn now(clock: clockid_t) -> Result<timespec, c_int> {
-    let mut time = timespec { tv_sec: 0, tv_nsec: 0 };
+    let mut time = timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
     let is_valid = [libc::CLOCK_REALTIME, libc::CLOCK_MONOTONIC].contains(&clock);
     // SAFETY: the call writes only the time.
-    if is_valid && unsafe { libc::clock_gettime(clock, &raw mut time) } == 0 { Ok(time) } else { Err(libc::EINVAL) }
+    if is_valid && unsafe { libc::clock_gettime(clock, &raw mut time) } == 0 {
+        Ok(time)
+    } else {
+        Err(libc::EINVAL)
+    }
 }
 
 fn duration(timespec { tv_sec, tv_nsec }: timespec) -> Result<Duration, c_int> {
-    let nanoseconds = u32::try_from(tv_nsec).ok().filter(|count| *count < 1_000_000_000).ok_or(libc::EINVAL)?;
-    Ok(u64::try_from(tv_sec).map_or(Duration::ZERO, |seconds| Duration::new(seconds, nanoseconds)))
+    let nanoseconds = u32::try_from(tv_nsec)
+        .ok()
+        .filter(|count| *count < 1_000_000_000)
+        .ok_or(libc::EINVAL)?;
+    Ok(u64::try_from(tv_sec).map_or(Duration::ZERO, |seconds| {
+        Duration::new(seconds, nanoseconds)
+    }))
 }

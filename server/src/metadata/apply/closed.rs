@@ -1,7 +1,8 @@
 //! Entries that arrive while a move keeps the memory closed, and the entry that opens it.
 //!
-//! Closed memory gets no entry applied, and reports none. The applier follows only the fences and the move. Afterwards it
-//! continues from the whole state, as after a Raft snapshot: the applied index in the segment tells the missing work.
+//! Closed memory gets no entry applied, and reports none. The applier follows only the fences and
+//! the move. Afterwards it continues from the whole state, as after a Raft snapshot: the applied
+//! index in the segment tells the missing work.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,7 +13,8 @@ use super::{Applier, ApplyBatch};
 use crate::metadata::DriverEvent;
 use crate::metadata::freed::FreedBlocks;
 
-/// Time after which the applier asks for the whole state again. A driver with a full queue or a full disk drops the request.
+/// Time after which the applier asks for the whole state again. A driver with a full queue or a
+/// full disk drops the request.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 
 /// Whether the memory has all batches.
@@ -27,7 +29,11 @@ pub(super) enum Flow {
 impl Flow {
     /// Time at which the applier asks again.
     pub(super) fn due(self) -> Option<Instant> {
-        if let Flow::Asked(at) = self { Some(at + ASK_AGAIN) } else { None }
+        if let Flow::Asked(at) = self {
+            Some(at + ASK_AGAIN)
+        } else {
+            None
+        }
     }
 }
 
@@ -36,7 +42,11 @@ impl Applier {
     pub(super) fn take_batch(&mut self, mut batch: ApplyBatch) {
         let moves = Arc::clone(&self.moves);
         let turn = moves.turn();
-        batch.moves.take().into_iter().for_each(|view| moves.follow(&turn, view));
+        batch
+            .moves
+            .take()
+            .into_iter()
+            .for_each(|view| moves.follow(&turn, view));
         let has_all = self.flow == Flow::Applying || batch.whole.is_some();
         match moves.next_step() {
             Some(Step::Set(gate)) if gate.is_closed() => moves.set_gate(&turn, gate),
@@ -53,7 +63,8 @@ impl Applier {
             return self.apply_entries(batch);
         }
         self.apply_fences(&batch);
-        self.fences.publish(self.segment.applied_index(batch.log_id), batch.index);
+        self.fences
+            .publish(self.segment.applied_index(batch.log_id), batch.index);
         self.skip();
     }
 
@@ -61,13 +72,19 @@ impl Applier {
     pub(super) fn continue_work(&mut self) {
         let moves = Arc::clone(&self.moves);
         let _turn = moves.turn();
-        if self.flow == Flow::Applying && moves.may_apply() { self.prepare_pending(false) } else { self.skip() }
+        if self.flow == Flow::Applying && moves.may_apply() {
+            self.prepare_pending(false)
+        } else {
+            self.skip()
+        }
     }
 
     fn apply_fences(&self, batch: &ApplyBatch) {
         match &batch.whole {
             Some(state) => self.fences.apply(batch.index, state.guards().iter()),
-            None => self.fences.apply(batch.index, batch.effects.iter().map(|(_, effect)| effect)),
+            None => self
+                .fences
+                .apply(batch.index, batch.effects.iter().map(|(_, effect)| effect)),
         }
     }
 

@@ -1,8 +1,9 @@
 //! The fixed structures of the file, byte for byte.
 //!
-//! All fields are little-endian and unaligned, so the structures have the same bytes on every machine. Their sizes and
-//! offsets are asserted at compile time, as `docs/snapshot.md` describes them. The values of the fields are checked by
-//! the modules that parse them: `header`, `allocation_table`, `chunk`, `poison` and `footer`.
+//! All fields are little-endian and unaligned, so the structures have the same bytes on every
+//! machine. Their sizes and offsets are asserted at compile time, as `docs/snapshot.md` describes
+//! them. The values of the fields are checked by the modules that parse them: `header`,
+//! `allocation_table`, `chunk`, `poison` and `footer`.
 
 use std::mem::{offset_of, size_of};
 
@@ -102,7 +103,9 @@ pub(crate) struct AllocationBytes {
     pub(crate) rest_bytes: U32,
 }
 
-#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(
+    FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy, PartialEq, Eq, Debug,
+)]
 #[repr(C)]
 pub(crate) struct ChunkBytes {
     pub(crate) marker: [u8; 4],
@@ -153,7 +156,11 @@ pub(crate) struct TrailerBytes {
 
 /// Bytes of one entry of the chunk table.
 pub(crate) const fn entry_bytes(is_signed: bool) -> usize {
-    if is_signed { ENTRY_BYTES + DIGEST_BYTES } else { ENTRY_BYTES }
+    if is_signed {
+        ENTRY_BYTES + DIGEST_BYTES
+    } else {
+        ENTRY_BYTES
+    }
 }
 
 const _: () = {

@@ -1,9 +1,11 @@
 //! One chunk: up to 1 MiB of memory, encoded for a file, and decoded again.
 //!
-//! Encoding needs no file. So many threads or machines can compress at the same time, while one writer appends.
+//! Encoding needs no file. So many threads or machines can compress at the same time, while one
+//! writer appends.
 //!
-//! The CRC-32 covers the cut id, the address and the stored bytes. So a chunk that was copied from another snapshot, or
-//! to another address, is rejected. Decoding accepts only exactly the length in the table, which is at most 1 MiB.
+//! The CRC-32 covers the cut id, the address and the stored bytes. So a chunk that was copied from
+//! another snapshot, or to another address, is rejected. Decoding accepts only exactly the length
+//! in the table, which is at most 1 MiB.
 
 use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
@@ -30,7 +32,9 @@ pub enum Codec {
 impl Codec {
     /// The codec with this number, if there is one.
     pub fn from_number(number: u8) -> Option<Codec> {
-        [Codec::Raw, Codec::Zstd, Codec::Zero].into_iter().find(|codec| *codec as u8 == number)
+        [Codec::Raw, Codec::Zstd, Codec::Zero]
+            .into_iter()
+            .find(|codec| *codec as u8 == number)
     }
 }
 
@@ -54,16 +58,29 @@ impl EncodedChunk {
     /// # Errors
     ///
     /// [`FileError::Rejected`] when no chunk can have this address or length, or zstd fails.
-    pub fn encode(cut: Uuid, address: u64, memory: &[u8], level: i32) -> Result<EncodedChunk, FileError> {
+    pub fn encode(
+        cut: Uuid,
+        address: u64,
+        memory: &[u8],
+        level: i32,
+    ) -> Result<EncodedChunk, FileError> {
         let length = u32::try_from(memory.len()).unwrap_or(u32::MAX);
         check_range(address, length).map_err(FormatError::given)?;
-        let (codec, stored) = shortest(memory, level)
-            .map_err(|error| FormatError::new(FilePart::Chunk(address), format!("zstd failed: {error}")).given())?;
+        let (codec, stored) = shortest(memory, level).map_err(|error| {
+            FormatError::new(FilePart::Chunk(address), format!("zstd failed: {error}")).given()
+        })?;
         let crc = checksum(cut, address, length, codec, &stored);
-        Ok(EncodedChunk { address, length, codec, crc, stored })
+        Ok(EncodedChunk {
+            address,
+            length,
+            codec,
+            crc,
+            stored,
+        })
     }
 
-    /// Creates a chunk from its encoded parts. This checks the lengths, and the writer later checks the CRC.
+    /// Creates a chunk from its encoded parts. This checks the lengths, and the writer later checks
+    /// the CRC.
     ///
     /// # Errors
     ///
@@ -77,7 +94,13 @@ impl EncodedChunk {
     ) -> Result<EncodedChunk, FileError> {
         let stored_bytes = u32::try_from(stored.len()).unwrap_or(u32::MAX);
         check_shape(address, length, stored_bytes, codec).map_err(FormatError::given)?;
-        Ok(EncodedChunk { address, length, codec, crc, stored })
+        Ok(EncodedChunk {
+            address,
+            length,
+            codec,
+            crc,
+            stored,
+        })
     }
 
     /// Address of its first byte of memory.
@@ -125,7 +148,13 @@ impl<'a> From<&'a EncodedChunk> for mcomp_wire::Chunk<'a> {
 }
 
 /// The header of a chunk in the file, before the stored bytes.
-pub(crate) fn chunk_bytes(address: u64, length: u32, stored: u32, codec: Codec, crc: u32) -> ChunkBytes {
+pub(crate) fn chunk_bytes(
+    address: u64,
+    length: u32,
+    stored: u32,
+    codec: Codec,
+    crc: u32,
+) -> ChunkBytes {
     ChunkBytes {
         marker: CHUNK_MARKER,
         codec: codec as u8,
@@ -138,7 +167,12 @@ pub(crate) fn chunk_bytes(address: u64, length: u32, stored: u32, codec: Codec, 
 }
 
 /// Rejects addresses and lengths that no chunk can have.
-pub(crate) fn check_shape(address: u64, length: u32, stored: u32, codec: Codec) -> Result<(), FormatError> {
+pub(crate) fn check_shape(
+    address: u64,
+    length: u32,
+    stored: u32,
+    codec: Codec,
+) -> Result<(), FormatError> {
     check_range(address, length)?;
     let right = match codec {
         Codec::Raw => stored == length,
@@ -163,7 +197,10 @@ pub(crate) fn checksum(cut: Uuid, address: u64, length: u32, codec: Codec, store
 
 /// Hash of a chunk in a signed file: of its header and the stored bytes.
 pub(crate) fn digest(header: &[u8], stored: &[u8]) -> blake3::Hash {
-    blake3::Hasher::new().update(header).update(stored).finalize()
+    blake3::Hasher::new()
+        .update(header)
+        .update(stored)
+        .finalize()
 }
 
 /// A chunk that was read, and its memory. Reusing it saves allocations.
@@ -186,7 +223,12 @@ impl Decoded {
 }
 
 /// Decodes `stored` into `memory`, which gets `length` bytes. The lengths were checked before.
-pub(crate) fn decode(codec: Codec, stored: &[u8], length: u32, memory: &mut Vec<u8>) -> Result<(), String> {
+pub(crate) fn decode(
+    codec: Codec,
+    stored: &[u8],
+    length: u32,
+    memory: &mut Vec<u8>,
+) -> Result<(), String> {
     match codec {
         Codec::Raw => stored.clone_into(memory),
         Codec::Zero => {
@@ -203,14 +245,25 @@ pub(crate) fn decode(codec: Codec, stored: &[u8], length: u32, memory: &mut Vec<
     if memory.len() == length as usize {
         return Ok(());
     }
-    Err(format!("it decodes to {} bytes instead of {length}", memory.len()))
+    Err(format!(
+        "it decodes to {} bytes instead of {length}",
+        memory.len()
+    ))
 }
 
 fn check_range(address: u64, length: u32) -> Result<(), FormatError> {
-    let aligned = address.is_multiple_of(BLOCK_BYTES) && u64::from(length).is_multiple_of(BLOCK_BYTES);
-    ensure(aligned && length > 0 && length <= MAX_CHUNK_BYTES, FilePart::Chunk(address), || {
-        format!("{length} bytes at {address}: both must be multiples of {BLOCK_BYTES}, and the length 1 to 256 blocks")
-    })
+    let aligned =
+        address.is_multiple_of(BLOCK_BYTES) && u64::from(length).is_multiple_of(BLOCK_BYTES);
+    ensure(
+        aligned && length > 0 && length <= MAX_CHUNK_BYTES,
+        FilePart::Chunk(address),
+        || {
+            format!(
+                "{length} bytes at {address}: both must be multiples of {BLOCK_BYTES}, and the \
+                 length 1 to 256 blocks"
+            )
+        },
+    )
 }
 
 fn shortest(memory: &[u8], level: i32) -> std::io::Result<(Codec, Vec<u8>)> {
@@ -218,13 +271,20 @@ fn shortest(memory: &[u8], level: i32) -> std::io::Result<(Codec, Vec<u8>)> {
         return Ok((Codec::Zero, Vec::new()));
     }
     let compressed = zstd::bulk::compress(memory, level)?;
-    if compressed.len() < memory.len() { Ok((Codec::Zstd, compressed)) } else { Ok((Codec::Raw, memory.to_vec())) }
+    if compressed.len() < memory.len() {
+        Ok((Codec::Zstd, compressed))
+    } else {
+        Ok((Codec::Raw, memory.to_vec()))
+    }
 }
 
 /// Whether all bytes are zero.
 pub(crate) fn is_zero(memory: &[u8]) -> bool {
-    // Every byte equals the next one. This is one `memcmp`, which is several times faster than a loop over bytes.
-    memory.first().is_none_or(|first| *first == 0 && memory[1..] == memory[..memory.len() - 1])
+    // Every byte equals the next one. This is one `memcmp`, which is several times faster than a
+    // loop over bytes.
+    memory
+        .first()
+        .is_none_or(|first| *first == 0 && memory[1..] == memory[..memory.len() - 1])
 }
 
 #[cfg(test)]
@@ -241,7 +301,8 @@ mod tests {
         assert!(chunk.belongs_to(CUT) && !chunk.belongs_to(Uuid::from_u128(8)));
         let codec = chunk.codec;
         let crc = chunk.crc;
-        let again = EncodedChunk::from_parts(8192, chunk.length, codec, crc, chunk.stored.clone()).unwrap();
+        let again =
+            EncodedChunk::from_parts(8192, chunk.length, codec, crc, chunk.stored.clone()).unwrap();
         assert_eq!(again, chunk);
         codec
     }
@@ -266,10 +327,21 @@ mod tests {
     #[test]
     fn invalid_lengths_and_addresses_are_rejected() {
         for (address, bytes) in [(0, 0), (0, 4095), (1, 4096), (0, (1 << 20) + 4096)] {
-            assert!(EncodedChunk::encode(CUT, address, &vec![1; bytes], 1).is_err(), "{bytes} at {address}");
+            assert!(
+                EncodedChunk::encode(CUT, address, &vec![1; bytes], 1).is_err(),
+                "{bytes} at {address}"
+            );
         }
-        for (codec, stored) in [(Codec::Raw, 4095), (Codec::Zero, 1), (Codec::Zstd, 0), (Codec::Zstd, 4096)] {
-            assert!(EncodedChunk::from_parts(0, 4096, codec, 0, vec![0; stored]).is_err(), "{stored} as {codec:?}");
+        for (codec, stored) in [
+            (Codec::Raw, 4095),
+            (Codec::Zero, 1),
+            (Codec::Zstd, 0),
+            (Codec::Zstd, 4096),
+        ] {
+            assert!(
+                EncodedChunk::from_parts(0, 4096, codec, 0, vec![0; stored]).is_err(),
+                "{stored} as {codec:?}"
+            );
         }
     }
 

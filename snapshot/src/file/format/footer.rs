@@ -1,17 +1,19 @@
 //! The footer: the chunk table, the marks, the totals and the trailer.
 //!
-//! The table is sorted by address. So a reader finds a byte by binary search, and merges the files of a chain. The
-//! table also shows that the file is complete. Its chunks are disjoint in memory, and leave no gap in the file between
-//! the allocation table and the footer. So no byte is hidden between them.
+//! The table is sorted by address. So a reader finds a byte by binary search, and merges the files
+//! of a chain. The table also shows that the file is complete. Its chunks are disjoint in memory,
+//! and leave no gap in the file between the allocation table and the footer. So no byte is hidden
+//! between them.
 //!
-//! The BLAKE3 hash in the trailer covers everything except the chunks, which have CRCs in the table.
+//! The BLAKE3 hash in the trailer covers everything except the chunks, which have CRCs in the
+//! table.
 
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::bytes::{
-    CHUNK_HEADER_BYTES, DIGEST_BYTES, EntryBytes, POISONED_RANGE_BYTES, TOTALS_BYTES, TRAILER_BYTES, TRAILER_MAGIC, TotalsBytes,
-    TrailerBytes, entry_bytes,
+    CHUNK_HEADER_BYTES, DIGEST_BYTES, EntryBytes, POISONED_RANGE_BYTES, TOTALS_BYTES,
+    TRAILER_BYTES, TRAILER_MAGIC, TotalsBytes, TrailerBytes, entry_bytes,
 };
 use super::chunk::{Codec, check_shape};
 use crate::file::error::{FilePart, FormatError, ensure};
@@ -67,19 +69,35 @@ impl ChunkEntry {
 
     /// Parses an entry, which is longer in a signed file.
     pub(crate) fn parse(bytes: &[u8]) -> Result<ChunkEntry, FormatError> {
-        let (raw, digest) = EntryBytes::ref_from_prefix(bytes).expect("the caller passes entries of the right size");
-        let digest = <[u8; DIGEST_BYTES]>::try_from(digest).ok().map(blake3::Hash::from_bytes);
+        let (raw, digest) = EntryBytes::ref_from_prefix(bytes)
+            .expect("the caller passes entries of the right size");
+        let digest = <[u8; DIGEST_BYTES]>::try_from(digest)
+            .ok()
+            .map(blake3::Hash::from_bytes);
         let address = raw.address.get();
-        let codec = Codec::from_number(raw.codec).filter(|_| raw.reserved == [0; 3]).ok_or_else(|| {
-            FormatError::new(
-                FilePart::Table,
-                format!("codec {} {:?} at {address:#x} is unknown", raw.codec, raw.reserved),
-            )
-        })?;
+        let codec = Codec::from_number(raw.codec)
+            .filter(|_| raw.reserved == [0; 3])
+            .ok_or_else(|| {
+                FormatError::new(
+                    FilePart::Table,
+                    format!(
+                        "codec {} {:?} at {address:#x} is unknown",
+                        raw.codec, raw.reserved
+                    ),
+                )
+            })?;
         let length = raw.length.get();
         let stored = raw.stored.get();
         check_shape(address, length, stored, codec)?;
-        Ok(ChunkEntry { address, length, stored, offset: raw.offset.get(), codec, crc: raw.crc.get(), digest })
+        Ok(ChunkEntry {
+            address,
+            length,
+            stored,
+            offset: raw.offset.get(),
+            codec,
+            crc: raw.crc.get(),
+            digest,
+        })
     }
 }
 
@@ -95,14 +113,25 @@ pub(crate) struct ChunkTable {
 
 impl ChunkTable {
     pub(crate) fn new(space_bytes: u64) -> ChunkTable {
-        ChunkTable { entries: Vec::new(), space_bytes }
+        ChunkTable {
+            entries: Vec::new(),
+            space_bytes,
+        }
     }
 
     /// Creates the table for chunks in any order.
-    pub(crate) fn from_unsorted(mut entries: Vec<ChunkEntry>, space_bytes: u64) -> Result<ChunkTable, FormatError> {
+    pub(crate) fn from_unsorted(
+        mut entries: Vec<ChunkEntry>,
+        space_bytes: u64,
+    ) -> Result<ChunkTable, FormatError> {
         entries.sort_unstable_by_key(|entry| entry.address);
-        let mut table = ChunkTable { entries: Vec::with_capacity(entries.len()), space_bytes };
-        entries.into_iter().try_for_each(|entry| table.push(entry))?;
+        let mut table = ChunkTable {
+            entries: Vec::with_capacity(entries.len()),
+            space_bytes,
+        };
+        entries
+            .into_iter()
+            .try_for_each(|entry| table.push(entry))?;
         Ok(table)
     }
 
@@ -110,7 +139,10 @@ impl ChunkTable {
     pub(crate) fn push(&mut self, entry: ChunkEntry) -> Result<(), FormatError> {
         let floor = self.entries.last().map_or(0, ChunkEntry::end);
         ensure(entry.address >= floor, FilePart::Table, || {
-            format!("the chunk at {:#x} begins before its predecessor ends, at {floor:#x}", entry.address)
+            format!(
+                "the chunk at {:#x} begins before its predecessor ends, at {floor:#x}",
+                entry.address
+            )
         })?;
         check_space(entry.address, entry.length, self.space_bytes)?;
         self.entries.push(entry);
@@ -121,15 +153,18 @@ impl ChunkTable {
         &self.entries
     }
 
-    /// Checks that the chunks fill the file from offset `start` to `end` without a gap. Returns the indexes of the
-    /// entries, in the order of the file.
+    /// Checks that the chunks fill the file from offset `start` to `end` without a gap. Returns the
+    /// indexes of the entries, in the order of the file.
     pub(crate) fn tiling(&self, start: u64, end: u64) -> Result<Vec<usize>, FormatError> {
         let mut order: Vec<usize> = (0..self.entries.len()).collect();
         order.sort_unstable_by_key(|i| self.entries[*i].offset);
         let mut at = start;
         for entry in order.iter().map(|i| &self.entries[*i]) {
             ensure(entry.offset == at, FilePart::Table, || {
-                format!("the chunk at {:#x} has the offset {} instead of {at}", entry.address, entry.offset)
+                format!(
+                    "the chunk at {:#x} has the offset {} instead of {at}",
+                    entry.address, entry.offset
+                )
             })?;
             at = at.saturating_add(entry.file_bytes());
         }
@@ -168,12 +203,14 @@ impl Totals {
     }
 }
 
-/// The part of the totals that the hash covers. The MAC is made from the hash, so it cannot be included.
+/// The part of the totals that the hash covers. The MAC is made from the hash, so it cannot be
+/// included.
 pub(crate) fn hashed_totals(totals: &TotalsBytes) -> &[u8] {
     &totals.as_bytes()[..std::mem::offset_of!(TotalsBytes, mac)]
 }
 
-/// The trailer of a file whose chunk table and marks have `table_bytes`, and begin at `footer_offset`.
+/// The trailer of a file whose chunk table and marks have `table_bytes`, and begin at
+/// `footer_offset`.
 pub(crate) fn trailer(footer_offset: u64, table_bytes: u64, hash: blake3::Hash) -> TrailerBytes {
     TrailerBytes {
         magic: TRAILER_MAGIC,
@@ -196,7 +233,11 @@ pub(crate) struct Tail {
 }
 
 impl Tail {
-    pub(crate) fn parse(bytes: &[u8; TAIL_BYTES], file_bytes: u64, is_signed: bool) -> Result<Tail, FormatError> {
+    pub(crate) fn parse(
+        bytes: &[u8; TAIL_BYTES],
+        file_bytes: u64,
+        is_signed: bool,
+    ) -> Result<Tail, FormatError> {
         let (totals, trailer) = bytes.split_at(TOTALS_BYTES);
         let totals = TotalsBytes::ref_from_bytes(totals).expect("the sizes are equal");
         let trailer = TrailerBytes::ref_from_bytes(trailer).expect("the sizes are equal");
@@ -210,21 +251,46 @@ impl Tail {
         let offset = trailer.footer_offset.get();
         let bytes = trailer.footer_bytes.get();
         let table = count.checked_mul(entry_bytes(is_signed) as u64);
-        let poisoned_range_bytes = table.and_then(|table| bytes.checked_sub(table)?.checked_sub(TOTALS_BYTES as u64));
-        let poisoned_range_bytes = poisoned_range_bytes.filter(|bytes| bytes.is_multiple_of(POISONED_RANGE_BYTES as u64));
-        let end = offset.checked_add(bytes).and_then(|end| end.checked_add(TRAILER_BYTES as u64));
-        ensure(poisoned_range_bytes.is_some() && end == Some(file_bytes), FilePart::Footer, || {
-            format!("{count} chunks and a footer of {bytes} bytes at {offset} do not match the file size {file_bytes}")
-        })?;
+        let poisoned_range_bytes =
+            table.and_then(|table| bytes.checked_sub(table)?.checked_sub(TOTALS_BYTES as u64));
+        let poisoned_range_bytes =
+            poisoned_range_bytes.filter(|bytes| bytes.is_multiple_of(POISONED_RANGE_BYTES as u64));
+        let end = offset
+            .checked_add(bytes)
+            .and_then(|end| end.checked_add(TRAILER_BYTES as u64));
+        ensure(
+            poisoned_range_bytes.is_some() && end == Some(file_bytes),
+            FilePart::Footer,
+            || {
+                format!(
+                    "{count} chunks and a footer of {bytes} bytes at {offset} do not match the \
+                     file size {file_bytes}"
+                )
+            },
+        )?;
         let [mac, hash] = [totals.mac, trailer.hash].map(blake3::Hash::from_bytes);
-        let totals = Totals { count, memory_bytes: totals.memory_bytes.get(), stored_bytes: totals.stored_bytes.get() };
+        let totals = Totals {
+            count,
+            memory_bytes: totals.memory_bytes.get(),
+            stored_bytes: totals.stored_bytes.get(),
+        };
         let poisoned_ranges = poisoned_range_bytes.unwrap_or(0) / POISONED_RANGE_BYTES as u64;
-        Ok(Tail { totals, footer_offset: offset, poisoned_ranges, mac, hash })
+        Ok(Tail {
+            totals,
+            footer_offset: offset,
+            poisoned_ranges,
+            mac,
+            hash,
+        })
     }
 }
 
 /// Rejects a chunk that exceeds the memory.
 pub(crate) fn check_space(address: u64, length: u32, space_bytes: u64) -> Result<(), FormatError> {
-    let fits = address.checked_add(u64::from(length)).is_some_and(|end| end <= space_bytes);
-    ensure(fits, FilePart::Chunk(address), || format!("its {length} bytes exceed the memory of {space_bytes} bytes"))
+    let fits = address
+        .checked_add(u64::from(length))
+        .is_some_and(|end| end <= space_bytes);
+    ensure(fits, FilePart::Chunk(address), || {
+        format!("its {length} bytes exceed the memory of {space_bytes} bytes")
+    })
 }

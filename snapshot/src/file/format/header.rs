@@ -1,10 +1,11 @@
 //! The fixed header and the server section, as bytes.
 //!
-//! The header has its own CRC-32. So a listing reads only 512 bytes to get the facts of a file. The server section
-//! follows, with N records and a CRC-32.
+//! The header has its own CRC-32. So a listing reads only 512 bytes to get the facts of a file. The
+//! server section follows, with N records and a CRC-32.
 //!
-//! The magic and the version are checked before the CRC, so that a file of another format gets a precise error. Then
-//! each field is checked. Fields with only one valid value are compared with it.
+//! The magic and the version are checked before the CRC, so that a file of another format gets a
+//! precise error. Then each field is checked. Fields with only one valid value are compared with
+//! it.
 
 use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
 use uuid::Uuid;
@@ -12,8 +13,8 @@ use zerocopy::little_endian::{I64, U32, U64};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::bytes::{
-    FLAG_ALLOCATIONS, FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES, HeaderBytes, KEY_ID_BYTES, MAGIC, PositionBytes,
-    SERVER_BYTES, ServerBytes, VERSION,
+    FLAG_ALLOCATIONS, FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES, HeaderBytes, KEY_ID_BYTES, MAGIC,
+    PositionBytes, SERVER_BYTES, ServerBytes, VERSION,
 };
 use super::mac::KeyId;
 use super::meta::{MAX_SERVERS, Meta, Parent, ServerRecord};
@@ -31,7 +32,8 @@ pub(crate) fn server_section_bytes(n: usize) -> usize {
 /// Content of the header.
 #[derive(Debug)]
 pub(crate) struct FileHeader {
-    /// The facts. `servers` has the right length, but blank records, which the server section fills.
+    /// The facts. `servers` has the right length, but blank records, which the server section
+    /// fills.
     pub(crate) meta: Meta,
     /// Id of the key. None if the file is not signed.
     pub(crate) key: Option<KeyId>,
@@ -39,10 +41,16 @@ pub(crate) struct FileHeader {
     pub(crate) allocations_bytes: Option<u64>,
 }
 
-/// Encodes the header and the server section for valid facts. `key` is the id of the key in a signed file.
-/// `allocations_bytes` is the size of the allocation table, if there is one.
-pub(crate) fn encode_head(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>) -> Vec<u8> {
-    let mut head = encode_header(meta, key, allocations_bytes).as_bytes().to_vec();
+/// Encodes the header and the server section for valid facts. `key` is the id of the key in a
+/// signed file. `allocations_bytes` is the size of the allocation table, if there is one.
+pub(crate) fn encode_head(
+    meta: &Meta,
+    key: Option<KeyId>,
+    allocations_bytes: Option<u64>,
+) -> Vec<u8> {
+    let mut head = encode_header(meta, key, allocations_bytes)
+        .as_bytes()
+        .to_vec();
     for server in &meta.servers {
         head.extend_from_slice(server_bytes(server).as_bytes());
     }
@@ -59,12 +67,25 @@ pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
     let has_allocations = flags & FLAG_ALLOCATIONS != 0;
     let crc = crc32fast::hash(&bytes[..HEADER_BYTES - CRC_BYTES]);
     ensure(header.crc.get() == crc, FilePart::Header, || {
-        format!("its CRC is {:#010x}, its bytes have {crc:#010x}", header.crc.get())
+        format!(
+            "its CRC is {:#010x}, its bytes have {crc:#010x}",
+            header.crc.get()
+        )
     })?;
-    ensure(header.reserved.iter().all(|b| *b == 0), FilePart::Header, || "reserved bytes are not zero".into())?;
+    ensure(
+        header.reserved.iter().all(|b| *b == 0),
+        FilePart::Header,
+        || "reserved bytes are not zero".into(),
+    )?;
     let n = header.n.get() as usize;
-    ensure(n <= MAX_SERVERS, FilePart::Header, || format!("{n} servers, but the maximum is {MAX_SERVERS}"))?;
-    let blank = ServerRecord { segment: Uuid::nil(), change_from_epoch: 0, cut_epoch: 0 };
+    ensure(n <= MAX_SERVERS, FilePart::Header, || {
+        format!("{n} servers, but the maximum is {MAX_SERVERS}")
+    })?;
+    let blank = ServerRecord {
+        segment: Uuid::nil(),
+        change_from_epoch: 0,
+        cut_epoch: 0,
+    };
     let meta = Meta {
         cluster: parse_cluster(header)?,
         cluster_id: header.cluster_id.get(),
@@ -80,11 +101,17 @@ pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
         lineage: parse_lineage(header)?,
     };
     meta.validate()?;
-    ensure(is_signed || header.key == [0; KEY_ID_BYTES], FilePart::Header, || "it names a key, but has no MAC".into())?;
+    ensure(
+        is_signed || header.key == [0; KEY_ID_BYTES],
+        FilePart::Header,
+        || "it names a key, but has no MAC".into(),
+    )?;
     let allocations_bytes = header.allocations_bytes.get();
-    ensure(has_allocations || allocations_bytes == 0, FilePart::Header, || {
-        "it has the size of an allocation table, but no table".into()
-    })?;
+    ensure(
+        has_allocations || allocations_bytes == 0,
+        FilePart::Header,
+        || "it has the size of an allocation table, but no table".into(),
+    )?;
     Ok(FileHeader {
         meta,
         key: is_signed.then_some(header.key),
@@ -94,11 +121,21 @@ pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
 
 /// Fills the servers of `meta` from the server section, and checks all facts.
 pub(crate) fn parse_servers(meta: &mut Meta, section: &[u8]) -> Result<(), FormatError> {
-    assert_eq!(section.len(), server_section_bytes(meta.n()), "the section's length follows from the header");
+    assert_eq!(
+        section.len(),
+        server_section_bytes(meta.n()),
+        "the section's length follows from the header"
+    );
     let (records, crc_bytes) = section.split_at(section.len() - CRC_BYTES);
     let crc = crc32fast::hash(records).to_le_bytes();
-    ensure(crc_bytes == crc, FilePart::Servers, || format!("its CRC is {crc_bytes:02x?}, its bytes have {crc:02x?}"))?;
-    for (server, record) in meta.servers.iter_mut().zip(records.chunks_exact(SERVER_BYTES)) {
+    ensure(crc_bytes == crc, FilePart::Servers, || {
+        format!("its CRC is {crc_bytes:02x?}, its bytes have {crc:02x?}")
+    })?;
+    for (server, record) in meta
+        .servers
+        .iter_mut()
+        .zip(records.chunks_exact(SERVER_BYTES))
+    {
         let record = ServerBytes::ref_from_bytes(record).expect("the sizes are equal");
         *server = ServerRecord {
             segment: Uuid::from_bytes(record.segment),
@@ -118,7 +155,13 @@ fn encode_header(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>
         (allocations_bytes.is_some(), FLAG_ALLOCATIONS),
         (meta.is_scheduled, FLAG_SCHEDULED),
     ];
-    header.flags = U32::new(flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum());
+    header.flags = U32::new(
+        flags
+            .iter()
+            .filter(|(is_set, _)| *is_set)
+            .map(|(_, flag)| flag)
+            .sum(),
+    );
     header.key = key.unwrap_or_default();
     header.allocations_bytes = U64::new(allocations_bytes.unwrap_or(0));
     header.header_bytes = U32::new(HEADER_BYTES as u32);
@@ -139,7 +182,9 @@ fn encode_header(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>
     encode_lineage(&meta.lineage, &mut header);
     header.cluster_bytes = meta.cluster.len() as u8;
     header.cluster[..meta.cluster.len()].copy_from_slice(meta.cluster.as_bytes());
-    header.crc = U32::new(crc32fast::hash(&header.as_bytes()[..HEADER_BYTES - CRC_BYTES]));
+    header.crc = U32::new(crc32fast::hash(
+        &header.as_bytes()[..HEADER_BYTES - CRC_BYTES],
+    ));
     header
 }
 
@@ -168,12 +213,16 @@ fn server_bytes(server: &ServerRecord) -> ServerBytes {
 /// Checks the fields before the CRC, and returns the flags.
 fn check_fixed_fields(header: &HeaderBytes) -> Result<u32, FormatError> {
     ensure(header.magic == MAGIC, FilePart::Header, || {
-        format!("it begins with \"{}\", not \"MCOMPSNP\"", header.magic.escape_ascii())
+        format!(
+            "it begins with \"{}\", not \"MCOMPSNP\"",
+            header.magic.escape_ascii()
+        )
     })?;
     let version = header.version.get();
     ensure(version == VERSION, FilePart::Header, || {
         format!(
-            "it has version {version}, but this mcomp reads version {VERSION}; read it with the mcomp that wrote it"
+            "it has version {version}, but this mcomp reads version {VERSION}; read it with the \
+             mcomp that wrote it"
         )
     })?;
     let flags = header.flags.get();
@@ -181,7 +230,11 @@ fn check_fixed_fields(header: &HeaderBytes) -> Result<u32, FormatError> {
     ensure(flags & !known == 0, FilePart::Header, || {
         format!("its flags are {flags:#x}, but only those in {known:#x} are known")
     })?;
-    let sizes = [header.header_bytes.get(), header.block_bytes.get(), header.server_bytes.get()];
+    let sizes = [
+        header.header_bytes.get(),
+        header.block_bytes.get(),
+        header.server_bytes.get(),
+    ];
     let expected = [HEADER_BYTES as u32, BLOCK_BYTES as u32, SERVER_BYTES as u32];
     ensure(sizes == expected, FilePart::Header, || {
         format!("header, block and server record have {sizes:?} bytes instead of {expected:?}")
@@ -195,7 +248,9 @@ fn parse_cluster(header: &HeaderBytes) -> Result<String, FormatError> {
         format!("the cluster name has {len} bytes, but the maximum is {MAX_CLUSTER_BYTES}")
     })?;
     let (name, rest) = header.cluster.split_at(len);
-    ensure(rest.iter().all(|b| *b == 0), FilePart::Header, || "bytes follow the cluster name".into())?;
+    ensure(rest.iter().all(|b| *b == 0), FilePart::Header, || {
+        "bytes follow the cluster name".into()
+    })?;
     // Invalid bytes become U+FFFD, which the check of the name rejects.
     Ok(String::from_utf8_lossy(name).into_owned())
 }
@@ -206,7 +261,11 @@ fn parse_lineage(header: &HeaderBytes) -> Result<Lineage, FormatError> {
         format!("it has {count} ancestors, but the maximum is {MAX_ANCESTORS}")
     })?;
     let (used, rest) = header.ancestors.split_at(count);
-    ensure(rest.as_bytes().iter().all(|b| *b == 0), FilePart::Header, || "bytes follow the ancestors".into())?;
+    ensure(
+        rest.as_bytes().iter().all(|b| *b == 0),
+        FilePart::Header,
+        || "bytes follow the ancestors".into(),
+    )?;
     let position = |bytes: &PositionBytes| Position {
         cluster_id: bytes.cluster_id.get(),
         timeline: bytes.timeline.get(),
@@ -214,7 +273,11 @@ fn parse_lineage(header: &HeaderBytes) -> Result<Lineage, FormatError> {
         cut_epoch: bytes.cut_epoch.get(),
     };
     let ancestors = used.iter().map(position).collect();
-    Ok(Lineage { log_index: header.log_index.get(), timeline: header.timeline.get(), ancestors })
+    Ok(Lineage {
+        log_index: header.log_index.get(),
+        timeline: header.timeline.get(),
+        ancestors,
+    })
 }
 
 fn parse_parent(header: &HeaderBytes) -> Result<Option<Parent>, FormatError> {
@@ -223,6 +286,8 @@ fn parse_parent(header: &HeaderBytes) -> Result<Option<Parent>, FormatError> {
     if !cut.is_nil() {
         return Ok(Some(Parent { cut, epoch }));
     }
-    ensure(epoch == 0, FilePart::Header, || format!("it has the epoch {epoch} of a parent, but no parent"))?;
+    ensure(epoch == 0, FilePart::Header, || {
+        format!("it has the epoch {epoch} of a parent, but no parent")
+    })?;
     Ok(None)
 }

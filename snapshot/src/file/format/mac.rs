@@ -1,14 +1,15 @@
 //! The MAC of a snapshot file, which proves its origin, and the keys that create and check it.
 //!
-//! The MAC is a keyed BLAKE3 hash of the hash in the trailer. That hash covers the header, the server section and the
-//! tables. In a signed file, the chunk table contains a BLAKE3 hash of every chunk. So the MAC covers every byte, and
-//! can be checked without reading a chunk.
+//! The MAC is a keyed BLAKE3 hash of the hash in the trailer. That hash covers the header, the
+//! server section and the tables. In a signed file, the chunk table contains a BLAKE3 hash of every
+//! chunk. So the MAC covers every byte, and can be checked without reading a chunk.
 //!
-//! Its key is derived from a node key of the secret. The header names that key by an id that differs in every file and
-//! reveals nothing to a reader without the key. Hashes are compared in constant time.
+//! Its key is derived from a node key of the secret. The header names that key by an id that
+//! differs in every file and reveals nothing to a reader without the key. Hashes are compared in
+//! constant time.
 //!
-//! Leaves out: which of several signed files is the newest. An old file that replaces a newer one still has a correct
-//! MAC.
+//! Leaves out: which of several signed files is the newest. An old file that replaces a newer one
+//! still has a correct MAC.
 
 use std::fmt;
 
@@ -26,7 +27,8 @@ const ID_PURPOSE: &str = "mcomp snapshot key id";
 /// Id of a key in the header of one file.
 pub(crate) type KeyId = [u8; KEY_ID_BYTES];
 
-/// The keys that sign and check snapshot files: the node keys of a secret, with the current one first.
+/// The keys that sign and check snapshot files: the node keys of a secret, with the current one
+/// first.
 ///
 /// There are none if the secret contains only keys of other roles. Then no file can be checked.
 #[derive(Clone, Debug)]
@@ -91,7 +93,10 @@ impl FileKeys {
     }
 
     fn named(&self, id: &KeyId, meta: &Meta) -> Option<Signer> {
-        self.0.iter().map(|key| Signer::of(key, meta)).find(|signer| signer.id == *id)
+        self.0
+            .iter()
+            .map(|key| Signer::of(key, meta))
+            .find(|signer| signer.id == *id)
     }
 }
 
@@ -120,7 +125,11 @@ impl Mac {
         keys: Option<&FileKeys>,
     ) -> Mac {
         let (Some(signature), Some(keys)) = (signature, keys) else {
-            return if signature.is_some() { Mac::NotChecked } else { Mac::None };
+            return if signature.is_some() {
+                Mac::NotChecked
+            } else {
+                Mac::None
+            };
         };
         match keys.named(&signature.key, meta) {
             None => Mac::UnknownKey,

@@ -1,7 +1,7 @@
 //! The facts of a snapshot: its cluster, its cut, its parent and its servers.
 //!
-//! These are the values of the header and the server section. [`Meta::check`] validates them alone, and
-//! [`Meta::check_parent`] together with a parent. Module `header` defines the bytes.
+//! These are the values of the header and the server section. [`Meta::check`] validates them alone,
+//! and [`Meta::check_parent`] together with a parent. Module `header` defines the bytes.
 
 use mcomp_wire::control::CLUSTER_ID_RANDOM_BITS;
 use mcomp_wire::lineage::MAX_ANCESTORS;
@@ -24,10 +24,11 @@ const YEAR_10000_US: i64 = 253_402_300_800_000_000;
 ///
 /// Invariants, after [`Meta::check`]:
 /// - `cluster` has 1 to 48 characters of `a-z 0-9 _ -`, and starts with a letter or digit.
-/// - There are 1 to 256 servers. `k_bytes` is a positive multiple of 4096. Their product is below 2^63.
+/// - There are 1 to 256 servers. `k_bytes` is a positive multiple of 4096. Their product is below
+///   2^63.
 /// - `cut` is not nil. `parent` is another cut of an earlier epoch, if there is one.
-/// - In a full snapshot, `change_from_epoch` is 0 for every server. In an incremental one, it is at most the server's
-///   own `cut_epoch`.
+/// - In a full snapshot, `change_from_epoch` is 0 for every server. In an incremental one, it is at
+///   most the server's own `cut_epoch`.
 /// - `created_us` is in the years 1970 to 9999.
 /// - `number` is at most [`MAX_NUMBER`], and there are at most [`MAX_ANCESTORS`] ancestors.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,14 +45,15 @@ pub struct Meta {
     pub cut: Uuid,
     /// The parent. None in a full snapshot.
     pub parent: Option<Parent>,
-    /// The epoch that began with the cut. The file contains every write of earlier epochs, and none of this one.
+    /// The epoch that began with the cut. The file contains every write of earlier epochs, and none
+    /// of this one.
     pub cut_epoch: u64,
     /// The restore epoch at the cut.
     pub restore_epoch: u64,
     /// Time of the cut: microseconds since 1970, UTC.
     pub created_us: i64,
-    /// Position among the snapshots of its folder: a new one has a higher number than all others. The time does not
-    /// show the order, because a clock may be wrong.
+    /// Position among the snapshots of its folder: a new one has a higher number than all others.
+    /// The time does not show the order, because a clock may be wrong.
     pub number: u64,
     /// Whether the schedule made the snapshot. Otherwise it stays until a person removes it.
     pub is_scheduled: bool,
@@ -83,16 +85,22 @@ pub struct ServerRecord {
 const FIRST_RESTORE_EPOCH: u64 = 1;
 
 impl Meta {
-    /// Whether `older` is not needed to recover memory that was lost since. That is so if its memory still existed at
-    /// this snapshot, or if something was restored in between.
+    /// Whether `older` is not needed to recover memory that was lost since. That is so if its
+    /// memory still existed at this snapshot, or if something was restored in between.
     pub fn replaces(&self, older: &Meta) -> bool {
-        let still_exists = |server: &ServerRecord| self.servers.iter().any(|own| own.segment == server.segment);
+        let still_exists =
+            |server: &ServerRecord| self.servers.iter().any(|own| own.segment == server.segment);
         // A new segment begins with the first epoch. Beside other segments, it learns their epoch.
-        let before = if older.servers.iter().any(still_exists) { older.restore_epoch } else { FIRST_RESTORE_EPOCH };
+        let before = if older.servers.iter().any(still_exists) {
+            older.restore_epoch
+        } else {
+            FIRST_RESTORE_EPOCH
+        };
         older.servers.iter().all(still_exists) || self.restore_epoch > before
     }
 
-    /// Whether the cluster has the memory of `older`, except for that of servers that were removed since.
+    /// Whether the cluster has the memory of `older`, except for that of servers that were removed
+    /// since.
     pub fn is_rest_of(&self, older: &Meta) -> bool {
         let is_kept = |(own, old): (&ServerRecord, &ServerRecord)| own.segment == old.segment;
         self.cluster_id == older.cluster_id
@@ -102,14 +110,22 @@ impl Meta {
 
     /// Whether a server had the same memory at the time of `older`.
     pub fn shares_memory(&self, older: &Meta) -> bool {
-        self.servers.iter().any(|server| older.servers.iter().any(|other| other.segment == server.segment))
+        self.servers.iter().any(|server| {
+            older
+                .servers
+                .iter()
+                .any(|other| other.segment == server.segment)
+        })
     }
 
-    /// Whether the snapshot is of another cluster than the one with this id, although that one existed at the time. A
-    /// cluster that began after the snapshot is regarded as a replacement for the lost one.
+    /// Whether the snapshot is of another cluster than the one with this id, although that one
+    /// existed at the time. A cluster that began after the snapshot is regarded as a replacement
+    /// for the lost one.
     pub fn is_foreign_to(&self, cluster_id: u64) -> bool {
         let began_us = (cluster_id >> CLUSTER_ID_RANDOM_BITS).cast_signed() * 1000;
-        cluster_id != 0 && ![0, cluster_id].contains(&self.cluster_id) && self.created_us >= began_us
+        cluster_id != 0
+            && ![0, cluster_id].contains(&self.cluster_id)
+            && self.created_us >= began_us
     }
 
     /// Number of servers, N.
@@ -151,21 +167,34 @@ impl Meta {
         check_cluster(&self.cluster)?;
         self.check_space()?;
         self.check_time()?;
-        ensure(self.number <= MAX_NUMBER, FilePart::Header, || format!("its number is {}", self.number))?;
+        ensure(self.number <= MAX_NUMBER, FilePart::Header, || {
+            format!("its number is {}", self.number)
+        })?;
         let ancestors = self.lineage.ancestors.len();
-        ensure(ancestors <= MAX_ANCESTORS, FilePart::Header, || format!("it has {ancestors} ancestors"))?;
+        ensure(ancestors <= MAX_ANCESTORS, FilePart::Header, || {
+            format!("it has {ancestors} ancestors")
+        })?;
         self.check_cut()?;
-        self.servers.iter().enumerate().try_for_each(|(id, server)| self.check_server(id, server))
+        self.servers
+            .iter()
+            .enumerate()
+            .try_for_each(|(id, server)| self.check_server(id, server))
     }
 
     /// Fails with the reason if `parent` cannot be the parent of this snapshot.
     pub(crate) fn check_parent(&self, parent: &Meta) -> Result<(), String> {
         let claimed = self.parent.map(|p| (p.cut, p.epoch));
         if claimed != Some((parent.cut, parent.cut_epoch)) {
-            return Err(format!("its parent is {claimed:?}, not cut {} of epoch {}", parent.cut, parent.cut_epoch));
+            return Err(format!(
+                "its parent is {claimed:?}, not cut {} of epoch {}",
+                parent.cut, parent.cut_epoch
+            ));
         }
         if self.cluster != parent.cluster {
-            return Err(format!("it is of cluster {:?}, its parent of {:?}", self.cluster, parent.cluster));
+            return Err(format!(
+                "it is of cluster {:?}, its parent of {:?}",
+                self.cluster, parent.cluster
+            ));
         }
         if (self.n(), self.k_bytes) != (parent.n(), parent.k_bytes) {
             return Err(format!(
@@ -190,52 +219,88 @@ impl Meta {
         ensure((1..=MAX_SERVERS).contains(&n), FilePart::Header, || {
             format!("{n} servers, but a cluster has 1 to {MAX_SERVERS}")
         })?;
-        ensure(k > 0 && k.is_multiple_of(BLOCK_BYTES), FilePart::Header, || {
-            format!("k is {k} bytes, which is not a positive multiple of {BLOCK_BYTES}")
-        })?;
+        ensure(
+            k > 0 && k.is_multiple_of(BLOCK_BYTES),
+            FilePart::Header,
+            || format!("k is {k} bytes, which is not a positive multiple of {BLOCK_BYTES}"),
+        )?;
         // File offsets are signed, so an exported image must be below 2^63 bytes.
-        let fits = self.checked_space_bytes().is_some_and(|bytes| i64::try_from(bytes).is_ok());
-        ensure(fits, FilePart::Header, || format!("{n} servers of {k} bytes are 2^63 bytes or more"))
-    }
-
-    fn check_time(&self) -> Result<(), FormatError> {
-        ensure((0..YEAR_10000_US).contains(&self.created_us), FilePart::Header, || {
-            format!("created {} us after 1970, which is not in the years 1970 to 9999", self.created_us)
+        let fits = self
+            .checked_space_bytes()
+            .is_some_and(|bytes| i64::try_from(bytes).is_ok());
+        ensure(fits, FilePart::Header, || {
+            format!("{n} servers of {k} bytes are 2^63 bytes or more")
         })
     }
 
+    fn check_time(&self) -> Result<(), FormatError> {
+        ensure(
+            (0..YEAR_10000_US).contains(&self.created_us),
+            FilePart::Header,
+            || {
+                format!(
+                    "created {} us after 1970, which is not in the years 1970 to 9999",
+                    self.created_us
+                )
+            },
+        )
+    }
+
     fn check_cut(&self) -> Result<(), FormatError> {
-        ensure(!self.cut.is_nil(), FilePart::Header, || "the cut id is zero".into())?;
-        let Some(parent) = self.parent else { return Ok(()) };
-        ensure(!parent.cut.is_nil() && parent.cut != self.cut, FilePart::Header, || {
-            format!("cut {} cannot have the parent {}", self.cut, parent.cut)
+        ensure(!self.cut.is_nil(), FilePart::Header, || {
+            "the cut id is zero".into()
         })?;
+        let Some(parent) = self.parent else {
+            return Ok(());
+        };
+        ensure(
+            !parent.cut.is_nil() && parent.cut != self.cut,
+            FilePart::Header,
+            || format!("cut {} cannot have the parent {}", self.cut, parent.cut),
+        )?;
         ensure(parent.epoch < self.cut_epoch, FilePart::Header, || {
-            format!("the parent's epoch {} is not before the cut's {}", parent.epoch, self.cut_epoch)
+            format!(
+                "the parent's epoch {} is not before the cut's {}",
+                parent.epoch, self.cut_epoch
+            )
         })
     }
 
     fn check_server(&self, id: usize, server: &ServerRecord) -> Result<(), FormatError> {
         let from = server.change_from_epoch;
         let cut = server.cut_epoch;
-        let right = if self.is_full() { from == 0 } else { from <= cut };
-        ensure(right, FilePart::Servers, || format!("server {id} has changes from epoch {from} to its cut epoch {cut}"))
+        let right = if self.is_full() {
+            from == 0
+        } else {
+            from <= cut
+        };
+        ensure(right, FilePart::Servers, || {
+            format!("server {id} has changes from epoch {from} to its cut epoch {cut}")
+        })
     }
 }
 
 fn check_cluster(name: &str) -> Result<(), FormatError> {
     ensure(is_cluster(name), FilePart::Header, || {
         format!(
-            "the cluster name {name:?} is not 1 to {MAX_CLUSTER_BYTES} of a-z 0-9 _ - starting with a letter or digit"
+            "the cluster name {name:?} is not 1 to {MAX_CLUSTER_BYTES} of a-z 0-9 _ - starting \
+             with a letter or digit"
         )
     })
 }
 
-/// A child contains all changes since its parent only if both have the same segment, and the child's changes begin at
-/// the parent's cut or earlier.
-fn check_server_parent(id: usize, child: &ServerRecord, parent: &ServerRecord) -> Result<(), String> {
+/// A child contains all changes since its parent only if both have the same segment, and the
+/// child's changes begin at the parent's cut or earlier.
+fn check_server_parent(
+    id: usize,
+    child: &ServerRecord,
+    parent: &ServerRecord,
+) -> Result<(), String> {
     if child.segment != parent.segment {
-        return Err(format!("server {id} has segment {}, in the parent {}", child.segment, parent.segment));
+        return Err(format!(
+            "server {id} has segment {}, in the parent {}",
+            child.segment, parent.segment
+        ));
     }
     if child.change_from_epoch > parent.cut_epoch || child.cut_epoch < parent.cut_epoch {
         return Err(format!(

@@ -1,8 +1,9 @@
 //! The name of a snapshot file, and its validation.
 //!
-//! An example is `demo-20260102T030405.678Z-full-0123abcd.mcs`: the cluster, the UTC time of the cut, `full` or `incr`,
-//! and the first 8 hexadecimal digits of the cut id. Names of one cluster sort by time, and need no quoting. The name
-//! is only a label, because the header contains the same facts.
+//! An example is `demo-20260102T030405.678Z-full-0123abcd.mcs`: the cluster, the UTC time of the
+//! cut, `full` or `incr`, and the first 8 hexadecimal digits of the cut id. Names of one cluster
+//! sort by time, and need no quoting. The name is only a label, because the header contains the
+//! same facts.
 
 use std::fmt;
 use std::str::FromStr;
@@ -23,7 +24,8 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 
 /// A valid name of a snapshot file, which is never a path.
 ///
-/// - It has the form `<cluster>-<yyyymmddThhmmss.mmmZ>-<full|incr>-<8 hex digits>.mcs`, and at most 87 bytes.
+/// - It has the form `<cluster>-<yyyymmddThhmmss.mmmZ>-<full|incr>-<8 hex digits>.mcs`, and at most
+///   87 bytes.
 /// - So it has no slash, no NUL and no leading dot, and can safely be joined to a folder.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotName(String);
@@ -35,10 +37,18 @@ impl SnapshotName {
     }
 
     /// The name of the file with these facts.
-    pub(crate) fn of(cluster: &str, created: jiff::Timestamp, is_full: bool, cut: Uuid) -> SnapshotName {
+    pub(crate) fn of(
+        cluster: &str,
+        created: jiff::Timestamp,
+        is_full: bool,
+        cut: Uuid,
+    ) -> SnapshotName {
         let kind = if is_full { "full" } else { "incr" };
         let time = created.strftime(TIME_FORMAT);
-        SnapshotName(format!("{cluster}-{time}-{kind}-{}{SUFFIX}", &cut.simple().to_string()[..8]))
+        SnapshotName(format!(
+            "{cluster}-{time}-{kind}-{}{SUFFIX}",
+            &cut.simple().to_string()[..8]
+        ))
     }
 }
 
@@ -51,8 +61,13 @@ impl FromStr for SnapshotName {
         }
         // The text may come from a peer, so it is escaped and truncated.
         let shown: String = text.chars().take(96).collect();
-        let why = format!("{shown:?} is not <cluster>-<yyyymmddThhmmss.mmmZ>-<full|incr>-<8 hex digits>{SUFFIX}");
-        Err(FileError::Rejected { part: FilePart::Name, why })
+        let why = format!(
+            "{shown:?} is not <cluster>-<yyyymmddThhmmss.mmmZ>-<full|incr>-<8 hex digits>{SUFFIX}"
+        );
+        Err(FileError::Rejected {
+            part: FilePart::Name,
+            why,
+        })
     }
 }
 
@@ -64,9 +79,12 @@ impl fmt::Display for SnapshotName {
 
 fn is_name(text: &str) -> bool {
     // Split from the right, because the cluster's name may contain dashes.
-    let Some(stem) = text.strip_suffix(SUFFIX) else { return false };
+    let Some(stem) = text.strip_suffix(SUFFIX) else {
+        return false;
+    };
     let mut parts = stem.rsplitn(4, '-');
-    let (Some(cut), Some(kind), Some(time), Some(cluster)) = (parts.next(), parts.next(), parts.next(), parts.next())
+    let (Some(cut), Some(kind), Some(time), Some(cluster)) =
+        (parts.next(), parts.next(), parts.next(), parts.next())
     else {
         return false;
     };
@@ -89,7 +107,13 @@ fn is_cut(text: &str) -> bool {
 fn is_time(text: &str) -> bool {
     const SHAPE: &[u8; 20] = b"00000000T000000.000Z";
     text.len() == SHAPE.len()
-        && text.bytes().zip(SHAPE).all(|(b, s)| if *s == b'0' { b.is_ascii_digit() } else { b == *s })
+        && text.bytes().zip(SHAPE).all(|(b, s)| {
+            if *s == b'0' {
+                b.is_ascii_digit()
+            } else {
+                b == *s
+            }
+        })
 }
 
 #[cfg(test)]
@@ -98,7 +122,10 @@ mod tests {
 
     #[test]
     fn a_cluster_name_may_contain_dashes() {
-        for good in ["demo-20260102T030405.678Z-full-0123abcd.mcs", "a-b--c-20260102T030405.678Z-incr-ffffffff.mcs"] {
+        for good in [
+            "demo-20260102T030405.678Z-full-0123abcd.mcs",
+            "a-b--c-20260102T030405.678Z-incr-ffffffff.mcs",
+        ] {
             assert_eq!(good.parse::<SnapshotName>().unwrap().as_str(), good);
         }
     }

@@ -1,8 +1,9 @@
 //! The stencil itself: its memory, its workers, and the serial run.
 //!
-//! The memory has two planes. Step `s` computes plane `(s + 1) % 2` from the other one. Each worker has some rows, and a
-//! counter of its steps. It begins step `s` when all counters have reached `s`. A repeated step has the same result, so the
-//! workers can resume from the memory of any instant.
+//! The memory has two planes. Step `s` computes plane `(s + 1) % 2` from the other one. Each worker
+//! has some rows, and a counter of its steps. It begins step `s` when all counters have reached
+//! `s`. A repeated step has the same result, so the workers can resume from the memory of any
+//! instant.
 //!
 //! A step mixes bits like a hash, so a wrong value does not fade as it would in a heat equation.
 
@@ -31,8 +32,19 @@ const PAUSE: Duration = Duration::from_millis(10);
 
 /// Allocates the memory at address 0, with the cells of step 0.
 pub(super) fn create(client: &Client) {
-    let spec = AllocationSpec { size: BYTES, name: Some(NAME.to_owned()), ..AllocationSpec::default() };
-    assert_eq!(client.session().and_then(|session| session.allocate(spec)).expect("memory").addr, 0);
+    let spec = AllocationSpec {
+        size: BYTES,
+        name: Some(NAME.to_owned()),
+        ..AllocationSpec::default()
+    };
+    assert_eq!(
+        client
+            .session()
+            .and_then(|session| session.allocate(spec))
+            .expect("memory")
+            .addr,
+        0
+    );
     client.write_at(PLANES[0], &serial_run(0)).expect("a write");
 }
 
@@ -45,11 +57,18 @@ pub(super) fn steps(client: &Client) -> Result<u64, Error> {
 pub(super) fn check(client: &Client, steps: u64) {
     let memory = client.read_vec(0, BYTES).expect("no lost block");
     let cells = &memory[PLANES[steps as usize % 2] as usize..];
-    let first_wrong = serial_run(steps).iter().zip(cells).position(|(serial, parallel)| serial != parallel);
-    assert_eq!(first_wrong, None, "a byte differs from the serial run of {steps} steps");
+    let first_wrong = serial_run(steps)
+        .iter()
+        .zip(cells)
+        .position(|(serial, parallel)| serial != parallel);
+    assert_eq!(
+        first_wrong, None,
+        "a byte differs from the serial run of {steps} steps"
+    );
 }
 
-/// Runs a worker until it has made `last` steps in all, or else until the next line. Returns the number of its steps.
+/// Runs a worker until it has made `last` steps in all, or else until the next line. Returns the
+/// number of its steps.
 pub(in crate::mapping) fn work(mapping: &Mapping, worker: usize, last: Option<u64>) -> u64 {
     let steps = || counter(mapping, worker).load(SeqCst);
     let attempt = || {
@@ -69,19 +88,34 @@ pub(in crate::mapping) fn work(mapping: &Mapping, worker: usize, last: Option<u6
     steps()
 }
 
-/// Runs another job until it is killed. It stores to a new allocation with this name, and loads from the stencil.
+/// Runs another job until it is killed. It stores to a new allocation with this name, and loads
+/// from the stencil.
 pub(in crate::mapping) fn disturb(client: &Client, name: &str) {
-    let spec = AllocationSpec { size: 4 * BLOCK, name: Some(name.to_owned()), ..AllocationSpec::default() };
+    let spec = AllocationSpec {
+        size: 4 * BLOCK,
+        name: Some(name.to_owned()),
+        ..AllocationSpec::default()
+    };
     let map = || {
         std::thread::sleep(PAUSE);
         // An attempt that has failed in an outage may have made the allocation.
-        let _ = client.session().and_then(|session| session.allocate(spec.clone()));
+        let _ = client
+            .session()
+            .and_then(|session| session.allocate(spec.clone()));
         Some((client.map(name).ok()?, client.map(NAME).ok()?))
     };
-    let (own, stencil) = std::iter::repeat_with(map).flatten().next().expect("no end");
-    let (own, stencil) = (own.view::<u64>().expect("words"), stencil.view::<u64>().expect("words"));
+    let (own, stencil) = std::iter::repeat_with(map)
+        .flatten()
+        .next()
+        .expect("no end");
+    let (own, stencil) = (
+        own.view::<u64>().expect("words"),
+        stencil.view::<u64>().expect("words"),
+    );
     let copy = || {
-        let cells = PLANES.into_iter().flat_map(|plane| (plane as usize / 8..).take(CELLS).step_by(COLUMNS));
+        let cells = PLANES
+            .into_iter()
+            .flat_map(|plane| (plane as usize / 8..).take(CELLS).step_by(COLUMNS));
         cells.for_each(|cell| own.set(cell % own.len(), stencil.get(cell)));
         std::thread::sleep(PAUSE);
     };
@@ -103,7 +137,9 @@ fn step(mapping: &Mapping, worker: usize, step: u64) {
 fn serial_run(steps: u64) -> Vec<u8> {
     let mut cells: Vec<u64> = (0..CELLS as u64).collect();
     for _ in 0..steps {
-        cells = (0..CELLS).map(|cell| next_value(cell, |cell| cells[cell])).collect();
+        cells = (0..CELLS)
+            .map(|cell| next_value(cell, |cell| cells[cell]))
+            .collect();
     }
     cells.into_iter().flat_map(u64::to_le_bytes).collect()
 }
@@ -112,13 +148,16 @@ fn serial_run(steps: u64) -> Vec<u8> {
 fn next_value(cell: usize, load: impl Fn(usize) -> u64) -> u64 {
     let mut value = load(cell);
     for offset in [1, CELLS - 1, COLUMNS, CELLS - COLUMNS] {
-        value = value.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29) ^ load((cell + offset) % CELLS);
+        value = value.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
+            ^ load((cell + offset) % CELLS);
     }
     value
 }
 
 fn counter(mapping: &Mapping, worker: usize) -> &AtomicU64 {
-    mapping.atomic_u64(counter_addr(worker) as usize).expect("a word")
+    mapping
+        .atomic_u64(counter_addr(worker) as usize)
+        .expect("a word")
 }
 
 /// The counters alternate between the servers.

@@ -1,4 +1,5 @@
-//! Disks are lost after servers were added, moved or removed. Logs and files that are left may be older than the change.
+//! Disks are lost after servers were added, moved or removed. Logs and files that are left may be
+//! older than the change.
 
 use std::fs;
 
@@ -7,7 +8,12 @@ use crate::harness::{Cluster, Target, fixed_client, wait_until};
 
 fn recover(cluster: &Cluster, more: &[&str]) {
     // A server believes in its leader for a moment.
-    wait_until("the recovery succeeds", || cluster.run(&[&["member", "recover"], more].concat()).status.success());
+    wait_until("the recovery succeeds", || {
+        cluster
+            .run(&[&["member", "recover"], more].concat())
+            .status
+            .success()
+    });
 }
 
 fn lose_all_disks(cluster: &mut Cluster, servers: u32) {
@@ -29,24 +35,37 @@ fn a_majority_that_was_gone_returns_to_the_new_log() {
 #[test]
 fn a_server_that_was_gone_returns_after_a_recovery_without_logs() {
     let mut cluster = with_results(setup(3));
-    cluster.client().write_at(3 * K - 4, b"kept").expect("a write");
+    cluster
+        .client()
+        .write_at(3 * K - 4, b"kept")
+        .expect("a write");
     cluster.stop_server(2);
     lose_all_disks(&mut cluster, 2);
     recover(&cluster, &["--gone", "2"]);
     cluster.start_server(2);
     cluster.wait_until_ready();
-    assert_eq!(cluster.client().read_vec(3 * K - 4, 4).expect("a read"), b"kept");
+    assert_eq!(
+        cluster.client().read_vec(3 * K - 4, 4).expect("a read"),
+        b"kept"
+    );
 }
 
 #[test]
 fn the_segments_tell_of_a_removal() {
     for keeps_old_log in [false, true] {
         let mut cluster = with_results(setup(4).replicated(3));
-        cluster.client().write_at(3 * K - 4, b"kept").expect("a write");
-        let (log, copy) = (cluster.config().metadata_file(1), cluster.dir.path().join("old"));
+        cluster
+            .client()
+            .write_at(3 * K - 4, b"kept")
+            .expect("a write");
+        let (log, copy) = (
+            cluster.config().metadata_file(1),
+            cluster.dir.path().join("old"),
+        );
         let copy_log = |from: &std::path::Path, to: &std::path::Path| {
             for extension in ["redb", "journal"] {
-                fs::copy(from.with_extension(extension), to.with_extension(extension)).expect("a copy");
+                fs::copy(from.with_extension(extension), to.with_extension(extension))
+                    .expect("a copy");
             }
         };
         cluster.stop_server(1);
@@ -61,9 +80,14 @@ fn the_segments_tell_of_a_removal() {
         }
         (0..3).for_each(|id| cluster.spawn_server(&[], id));
         recover(&cluster, &[]);
-        wait_until("all servers are ready", || cluster.run(&["health"]).status.success());
+        wait_until("all servers are ready", || {
+            cluster.run(&["health"]).status.success()
+        });
         assert_eq!(list(&cluster).shape.n, 3);
-        assert_eq!(cluster.client().read_vec(3 * K - 4, 4).expect("a read"), b"kept");
+        assert_eq!(
+            cluster.client().read_vec(3 * K - 4, 4).expect("a read"),
+            b"kept"
+        );
     }
 }
 
@@ -71,30 +95,50 @@ fn the_segments_tell_of_a_removal() {
 #[test]
 fn the_segments_tell_of_a_move() {
     let mut cluster = with_results(setup(3).without_disk());
-    let Some(mut target) = Target::new(&cluster, 1) else { return };
+    let Some(mut target) = Target::new(&cluster, 1) else {
+        return;
+    };
     cluster.stop_server(2);
     target.start();
     target.take_over(&cluster);
-    cluster.client().write_at(2 * K - 5, b"moved").expect("a write");
+    cluster
+        .client()
+        .write_at(2 * K - 5, b"moved")
+        .expect("a write");
     target.lose_disk(&cluster);
     lose_all_disks(&mut cluster, 2);
     cluster.start_server(2);
     let rejected = cluster.exits(69, &["member", "recover"]);
-    assert!(String::from_utf8_lossy(&rejected.stderr).contains("server 1"), "{rejected:?}");
+    assert!(
+        String::from_utf8_lossy(&rejected.stderr).contains("server 1"),
+        "{rejected:?}"
+    );
 
     target.start();
     let config = target.config.to_str().expect("a plain name");
     let recover = ["member", "recover", "--config", config];
-    wait_until("the recovery succeeds", || crate::harness::mcomp(&recover).output().expect("mcomp").status.success());
+    wait_until("the recovery succeeds", || {
+        crate::harness::mcomp(&recover)
+            .output()
+            .expect("mcomp")
+            .status
+            .success()
+    });
     assert_eq!(list(&cluster).address(1), Some(target.address.as_str()));
-    assert_eq!(cluster.client().read_vec(2 * K - 5, 5).expect("a read"), b"moved");
+    assert_eq!(
+        cluster.client().read_vec(2 * K - 5, 5).expect("a read"),
+        b"moved"
+    );
 }
 
-/// Server 2 was down during the move, and server 0 loses its machine. So only the command knows the address of the founder.
+/// Server 2 was down during the move, and server 0 loses its machine. So only the command knows the
+/// address of the founder.
 #[test]
 fn a_founder_that_no_server_knows_is_followed() {
     let mut cluster = with_results(setup(3).without_disk());
-    let Some(mut target) = Target::new(&cluster, 1) else { return };
+    let Some(mut target) = Target::new(&cluster, 1) else {
+        return;
+    };
     cluster.stop_server(2);
     target.start();
     target.take_over(&cluster);
@@ -102,8 +146,19 @@ fn a_founder_that_no_server_knows_is_followed() {
     lose_disk(&mut cluster, 0);
     fs::remove_file(cluster.segment_path(0)).expect("a segment");
     [0, 2].into_iter().for_each(|id| cluster.start_server(id));
-    let recover = ["member", "recover", "--config", target.config.to_str().expect("a plain name")];
-    wait_until("the recovery succeeds", || crate::harness::mcomp(&recover).output().expect("mcomp").status.success());
+    let recover = [
+        "member",
+        "recover",
+        "--config",
+        target.config.to_str().expect("a plain name"),
+    ];
+    wait_until("the recovery succeeds", || {
+        crate::harness::mcomp(&recover)
+            .output()
+            .expect("mcomp")
+            .status
+            .success()
+    });
     assert_eq!(list(&cluster).address(1), Some(target.address.as_str()));
 }
 
@@ -127,12 +182,24 @@ fn a_server_without_a_living_seed_gets_the_log_again() {
     (1..3).for_each(|id| cluster.start_server(id));
     recover(&cluster, &[]);
     cluster.wait_until_ready();
-    assert_eq!(fixed_client(cluster.config_path()).members().expect("a leader").shape.n, 3);
+    assert_eq!(
+        fixed_client(cluster.config_path())
+            .members()
+            .expect("a leader")
+            .shape
+            .n,
+        3
+    );
 
     // Without its memory too, it founds a cluster of its own.
     lose_disk(&mut cluster, 0);
     fs::remove_file(cluster.segment_path(0)).expect("a segment");
     drop(cluster.start_server_elsewhere(0, &first, &[]));
-    wait_until("server 0 is back", || cluster.run(&["member", "accept-loss", "0"]).status.success());
+    wait_until("server 0 is back", || {
+        cluster
+            .run(&["member", "accept-loss", "0"])
+            .status
+            .success()
+    });
     cluster.wait_until_ready();
 }

@@ -17,7 +17,8 @@ pub(super) struct Ownership {
 
 impl Ownership {
     fn overlaps(&self, later: &Ownership) -> bool {
-        // The later owner got it at some moment before `since`; by then the earlier ownership must have ended.
+        // The later owner got it at some moment before `since`; by then the earlier ownership must
+        // have ended.
         self.until.is_none_or(|until| later.since < until)
     }
 }
@@ -47,12 +48,17 @@ impl Record {
                 let overlap = addr < other_end && other_addr < end;
                 assert!(
                     !(overlap && ownership.overlaps(later)),
-                    "generation {generation} had {addr}..{end}, {ownership:?}, and {other} {other_addr}..{other_end}, {later:?}"
+                    "generation {generation} had {addr}..{end}, {ownership:?}, and {other} \
+                     {other_addr}..{other_end}, {later:?}"
                 );
             }
         }
         for (fence, (name, ownership)) in &self.locks {
-            for (other, (_, later)) in self.locks.range(fence + 1..).filter(|(_, (other, _))| other == name) {
+            for (other, (_, later)) in self
+                .locks
+                .range(fence + 1..)
+                .filter(|(_, (other, _))| other == name)
+            {
                 assert!(
                     !ownership.overlaps(later),
                     "lock {name} had two holders: {fence}, {ownership:?}, and {other}, {later:?}"
@@ -67,7 +73,10 @@ fn record_of_two_owners(at_the_same_time: bool) -> Record {
     let since = Instant::now();
     let until = (!at_the_same_time).then_some(since);
     let (first, second) = (Ownership { since, until }, Ownership { since, until: None });
-    Record { allocations: [(1, (0, 10, first)), (2, (9, 12, second))].into(), ..Record::default() }
+    Record {
+        allocations: [(1, (0, 10, first)), (2, (9, 12, second))].into(),
+        ..Record::default()
+    }
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Object stores that fail, throttle or lie. A copy counts only if it is valid, and a missed one is made up.
+//! Object stores that fail, throttle or lie. A copy counts only if it is valid, and a missed one is
+//! made up.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -23,12 +24,18 @@ fn start(noise_bytes: u64, more: &str) -> (FaultyStore, Cluster) {
         .env("NO_PROXY", "*")
         .start();
     cluster.wait_until_ready();
-    cluster.client().write_at(0, &random_bytes(noise_bytes)).expect("a write");
+    cluster
+        .client()
+        .write_at(0, &random_bytes(noise_bytes))
+        .expect("a write");
     (store, cluster)
 }
 
 fn status(cluster: &Cluster) -> BackupStatus {
-    mcomp_snapshot::snapshotter_status(&cluster.config(), 0).expect("a status").backup.expect("a backup")
+    mcomp_snapshot::snapshotter_status(&cluster.config(), 0)
+        .expect("a status")
+        .backup
+        .expect("a backup")
 }
 
 /// Makes a snapshot, and returns its name.
@@ -65,7 +72,12 @@ fn passing_faults_of_an_upload_in_parts_are_survived() {
             };
         }
         count += 1;
-        let failures = [error(503, "SlowDown"), error(400, "BadDigest"), error(502, ""), error(429, "")];
+        let failures = [
+            error(503, "SlowDown"),
+            error(400, "BadDigest"),
+            error(502, ""),
+            error(429, ""),
+        ];
         failures.get(count / 2).filter(|_| count % 2 == 1).cloned()
     });
     let name = create(&cluster, &[]);
@@ -77,7 +89,9 @@ fn passing_faults_of_an_upload_in_parts_are_survived() {
 #[test]
 fn a_store_that_changes_bytes_has_no_copy_and_loses_none() {
     let (store, cluster) = start(100_000, "every = '200ms'\nkeep = 1\nfull_every = 1");
-    wait_until("a copy is verified", || status(&cluster).verified_us.is_some());
+    wait_until("a copy is verified", || {
+        status(&cluster).verified_us.is_some()
+    });
     store.set_fault(|request, _| {
         if request.method == "PUT" {
             flip_a_bit(&mut request.body);
@@ -87,13 +101,25 @@ fn a_store_that_changes_bytes_has_no_copy_and_loses_none() {
     let failed = text(cluster.exits(69, &["snapshot", "create"]).stderr);
     assert!(failed.contains("does not return its bytes"), "{failed}");
     let verified_us = status(&cluster).verified_us;
-    let made = || mcomp_snapshot::snapshotter_status(&cluster.config(), 0).expect("a status").ok;
+    let made = || {
+        mcomp_snapshot::snapshotter_status(&cluster.config(), 0)
+            .expect("a status")
+            .ok
+    };
     let before = made();
     wait_until("further copies have failed", || made() > before + 3);
     assert!(text(cluster.exits(1, &["health"]).stdout).contains("no verified copy"));
     assert_eq!(status(&cluster).verified_us, verified_us);
-    let is_valid = |name: &String| cluster.run(&["snapshot", "verify", "--backup", name]).status.success();
-    assert!(copies(&cluster).iter().any(is_valid), "the last good copy was pruned");
+    let is_valid = |name: &String| {
+        cluster
+            .run(&["snapshot", "verify", "--backup", name])
+            .status
+            .success()
+    };
+    assert!(
+        copies(&cluster).iter().any(is_valid),
+        "the last good copy was pruned"
+    );
 }
 
 #[test]
@@ -102,17 +128,30 @@ fn a_missed_copy_and_the_age_survive_a_restart() {
     create(&cluster, &[]);
     let verified_us = status(&cluster).verified_us;
     store.set_fault(|_, _| Some(error(503, "SlowDown")));
-    let mut waiting = cluster.command(&["snapshot", "create"]).stderr(Stdio::null()).spawn().expect("mcomp runs");
+    let mut waiting = cluster
+        .command(&["snapshot", "create"])
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("mcomp runs");
     wait_until("a copy is missing", || status(&cluster).missing == 1);
     cluster.stop_snapshotter(0);
     assert!(!waiting.wait().expect("it ends").success());
 
     cluster.start_snapshotter(0);
-    assert_eq!((status(&cluster).verified_us, status(&cluster).missing), (verified_us, 1));
+    assert_eq!(
+        (status(&cluster).verified_us, status(&cluster).missing),
+        (verified_us, 1)
+    );
     let health = text(cluster.exits(1, &["health"]).stdout);
-    assert!(health.contains("1 snapshot has no verified copy") && health.contains("newest verified copy"), "{health}");
+    assert!(
+        health.contains("1 snapshot has no verified copy")
+            && health.contains("newest verified copy"),
+        "{health}"
+    );
     store.heal();
-    wait_until("the copy is made up", || cluster.run(&["health"]).status.success());
+    wait_until("the copy is made up", || {
+        cluster.run(&["health"]).status.success()
+    });
     assert!(copies(&cluster).len() == 2 && status(&cluster).verified_us > verified_us);
 }
 
@@ -123,7 +162,9 @@ fn a_restore_waits_for_the_end_of_an_outage() {
     store.set_fault(|_, _| Some(error(503, "")));
     let mut restore = cluster.command(&["restore", "--backup", &name]);
     let mut restore = restore.stderr(Stdio::piped()).spawn().expect("mcomp runs");
-    let mut lines = BufReader::new(restore.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
+    let mut lines = BufReader::new(restore.stderr.take().expect("a pipe"))
+        .lines()
+        .map_while(Result::ok);
     let has_waited = lines.any(|line| line.contains("waiting for the object store"));
     store.heal();
     assert!(restore.wait().expect("it ends").success() && has_waited);
@@ -133,12 +174,24 @@ fn a_restore_waits_for_the_end_of_an_outage() {
 fn the_upload_of_a_killed_process_is_aborted() {
     let (store, mut cluster) = start(9 << 20, "");
     store.set_fault(|request, _| (request.method == "PUT").then(|| error(503, "SlowDown")));
-    let mut waiting = cluster.command(&["snapshot", "create"]).stderr(Stdio::null()).spawn().expect("mcomp runs");
+    let mut waiting = cluster
+        .command(&["snapshot", "create"])
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("mcomp runs");
     let receipts = cluster.snapshot_dir().join(".copies");
-    wait_until("the upload is recorded", || fs::read_to_string(&receipts).is_ok_and(|text| text.contains("upload ")));
+    wait_until("the upload is recorded", || {
+        fs::read_to_string(&receipts).is_ok_and(|text| text.contains("upload "))
+    });
     cluster.kill_snapshotter(0);
     waiting.wait().expect("it ends");
-    let name = store.bucket().uploads.keys().next().expect("an upload").clone();
+    let name = store
+        .bucket()
+        .uploads
+        .keys()
+        .next()
+        .expect("an upload")
+        .clone();
     fs::remove_file(cluster.snapshot_dir().join(name)).expect("a snapshot");
     store.heal();
     cluster.start_snapshotter(0);
@@ -157,12 +210,17 @@ fn damaged_and_lost_copies_are_replaced_and_pruned_ones_not() {
     cluster.stop_snapshotter(0);
     store.bucket().objects.clear();
     cluster.start_snapshotter(0);
-    wait_until("the emptied backup is filled", || copies(&cluster).len() == 2);
+    wait_until("the emptied backup is filled", || {
+        copies(&cluster).len() == 2
+    });
 
     let kept = create(&cluster, &[]);
     cluster.ok(&["snapshot", "prune", "--backup", "--all", "--keep", "1"]);
     let newest = create(&cluster, &[]);
-    assert_eq!((copies(&cluster), status(&cluster).missing), (vec![kept, newest], 0));
+    assert_eq!(
+        (copies(&cluster), status(&cluster).missing),
+        (vec![kept, newest], 0)
+    );
 }
 
 #[test]
@@ -172,8 +230,16 @@ fn a_round_without_work_downloads_no_copy() {
     // A failure makes the next round come early.
     store.set_fault(|_, _| Some(error(403, "AccessDenied")));
     cluster.exits(69, &["snapshot", "create"]);
-    for entry in fs::read_dir(cluster.snapshot_dir()).expect("a folder").flatten() {
-        if entry.path().extension().is_some_and(|extension| extension == "mcs") && entry.file_name() != *first {
+    for entry in fs::read_dir(cluster.snapshot_dir())
+        .expect("a folder")
+        .flatten()
+    {
+        if entry
+            .path()
+            .extension()
+            .is_some_and(|extension| extension == "mcs")
+            && entry.file_name() != *first
+        {
             fs::remove_file(entry.path()).expect("a snapshot");
         }
     }
@@ -185,9 +251,14 @@ fn a_round_without_work_downloads_no_copy() {
         }
         Some(reply)
     });
-    reads.recv_timeout(4 * TIMEOUT).expect("the master checks the copy");
+    reads
+        .recv_timeout(4 * TIMEOUT)
+        .expect("the master checks the copy");
     create(&cluster, &[]);
-    assert!(reads.try_iter().all(|bytes| bytes < 1 << 19), "the copy was read again");
+    assert!(
+        reads.try_iter().all(|bytes| bytes < 1 << 19),
+        "the copy was read again"
+    );
 }
 
 #[test]
@@ -210,7 +281,8 @@ fn a_copy_is_uploaded_if_its_read_is_denied() {
     assert_eq!(status(&cluster).verified_us, None);
 
     store.set_fault(move |request, bucket| {
-        (is_read(request) && !bucket.objects.contains_key(&request.key)).then(|| error(403, "AccessDenied"))
+        (is_read(request) && !bucket.objects.contains_key(&request.key))
+            .then(|| error(403, "AccessDenied"))
     });
     assert_valid(&cluster, &create(&cluster, &[]));
 }
@@ -221,7 +293,9 @@ fn an_unreadable_copy_is_reported() {
     let first = create(&cluster, &[]);
     store.set_fault(move |request, _| (request.key == first).then(|| error(403, "AccessDenied")));
     create(&cluster, &[]);
-    wait_until("health reports it", || text(cluster.run(&["health"]).stdout).contains("unreadable_snapshot"));
+    wait_until("health reports it", || {
+        text(cluster.run(&["health"]).stdout).contains("unreadable_snapshot")
+    });
     store.heal();
     create(&cluster, &[]);
     cluster.ok(&["health"]);
@@ -234,7 +308,8 @@ fn an_endless_listing_is_an_error() {
     store.set_fault(move |_, _| {
         page += 1;
         Some(ok(&format!(
-            "<ListBucketResult><NextContinuationToken>{page}</NextContinuationToken></ListBucketResult>{filler}"
+            "<ListBucketResult><NextContinuationToken>{page}</NextContinuationToken></\
+             ListBucketResult>{filler}"
         )))
     });
     let failed = text(cluster.exits(74, &["snapshot", "ls", "--backup"]).stderr);
@@ -251,8 +326,13 @@ fn the_doctor_names_the_step_that_fails() {
         ("GET", false, "fail", "cannot open"),
         ("DELETE", false, "warn", "cannot remove"),
     ] {
-        assert!(store.bucket().objects.is_empty(), "the file of the check stays");
-        let is_denied = move |request: &Request| request.method == method && request.key.is_empty() == is_listing;
+        assert!(
+            store.bucket().objects.is_empty(),
+            "the file of the check stays"
+        );
+        let is_denied = move |request: &Request| {
+            request.method == method && request.key.is_empty() == is_listing
+        };
         store.set_fault(move |request, _| is_denied(request).then(|| error(403, "AccessDenied")));
         let (found, what) = doctor(&cluster);
         assert!(found == level && what.contains(step), "{found}: {what}");

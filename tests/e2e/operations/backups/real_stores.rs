@@ -12,29 +12,40 @@ use crate::operations::text;
 
 const REGION: &str = "eu-west-1";
 
-/// The parts of SeaweedFS with their ports. Each has a socket in /tmp that is named after its port, so the ports must differ
-/// between test processes.
+/// The parts of SeaweedFS with their ports. Each has a socket in /tmp that is named after its port,
+/// so the ports must differ between test processes.
 fn ports() -> Vec<(&'static str, u32)> {
-    ["s3", "master", "volume", "filer"].into_iter().zip(10_000 + std::process::id() % 2500 * 4..).collect()
+    ["s3", "master", "volume", "filer"]
+        .into_iter()
+        .zip(10_000 + std::process::id() % 2500 * 4..)
+        .collect()
 }
 
 /// A running store, with the ports after which its sockets are named.
 struct ObjectStore(Child, Vec<(&'static str, u32)>);
 
 impl ObjectStore {
-    /// Starts SeaweedFS in the folder and on the address of `machine`, with the bucket `backups`. Returns its URL too.
+    /// Starts SeaweedFS in the folder and on the address of `machine`, with the bucket `backups`.
+    /// Returns its URL too.
     fn seaweedfs(machine: &Cluster) -> (ObjectStore, String) {
-        let (ip, dir) = (machine.config().servers()[0].address.host(), machine.dir.path());
+        let (ip, dir) = (
+            machine.config().servers()[0].address.host(),
+            machine.dir.path(),
+        );
         let credentials = json!([{"accessKey": "operator", "secretKey": "password"}]);
         let users = json!({"identities": [{"name": "operator", "credentials": credentials, "actions": ["Admin"]}]});
         fs::write(dir.join("users.json"), users.to_string()).expect("a file");
         let mut flags = format!(
-            "--pdeathsig KILL weed -logtostderr server -dir=. -ip={ip} -ip.bind={ip} -master.telemetry=false \
-             -master.peers=none -master.volumeSizeLimitMB=64 -volume.max=100 \
-             -volume.minFreeSpace=0 -filer.localSocket=filer.sock -s3 -s3.config=users.json -s3.localSocket=s3.sock \
-             -s3.port.iceberg=0"
+            "--pdeathsig KILL weed -logtostderr server -dir=. -ip={ip} -ip.bind={ip} \
+             -master.telemetry=false -master.peers=none -master.volumeSizeLimitMB=64 \
+             -volume.max=100 -volume.minFreeSpace=0 -filer.localSocket=filer.sock -s3 \
+             -s3.config=users.json -s3.localSocket=s3.sock -s3.port.iceberg=0"
         );
-        flags.extend(ports().iter().map(|(part, port)| format!(" -{part}.port={port}")));
+        flags.extend(
+            ports()
+                .iter()
+                .map(|(part, port)| format!(" -{part}.port={port}")),
+        );
         let mut url = format!("http://{ip}:{}", ports()[0].1);
         if cfg!(feature = "tls") {
             machine.ok(&["cert"]);
@@ -44,7 +55,11 @@ impl ObjectStore {
         // A failed test prints this log.
         let log = fs::File::create(dir.join("server-0.log")).expect("a log");
         let mut weed = Command::new("setpriv");
-        weed.args(flags.split(' ')).current_dir(dir).env("NO_PROXY", "*").stdout(Stdio::null()).stderr(log);
+        weed.args(flags.split(' '))
+            .current_dir(dir)
+            .env("NO_PROXY", "*")
+            .stdout(Stdio::null())
+            .stderr(log);
         let store = ObjectStore(weed.spawn().expect("it starts"), ports());
         put(&format!("{url}/backups"), &[]);
         (store, url)
@@ -52,35 +67,64 @@ impl ObjectStore {
 
     /// Starts MinIO without a bucket. It encrypts all objects, so their ETags are no hashes.
     fn minio(machine: &Cluster) -> (ObjectStore, String) {
-        let (address, dir) = (machine.config().servers()[0].address.to_string(), machine.dir.path());
+        let (address, dir) = (
+            machine.config().servers()[0].address.to_string(),
+            machine.dir.path(),
+        );
         let log = fs::File::create(dir.join("server-0.log")).expect("a log");
         let mut minio = Command::new("setpriv");
-        minio.args("--pdeathsig KILL minio server data --quiet --certs-dir certs --address".split(' ')).arg(&address);
-        minio.current_dir(dir).env("HOME", dir).stdout(Stdio::null()).stderr(log).envs([
-            ("MINIO_ROOT_USER", "operator"),
-            ("MINIO_ROOT_PASSWORD", "password"),
-            ("MINIO_SITE_REGION", REGION),
-            ("MINIO_KMS_SECRET_KEY", "key:AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="),
-            ("MINIO_KMS_AUTO_ENCRYPTION", "on"),
-            ("MINIO_BROWSER", "off"),
-            ("MINIO_UPDATE", "off"),
-        ]);
-        (ObjectStore(minio.spawn().expect("it starts"), Vec::new()), format!("http://{address}"))
+        minio
+            .args(
+                "--pdeathsig KILL minio server data --quiet --certs-dir certs --address".split(' '),
+            )
+            .arg(&address);
+        minio
+            .current_dir(dir)
+            .env("HOME", dir)
+            .stdout(Stdio::null())
+            .stderr(log)
+            .envs([
+                ("MINIO_ROOT_USER", "operator"),
+                ("MINIO_ROOT_PASSWORD", "password"),
+                ("MINIO_SITE_REGION", REGION),
+                (
+                    "MINIO_KMS_SECRET_KEY",
+                    "key:AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=",
+                ),
+                ("MINIO_KMS_AUTO_ENCRYPTION", "on"),
+                ("MINIO_BROWSER", "off"),
+                ("MINIO_UPDATE", "off"),
+            ]);
+        (
+            ObjectStore(minio.spawn().expect("it starts"), Vec::new()),
+            format!("http://{address}"),
+        )
     }
 }
 
 /// Repeats a PUT until a store that has just started accepts it. `more` are arguments of curl.
 fn put(url: &str, more: &[&str]) {
     let mut curl = Command::new("curl");
-    curl.args("-sk --fail-with-body -m 30 --noproxy * -X PUT -u operator:password --aws-sigv4".split(' '));
-    curl.args([&format!("aws:amz:{REGION}:s3"), "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", url]).args(more);
+    curl.args(
+        "-sk --fail-with-body -m 30 --noproxy * -X PUT -u operator:password --aws-sigv4".split(' '),
+    );
+    curl.args([
+        &format!("aws:amz:{REGION}:s3"),
+        "-H",
+        "x-amz-content-sha256: UNSIGNED-PAYLOAD",
+        url,
+    ])
+    .args(more);
     let deadline = Instant::now() + 4 * TIMEOUT;
     loop {
         let output = curl.output().expect("curl runs");
         if output.status.success() {
             return;
         }
-        assert!(Instant::now() < deadline, "the store rejects {url}: {output:?}");
+        assert!(
+            Instant::now() < deadline,
+            "the store rejects {url}: {output:?}"
+        );
         std::thread::sleep(Duration::from_millis(250));
     }
 }
@@ -106,18 +150,32 @@ fn an_object_store_is_a_backup() {
         .env("AWS_ENDPOINT_URL", &url)
         .env("AWS_ACCESS_KEY_ID", "operator")
         .env("AWS_SECRET_ACCESS_KEY", "password")
-        .env("SSL_CERT_FILE", &machine.dir.path().join("certs/ca.pem").to_string_lossy())
+        .env(
+            "SSL_CERT_FILE",
+            &machine.dir.path().join("certs/ca.pem").to_string_lossy(),
+        )
         .env("NO_PROXY", "*")
         .start();
     survives_the_loss_of_the_master(&cluster);
     assert_eq!(doctor(&cluster).0, "ok");
 
     let fails_with = |name: &str, value: &str, reason: &str| {
-        let output = cluster.command(&["snapshot", "ls", "--backup"]).env(name, value).output().expect("mcomp runs");
+        let output = cluster
+            .command(&["snapshot", "ls", "--backup"])
+            .env(name, value)
+            .output()
+            .expect("mcomp runs");
         let error = text(output.stderr);
-        assert!(output.status.code() == Some(74) && error.contains(reason) && !error.contains("X-Amz"), "{error}");
+        assert!(
+            output.status.code() == Some(74) && error.contains(reason) && !error.contains("X-Amz"),
+            "{error}"
+        );
     };
-    fails_with("AWS_SECRET_ACCESS_KEY", "wrong", "403 SignatureDoesNotMatch");
+    fails_with(
+        "AWS_SECRET_ACCESS_KEY",
+        "wrong",
+        "403 SignatureDoesNotMatch",
+    );
     fails_with("MCOMP_SNAPSHOT_BACKUP", "s3://missing", "create the bucket");
     if cfg!(feature = "tls") {
         fails_with("SSL_CERT_FILE", "/dev/null", "certificate");
@@ -133,9 +191,13 @@ fn a_locked_and_encrypted_bucket_is_a_backup() {
     }
     let machine = Setup::new(1, "4KiB").prepare();
     let (_store, url) = ObjectStore::minio(&machine);
-    let rule = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
-                <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
-    put(&format!("{url}/backups"), &["-H", "x-amz-bucket-object-lock-enabled: true"]);
+    let rule = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</\
+                ObjectLockEnabled><Rule><DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></\
+                DefaultRetention></Rule></ObjectLockConfiguration>";
+    put(
+        &format!("{url}/backups"),
+        &["-H", "x-amz-bucket-object-lock-enabled: true"],
+    );
     put(&format!("{url}/backups?object-lock="), &["-d", rule]);
     let cluster = setup("s3://backups/a+b=ü")
         .with(&format!("s3_endpoint = '{url}'\ns3_region = '{REGION}'"))

@@ -1,6 +1,8 @@
-//! Corrects the checksums of a mutated snapshot file, so that the mutation reaches the later checks.
+//! Corrects the checksums of a mutated snapshot file, so that the mutation reaches the later
+//! checks.
 //!
-//! Written from `docs/snapshot.md`, independently of the code under test. Parts outside the file are ignored.
+//! Written from `docs/snapshot.md`, independently of the code under test. Parts outside the file
+//! are ignored.
 
 const HEADER: usize = 512;
 const SERVER: usize = 32;
@@ -10,8 +12,8 @@ const DIGEST: usize = 32;
 const TOTALS: usize = 56;
 const TRAILER: usize = 56;
 
-/// Corrects the checksums if bit 0 of `how` is set. Before that, bit 1 corrects the offset of the footer and the sums
-/// of the table.
+/// Corrects the checksums if bit 0 of `how` is set. Before that, bit 1 corrects the offset of the
+/// footer and the sums of the table.
 pub(super) fn correct(file: &mut [u8], how: u8) {
     if how & 1 == 0 || file.len() < HEADER {
         return;
@@ -19,13 +21,27 @@ pub(super) fn correct(file: &mut [u8], how: u8) {
     let crc = crc32fast::hash(&file[..HEADER - 4]);
     put(file, HEADER - 4, &crc.to_le_bytes());
     let head_end = correct_servers(file).and_then(|end| correct_pages(file, end));
-    let (Some(head_end), Some(tail)) = (head_end, file.len().checked_sub(TOTALS + TRAILER)) else { return };
+    let (Some(head_end), Some(tail)) = (head_end, file.len().checked_sub(TOTALS + TRAILER)) else {
+        return;
+    };
     let count = u64_at(file, tail) as usize;
-    let entry_bytes = if u32_at(file, 20) & 1 == 1 { ENTRY + DIGEST } else { ENTRY };
-    let Some(table_bytes) = count.checked_mul(entry_bytes) else { return };
+    let entry_bytes = if u32_at(file, 20) & 1 == 1 {
+        ENTRY + DIGEST
+    } else {
+        ENTRY
+    };
+    let Some(table_bytes) = count.checked_mul(entry_bytes) else {
+        return;
+    };
     // The marks have the rest of the footer, unless its size is corrected.
-    let footer_bytes = if how & 2 == 0 { u64_at(file, tail + TOTALS + 16) as usize } else { 0 };
-    let Some(table) = tail.checked_sub(table_bytes.max(footer_bytes.saturating_sub(TOTALS))) else { return };
+    let footer_bytes = if how & 2 == 0 {
+        u64_at(file, tail + TOTALS + 16) as usize
+    } else {
+        0
+    };
+    let Some(table) = tail.checked_sub(table_bytes.max(footer_bytes.saturating_sub(TOTALS))) else {
+        return;
+    };
     if table < head_end {
         return;
     }
@@ -36,7 +52,9 @@ pub(super) fn correct(file: &mut [u8], how: u8) {
         correct_sums(file, table, tail, entry_bytes);
     }
     let mut hasher = blake3::Hasher::new();
-    hasher.update(&file[..head_end]).update(&file[table..tail + 24]);
+    hasher
+        .update(&file[..head_end])
+        .update(&file[table..tail + 24]);
     put(file, tail + TOTALS + 24, hasher.finalize().as_bytes());
 }
 
@@ -45,28 +63,44 @@ fn correct_servers(file: &mut [u8]) -> Option<usize> {
     let records = (u32_at(file, 32) as usize).checked_mul(SERVER)?;
     let end = HEADER.checked_add(records)?;
     let crc = crc32fast::hash(file.get(HEADER..end)?);
-    file.get_mut(end..end + 4)?.copy_from_slice(&crc.to_le_bytes());
+    file.get_mut(end..end + 4)?
+        .copy_from_slice(&crc.to_le_bytes());
     Some(end + 4)
 }
 
-/// Corrects the CRC of the allocation table at `from`, if there is one. Returns its end, if it is within the file.
+/// Corrects the CRC of the allocation table at `from`, if there is one. Returns its end, if it is
+/// within the file.
 fn correct_pages(file: &mut [u8], from: usize) -> Option<usize> {
     if u32_at(file, 20) & 2 == 0 {
         return Some(from);
     }
-    let end = usize::try_from(u64_at(file, 169)).ok().and_then(|bytes| from.checked_add(bytes))?;
+    let end = usize::try_from(u64_at(file, 169))
+        .ok()
+        .and_then(|bytes| from.checked_add(bytes))?;
     let (at, crc_at) = (file.get(from..end)?, end.checked_sub(4)?);
     let crc = crc32fast::hash(at.get(..crc_at.checked_sub(from)?)?);
     put(file, crc_at, &crc.to_le_bytes());
     Some(end)
 }
 
-/// Corrects the CRC of a chunk in its table entry and its header, the other fields of the header, and the hash if the
-/// file is signed. The MAC needs a key, and remains wrong.
-fn correct_chunk(file: &mut [u8], entry: usize, entry_bytes: usize, chunks: std::ops::Range<usize>) {
-    let (stored, offset) = (u32_at(file, entry + 12) as usize, u64_at(file, entry + 16) as usize);
-    let Some(from) = offset.checked_add(28).filter(|_| offset >= chunks.start) else { return };
-    let Some(end) = from.checked_add(stored).filter(|end| *end <= chunks.end) else { return };
+/// Corrects the CRC of a chunk in its table entry and its header, the other fields of the header,
+/// and the hash if the file is signed. The MAC needs a key, and remains wrong.
+fn correct_chunk(
+    file: &mut [u8],
+    entry: usize,
+    entry_bytes: usize,
+    chunks: std::ops::Range<usize>,
+) {
+    let (stored, offset) = (
+        u32_at(file, entry + 12) as usize,
+        u64_at(file, entry + 16) as usize,
+    );
+    let Some(from) = offset.checked_add(28).filter(|_| offset >= chunks.start) else {
+        return;
+    };
+    let Some(end) = from.checked_add(stored).filter(|end| *end <= chunks.end) else {
+        return;
+    };
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&file[40..56]);
     hasher.update(&file[entry..entry + 12]);
@@ -91,7 +125,11 @@ fn correct_sums(file: &mut [u8], table: usize, tail: usize, entry_bytes: usize) 
     put(file, tail + 8, &length.to_le_bytes());
     put(file, tail + 16, &stored.to_le_bytes());
     put(file, tail + TOTALS + 8, &(table as u64).to_le_bytes());
-    put(file, tail + TOTALS + 16, &((tail + TOTALS - table) as u64).to_le_bytes());
+    put(
+        file,
+        tail + TOTALS + 16,
+        &((tail + TOTALS - table) as u64).to_le_bytes(),
+    );
 }
 
 fn put(file: &mut [u8], at: usize, bytes: &[u8]) {

@@ -1,4 +1,5 @@
-//! A client. It executes one operation after the other, and repeats each one at other replicas until it has a reply.
+//! A client. It executes one operation after the other, and repeats each one at other replicas
+//! until it has a reply.
 
 use fastrand::Rng;
 use mcomp_quorum::{OpId, OpOutcome, ReplicaVersion, is_chosen};
@@ -44,11 +45,20 @@ pub(super) enum Next {
 
 impl Client {
     pub(super) fn new(session: u64, left: u32) -> Client {
-        Client { session, clock: 0, asked: None, left, stands: None }
+        Client {
+            session,
+            clock: 0,
+            asked: None,
+            left,
+            stands: None,
+        }
     }
 
     pub(super) fn id(&self, number: u64) -> OpId {
-        OpId { session: self.session, number }
+        OpId {
+            session: self.session,
+            number,
+        }
     }
 
     /// Starts the next operation at a replica.
@@ -56,7 +66,13 @@ impl Client {
         self.left -= 1;
         self.clock += 1;
         let wish = wish(rng);
-        self.asked = Some(Asked { wish, number: self.clock, asked_at: now, tries: 1, of });
+        self.asked = Some(Asked {
+            wish,
+            number: self.clock,
+            asked_at: now,
+            tries: 1,
+            of,
+        });
         self.stands = rng.bool().then(Vec::new);
     }
 
@@ -73,7 +89,8 @@ impl Client {
         stand: ReplicaVersion,
         fields: Fields,
     ) -> Option<Option<Fields>> {
-        self.asked.filter(|asked| asked.number == number && asked.tries == 1)?;
+        self.asked
+            .filter(|asked| asked.number == number && asked.tries == 1)?;
         let stands = self.stands.as_mut()?;
         stands.push((stand, fields));
         if stands.len() <= usize::from(replicas / 2) {
@@ -95,9 +112,13 @@ impl Client {
         Next::Ask(asked.of)
     }
 
-    /// Handles the reply to an operation. Returns the result, or `None` if the client continues to wait or has a reply
-    /// already.
-    pub(super) fn told(&mut self, number: u64, outcome: OpOutcome<Fields>) -> Option<Result<Told, Next>> {
+    /// Handles the reply to an operation. Returns the result, or `None` if the client continues to
+    /// wait or has a reply already.
+    pub(super) fn told(
+        &mut self,
+        number: u64,
+        outcome: OpOutcome<Fields>,
+    ) -> Option<Result<Told, Next>> {
         let asked = self.asked.as_mut().filter(|asked| asked.number == number)?;
         let was_asked_once = asked.tries == 1;
         match outcome {

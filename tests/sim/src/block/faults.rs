@@ -1,6 +1,8 @@
 //! Faults of servers: crashes, interrupted links, lost memory, and replacements.
 
-use mcomp_quorum::{Coordinator, InMemoryReplica, Incarnation, Rebuild, Register, Replica, ReplicaGroup, ReplicaSet};
+use mcomp_quorum::{
+    Coordinator, InMemoryReplica, Incarnation, Rebuild, Register, Replica, ReplicaGroup, ReplicaSet,
+};
 
 use super::object::Fields;
 use super::world::{Event, Server, World};
@@ -11,7 +13,8 @@ const MAX_SERVERS: usize = 12;
 impl World {
     pub(super) fn restart(&mut self, me: u8, keeps: bool) {
         let replicas = self.replicas;
-        // At most a minority lacks its memory at a time, and none loses it after the faults have ended.
+        // At most a minority lacks its memory at a time, and none loses it after the faults have
+        // ended.
         let keeps = keeps || self.healed;
         let may_lose = self.lost() + 1 < self.place(me).majority();
         let (epoch, server) = (self.epoch, &mut self.servers[usize::from(me)]);
@@ -26,7 +29,11 @@ impl World {
         if server.life % 2 == 1 || !server.copy.votes() {
             server.copy.begin_history();
         }
-        let place = ReplicaGroup { me, replicas, incarnation: server.incarnation };
+        let place = ReplicaGroup {
+            me,
+            replicas,
+            incarnation: server.incarnation,
+        };
         server.coordinator = Coordinator::new(place, server.life << 32);
         server.refill = None;
         // It learns the membership epoch before anything else.
@@ -34,7 +41,13 @@ impl World {
         if self.epoch > epoch {
             for server in 0..replicas {
                 let delay_us = self.rng.u64(..100_000);
-                self.after(delay_us, Event::Learn { server, epoch: self.epoch });
+                self.after(
+                    delay_us,
+                    Event::Learn {
+                        server,
+                        epoch: self.epoch,
+                    },
+                );
             }
         } else if !self.servers[usize::from(me)].copy.votes() {
             self.servers[usize::from(me)].refill = Some(Rebuild::new(place));
@@ -43,11 +56,15 @@ impl World {
 
     /// Number of replicas that are not rebuilt yet.
     fn lost(&self) -> u32 {
-        self.servers.iter().take(usize::from(self.replicas)).filter(|server| !server.copy.votes()).count() as u32
+        self.servers
+            .iter()
+            .take(usize::from(self.replicas))
+            .filter(|server| !server.copy.votes())
+            .count() as u32
     }
 
-    /// Replaces a server, which continues until it learns of it, or forever. This happens when a server is moved, or
-    /// when replicas move to an added server.
+    /// Replaces a server, which continues until it learns of it, or forever. This happens when a
+    /// server is moved, or when replicas move to an added server.
     fn replace(&mut self, me: u8) {
         let (at, place) = (usize::from(me), self.place(me));
         let may_lose = self.lost() + 1 < place.majority() && self.servers[at].copy.votes();
@@ -56,8 +73,14 @@ impl World {
         }
         self.tally.moves += 1;
         (self.last_incarnation, self.epoch) = (self.last_incarnation + 1, self.epoch + 1);
-        let (incarnation, life) = (Incarnation(self.last_incarnation), self.servers[at].life + 1);
-        let place = ReplicaGroup { incarnation, ..place };
+        let (incarnation, life) = (
+            Incarnation(self.last_incarnation),
+            self.servers[at].life + 1,
+        );
+        let place = ReplicaGroup {
+            incarnation,
+            ..place
+        };
         let mut copy = InMemoryReplica::lost(Register::new(Fields::default()));
         copy.begin_history();
         let new = Server {
@@ -78,11 +101,23 @@ impl World {
         self.after(10_000, Event::Tick { server: before });
         for server in (0..self.replicas).filter(|server| *server != me) {
             let delay_us = self.rng.u64(..100_000);
-            self.after(delay_us, Event::Learn { server, epoch: self.epoch });
+            self.after(
+                delay_us,
+                Event::Learn {
+                    server,
+                    epoch: self.epoch,
+                },
+            );
         }
         if self.rng.bool() {
             let delay_us = self.rng.u64(..500_000);
-            self.after(delay_us, Event::Learn { server: before, epoch: self.epoch });
+            self.after(
+                delay_us,
+                Event::Learn {
+                    server: before,
+                    epoch: self.epoch,
+                },
+            );
         }
     }
 
@@ -105,12 +140,15 @@ impl World {
             0 | 1 => self.crash(me),
             2 => {
                 let server = &mut self.servers[usize::from(me)];
-                (server.is_mute, server.is_deaf) = [(true, true), (true, false), (false, true)][self.rng.usize(..3)];
+                (server.is_mute, server.is_deaf) =
+                    [(true, true), (true, false), (false, true)][self.rng.usize(..3)];
                 self.tally.cuts += 1;
             }
             3 => {
                 let mut suspected = ReplicaSet::default();
-                (0..self.replicas).filter(|_| self.rng.bool()).for_each(|server| suspected.add(server));
+                (0..self.replicas)
+                    .filter(|_| self.rng.bool())
+                    .for_each(|server| suspected.add(server));
                 suspected.remove(me);
                 self.servers[usize::from(me)].coordinator.suspect(suspected);
             }
@@ -137,7 +175,12 @@ impl World {
             }
         }
         let lost = self.lost();
-        for (at, server) in self.servers.iter_mut().enumerate().take(usize::from(self.replicas)) {
+        for (at, server) in self
+            .servers
+            .iter_mut()
+            .enumerate()
+            .take(usize::from(self.replicas))
+        {
             if lost > 0 || !self.broken.has(at as u8) {
                 (server.is_mute, server.is_deaf) = (false, false);
             }

@@ -40,12 +40,30 @@ impl Model for Sequential {
 pub(super) struct History(Vec<Operation<Sequential>>);
 
 impl History {
-    /// Records an operation with its result, or without one. It may then take effect at any later time, or never.
-    pub(super) fn saw(&mut self, client: usize, asked_at: u64, told_at: u64, wish: Wish, told: Option<Told>) {
-        let return_time = if told.is_some() { told_at as i64 } else { i64::MAX };
+    /// Records an operation with its result, or without one. It may then take effect at any later
+    /// time, or never.
+    pub(super) fn saw(
+        &mut self,
+        client: usize,
+        asked_at: u64,
+        told_at: u64,
+        wish: Wish,
+        told: Option<Told>,
+    ) {
+        let return_time = if told.is_some() {
+            told_at as i64
+        } else {
+            i64::MAX
+        };
         let client_id = Some(client as u32);
         let op = Seen { wish, told };
-        self.0.push(Operation { client_id, call_time: asked_at as i64, return_time, op, metadata: None });
+        self.0.push(Operation {
+            client_id,
+            call_time: asked_at as i64,
+            return_time,
+            op,
+            metadata: None,
+        });
     }
 
     /// Whether the history is linearizable. A timeout counts as a failure.
@@ -59,10 +77,21 @@ impl History {
 
 impl fmt::Display for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Operation { client_id, call_time, return_time, op, .. } in &self.0 {
+        for Operation {
+            client_id,
+            call_time,
+            return_time,
+            op,
+            ..
+        } in &self.0
+        {
             let client = client_id.unwrap_or_default();
             match &op.told {
-                Some(told) => write!(f, "\n{call_time}..{return_time} client {client}: {:?} {told:?}", op.wish)?,
+                Some(told) => write!(
+                    f,
+                    "\n{call_time}..{return_time} client {client}: {:?} {told:?}",
+                    op.wish
+                )?,
                 None => write!(f, "\n{call_time}.. client {client}: {:?}", op.wish)?,
             }
         }

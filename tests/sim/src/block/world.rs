@@ -7,8 +7,9 @@ use std::time::Duration;
 use fastrand::Rng;
 use mcomp_quorum::mutant::{self, Mutant};
 use mcomp_quorum::{
-    Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, OpOutcome, Rebuild, Register, RegisterReply,
-    RegisterRequest, Replica, ReplicaGroup, ReplicaRequest, ReplicaSet, ReplicaVersion, handle,
+    Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, OpOutcome, Rebuild, Register,
+    RegisterReply, RegisterRequest, Replica, ReplicaGroup, ReplicaRequest, ReplicaSet,
+    ReplicaVersion, handle,
 };
 
 use super::Tally;
@@ -20,7 +21,8 @@ use super::object::{Fields, Told, Wish};
 const FAULTY_US: u64 = 2_000_000;
 /// Maximum time until all operations succeed after the faults.
 const HEALED_US: u64 = 4_000_000;
-/// Maximum number of operations with an unknown outcome. Each one doubles the work of the linearizability check.
+/// Maximum number of operations with an unknown outcome. Each one doubles the work of the
+/// linearizability check.
 const MAX_UNKNOWN: u64 = 6;
 /// Number of operations of each client.
 const WISHES: u32 = 14;
@@ -130,7 +132,8 @@ pub(super) struct World {
     pub(super) loses: u32,
     pub(super) doubles: u32,
     pub(super) delay_us: u64,
-    /// Whether servers are replaced. Only some histories have replacements, because they prevent other events.
+    /// Whether servers are replaced. Only some histories have replacements, because they prevent
+    /// other events.
     pub(super) moves: bool,
     pub(super) healed: bool,
     /// Servers with faults that do not end.
@@ -138,8 +141,8 @@ pub(super) struct World {
     pub(super) tally: Tally,
 }
 
-/// Runs the history of a seed, and checks it for at most `timeout`. An error describes the failure, and how to repeat
-/// it.
+/// Runs the history of a seed, and checks it for at most `timeout`. An error describes the failure,
+/// and how to repeat it.
 pub fn run(seed: u64, timeout: Duration) -> Result<Tally, String> {
     let mut world = World::new(seed);
     let ended = world.run().and_then(|()| world.history.check(timeout));
@@ -153,7 +156,11 @@ impl World {
         let replicas = if rng.u32(..4) == 0 { 5 } else { 3 };
         let server = |me: u8| {
             let incarnation = Incarnation(u16::from(me) + 1);
-            let place = ReplicaGroup { me, replicas, incarnation };
+            let place = ReplicaGroup {
+                me,
+                replicas,
+                incarnation,
+            };
             let mut copy = InMemoryReplica::new(Register::new(Fields::default()));
             copy.begin_history();
             Server {
@@ -170,7 +177,9 @@ impl World {
             }
         };
         let servers = (0..replicas).map(server).collect();
-        let clients = (0..rng.u64(2..6)).map(|session| Client::new(session, WISHES)).collect();
+        let clients = (0..rng.u64(2..6))
+            .map(|session| Client::new(session, WISHES))
+            .collect();
         let (loses, doubles) = ([0, 50, 10][rng.usize(..3)], [0, 50, 8][rng.usize(..3)]);
         let delay_us = [300, 3000, 30_000][rng.usize(..3)];
         let moves = rng.u32(..3) == 0;
@@ -205,27 +214,42 @@ impl World {
         }
         self.after(100_000, Event::Fault);
         while !self.is_done() {
-            let Some(Reverse((at, which))) = self.events.pop() else { return Err("nothing happens any more".into()) };
+            let Some(Reverse((at, which))) = self.events.pop() else {
+                return Err("nothing happens any more".into());
+            };
             self.now_us = at;
             if self.now_us > FAULTY_US && !self.healed {
                 self.heal();
             }
             if self.now_us > FAULTY_US + HEALED_US {
-                return Err(format!("no end after it healed, but for {:?}: {:?}", self.broken, self.clients));
+                return Err(format!(
+                    "no end after it healed, but for {:?}: {:?}",
+                    self.broken, self.clients
+                ));
             }
-            let event = self.bodies[which as usize].take().expect("an event happens once");
+            let event = self.bodies[which as usize]
+                .take()
+                .expect("an event happens once");
             self.happen(event);
         }
         Ok(())
     }
 
     fn is_done(&self) -> bool {
-        self.clients.iter().all(|client| client.left == 0 && client.asked.is_none())
+        self.clients
+            .iter()
+            .all(|client| client.left == 0 && client.asked.is_none())
     }
 
     pub(super) fn place(&self, server: u8) -> ReplicaGroup {
-        let Server { me, incarnation, .. } = self.servers[usize::from(server)];
-        ReplicaGroup { me, replicas: self.replicas, incarnation }
+        let Server {
+            me, incarnation, ..
+        } = self.servers[usize::from(server)];
+        ReplicaGroup {
+            me,
+            replicas: self.replicas,
+            incarnation,
+        }
     }
 
     pub(super) fn after(&mut self, us: u64, event: Event) {
@@ -236,19 +260,47 @@ impl World {
 
     /// A random duration, mostly a short one.
     fn while_us(&mut self) -> u64 {
-        let max = if self.rng.u32(..20) == 0 { self.delay_us * 20 } else { self.delay_us };
+        let max = if self.rng.u32(..20) == 0 {
+            self.delay_us * 20
+        } else {
+            self.delay_us
+        };
         self.rng.u64(10..max)
     }
 
     fn happen(&mut self, event: Event) {
         match event {
             Event::Begin { client } => self.begin(client),
-            Event::Request { client, number, wish, of } => self.request(client, number, wish, of),
-            Event::ClientReply { client, number, outcome } => self.on_reply(client, number, outcome),
+            Event::Request {
+                client,
+                number,
+                wish,
+                of,
+            } => self.request(client, number, wish, of),
+            Event::ClientReply {
+                client,
+                number,
+                outcome,
+            } => self.on_reply(client, number, outcome),
             Event::Look { client, number, of } => self.look(client, number, of),
-            Event::Seen { client, number, stand, fields } => self.seen(client, number, stand, fields),
-            Event::Timeout { client, number, tries } => self.timed_out(client, number, tries),
-            Event::Deliver { from, to, epoch, attempt, message } => self.deliver(from, to, epoch, attempt, message),
+            Event::Seen {
+                client,
+                number,
+                stand,
+                fields,
+            } => self.seen(client, number, stand, fields),
+            Event::Timeout {
+                client,
+                number,
+                tries,
+            } => self.timed_out(client, number, tries),
+            Event::Deliver {
+                from,
+                to,
+                epoch,
+                attempt,
+                message,
+            } => self.deliver(from, to, epoch, attempt, message),
             Event::Retry { server, life } => {
                 let at = &mut self.servers[usize::from(server)];
                 if at.is_up && at.life == life {
@@ -270,7 +322,11 @@ impl World {
             return;
         }
         // Mostly the home server.
-        let of = if self.rng.u32(..4) == 0 { self.rng.u8(..self.replicas) } else { 0 };
+        let of = if self.rng.u32(..4) == 0 {
+            self.rng.u8(..self.replicas)
+        } else {
+            0
+        };
         let (now, rng) = (self.now_us, &mut self.rng);
         self.clients[client].begin(now, of, rng);
         self.ask(client);
@@ -284,20 +340,45 @@ impl World {
         if wish == Wish::Read && tries == 1 && self.clients[client].asks_all() {
             for next in 0..=self.replicas / 2 {
                 let delay_us = self.while_us();
-                self.after(delay_us, Event::Look { client, number, of: (of + next) % self.replicas });
+                self.after(
+                    delay_us,
+                    Event::Look {
+                        client,
+                        number,
+                        of: (of + next) % self.replicas,
+                    },
+                );
             }
         } else if self.loses == 0 || self.rng.u32(..self.loses) > 0 {
-            self.after(delay_us, Event::Request { client, number, wish, of });
+            self.after(
+                delay_us,
+                Event::Request {
+                    client,
+                    number,
+                    wish,
+                    of,
+                },
+            );
         }
         let timeout_us = self.rng.u64(20_000..150_000);
-        self.after(timeout_us, Event::Timeout { client, number, tries });
+        self.after(
+            timeout_us,
+            Event::Timeout {
+                client,
+                number,
+                tries,
+            },
+        );
         self.tally.retries += u64::from(tries > 1);
     }
 
     /// The server that a client uses for a replica. The client may not know of a replacement yet.
     fn found(&mut self, of: u8) -> u8 {
-        let mut before = (self.replicas..self.servers.len() as u8).filter(|at| self.servers[usize::from(*at)].me == of);
-        let before = before.next_back().filter(|_| !self.healed && self.rng.u32(..4) == 0);
+        let mut before = (self.replicas..self.servers.len() as u8)
+            .filter(|at| self.servers[usize::from(*at)].me == of);
+        let before = before
+            .next_back()
+            .filter(|_| !self.healed && self.rng.u32(..4) == 0);
         before.unwrap_or(of)
     }
 
@@ -305,10 +386,21 @@ impl World {
         let of = self.found(of);
         let server = &self.servers[usize::from(of)];
         if server.is_up && !server.is_deaf && !server.is_mute && server.copy.votes() {
-            let stand = ReplicaVersion { epoch: server.epoch, accepted: server.copy.accepted() };
+            let stand = ReplicaVersion {
+                epoch: server.epoch,
+                accepted: server.copy.accepted(),
+            };
             let fields = server.copy.value().object().clone();
             let delay_us = self.while_us();
-            self.after(delay_us, Event::Seen { client, number, stand, fields });
+            self.after(
+                delay_us,
+                Event::Seen {
+                    client,
+                    number,
+                    stand,
+                    fields,
+                },
+            );
         }
     }
 
@@ -354,7 +446,8 @@ impl World {
 
     fn timed_out(&mut self, client: usize, number: u64, tries: u32) {
         let replicas = self.replicas;
-        if !matches!(&self.clients[client].asked, Some(asked) if asked.number == number && asked.tries == tries) {
+        if !matches!(&self.clients[client].asked, Some(asked) if asked.number == number && asked.tries == tries)
+        {
             return;
         }
         let may_give_up = self.tally.unknown < MAX_UNKNOWN;
@@ -365,15 +458,23 @@ impl World {
     }
 
     fn end(&mut self, client: usize, told: Option<Told>) {
-        let asked = self.clients[client].asked.take().expect("what ends has begun");
+        let asked = self.clients[client]
+            .asked
+            .take()
+            .expect("what ends has begun");
         let is_known = told.is_some();
         self.tally.replies += u64::from(is_known);
         self.tally.unknown += u64::from(!is_known);
         // A read with an unknown outcome has no meaning.
         if is_known || asked.wish != Wish::Read {
-            self.history.saw(client, asked.asked_at, self.now_us, asked.wish, told);
+            self.history
+                .saw(client, asked.asked_at, self.now_us, asked.wish, told);
         }
-        let pause_us = if self.healed { 1000 } else { self.rng.u64(100..200_000) };
+        let pause_us = if self.healed {
+            1000
+        } else {
+            self.rng.u64(100..200_000)
+        };
         self.after(pause_us, Event::Begin { client });
     }
 
@@ -393,8 +494,17 @@ impl World {
                 CoordinatorAction::Done(ticket, outcome) => {
                     let (client, number) = ((ticket >> 32) as usize, ticket & u64::from(u32::MAX));
                     let delay_us = self.while_us();
-                    if !self.servers[at].is_mute && (self.loses == 0 || self.rng.u32(..self.loses) > 0) {
-                        self.after(delay_us, Event::ClientReply { client, number, outcome });
+                    if !self.servers[at].is_mute
+                        && (self.loses == 0 || self.rng.u32(..self.loses) > 0)
+                    {
+                        self.after(
+                            delay_us,
+                            Event::ClientReply {
+                                client,
+                                number,
+                                outcome,
+                            },
+                        );
                     }
                 }
                 CoordinatorAction::BackOff => {
@@ -422,7 +532,16 @@ impl World {
         let copies = 1 + u32::from(self.doubles > 0 && self.rng.u32(..self.doubles) == 0);
         for _ in 0..copies {
             let delay_us = self.while_us();
-            self.after(delay_us, Event::Deliver { from, to, epoch, attempt, message: message.clone() });
+            self.after(
+                delay_us,
+                Event::Deliver {
+                    from,
+                    to,
+                    epoch,
+                    attempt,
+                    message: message.clone(),
+                },
+            );
         }
     }
 
@@ -431,7 +550,8 @@ impl World {
             let is_of_now = server.epoch == epoch || mutant::active() == Mutant::AnyEpoch;
             server.me == to && server.is_up && !server.is_deaf && is_of_now
         };
-        let all = (0..self.servers.len() as u8).filter(|at| is_for(&self.servers[usize::from(*at)]));
+        let all =
+            (0..self.servers.len() as u8).filter(|at| is_for(&self.servers[usize::from(*at)]));
         for at in all.collect::<Vec<u8>>() {
             self.hear(at, from, attempt, message.clone());
         }
@@ -454,7 +574,9 @@ impl World {
                 }
             }
             Message::Reply(reply) => {
-                server.coordinator.on_reply(&mut server.copy, from, attempt, reply);
+                server
+                    .coordinator
+                    .on_reply(&mut server.copy, from, attempt, reply);
                 self.drive(at);
             }
         }

@@ -21,20 +21,37 @@ impl Cluster {
         let in_ms = self.rng.u64(50..800);
         self.at(in_ms, Event::Fault);
         let any = self.rng.usize(..self.servers.len());
-        let at = self.leader.filter(|_| self.rng.u32(..4) == 0).unwrap_or(any);
+        let at = self
+            .leader
+            .filter(|_| self.rng.u32(..4) == 0)
+            .unwrap_or(any);
         match self.rng.u32(..13) {
             0 | 1 => self.crash(at),
             2..=5 => {
-                if let Some(dead) = self.servers.iter().position(|server| server.node.is_none() && !server.has_ended) {
+                if let Some(dead) = self
+                    .servers
+                    .iter()
+                    .position(|server| server.node.is_none() && !server.has_ended)
+                {
                     self.start(dead);
                 }
             }
             6 => self.storm(at),
             7 => self.lose_disk(at),
-            8 => self.lose_disk(self.damaged.first().copied().filter(|_| !self.has_disasters).unwrap_or(at)),
+            8 => self.lose_disk(
+                self.damaged
+                    .first()
+                    .copied()
+                    .filter(|_| !self.has_disasters)
+                    .unwrap_or(at),
+            ),
             9 => self.servers[at].disk_ms = self.rng.u64(0..120),
             10 => drop(self.freeze(at)),
-            _ => self.links.iter_mut().flatten().for_each(|link| link.weather = Weather::FAIR),
+            _ => self
+                .links
+                .iter_mut()
+                .flatten()
+                .for_each(|link| link.weather = Weather::FAIR),
         }
     }
 
@@ -75,9 +92,11 @@ impl Cluster {
         }
     }
 
-    /// Loses a disk, and sometimes the memory too. Without disasters, only a minority does so until the cluster is ready.
+    /// Loses a disk, and sometimes the memory too. Without disasters, only a minority does so until
+    /// the cluster is ready.
     fn lose_disk(&mut self, at: usize) {
-        let is_tolerated = self.damaged.contains(&at) || self.damaged.len() < tolerated(self.fewest_servers);
+        let is_tolerated =
+            self.damaged.contains(&at) || self.damaged.len() < tolerated(self.fewest_servers);
         if self.servers[at].has_ended || !is_tolerated && !self.has_disasters {
             return;
         }
@@ -96,15 +115,28 @@ impl Cluster {
         self.tally.lost_disks += 1;
     }
 
-    /// Allows the next losses if this machine leads, knows of all lost disks, and says that the cluster is ready.
+    /// Allows the next losses if this machine leads, knows of all lost disks, and says that the
+    /// cluster is ready.
     pub(super) fn note_if_ready(&mut self, at: usize) {
-        let Some(node) = self.servers[at].node.as_ref().filter(|node| node.leads() && node.is_ready()) else { return };
+        let Some(node) = self.servers[at]
+            .node
+            .as_ref()
+            .filter(|node| node.leads() && node.is_ready())
+        else {
+            return;
+        };
         let list = node.state().members();
         let is_known = |damaged: &usize| {
             let server = &self.servers[*damaged];
-            let mut records =
-                list.processes().filter(|(.., record)| record.location.address == server.location.address);
-            records.all(|(.., record)| server.node.as_ref().is_some_and(|node| record.disk == Some(node.peer().disk)))
+            let mut records = list
+                .processes()
+                .filter(|(.., record)| record.location.address == server.location.address);
+            records.all(|(.., record)| {
+                server
+                    .node
+                    .as_ref()
+                    .is_some_and(|node| record.disk == Some(node.peer().disk))
+            })
         };
         if list.position == self.list.position && self.damaged.iter().all(is_known) {
             self.damaged.clear();
@@ -114,11 +146,18 @@ impl Cluster {
 
     pub(super) fn heal(&mut self) {
         self.healed = true;
-        let mut order: Vec<usize> = (0..self.servers.len()).filter(|at| !self.servers[*at].has_ended).collect();
+        let mut order: Vec<usize> = (0..self.servers.len())
+            .filter(|at| !self.servers[*at].has_ended)
+            .collect();
         self.rng.shuffle(&mut order);
         // The first start and a recovery need all servers.
-        let may_break = self.mode == Mode::Liveness && self.oracle.acknowledged > 0 && !self.has_disasters;
-        let stay_broken = if may_break { tolerated(self.fewest_servers).saturating_sub(self.damaged.len()) } else { 0 };
+        let may_break =
+            self.mode == Mode::Liveness && self.oracle.acknowledged > 0 && !self.has_disasters;
+        let stay_broken = if may_break {
+            tolerated(self.fewest_servers).saturating_sub(self.damaged.len())
+        } else {
+            0
+        };
         let (broken, healthy) = order.split_at(stay_broken);
         for &at in broken {
             self.servers[at].is_broken = true;
@@ -141,6 +180,8 @@ impl Cluster {
                 self.start(at);
             }
         }
-        self.clients.iter_mut().for_each(|client| client.leaves = true);
+        self.clients
+            .iter_mut()
+            .for_each(|client| client.leaves = true);
     }
 }

@@ -1,4 +1,5 @@
-//! Counts of the events in a history. A change of the servers counts when the log has made it, and not when it is requested.
+//! Counts of the events in a history. A change of the servers counts when the log has made it, and
+//! not when it is requested.
 
 use mcomp_wire::meta::MembersReport;
 
@@ -82,7 +83,11 @@ impl Cluster {
         let servers = self.list.servers.len();
         if next.servers.len() > servers {
             self.tally.additions += 1;
-            self.tally.readditions += u64::from(next.removed.iter().any(|removed| removed.server as usize == servers));
+            self.tally.readditions += u64::from(
+                next.removed
+                    .iter()
+                    .any(|removed| removed.server as usize == servers),
+            );
         }
         if next.servers.len() < servers {
             let at = self.machine_at(&self.list.servers[servers - 1].location.address);

@@ -1,7 +1,7 @@
 //! A machine with programs and a pager: an uplink to each home, and the doubt that they share.
 //!
-//! A connection ends at both sides at once, and an attach is one event. A pager that acts before it learns of either is the
-//! same as one that has acted earlier.
+//! A connection ends at both sides at once, and an attach is one event. A pager that acts before it
+//! learns of either is the same as one that has acted earlier.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -38,7 +38,8 @@ pub(super) struct Uplink {
 #[derive(Clone, Default, Hash)]
 pub(super) struct Wire {
     pub(super) is_open: bool,
-    /// Messages of an exchange, and their bytes. They may arrive after the end of the connection, until the next attach.
+    /// Messages of an exchange, and their bytes. They may arrive after the end of the connection,
+    /// until the next attach.
     pub(super) request: Option<(Vec<ToHome>, Vec<u8>)>,
     pub(super) frames: VecDeque<Frame>,
     pub(super) awaits_reply: bool,
@@ -60,7 +61,8 @@ pub(super) struct Frame {
 /// The parts of an exchange, in the order in which the pager adds them.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Contents {
-    /// Whether it replies to the recalls. A stopped pager does that by its return, for which an exchange may have no room.
+    /// Whether it replies to the recalls. A stopped pager does that by its return, for which an
+    /// exchange may have no room.
     pub(super) replies: bool,
     /// It concerns this block and the next.
     pub(super) give: Option<(u64, Giving)>,
@@ -89,23 +91,39 @@ pub(super) struct PageTable(pub(super) Vec<(u8, Mode)>);
 impl Machine {
     /// A machine that is attached to all homes, and has no block.
     pub(super) fn new(homes: usize, blocks: usize) -> Machine {
-        let wire = Wire { is_open: true, may_push: true, ..Wire::default() };
-        let uplink = Uplink { pages: PageTable(vec![(0, Mode::None); blocks]), wire, ..Uplink::default() };
-        Machine { uplinks: vec![uplink; homes], overrun: LeaseOverrun::default(), is_frozen: false, is_tainted: false }
+        let wire = Wire {
+            is_open: true,
+            may_push: true,
+            ..Wire::default()
+        };
+        let uplink = Uplink {
+            pages: PageTable(vec![(0, Mode::None); blocks]),
+            wire,
+            ..Uplink::default()
+        };
+        Machine {
+            uplinks: vec![uplink; homes],
+            overrun: LeaseOverrun::default(),
+            is_frozen: false,
+            is_tainted: false,
+        }
     }
 
     /// Whether the pager knows that it must stop at a home.
     pub(super) fn is_late(&self, home: usize) -> bool {
-        self.uplinks[home].is_live() && (self.has_no_lease(home) || self.overrun.must_suspend(home as u64))
+        self.uplinks[home].is_live()
+            && (self.has_no_lease(home) || self.overrun.must_suspend(home as u64))
     }
 
     /// Whether a program can store to a block, at most after a fault that needs no message.
     pub(super) fn may_store(&self, home: usize, block: u64) -> bool {
         let Uplink { cache, pages, .. } = &self.uplinks[home];
-        pages.0[block as usize].1 == Mode::Write || cache.mode(block) == Mode::Write && !self.has_no_lease(home)
+        pages.0[block as usize].1 == Mode::Write
+            || cache.mode(block) == Mode::Write && !self.has_no_lease(home)
     }
 
-    /// Raises the doubt if a lease has ended before its stop. The real pager does that before each use of the doubt.
+    /// Raises the doubt if a lease has ended before its stop. The real pager does that before each
+    /// use of the doubt.
     pub(super) fn watch_clock(&mut self) {
         self.is_frozen &= self.uplinks.iter().any(|uplink| uplink.is_overrun);
         if (0..self.uplinks.len()).any(|home| self.has_no_lease(home)) {
@@ -114,12 +132,24 @@ impl Machine {
     }
 
     /// Takes the reply to an attach. `None`: the home does not know the token.
-    pub(super) fn attached(&mut self, home: usize, pager_state: Option<PagerState>, mistake: Option<Mistake>) {
-        if pager_state != Some(PagerState::Live) && self.uplinks[home].is_live() && mistake != Some(Mistake::TrustClock) {
+    pub(super) fn attached(
+        &mut self,
+        home: usize,
+        pager_state: Option<PagerState>,
+        mistake: Option<Mistake>,
+    ) {
+        if pager_state != Some(PagerState::Live)
+            && self.uplinks[home].is_live()
+            && mistake != Some(Mistake::TrustClock)
+        {
             self.begin_overrun();
         }
         self.overrun.note_pager_state(home as u64, pager_state);
-        self.uplinks[home].wire = Wire { is_open: true, owes_exchange: true, ..Wire::default() };
+        self.uplinks[home].wire = Wire {
+            is_open: true,
+            owes_exchange: true,
+            ..Wire::default()
+        };
         if self.overrun.is_stale() {
             self.uplinks.iter_mut().for_each(Uplink::end);
         } else if pager_state.is_none() {
@@ -143,7 +173,9 @@ impl Machine {
     }
 
     fn begin_overrun(&mut self) {
-        let live = (0..).zip(&self.uplinks).filter(|(_, uplink)| uplink.is_live());
+        let live = (0..)
+            .zip(&self.uplinks)
+            .filter(|(_, uplink)| uplink.is_live());
         self.overrun.raise(live.map(|(home, _)| home));
     }
 }
@@ -160,7 +192,8 @@ impl Uplink {
     }
 
     pub(super) fn store(&mut self, block: u64, value: u8, mistake: Option<Mistake>) {
-        if self.pages.0[block as usize].1 != Mode::Write && mistake != Some(Mistake::StoreUncounted) {
+        if self.pages.0[block as usize].1 != Mode::Write && mistake != Some(Mistake::StoreUncounted)
+        {
             let allowed = self.cache.allow_stores(block, &self.pages.all());
             self.show(allowed);
         }
@@ -171,7 +204,11 @@ impl Uplink {
         if !self.cache.is_suspended() {
             let Ok(()) = self.gather(contents);
         } else if contents.replies {
-            self.cache.return_saved(if self.is_closed { ToHome::Detach } else { ToHome::Rejoin });
+            self.cache.return_saved(if self.is_closed {
+                ToHome::Detach
+            } else {
+                ToHome::Rejoin
+            });
         }
         let (messages, bytes) = self.cache.exchange();
         for message in messages {
@@ -185,7 +222,11 @@ impl Uplink {
 
     /// Takes the next frame. Returns the blocks that it confirms, each with its value.
     pub(super) fn receive(&mut self) -> Checked<Vec<(u64, u8)>> {
-        let Frame { is_reply, messages, bytes } = self.wire.frames.pop_front().expect("a frame");
+        let Frame {
+            is_reply,
+            messages,
+            bytes,
+        } = self.wire.frames.pop_front().expect("a frame");
         let mut bytes = bytes.into_iter();
         for message in messages {
             self.take(message, &mut bytes)?;
@@ -214,7 +255,10 @@ impl Uplink {
     }
 
     pub(super) fn disconnect(&mut self) {
-        self.wire = Wire { request: self.wire.request.take(), ..Wire::default() };
+        self.wire = Wire {
+            request: self.wire.request.take(),
+            ..Wire::default()
+        };
         self.cache.disconnect();
     }
 
@@ -239,7 +283,14 @@ impl Uplink {
         self.is_overrun = false;
     }
 
-    fn gather(&mut self, Contents { replies, give, fault }: Contents) -> Result<(), Infallible> {
+    fn gather(
+        &mut self,
+        Contents {
+            replies,
+            give,
+            fault,
+        }: Contents,
+    ) -> Result<(), Infallible> {
         let Uplink { cache, pages, .. } = self;
         cache.reply_to_recalls(|_| replies, pages)?;
         cache.return_discarded();
@@ -251,8 +302,22 @@ impl Uplink {
                 Giving::WriteBack => cache.write_back(blocks, pages)?,
             }
         }
-        if let Some(PageFault { block, mode, reads_ahead }) = fault {
-            cache.fetch(block, &if reads_ahead { pages.all() } else { block..block + 1 }, mode, 0);
+        if let Some(PageFault {
+            block,
+            mode,
+            reads_ahead,
+        }) = fault
+        {
+            cache.fetch(
+                block,
+                &if reads_ahead {
+                    pages.all()
+                } else {
+                    block..block + 1
+                },
+                mode,
+                0,
+            );
         }
         Ok(())
     }
@@ -262,7 +327,10 @@ impl Uplink {
             ToPager::Grant(grant) => {
                 self.wire.needed &= !bit(self.cache.granted(&grant)?.needed);
                 if grant.has_bytes {
-                    self.pages.of(&grant.blocks).iter_mut().for_each(|page| page.0 = bytes.next().expect("a byte"));
+                    self.pages
+                        .of(&grant.blocks)
+                        .iter_mut()
+                        .for_each(|page| page.0 = bytes.next().expect("a byte"));
                 }
                 self.show(grant.blocks);
             }
@@ -299,7 +367,9 @@ impl Pages for PageTable {
     type Error = Infallible;
 
     fn protect(&mut self, blocks: &Range<u64>) {
-        self.of(blocks).iter_mut().for_each(|(_, mode)| *mode = Mode::Read.min(*mode));
+        self.of(blocks)
+            .iter_mut()
+            .for_each(|(_, mode)| *mode = Mode::Read.min(*mode));
     }
 
     fn read(&mut self, blocks: &Range<u64>, out: &mut Vec<u8>) -> Result<(), Infallible> {

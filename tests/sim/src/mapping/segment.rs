@@ -1,5 +1,5 @@
-//! The memory of a home, which outlives its server. A change takes the same stores as in crate `shm`, and the server may be
-//! killed after each.
+//! The memory of a home, which outlives its server. A change takes the same stores as in crate
+//! `shm`, and the server may be killed after each.
 
 use std::ops::Range;
 
@@ -39,7 +39,12 @@ impl Fuse {
 impl Segment {
     pub(super) fn new(blocks: usize, pagers: usize) -> Segment {
         let pager_states = vec![Some(PagerState::Live); pagers];
-        Segment { blocks: vec![Block::default(); blocks], pager_states, revoked: 0, fuse: Fuse::default() }
+        Segment {
+            blocks: vec![Block::default(); blocks],
+            pager_states,
+            revoked: 0,
+            fuse: Fuse::default(),
+        }
     }
 
     pub(super) fn all(&self) -> Range<u64> {
@@ -51,11 +56,15 @@ impl Segment {
     }
 
     pub(super) fn known_pagers(&self) -> Vec<PagerId> {
-        (0..self.pager_states.len() as PagerId).filter(|pager| self.pager_state(*pager).is_some()).collect()
+        (0..self.pager_states.len() as PagerId)
+            .filter(|pager| self.pager_state(*pager).is_some())
+            .collect()
     }
 
     pub(super) fn expired_pagers(&self) -> Vec<PagerId> {
-        (0..self.pager_states.len() as PagerId).filter(|pager| self.expired() >> pager & 1 == 1).collect()
+        (0..self.pager_states.len() as PagerId)
+            .filter(|pager| self.expired() >> pager & 1 == 1)
+            .collect()
     }
 
     pub(super) fn is_writer(&self, pager: PagerId, block: u64) -> bool {
@@ -68,7 +77,8 @@ impl Segment {
     }
 
     pub(super) fn remove_token(&mut self, pager: PagerId) {
-        self.fuse.store(&mut self.pager_states[usize::from(pager)], None);
+        self.fuse
+            .store(&mut self.pager_states[usize::from(pager)], None);
     }
 }
 
@@ -81,7 +91,14 @@ impl Blocks for Segment {
         self.blocks[block as usize].holders
     }
 
-    fn set_holders(&mut self, block: u64, Holders { pagers, is_exclusive }: Holders) {
+    fn set_holders(
+        &mut self,
+        block: u64,
+        Holders {
+            pagers,
+            is_exclusive,
+        }: Holders,
+    ) {
         let holders = &mut self.blocks[block as usize].holders;
         let stays_exclusive = holders.is_exclusive && is_exclusive;
         self.fuse.store(&mut holders.is_exclusive, stays_exclusive);
@@ -92,15 +109,24 @@ impl Blocks for Segment {
     fn write(&mut self, block: u64, bytes: &[u8]) {
         // The redo slot makes this one step.
         let place = &mut self.blocks[block as usize];
-        self.fuse.store(place, Block { value: bytes[0], is_lost: false, ..*place });
+        self.fuse.store(
+            place,
+            Block {
+                value: bytes[0],
+                is_lost: false,
+                ..*place
+            },
+        );
     }
 
     fn lose(&mut self, block: u64) {
-        self.fuse.store(&mut self.blocks[block as usize].is_lost, true);
+        self.fuse
+            .store(&mut self.blocks[block as usize].is_lost, true);
     }
 
     fn unpoison(&mut self, block: u64) {
-        self.fuse.store(&mut self.blocks[block as usize].is_lost, false);
+        self.fuse
+            .store(&mut self.blocks[block as usize].is_lost, false);
     }
 
     fn is_lost(&self, block: u64) -> bool {
@@ -108,11 +134,18 @@ impl Blocks for Segment {
     }
 
     fn expired(&self) -> u128 {
-        let is_expired = |pager_state: &Option<PagerState>| pager_state.is_some_and(|pager_state| pager_state != PagerState::Live);
-        self.pager_states.iter().rev().fold(0, |bits, pager_state| bits << 1 | u128::from(is_expired(pager_state)))
+        let is_expired = |pager_state: &Option<PagerState>| {
+            pager_state.is_some_and(|pager_state| pager_state != PagerState::Live)
+        };
+        self.pager_states.iter().rev().fold(0, |bits, pager_state| {
+            bits << 1 | u128::from(is_expired(pager_state))
+        })
     }
 
     fn set_pager_state(&mut self, pager: PagerId, pager_state: PagerState) {
-        self.fuse.store(&mut self.pager_states[usize::from(pager)], Some(pager_state));
+        self.fuse.store(
+            &mut self.pager_states[usize::from(pager)],
+            Some(pager_state),
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The server of a home: its pagers, requests and cuts, and the facts that the checks keep about its blocks.
+//! The server of a home: its pagers, requests and cuts, and the facts that the checks keep about
+//! its blocks.
 
 use mcomp_coherence::{Blocks, Holders, Home, Need, PagerId, PinState};
 use mcomp_wire::mapping::{Message, PagerState, ToHome, ToPager};
@@ -107,7 +108,10 @@ impl Server {
         (self.home, self.cut, self.slots) = Default::default();
         self.segment.fuse = Fuse::default();
         if self.mistake == Some(Mistake::ForgetHolders) {
-            self.segment.blocks.iter_mut().for_each(|block| block.holders = Holders::default());
+            self.segment
+                .blocks
+                .iter_mut()
+                .for_each(|block| block.holders = Holders::default());
         }
         for pager in self.segment.known_pagers() {
             if self.segment.pager_state(pager) == Some(PagerState::LeaseBroken) {
@@ -137,7 +141,8 @@ impl Server {
 
     /// Takes an exchange, and replies to it.
     ///
-    /// The real server drops an exchange that the end of the lease has overtaken. Here [`Home`] gets it, and may reject it.
+    /// The real server drops an exchange that the end of the lease has overtaken. Here [`Home`]
+    /// gets it, and may reject it.
     pub(super) fn receive(&mut self, pager: PagerId, wire: &mut Wire) -> Checked {
         let (messages, bytes) = wire.request.take().expect("a request");
         let is_late = !wire.is_open && self.segment.pager_state(pager) != Some(PagerState::Live);
@@ -146,7 +151,9 @@ impl Server {
         }
         let mut bytes = &bytes[..];
         let taken = messages.into_iter().try_for_each(|message| {
-            let own = bytes.split_off(..message.carried_blocks() as usize).expect("the bytes of a message");
+            let own = bytes
+                .split_off(..message.carried_blocks() as usize)
+                .expect("the bytes of a message");
             self.take(pager, message, own)
         });
         self.advance();
@@ -157,22 +164,34 @@ impl Server {
     }
 
     pub(super) fn send(&mut self, pager: PagerId, wire: &mut Wire, is_reply: bool) {
-        let messages = self.home.take_messages(pager, usize::MAX, if is_reply { u64::MAX } else { 1 });
+        let messages =
+            self.home
+                .take_messages(pager, usize::MAX, if is_reply { u64::MAX } else { 1 });
         let carried = messages.iter().flat_map(|message| match message {
             ToPager::Grant(grant) if grant.has_bytes => grant.blocks.clone(),
             _ => 0..0,
         });
-        let bytes = carried.map(|block| self.segment.blocks[block as usize].value).collect();
-        wire.frames.push_back(Frame { is_reply, messages, bytes });
+        let bytes = carried
+            .map(|block| self.segment.blocks[block as usize].value)
+            .collect();
+        wire.frames.push_back(Frame {
+            is_reply,
+            messages,
+            bytes,
+        });
         wire.may_push = is_reply;
     }
 
     pub(super) fn expire(&mut self, pager: PagerId) {
         let trusts_read_ahead = self.mistake == Some(Mistake::TrustReadAhead);
-        let blocks = self.segment.all().filter(|block| !trusts_read_ahead || self.needed >> block & 1 == 1);
+        let blocks = self
+            .segment
+            .all()
+            .filter(|block| !trusts_read_ahead || self.needed >> block & 1 == 1);
         self.home.expire(pager, blocks, &mut self.segment);
         if self.mistake == Some(Mistake::ExpelAtLease) {
-            self.home.expel(pager, self.segment.all(), &mut self.segment);
+            self.home
+                .expel(pager, self.segment.all(), &mut self.segment);
             self.segment.remove_token(pager);
         }
     }
@@ -186,18 +205,30 @@ impl Server {
     }
 
     pub(super) fn detach(&mut self, pager: PagerId) {
-        self.home.detach(pager, self.segment.all(), &mut self.segment);
+        self.home
+            .detach(pager, self.segment.all(), &mut self.segment);
         self.segment.remove_token(pager);
     }
 
-    /// Gives up the expired pagers that have writable blocks, and serves the last bytes of all lost blocks.
+    /// Gives up the expired pagers that have writable blocks, and serves the last bytes of all lost
+    /// blocks.
     pub(super) fn accept_loss(&mut self) {
         for pager in self.segment.expired_pagers() {
-            if self.segment.all().any(|block| self.segment.is_writer(pager, block)) {
+            if self
+                .segment
+                .all()
+                .any(|block| self.segment.is_writer(pager, block))
+            {
                 self.expel_unless(Mistake::AcceptKeepsToken, pager);
             }
         }
-        for (block, facts) in self.segment.blocks.iter_mut().zip(&mut self.facts).filter(|(block, _)| block.is_lost) {
+        for (block, facts) in self
+            .segment
+            .blocks
+            .iter_mut()
+            .zip(&mut self.facts)
+            .filter(|(block, _)| block.is_lost)
+        {
             (block.is_lost, facts.last) = (false, block.value);
         }
     }
@@ -207,19 +238,25 @@ impl Server {
         for pager in self.segment.expired_pagers() {
             self.expel_unless(Mistake::RestoreKeepsToken, pager);
         }
-        self.segment.all().for_each(|block| self.write(block, value));
+        self.segment
+            .all()
+            .for_each(|block| self.write(block, value));
         self.is_restored = true;
     }
 
     fn take(&mut self, pager: PagerId, message: ToHome, bytes: &[u8]) -> Checked {
         match message {
             ToHome::Fetch(fetch) => {
-                self.needed |= bit(fetch.needed.filter(|_| self.mistake == Some(Mistake::TrustReadAhead)));
+                self.needed |= bit(fetch
+                    .needed
+                    .filter(|_| self.mistake == Some(Mistake::TrustReadAhead)));
                 self.home.fetch(pager, fetch, &self.segment)?;
             }
             ToHome::Return(give) => Home::return_blocks(pager, &give, bytes, &mut self.segment)?,
             ToHome::RecallAck => self.home.recall_acked(pager, &mut self.segment)?,
-            ToHome::Rejoin => self.home.rejoin(pager, self.segment.all(), &mut self.segment),
+            ToHome::Rejoin => self
+                .home
+                .rejoin(pager, self.segment.all(), &mut self.segment),
             ToHome::Detach => self.detach(pager),
             other => unreachable!("a cache has sent {other:?}"),
         }
@@ -227,7 +264,11 @@ impl Server {
     }
 
     fn expel_unless(&mut self, keeps_token: Mistake, pager: PagerId) {
-        if self.mistake == Some(keeps_token) { self.take_all(pager) } else { self.expel(pager) }
+        if self.mistake == Some(keeps_token) {
+            self.take_all(pager)
+        } else {
+            self.expel(pager)
+        }
     }
 
     fn take_all(&mut self, pager: PagerId) {
@@ -235,14 +276,16 @@ impl Server {
             facts.may_be_lost |= self.segment.is_writer(pager, block);
         }
         self.deprived |= 1 << pager;
-        self.home.expel(pager, self.segment.all(), &mut self.segment);
+        self.home
+            .expel(pager, self.segment.all(), &mut self.segment);
     }
 
     // Requests.
 
     /// Each request with its slot and the state of its pin.
     pub(super) fn requests(&self) -> impl Iterator<Item = (usize, Request, PinState)> {
-        (0..SLOTS).filter_map(|slot| Some((slot, self.slots[slot]?, self.home.pin_state(slot as u64)?)))
+        (0..SLOTS)
+            .filter_map(|slot| Some((slot, self.slots[slot]?, self.home.pin_state(slot as u64)?)))
     }
 
     pub(super) fn free_slot(&self) -> Option<usize> {
@@ -252,7 +295,10 @@ impl Server {
     pub(super) fn pin(&mut self, request: Request) {
         let slot = self.free_slot().expect("a free slot");
         self.slots[slot] = Some(request);
-        let runs = request.needs().into_iter().map(|(block, need)| (block..block + 1, need));
+        let runs = request
+            .needs()
+            .into_iter()
+            .map(|(block, need)| (block..block + 1, need));
         self.home.pin(slot as u64, runs.collect());
     }
 
@@ -265,7 +311,10 @@ impl Server {
     pub(super) fn serve(&mut self, slot: usize, value: u8) -> Checked {
         let needs = self.slots[slot].expect("a request").needs();
         self.execute(&needs, value)?;
-        if needs.iter().any(|(block, _)| self.segment.holders(*block).is_exclusive) {
+        if needs
+            .iter()
+            .any(|(block, _)| self.segment.holders(*block).is_exclusive)
+        {
             // The write needs no lock of the home, which learns of it later.
             self.slots[slot] = Some(Request::Written);
         } else {
@@ -283,7 +332,10 @@ impl Server {
             }
             self.check_value(*block, "a request reads")?;
         }
-        needs.iter().filter(|(_, need)| *need != Need::Read).for_each(|(block, _)| self.write(*block, value));
+        needs
+            .iter()
+            .filter(|(_, need)| *need != Need::Read)
+            .for_each(|(block, _)| self.write(*block, value));
         Ok(())
     }
 
@@ -312,7 +364,9 @@ impl Server {
             CutStage::Draining => self.begin_cut(None),
             CutStage::Recalling => self.cut = Some(CutStage::Prepared),
             CutStage::Prepared => {
-                let has_poison = |block| self.segment.is_lost(block) && self.mistake != Some(Mistake::CutWithoutPoison);
+                let has_poison = |block| {
+                    self.segment.is_lost(block) && self.mistake != Some(Mistake::CutWithoutPoison)
+                };
                 let mut exact = self.segment.all().filter(|block| !has_poison(*block));
                 exact.try_for_each(|block| self.check_value(block, "a snapshot has"))?;
                 self.home.pause(0);
@@ -322,7 +376,11 @@ impl Server {
     }
 
     fn recall_for_cut(&mut self, stage: CutStage, paused: u128) {
-        let blocks = if self.mistake == Some(Mistake::CutWithoutRecall) { 0..0 } else { self.segment.all() };
+        let blocks = if self.mistake == Some(Mistake::CutWithoutRecall) {
+            0..0
+        } else {
+            self.segment.all()
+        };
         self.home.pause(paused);
         self.home.pin(CUT, vec![(blocks, Need::Save)]);
         self.cut = Some(stage);
@@ -332,11 +390,19 @@ impl Server {
 
     pub(super) fn check_value(&self, block: u64, subject: &str) -> Checked {
         let is_last = self.segment.blocks[block as usize].value == self.facts[block as usize].last;
-        if is_last { Ok(()) } else { Err(format!("{subject} stale bytes without a mark").into()) }
+        if is_last {
+            Ok(())
+        } else {
+            Err(format!("{subject} stale bytes without a mark").into())
+        }
     }
 
     pub(super) fn check_loss(&self, block: u64, subject: &str) -> Checked {
         let has_reason = self.facts[block as usize].may_be_lost;
-        if has_reason { Ok(()) } else { Err(format!("{subject} finds a block lost without a reason").into()) }
+        if has_reason {
+            Ok(())
+        } else {
+            Err(format!("{subject} finds a block lost without a reason").into())
+        }
     }
 }

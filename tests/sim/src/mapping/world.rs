@@ -28,9 +28,18 @@ pub(super) struct World {
 impl World {
     pub(super) fn new(scenario: Scenario) -> World {
         let (homes, blocks) = (scenario.homes.into(), scenario.blocks_per_home.into());
-        let servers = (0..homes).map(|_| Rc::new(Server::new(blocks, scenario.pagers, scenario.mistake))).collect();
-        let machines = (0..scenario.pagers).map(|_| Rc::new(Machine::new(homes, blocks))).collect();
-        World { left: scenario, servers, machines, last_value: 0 }
+        let servers = (0..homes)
+            .map(|_| Rc::new(Server::new(blocks, scenario.pagers, scenario.mistake)))
+            .collect();
+        let machines = (0..scenario.pagers)
+            .map(|_| Rc::new(Machine::new(homes, blocks)))
+            .collect();
+        World {
+            left: scenario,
+            servers,
+            machines,
+            last_value: 0,
+        }
     }
 
     pub(super) fn pagers(&self) -> Range<PagerId> {
@@ -68,7 +77,8 @@ impl World {
             }
             Event::Freeze(pager) => {
                 self.machine(pager).is_frozen = true;
-                (0..self.servers.len()).try_for_each(|home| self.at_home(home, HomeEvent::EndLease(pager)))?;
+                (0..self.servers.len())
+                    .try_for_each(|home| self.at_home(home, HomeEvent::EndLease(pager)))?;
             }
             Event::Death(pager) => self.machine(pager).die(),
         }
@@ -86,7 +96,10 @@ impl World {
     /// Both ends of a connection.
     fn link(&mut self, pager: PagerId, home: usize) -> (&mut Server, &mut Uplink) {
         let machine = Rc::make_mut(&mut self.machines[usize::from(pager)]);
-        (Rc::make_mut(&mut self.servers[home]), &mut machine.uplinks[home])
+        (
+            Rc::make_mut(&mut self.servers[home]),
+            &mut machine.uplinks[home],
+        )
     }
 
     fn next_value(&mut self) -> u8 {
@@ -115,7 +128,11 @@ impl World {
         let is_unknown = pager_state.is_none() && !self.uplink(pager, home).is_closed;
         let machine = self.machine(pager);
         machine.attached(home, pager_state, mistake);
-        if is_unknown || machine.overrun.is_stale() { self.check_end(pager) } else { Ok(()) }
+        if is_unknown || machine.overrun.is_stale() {
+            self.check_end(pager)
+        } else {
+            Ok(())
+        }
     }
 
     fn receive(&mut self, pager: PagerId, home: usize) -> Checked {
@@ -132,12 +149,17 @@ impl World {
     }
 
     fn store(&mut self, pager: PagerId, home: usize, block: u64) {
-        let value = if self.machine(pager).is_tainted { TAINTED } else { self.next_value() };
+        let value = if self.machine(pager).is_tainted {
+            TAINTED
+        } else {
+            self.next_value()
+        };
         let mistake = self.left.mistake;
         let (server, uplink) = self.link(pager, home);
         uplink.store(block, value, mistake);
         // Otherwise the page is stale from now on.
-        let is_overwritten = server.segment.expired() >> pager & 1 == 1 && !server.segment.is_lost(block);
+        let is_overwritten =
+            server.segment.expired() >> pager & 1 == 1 && !server.segment.is_lost(block);
         if server.segment.is_writer(pager, block) && !is_overwritten {
             server.facts[block as usize].last = value;
         }
@@ -146,10 +168,16 @@ impl World {
     /// The block has the last value that was sent, or else that of the home.
     fn discard(&mut self, pager: PagerId, home: usize, block: u64) {
         let (server, uplink) = self.link(pager, home);
-        let Ok(()) = uplink.cache.discard(&mut (block..block + 1), &mut uplink.pages);
-        let is_overwritten = server.segment.expired() >> pager & 1 == 1 && !server.segment.is_lost(block);
+        let Ok(()) = uplink
+            .cache
+            .discard(&mut (block..block + 1), &mut uplink.pages);
+        let is_overwritten =
+            server.segment.expired() >> pager & 1 == 1 && !server.segment.is_lost(block);
         if server.segment.is_writer(pager, block) && !is_overwritten {
-            let sent = uplink.carried().into_iter().rfind(|(carried, _)| *carried == block);
+            let sent = uplink
+                .carried()
+                .into_iter()
+                .rfind(|(carried, _)| *carried == block);
             let at_home = server.segment.blocks[block as usize].value;
             server.facts[block as usize].last = sent.map_or(at_home, |(_, value)| value);
         }

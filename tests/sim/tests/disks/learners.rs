@@ -1,4 +1,5 @@
-//! Stories of links and lazy learners. No tick passes in them unless the story says so, and so no timer can hide a delay.
+//! Stories of links and lazy learners. No tick passes in them unless the story says so, and so no
+//! timer can hide a delay.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +24,11 @@ impl Story {
         let all = world.all();
         let session = world.session(&all);
         world.run(40, &all);
-        Story { world, session, commands: 0 }
+        Story {
+            world,
+            session,
+            commands: 0,
+        }
     }
 
     fn settle(&mut self) {
@@ -39,7 +44,11 @@ impl Story {
     /// The servers that have applied all entries.
     fn informed(&self) -> Vec<usize> {
         let index = |at: usize| self.world.machines[at].node.state().index();
-        self.world.all().into_iter().filter(|at| index(*at) == index(LEADER)).collect()
+        self.world
+            .all()
+            .into_iter()
+            .filter(|at| index(*at) == index(LEADER))
+            .collect()
     }
 
     #[track_caller]
@@ -49,7 +58,11 @@ impl Story {
 }
 
 fn allocate_on(home: u32) -> Command {
-    Command::Allocate(AllocationSpec { size: 64, parts: vec![(home, 64)], ..AllocationSpec::default() })
+    Command::Allocate(AllocationSpec {
+        size: 64,
+        parts: vec![(home, 64)],
+        ..AllocationSpec::default()
+    })
 }
 
 #[test]
@@ -61,7 +74,11 @@ fn only_the_leader_has_a_link_to_each_server() {
             _ if VOTERS.contains(&at) => 0..5,
             _ => 0..1,
         };
-        assert_eq!(machine.node.links().servers, BTreeSet::from_iter(expected), "server {at}");
+        assert_eq!(
+            machine.node.links().servers,
+            BTreeSet::from_iter(expected),
+            "server {at}"
+        );
     }
 }
 
@@ -93,8 +110,16 @@ fn a_lazy_learner_is_told_at_once_of_its_own_memory() {
     let mut story = Story::new(12);
     story.execute(LEADER, allocate_on(7));
     story.assert_informed(&[7]);
-    let Some(CommandResult::Allocation(allocation)) = story.world.replies.last().cloned() else { panic!() };
-    story.execute(LEADER, Command::Free { addr: allocation.addr, generation: None });
+    let Some(CommandResult::Allocation(allocation)) = story.world.replies.last().cloned() else {
+        panic!()
+    };
+    story.execute(
+        LEADER,
+        Command::Free {
+            addr: allocation.addr,
+            generation: None,
+        },
+    );
     story.assert_informed(&[7, 8, 9]);
 }
 
@@ -112,21 +137,53 @@ fn a_lazy_learner_that_asks_gets_all_entries_at_once() {
 #[test]
 fn a_lazy_learner_learns_at_once_that_its_waiter_has_the_lock() {
     let mut story = Story::new(9);
-    let lock = || Command::Acquire { name: "door".into(), permits: 1, wait_ms: 600_000 };
-    story.world.submit(LEADER, story.session, FIRST_WAIT, lock());
-    story.world.submit(LEADER, Uuid::nil(), 0, Command::OpenSession { token: Uuid::from_u128(2), ttl_ms: 600_000 });
+    let lock = || Command::Acquire {
+        name: "door".into(),
+        permits: 1,
+        wait_ms: 600_000,
+    };
+    story
+        .world
+        .submit(LEADER, story.session, FIRST_WAIT, lock());
+    story.world.submit(
+        LEADER,
+        Uuid::nil(),
+        0,
+        Command::OpenSession {
+            token: Uuid::from_u128(2),
+            ttl_ms: 600_000,
+        },
+    );
     story.settle();
-    let Some(&CommandResult::Session { id: waiter, .. }) = story.world.replies.last() else { panic!() };
+    let Some(&CommandResult::Session { id: waiter, .. }) = story.world.replies.last() else {
+        panic!()
+    };
     story.world.submit(7, waiter, FIRST_WAIT, lock());
     story.world.run(80, &story.world.all());
-    story.execute(LEADER, Command::Unlock { name: "door".into(), taken_by: FIRST_WAIT });
+    story.execute(
+        LEADER,
+        Command::Unlock {
+            name: "door".into(),
+            taken_by: FIRST_WAIT,
+        },
+    );
     story.assert_informed(&[7]);
 }
 
 #[test]
 fn all_learners_learn_at_once_of_a_new_membership_epoch() {
     let mut story = Story::new(9);
-    story.world.submit(1, Uuid::nil(), 0, Command::Join { server: 1, memory: Uuid::max(), disk: 0, epoch: 0 });
+    story.world.submit(
+        1,
+        Uuid::nil(),
+        0,
+        Command::Join {
+            server: 1,
+            memory: Uuid::max(),
+            disk: 0,
+            epoch: 0,
+        },
+    );
     story.settle();
     story.assert_informed(&[5, 6, 7, 8]);
 }
@@ -138,7 +195,10 @@ fn lazy_learners_write_once_in_a_tick() {
     story.world.writes = 0;
     (0..50).for_each(|_| story.execute(LEADER, allocate_on(19)));
     story.world.run(1, &story.world.all());
-    assert_eq!((story.informed().len(), story.world.writes), (20, 50 * (VOTERS.len() + 1) + 14));
+    assert_eq!(
+        (story.informed().len(), story.world.writes),
+        (20, 50 * (VOTERS.len() + 1) + 14)
+    );
 }
 
 #[test]
@@ -160,7 +220,11 @@ fn a_promoted_learner_is_no_longer_lazy() {
     story.world.settle(&others);
     let voters = story.world.report(LEADER).voters;
     assert!(
-        !voters.contains(&4) && story.informed().into_iter().eq(voters.iter().map(|id| *id as usize)),
+        !voters.contains(&4)
+            && story
+                .informed()
+                .into_iter()
+                .eq(voters.iter().map(|id| *id as usize)),
         "{voters:?}"
     );
 }

@@ -1,12 +1,15 @@
-//! Real nodes whose messages a story delivers one by one. Links keep their order and lose nothing: they only pause.
+//! Real nodes whose messages a story delivers one by one. Links keep their order and lose nothing:
+//! they only pause.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mcomp_consensus::{Compaction, Node, NodeConfig, PeerMessage, RaftPeer, Recovered};
 use mcomp_sim::Disk;
 use mcomp_wire::Space;
-use mcomp_wire::members::{ServerLocation, MemberState};
-use mcomp_wire::meta::{AllocationSpec, Command, CommandRequest, CommandResult, ConsensusReport, Query, QueryResult};
+use mcomp_wire::members::{MemberState, ServerLocation};
+use mcomp_wire::meta::{
+    AllocationSpec, Command, CommandRequest, CommandResult, ConsensusReport, Query, QueryResult,
+};
 use mcomp_wire::recover::MemoryReport;
 use uuid::Uuid;
 
@@ -43,8 +46,15 @@ pub(super) fn location(at: usize) -> ServerLocation {
 }
 
 pub(super) fn allocate(name: &str, labels: usize) -> Command {
-    let labels = (0..labels).map(|key| (format!("k{key}"), "v".repeat(4000))).collect();
-    Command::Allocate(AllocationSpec { size: 4096, name: Some(name.into()), labels, ..AllocationSpec::default() })
+    let labels = (0..labels)
+        .map(|key| (format!("k{key}"), "v".repeat(4000)))
+        .collect();
+    Command::Allocate(AllocationSpec {
+        size: 4096,
+        name: Some(name.into()),
+        labels,
+        ..AllocationSpec::default()
+    })
 }
 
 impl World {
@@ -58,15 +68,25 @@ impl World {
 
     /// Servers that have not talked yet.
     pub(super) fn unfounded(listed: Vec<ServerLocation>) -> World {
-        let mut world = World { listed: listed.clone(), ..World::default() };
-        (0..).zip(listed).for_each(|(server, location)| _ = world.add_machine(server, location));
+        let mut world = World {
+            listed: listed.clone(),
+            ..World::default()
+        };
+        (0..)
+            .zip(listed)
+            .for_each(|(server, location)| _ = world.add_machine(server, location));
         world
     }
 
     pub(super) fn add_machine(&mut self, server: u32, location: ServerLocation) -> usize {
-        self.listed.resize(self.listed.len().max(server as usize + 1), location.clone());
+        self.listed
+            .resize(self.listed.len().max(server as usize + 1), location.clone());
         let node = self.node(server, location, Recovered::default());
-        self.machines.push(Machine { node, disk: Disk::default(), has_ended: false });
+        self.machines.push(Machine {
+            node,
+            disk: Disk::default(),
+            has_ended: false,
+        });
         self.machines.len() - 1
     }
 
@@ -74,8 +94,15 @@ impl World {
         let mut listed = self.listed.clone();
         listed[id as usize] = location;
         let space = Space::new(1 << 20, listed.len() as u32).unwrap();
-        let config =
-            NodeConfig { id, space, listed, replicas: 3, spread: false, compaction: Compaction::default(), unix_ms: 0 };
+        let config = NodeConfig {
+            id,
+            space,
+            listed,
+            replicas: 3,
+            spread: false,
+            compaction: Compaction::default(),
+            unix_ms: 0,
+        };
         self.starts += 1;
         let mut random = fastrand::Rng::with_seed(self.starts);
         Node::new(config, recovered, Box::new(move || random.u128(..))).unwrap()
@@ -84,7 +111,10 @@ impl World {
     /// Restarts a process. Its connections begin anew, so no message of the former one arrives.
     pub(super) fn restart(&mut self, at: usize) {
         let Machine { node, disk, .. } = &self.machines[at];
-        let recovered = Recovered { is_lost: node.state().index() > 1, ..disk.content() };
+        let recovered = Recovered {
+            is_lost: node.state().index() > 1,
+            ..disk.content()
+        };
         self.machines[at].node = self.node(node.peer().server, node.location().clone(), recovered);
         self.links.retain(|(from, to), _| *from != at && *to != at);
         self.ends.retain(|(from, to), _| *from != at && *to != at);
@@ -97,7 +127,9 @@ impl World {
 
     /// The machines whose processes run.
     pub(super) fn all(&self) -> Vec<usize> {
-        (0..self.machines.len()).filter(|at| !self.machines[*at].has_ended).collect()
+        (0..self.machines.len())
+            .filter(|at| !self.machines[*at].has_ended)
+            .collect()
     }
 
     /// Lets a node store, apply and send.
@@ -107,29 +139,54 @@ impl World {
             self.writes += usize::from(!ready.persist.is_empty());
             disk.write(ready.persist);
             let (batch, own) = (node.advance().unwrap(), node.peer());
-            self.replies.extend(batch.replies.into_iter().filter_map(|(_, reply)| Some(reply.ok()?.result)));
+            self.replies.extend(
+                batch
+                    .replies
+                    .into_iter()
+                    .filter_map(|(_, reply)| Some(reply.ok()?.result)),
+            );
             for (receiver, message) in ready.send.into_iter().chain(batch.send) {
-                if let Some(to) = self.machines.iter().position(|machine| machine.node.peer() == receiver) {
-                    self.links.entry((at, to)).or_default().push_back((own, message));
+                if let Some(to) = self
+                    .machines
+                    .iter()
+                    .position(|machine| machine.node.peer() == receiver)
+                {
+                    self.links
+                        .entry((at, to))
+                        .or_default()
+                        .push_back((own, message));
                 }
             }
         }
         let node = &self.machines[at].node;
         if node.leader() == Some(node.peer()) {
-            let term = (node.state().log_id(), node.state().members().position.log_number, self.report(at).term);
-            assert_eq!(*self.leaders.entry(term).or_insert(node.peer()), node.peer(), "two leaders in one term");
+            let term = (
+                node.state().log_id(),
+                node.state().members().position.log_number,
+                self.report(at).term,
+            );
+            assert_eq!(
+                *self.leaders.entry(term).or_insert(node.peer()),
+                node.peer(),
+                "two leaders in one term"
+            );
         }
     }
 
     /// Connects if necessary, and delivers one message. Returns whether there was one.
     pub(super) fn deliver_one(&mut self, from: usize, to: usize) -> bool {
-        let ends = (self.machines[from].node.peer(), self.machines[to].node.peer());
+        let ends = (
+            self.machines[from].node.peer(),
+            self.machines[to].node.peer(),
+        );
         if self.ends.insert((from, to), ends) != Some(ends) {
             let address = self.machines[to].node.location().address.clone();
             self.machines[from].node.connected(&address, ends.1);
         }
         self.flush(from);
-        let Some((sender, message)) = self.links.entry((from, to)).or_default().pop_front() else { return false };
+        let Some((sender, message)) = self.links.entry((from, to)).or_default().pop_front() else {
+            return false;
+        };
         *self.received.entry(to).or_default() += 1;
         // A server ignores an invalid message.
         let _ = self.machines[to].node.receive(sender, message);
@@ -143,7 +200,11 @@ impl World {
 
     /// Delivers the first message in a group, in the order of the links.
     fn deliver_any(&mut self, group: &[usize]) -> bool {
-        group.iter().any(|from| group.iter().any(|to| from != to && self.deliver_one(*from, *to)))
+        group.iter().any(|from| {
+            group
+                .iter()
+                .any(|to| from != to && self.deliver_one(*from, *to))
+        })
     }
 
     pub(super) fn settle(&mut self, group: &[usize]) {
@@ -176,7 +237,9 @@ impl World {
 
     /// Gives each process the list of the leader, as a seed does.
     fn ask_leader(&mut self) {
-        let Some(leader) = self.leader().map(|at| &self.machines[at].node) else { return };
+        let Some(leader) = self.leader().map(|at| &self.machines[at].node) else {
+            return;
+        };
         let (list, is_ready) = (leader.state().members().clone(), leader.is_ready());
         for machine in &mut self.machines {
             machine.has_ended |= machine.node.may_end(&list, is_ready);
@@ -190,38 +253,64 @@ impl World {
             self.run(1, &self.all());
             self.ask_leader();
             let nodes = || self.all().into_iter().map(|at| &self.machines[at].node);
-            if nodes()
-                .all(|node| node.is_ready() && matches!(node.member_state(), Some(MemberState::Present | MemberState::Target)))
-            {
+            if nodes().all(|node| {
+                node.is_ready()
+                    && matches!(
+                        node.member_state(),
+                        Some(MemberState::Present | MemberState::Target)
+                    )
+            }) {
                 let states: BTreeSet<Vec<u8>> = nodes().map(|node| node.state().encode()).collect();
                 return assert_eq!(states.len(), 1, "the servers have different states");
             }
         }
-        panic!("stuck: {:#?}", self.machines.iter().map(|machine| &machine.node).collect::<Vec<_>>());
+        panic!(
+            "stuck: {:#?}",
+            self.machines
+                .iter()
+                .map(|machine| &machine.node)
+                .collect::<Vec<_>>()
+        );
     }
 
     pub(super) fn report(&self, at: usize) -> ConsensusReport {
-        let QueryResult::Consensus(report) = self.machines[at].node.query(&Query::Consensus) else { unreachable!() };
+        let QueryResult::Consensus(report) = self.machines[at].node.query(&Query::Consensus) else {
+            unreachable!()
+        };
         report
     }
 
     /// The leader of the highest term.
     pub(super) fn leader(&self) -> Option<usize> {
-        self.all().into_iter().filter(|at| self.machines[*at].node.leads()).max_by_key(|at| self.report(*at).term)
+        self.all()
+            .into_iter()
+            .filter(|at| self.machines[*at].node.leads())
+            .max_by_key(|at| self.report(*at).term)
     }
 
     pub(super) fn submit(&mut self, at: usize, session: Uuid, number: u64, command: Command) {
         let acked_up_to = number.saturating_sub(1);
-        self.machines[at].node.submit(CommandRequest { session, number, acked_up_to, command, nonce: 0 });
+        self.machines[at].node.submit(CommandRequest {
+            session,
+            number,
+            acked_up_to,
+            command,
+            nonce: 0,
+        });
         self.flush(at);
     }
 
     /// Opens a session with the help of a group.
     pub(super) fn session(&mut self, group: &[usize]) -> Uuid {
-        let open = Command::OpenSession { token: Uuid::max(), ttl_ms: 3_600_000 };
+        let open = Command::OpenSession {
+            token: Uuid::max(),
+            ttl_ms: 3_600_000,
+        };
         self.submit(group[0], Uuid::nil(), 0, open);
         self.settle(group);
-        let Some(CommandResult::Session { id, .. }) = self.replies.last() else { panic!("{:?}", self.replies) };
+        let Some(CommandResult::Session { id, .. }) = self.replies.last() else {
+            panic!("{:?}", self.replies)
+        };
         *id
     }
 
@@ -233,22 +322,36 @@ impl World {
     }
 
     pub(super) fn has_name(&self, at: usize, name: &str) -> bool {
-        matches!(self.machines[at].node.query(&Query::Named { name: name.into() }), QueryResult::Allocation(Some(_)))
+        matches!(
+            self.machines[at]
+                .node
+                .query(&Query::Named { name: name.into() }),
+            QueryResult::Allocation(Some(_))
+        )
     }
 
-    /// Lets a group leave its logs, and the first machine that agrees found the next one. Returns that machine.
+    /// Lets a group leave its logs, and the first machine that agrees found the next one. Returns
+    /// that machine.
     pub(super) fn recover(&mut self, group: &[usize], log_number: u64) -> usize {
         let memory = MemoryReport {
-            size: mcomp_wire::ClusterSize { n: self.listed.len() as u32, step: 0 },
+            size: mcomp_wire::ClusterSize {
+                n: self.listed.len() as u32,
+                step: 0,
+            },
             ..MemoryReport::default()
         };
         for at in group {
             self.machines[*at].node.leave_log(log_number);
             self.flush(*at);
         }
-        let reports: Vec<_> = group.iter().map(|at| self.machines[*at].node.log_report(memory)).collect();
-        let founder =
-            *group.iter().find(|at| self.machines[**at].node.recover(0, &reports).is_ok()).expect("a founder");
+        let reports: Vec<_> = group
+            .iter()
+            .map(|at| self.machines[*at].node.log_report(memory))
+            .collect();
+        let founder = *group
+            .iter()
+            .find(|at| self.machines[**at].node.recover(0, &reports).is_ok())
+            .expect("a founder");
         self.flush(founder);
         founder
     }

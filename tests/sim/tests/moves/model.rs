@@ -139,12 +139,18 @@ impl State {
     }
 
     pub(super) fn append(&mut self, entry: Entry) {
-        *self.log.iter_mut().find(|free| free.is_none()).expect("room for each entry") = Some(entry);
+        *self
+            .log
+            .iter_mut()
+            .find(|free| free.is_none())
+            .expect("room for each entry") = Some(entry);
     }
 
     /// Index of the first such entry.
     pub(super) fn index_of(&self, entry: Entry) -> Option<u8> {
-        (1..).zip(self.log).find_map(|(index, found)| (found == Some(entry)).then_some(index))
+        (1..)
+            .zip(self.log)
+            .find_map(|(index, found)| (found == Some(entry)).then_some(index))
     }
 
     pub(super) fn view(&self, at: usize) -> LogView {
@@ -164,36 +170,63 @@ impl State {
         }
         let is_server = (view.switched > 0) == (at == TARGET);
         let is_target = at == TARGET && view.undecided.is_some();
-        LogView { is_server, is_target, is_leaving: at == SOURCE && !is_server, ..view }
+        LogView {
+            is_server,
+            is_target,
+            is_leaving: at == SOURCE && !is_server,
+            ..view
+        }
     }
 
     pub(super) fn violation(&self) -> Option<Violation> {
-        let block_0 = |segment: Segment| self.cached.filter(|_| segment.is_exclusive).unwrap_or(segment.value[0]);
+        let block_0 = |segment: Segment| {
+            self.cached
+                .filter(|_| segment.is_exclusive)
+                .unwrap_or(segment.value[0])
+        };
         let block_1 = |segment: Segment| match () {
             () if self.has_owner_written => OWNED,
             () if segment.has_zeroed => 0,
             () => GARBAGE,
         };
         let open = || self.open().map(|at| self.segments[at]);
-        let cuts = self.cut_at.map(|at| (self.processes[usize::from(at)].cut, self.other_cut));
+        let cuts = self
+            .cut_at
+            .map(|at| (self.processes[usize::from(at)].cut, self.other_cut));
         let switched = self.view_after(usize::MAX, TARGET).switched;
         let gate = self.segments[TARGET].gate;
         let has_copy = gate.attempt == switched && gate.stage != Stage::Incoming;
         let broken = [
             (open().count() == 2, Violation::TwoServers),
             (self.executions > 1, Violation::ExecutedTwice),
-            (open().any(|segment| block_0(segment) != self.sum), Violation::LostWrite),
-            (open().any(|segment| segment.value[1] != block_1(segment)), Violation::WrongBlock),
+            (
+                open().any(|segment| block_0(segment) != self.sum),
+                Violation::LostWrite,
+            ),
+            (
+                open().any(|segment| segment.value[1] != block_1(segment)),
+                Violation::WrongBlock,
+            ),
             (self.has_read_old_bytes, Violation::OldBytes),
-            (cuts == Some((Cut::Released(0), Cut::Released(1))), Violation::EffectWithoutCause),
-            (switched > 0 && !has_copy && !self.is_lost, Violation::NoServer),
+            (
+                cuts == Some((Cut::Released(0), Cut::Released(1))),
+                Violation::EffectWithoutCause,
+            ),
+            (
+                switched > 0 && !has_copy && !self.is_lost,
+                Violation::NoServer,
+            ),
         ];
-        broken.into_iter().find_map(|(is_broken, violation)| is_broken.then_some(violation))
+        broken
+            .into_iter()
+            .find_map(|(is_broken, violation)| is_broken.then_some(violation))
     }
 
     /// Sends a block if it has changed.
     fn copy(&mut self, block: usize) {
-        let ([source, target], Some(transfer)) = (&mut self.segments, &mut self.transfer) else { return };
+        let ([source, target], Some(transfer)) = (&mut self.segments, &mut self.transfer) else {
+            return;
+        };
         if transfer.sent[block].replace(source.seq[block]) != Some(source.seq[block]) {
             target.value[block] = source.value[block];
         }
@@ -201,7 +234,10 @@ impl State {
 
     fn kill(&mut self, at: usize) {
         self.client.lose_server(at);
-        self.processes[at] = Process { life: self.processes[at].life + 1, ..Process::default() };
+        self.processes[at] = Process {
+            life: self.processes[at].life + 1,
+            ..Process::default()
+        };
         self.transfer = None;
         self.faults -= 1;
     }
@@ -216,17 +252,33 @@ pub(super) struct Model {
 
 impl Model {
     pub(super) fn start(&self) -> State {
-        let gate = Gate { stage: Stage::Open, attempt: 0 };
-        let source = Segment { gate, value: [0, GARBAGE], ..Segment::default() };
-        State { segments: [source, Segment::default()], faults: self.faults, ..State::default() }
+        let gate = Gate {
+            stage: Stage::Open,
+            attempt: 0,
+        };
+        let source = Segment {
+            gate,
+            value: [0, GARBAGE],
+            ..Segment::default()
+        };
+        State {
+            segments: [source, Segment::default()],
+            faults: self.faults,
+            ..State::default()
+        }
     }
 
     pub(super) fn is_end(&self, state: &State) -> bool {
-        state.is_open(TARGET) && state.segments[SOURCE].gate.stage == Stage::Gone && self.users.are_done(state)
+        state.is_open(TARGET)
+            && state.segments[SOURCE].gate.stage == Stage::Gone
+            && self.users.are_done(state)
     }
 
     pub(super) fn steps(&self, state: &State) -> Vec<(&'static str, State)> {
-        let mut steps = Steps { from: *state, next: Vec::new() };
+        let mut steps = Steps {
+            from: *state,
+            next: Vec::new(),
+        };
         self.add_log(state, &mut steps);
         add_process(SOURCE, state, &mut steps);
         add_process(TARGET, state, &mut steps);
@@ -238,7 +290,11 @@ impl Model {
 
     fn add_log(&self, state: &State, steps: &mut Steps) {
         let log = state.view_after(usize::MAX, SOURCE);
-        let attempts = state.log.iter().filter(|entry| **entry == Some(Entry::Announce)).count();
+        let attempts = state
+            .log
+            .iter()
+            .filter(|entry| **entry == Some(Entry::Announce))
+            .count();
         let Some(attempt) = log.undecided else {
             if log.switched == 0 && attempts < ATTEMPTS && !state.is_mapped_in_place {
                 steps.add("announce", |state| state.append(Entry::Announce));
@@ -246,13 +302,17 @@ impl Model {
             return;
         };
         steps.add("cancel", |state| state.append(Entry::Cancel));
-        if state.proposed >> attempt & 1 == 1 || state.proposed != 0 && self.bug == Bug::SwitchOfAnyAttempt {
+        if state.proposed >> attempt & 1 == 1
+            || state.proposed != 0 && self.bug == Bug::SwitchOfAnyAttempt
+        {
             steps.add("switch", |state| state.append(Entry::Switch));
         }
     }
 
     fn add_transfer(&self, state: &State, steps: &mut Steps) {
-        let Some(transfer) = state.transfer else { return };
+        let Some(transfer) = state.transfer else {
+            return;
+        };
         if transfer.has_closed {
             if !state.processes[SOURCE].is_executing || self.bug == Bug::NoWaitForRequests {
                 steps.add("last copy", |state| self.finish(transfer, state));
@@ -260,11 +320,18 @@ impl Model {
             return;
         }
         steps.add("copy", |state| state.copy(self.users.block()));
-        let closed = state.segments[SOURCE].gate.closed_for(transfer.attempt.into(), &state.view(SOURCE));
-        if let Some(gate) = closed.filter(|_| !state.is_mapped_in_place || self.bug == Bug::InPlaceCheckedEarly) {
+        let closed = state.segments[SOURCE]
+            .gate
+            .closed_for(transfer.attempt.into(), &state.view(SOURCE));
+        if let Some(gate) =
+            closed.filter(|_| !state.is_mapped_in_place || self.bug == Bug::InPlaceCheckedEarly)
+        {
             steps.add("close", |state| {
                 state.segments[SOURCE].gate = gate;
-                state.transfer = Some(Transfer { has_closed: true, ..transfer });
+                state.transfer = Some(Transfer {
+                    has_closed: true,
+                    ..transfer
+                });
                 if self.bug != Bug::CutSurvivesClose {
                     state.processes[SOURCE].cut = Cut::None;
                 }
@@ -273,13 +340,18 @@ impl Model {
     }
 
     fn finish(&self, transfer: Transfer, state: &mut State) {
-        for block in (0..2).filter(|block| self.bug != Bug::NoLastCopy || transfer.sent[*block].is_none()) {
+        for block in
+            (0..2).filter(|block| self.bug != Bug::NoLastCopy || transfer.sent[*block].is_none())
+        {
             state.copy(block);
         }
         let [source, target] = &mut state.segments;
         target.has_zeroed |= source.has_zeroed && self.bug != Bug::AppliedIndexNotCopied;
         target.is_exclusive = source.is_exclusive && self.bug != Bug::NoRecall;
-        target.gate = Gate { stage: Stage::Complete, attempt: transfer.attempt.into() };
+        target.gate = Gate {
+            stage: Stage::Complete,
+            attempt: transfer.attempt.into(),
+        };
         state.transfer = None;
     }
 
@@ -296,7 +368,10 @@ impl Model {
         steps.add("kill the target", |state| state.kill(TARGET));
         steps.add("reboot the target", |state| {
             state.kill(TARGET);
-            state.is_lost |= matches!(state.segments[TARGET].gate.stage, Stage::Complete | Stage::Open);
+            state.is_lost |= matches!(
+                state.segments[TARGET].gate.stage,
+                Stage::Complete | Stage::Open
+            );
             state.segments[TARGET] = Segment::default();
         });
     }
@@ -304,21 +379,46 @@ impl Model {
 
 /// Adds the steps that the rules demand of a process.
 fn add_process(at: usize, state: &State, steps: &mut Steps) {
-    if state.log.get(usize::from(state.processes[at].applied)).is_some_and(Option::is_some) {
-        steps.add(["the source applies", "the target applies"][at], |state| state.processes[at].applied += 1);
+    if state
+        .log
+        .get(usize::from(state.processes[at].applied))
+        .is_some_and(Option::is_some)
+    {
+        steps.add(["the source applies", "the target applies"][at], |state| {
+            state.processes[at].applied += 1
+        });
     }
     match state.segments[at].gate.next_step(&state.view(at)) {
         Some(Step::Set(gate)) => {
-            steps.add(["set the source's gate", "set the target's gate"][at], |state| state.segments[at].gate = gate);
+            steps.add(
+                ["set the source's gate", "set the target's gate"][at],
+                |state| state.segments[at].gate = gate,
+            );
         }
-        Some(Step::ProposeSwitch(attempt)) => steps.add("propose", |state| state.proposed |= 1 << attempt),
-        Some(Step::Discard) => steps.add("discard", |state| state.segments[at] = Segment::default()),
+        Some(Step::ProposeSwitch(attempt)) => {
+            steps.add("propose", |state| state.proposed |= 1 << attempt)
+        }
+        Some(Step::Discard) => {
+            steps.add("discard", |state| state.segments[at] = Segment::default())
+        }
         Some(Step::Receive(attempt)) => {
-            if state.segments[SOURCE].gate.closed_for(attempt, &state.view(SOURCE)).is_some() {
+            if state.segments[SOURCE]
+                .gate
+                .closed_for(attempt, &state.view(SOURCE))
+                .is_some()
+            {
                 steps.add("begin the copy", |state| {
-                    state.segments[at] =
-                        Segment { gate: Gate { stage: Stage::Incoming, attempt }, ..Segment::default() };
-                    state.transfer = Some(Transfer { attempt: attempt as u8, ..Transfer::default() });
+                    state.segments[at] = Segment {
+                        gate: Gate {
+                            stage: Stage::Incoming,
+                            attempt,
+                        },
+                        ..Segment::default()
+                    };
+                    state.transfer = Some(Transfer {
+                        attempt: attempt as u8,
+                        ..Transfer::default()
+                    });
                 });
             }
         }

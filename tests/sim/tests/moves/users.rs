@@ -1,4 +1,5 @@
-//! The users of memory that moves. Each kind is a scenario of its own, because they meet only through the gate.
+//! The users of memory that moves. Each kind is a scenario of its own, because they meet only
+//! through the gate.
 
 use super::model::{Bug, Entry, SOURCE, State, Steps, TARGET};
 
@@ -10,7 +11,8 @@ const STORED: u8 = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Users {
-    /// A client adds 1 to block 0 with retries, and then writes to another server. Another one reads the source's segment.
+    /// A client adds 1 to block 0 with retries, and then writes to another server. Another one
+    /// reads the source's segment.
     Client,
     /// The client, and a cut of both servers.
     Cut,
@@ -61,7 +63,9 @@ impl Users {
     pub(super) fn are_done(self, state: &State) -> bool {
         match self {
             Users::Client => state.client == Client::WroteOther,
-            Users::Cut => state.client == Client::WroteOther && matches!(state.other_cut, Cut::Released(_)),
+            Users::Cut => {
+                state.client == Client::WroteOther && matches!(state.other_cut, Cut::Released(_))
+            }
             Users::Mappings => state.has_stored && state.cached.is_none(),
             Users::Allocation => state.has_owner_written,
         }
@@ -83,19 +87,31 @@ impl Users {
 fn add_client(bug: Bug, state: &State, steps: &mut Steps) {
     let process = |at: u8| state.processes[usize::from(at)];
     match state.client {
-        Client::Idle => (0..2).for_each(|at| steps.add("send", |state| state.client = Client::Sent(at))),
-        Client::Sent(at) if !process(at).is_executing => steps.add("admit", |state| admit(bug, at, state)),
+        Client::Idle => {
+            (0..2).for_each(|at| steps.add("send", |state| state.client = Client::Sent(at)))
+        }
+        Client::Sent(at) if !process(at).is_executing => {
+            steps.add("admit", |state| admit(bug, at, state))
+        }
         Client::Waits(at) if process(at).has_reply && !matches!(process(at).cut, Cut::Holds(_)) => {
             steps.add("reply", |state| state.client = Client::Ok);
         }
-        Client::Broken(..) if bug == Bug::ResendAtNewAddress && state.index_of(Entry::Switch).is_some() => {
+        Client::Broken(..)
+            if bug == Bug::ResendAtNewAddress && state.index_of(Entry::Switch).is_some() =>
+        {
             steps.add("forget the request", |state| state.client = Client::Idle);
         }
         Client::Broken(at, life) => {
-            let next = if process(at).life == life { Client::Sent(at) } else { Client::Unknown };
+            let next = if process(at).life == life {
+                Client::Sent(at)
+            } else {
+                Client::Unknown
+            };
             steps.add("reconnect", |state| state.client = next);
         }
-        Client::Ok => steps.add("write to the other server", |state| state.client = Client::WroteOther),
+        Client::Ok => steps.add("write to the other server", |state| {
+            state.client = Client::WroteOther
+        }),
         _ => {}
     }
     if let (Client::Sent(at) | Client::Waits(at), 1..) = (state.client, state.faults) {
@@ -104,7 +120,10 @@ fn add_client(bug: Bug, state: &State, steps: &mut Steps) {
             state.faults -= 1;
         });
     }
-    for at in [SOURCE, TARGET].into_iter().filter(|at| state.processes[*at].is_executing) {
+    for at in [SOURCE, TARGET]
+        .into_iter()
+        .filter(|at| state.processes[*at].is_executing)
+    {
         steps.add("execute", |state| execute(at, state));
     }
     let source = state.segments[SOURCE];
@@ -113,13 +132,18 @@ fn add_client(bug: Bug, state: &State, steps: &mut Steps) {
     }
 }
 
-/// A request gets its stored reply, or is executed, or gets MOVED. Then the client may send it anywhere.
+/// A request gets its stored reply, or is executed, or gets MOVED. Then the client may send it
+/// anywhere.
 fn admit(bug: Bug, at: u8, state: &mut State) {
     let is_open = state.is_open(at.into());
     let process = &mut state.processes[usize::from(at)];
     let is_repeated = process.has_reply && (is_open || bug != Bug::MovedBeforeStoredReply);
     process.is_executing = is_open && !is_repeated;
-    state.client = if is_repeated || is_open { Client::Waits(at) } else { Client::Idle };
+    state.client = if is_repeated || is_open {
+        Client::Waits(at)
+    } else {
+        Client::Idle
+    };
 }
 
 fn execute(at: usize, state: &mut State) {
@@ -133,24 +157,32 @@ fn execute(at: usize, state: &mut State) {
 
 fn add_cut(bug: Bug, state: &State, steps: &mut Steps) {
     let Some(at) = state.cut_at.map(usize::from) else {
-        for at in (0..2).filter(|at| state.is_open(usize::from(*at)) || bug == Bug::CutOfClosedMemory) {
+        for at in
+            (0..2).filter(|at| state.is_open(usize::from(*at)) || bug == Bug::CutOfClosedMemory)
+        {
             steps.add("prepare the cut", |state| {
                 state.cut_at = Some(at);
-                (state.processes[usize::from(at)].cut, state.other_cut) = (Cut::Prepared, Cut::Prepared);
+                (state.processes[usize::from(at)].cut, state.other_cut) =
+                    (Cut::Prepared, Cut::Prepared);
             });
         }
         return;
     };
     if state.processes[at].cut == Cut::Prepared {
-        steps.add("hold", |state| state.processes[at].cut = Cut::Holds(state.segments[at].value[0]));
+        steps.add("hold", |state| {
+            state.processes[at].cut = Cut::Holds(state.segments[at].value[0])
+        });
     }
     if state.other_cut == Cut::Prepared {
         let effect = u8::from(state.client == Client::WroteOther);
-        steps.add("hold the other server", |state| state.other_cut = Cut::Holds(effect));
+        steps.add("hold the other server", |state| {
+            state.other_cut = Cut::Holds(effect)
+        });
     }
     if let (Cut::Holds(cause), Cut::Holds(effect)) = (state.processes[at].cut, state.other_cut) {
         steps.add("release", |state| {
-            (state.processes[at].cut, state.other_cut) = (Cut::Released(cause), Cut::Released(effect));
+            (state.processes[at].cut, state.other_cut) =
+                (Cut::Released(cause), Cut::Released(effect));
         });
     }
 }
@@ -160,7 +192,8 @@ fn add_mappings(state: &State, steps: &mut Steps) {
         if !state.has_stored && !state.is_mapped_in_place {
             steps.add("fetch and store", |state| {
                 state.cached = Some(state.segments[at].value[0] + STORED);
-                (state.segments[at].is_exclusive, state.has_stored, state.sum) = (true, true, STORED);
+                (state.segments[at].is_exclusive, state.has_stored, state.sum) =
+                    (true, true, STORED);
             });
         }
         if let Some(value) = state.cached.filter(|_| state.segments[at].is_exclusive) {
@@ -172,7 +205,9 @@ fn add_mappings(state: &State, steps: &mut Steps) {
         }
     }
     match (state.is_mapped_in_place, state.has_stored) {
-        (false, false) if state.is_open(SOURCE) => steps.add("map in place", |state| state.is_mapped_in_place = true),
+        (false, false) if state.is_open(SOURCE) => {
+            steps.add("map in place", |state| state.is_mapped_in_place = true)
+        }
         (true, false) => steps.add("store in place", |state| {
             (state.segments[SOURCE].value[0], state.has_stored, state.sum) = (STORED, true, STORED);
         }),
@@ -191,7 +226,10 @@ fn add_allocation(state: &State, steps: &mut Steps) {
     };
     for at in [SOURCE, TARGET] {
         let segment = state.segments[at];
-        if state.processes[at].applied >= index && !segment.has_zeroed && segment.gate.may_apply(&state.view(at)) {
+        if state.processes[at].applied >= index
+            && !segment.has_zeroed
+            && segment.gate.may_apply(&state.view(at))
+        {
             steps.add("zero", |state| {
                 write(at, 0, state);
                 (state.segments[at].has_zeroed, state.is_owner_told) = (true, true);

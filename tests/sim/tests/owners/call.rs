@@ -15,7 +15,8 @@ pub(super) enum Violation {
     LiveAllocationRejected,
 }
 
-/// For each cell, the allocation for which it was zeroed last. `None` stands for bytes from before the log.
+/// For each cell, the allocation for which it was zeroed last. `None` stands for bytes from before
+/// the log.
 pub(super) type Memory = [Option<char>; CELLS];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -47,7 +48,13 @@ pub(super) struct Call {
 
 impl Call {
     pub(super) fn begin(kind: Kind, handle: Handle, began_after_end: bool) -> Call {
-        Call { kind, handle, next_cell: handle.first_cell, has_foreign_bytes: false, began_after_end }
+        Call {
+            kind,
+            handle,
+            next_cell: handle.first_cell,
+            has_foreign_bytes: false,
+            began_after_end,
+        }
     }
 
     /// The cell to access next, or `None` after the last one.

@@ -32,7 +32,12 @@ impl<S> Steps<S> {
     }
 
     /// Adds the last step of a call.
-    pub(super) fn add_end(&mut self, what: &'static str, outcome: Result<Outcome, Violation>, next: S) {
+    pub(super) fn add_end(
+        &mut self,
+        what: &'static str,
+        outcome: Result<Outcome, Violation>,
+        next: S,
+    ) {
         self.outcomes.extend(outcome.ok());
         self.add_checked(what, outcome.map(|_| next));
     }
@@ -52,11 +57,18 @@ pub(super) struct Found {
 }
 
 /// Visits all states, or stops at the first violation for which `is_wanted` holds.
-pub(super) fn explore<M: Model>(model: &M, is_wanted: impl Fn(Violation) -> bool) -> Result<Explored, Found> {
-    let mut steps = Steps { next: Vec::new(), outcomes: BTreeSet::new() };
+pub(super) fn explore<M: Model>(
+    model: &M,
+    is_wanted: impl Fn(Violation) -> bool,
+) -> Result<Explored, Found> {
+    let mut steps = Steps {
+        next: Vec::new(),
+        outcomes: BTreeSet::new(),
+    };
     let mut seen = HashSet::from([model.start()]);
     let mut queue = VecDeque::from([(0, model.start())]);
-    // For each state in the order of discovery: the position of its predecessor, and the step from there.
+    // For each state in the order of discovery: the position of its predecessor, and the step from
+    // there.
     let mut origins = vec![(0, "start")];
     while let Some((position, state)) = queue.pop_front() {
         model.add_steps(&state, &mut steps);
@@ -67,17 +79,25 @@ pub(super) fn explore<M: Model>(model: &M, is_wanted: impl Fn(Violation) -> bool
                     origins.push((position, what));
                 }
                 Err(violation) if is_wanted(violation) => {
-                    return Err(Found { violation, history: history(&origins, (position, what)) });
+                    return Err(Found {
+                        violation,
+                        history: history(&origins, (position, what)),
+                    });
                 }
                 _ => {}
             }
         }
     }
-    Ok(Explored { states: seen.len(), outcomes: steps.outcomes })
+    Ok(Explored {
+        states: seen.len(),
+        outcomes: steps.outcomes,
+    })
 }
 
 fn history(origins: &[(usize, &'static str)], last: (usize, &'static str)) -> Vec<&'static str> {
-    let backward = std::iter::successors(Some(last), |(position, _)| (*position > 0).then(|| origins[*position]));
+    let backward = std::iter::successors(Some(last), |(position, _)| {
+        (*position > 0).then(|| origins[*position])
+    });
     let mut history: Vec<_> = backward.map(|(_, what)| what).collect();
     history.reverse();
     history

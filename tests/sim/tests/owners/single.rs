@@ -1,6 +1,8 @@
-//! One server without replicas. It may be late, may receive Raft snapshots, and is restarted up to twice.
+//! One server without replicas. It may be late, may receive Raft snapshots, and is restarted up to
+//! twice.
 //!
-//! The server follows `server/src/metadata/apply.rs` and `fences.rs`. The client follows `client/src/handle.rs`.
+//! The server follows `server/src/metadata/apply.rs` and `fences.rs`. The client follows
+//! `client/src/handle.rs`.
 
 use super::Bug;
 use super::call::{Call, Kind, Memory};
@@ -40,7 +42,8 @@ struct Segment {
 struct Server {
     /// Last entry in the table of generations.
     known: Index,
-    /// Last entry whose generations are accepted. It is `None` after a restart, until the table has reached `ended`.
+    /// Last entry whose generations are accepted. It is `None` after a restart, until the table has
+    /// reached `ended`.
     accepted: Option<Index>,
     phase: Phase,
     /// Whether the table has an end that `ended` lacks.
@@ -56,7 +59,8 @@ enum Phase {
     Idle,
     TableChanged,
     EndedRaised,
-    /// The server waits for the request that was active when this phase began, if there still is one.
+    /// The server waits for the request that was active when this phase began, if there still is
+    /// one.
     Waiting {
         has_request: bool,
     },
@@ -85,14 +89,35 @@ impl Model for Single {
     const KINDS: &[Kind] = &[Kind::Write, Kind::Read, Kind::ZeroCopyRead, Kind::LocalRead];
 
     fn start(&self) -> State {
-        let segment = Segment { memory: [None; CELLS], ended: FIRST, applied: FIRST };
-        let server = Server { accepted: Some(FIRST), ..Server::RESTARTED };
-        State { commit: FIRST, segment, server, restarts: 0, handle: None, confirmed: None, call: None }
+        let segment = Segment {
+            memory: [None; CELLS],
+            ended: FIRST,
+            applied: FIRST,
+        };
+        let server = Server {
+            accepted: Some(FIRST),
+            ..Server::RESTARTED
+        };
+        State {
+            commit: FIRST,
+            segment,
+            server,
+            restarts: 0,
+            handle: None,
+            confirmed: None,
+            call: None,
+        }
     }
 
     fn add_steps(&self, &state: &State, steps: &mut Steps<State>) {
         if state.commit < self.log.last() {
-            steps.add("an entry is committed", State { commit: state.commit + 1, ..state });
+            steps.add(
+                "an entry is committed",
+                State {
+                    commit: state.commit + 1,
+                    ..state
+                },
+            );
         }
         match (state.handle, state.call) {
             (None, _) => self.look_up(state, steps),
@@ -102,7 +127,12 @@ impl Model for Single {
         self.continue_batch(state, steps);
         if state.restarts < MAX_RESTARTS {
             let call = state.call.filter(|_| !state.has_active_request());
-            let restarted = State { server: Server::RESTARTED, restarts: state.restarts + 1, call, ..state };
+            let restarted = State {
+                server: Server::RESTARTED,
+                restarts: state.restarts + 1,
+                call,
+                ..state
+            };
             steps.add("the server restarts", restarted);
         }
     }
@@ -112,7 +142,13 @@ impl Model for Single {
 impl Single {
     fn look_up(&self, state: State, steps: &mut Steps<State>) {
         for handle in &self.log.at(state.commit).handles {
-            steps.add("the client looks an allocation up", State { handle: Some(*handle), ..state });
+            steps.add(
+                "the client looks an allocation up",
+                State {
+                    handle: Some(*handle),
+                    ..state
+                },
+            );
         }
     }
 
@@ -124,31 +160,59 @@ impl Single {
         if self.bug == Bug::OnlyClientChecks && !self.log.is_live(handle, state.commit) {
             return;
         }
-        let has_ended = handle.generation <= self.log.at(applied).serial && !self.log.is_live(handle, applied);
+        let has_ended =
+            handle.generation <= self.log.at(applied).serial && !self.log.is_live(handle, applied);
         let begin = |kind, stage| state.with_call(Call::begin(kind, handle, has_ended), stage);
-        steps.add("a write begins", begin(Kind::Write, Stage::Arrive { ended: None }));
-        steps.add("a read begins", begin(Kind::Read, Stage::Arrive { ended: None }));
-        steps.add("a zero-copy read begins", begin(Kind::ZeroCopyRead, Stage::Arrive { ended: None }));
+        steps.add(
+            "a write begins",
+            begin(Kind::Write, Stage::Arrive { ended: None }),
+        );
+        steps.add(
+            "a read begins",
+            begin(Kind::Read, Stage::Arrive { ended: None }),
+        );
+        steps.add(
+            "a zero-copy read begins",
+            begin(Kind::ZeroCopyRead, Stage::Arrive { ended: None }),
+        );
         let ended = (self.bug == Bug::EndedLoadedBeforeCopy).then_some(ended);
-        steps.add("a local read begins", begin(Kind::LocalRead, Stage::Copy { ended }));
+        steps.add(
+            "a local read begins",
+            begin(Kind::LocalRead, Stage::Copy { ended }),
+        );
     }
 
     fn continue_call(&self, state: State, call: Call, stage: Stage, steps: &mut Steps<State>) {
         match stage {
             Stage::Arrive { ended } if self.can_judge(state.server, call.handle) => {
-                steps.add("the request becomes active", state.with_call(call, Stage::Check { ended }));
+                steps.add(
+                    "the request becomes active",
+                    state.with_call(call, Stage::Check { ended }),
+                );
             }
             Stage::Arrive { .. } => {}
             Stage::Check { ended } => self.check(state, call, ended, steps),
             Stage::Copy { .. } | Stage::Execute if call.next_cell().is_some() => {
                 let accessed = call.access(&state.segment.memory);
-                steps.add_checked("the call accesses a cell", accessed.map(|call| state.with_call(call, stage)));
+                steps.add_checked(
+                    "the call accesses a cell",
+                    accessed.map(|call| state.with_call(call, stage)),
+                );
             }
-            Stage::Execute => steps.add_end("the server replies", call.succeed(), state.without_call()),
+            Stage::Execute => {
+                steps.add_end("the server replies", call.succeed(), state.without_call())
+            }
             Stage::Copy { ended } => self.finish_copy(state, call, ended, steps),
             Stage::Remember { ended } => {
-                let ended = if self.bug == Bug::EndedLoadedAfterConfirmation { state.segment.ended } else { ended };
-                let next = State { confirmed: Some(ended), ..state.without_call() };
+                let ended = if self.bug == Bug::EndedLoadedAfterConfirmation {
+                    state.segment.ended
+                } else {
+                    ended
+                };
+                let next = State {
+                    confirmed: Some(ended),
+                    ..state.without_call()
+                };
                 steps.add_end("the handle remembers `ended`", call.succeed(), next);
             }
         }
@@ -157,11 +221,17 @@ impl Single {
     /// Whether the server has applied the generation of a handle. Otherwise the request waits.
     fn can_judge(&self, server: Server, handle: Handle) -> bool {
         let has_applied = |accepted| handle.generation <= self.log.at(accepted).serial;
-        server.accepted.is_some_and(|accepted| has_applied(accepted) || self.bug == Bug::UnknownGenerationRejected)
+        server.accepted.is_some_and(|accepted| {
+            has_applied(accepted) || self.bug == Bug::UnknownGenerationRejected
+        })
     }
 
     fn check(&self, state: State, call: Call, ended: Option<Index>, steps: &mut Steps<State>) {
-        let is_in_table = self.log.at(state.server.known).generations.contains(&call.handle.generation);
+        let is_in_table = self
+            .log
+            .at(state.server.known)
+            .generations
+            .contains(&call.handle.generation);
         if !is_in_table && self.bug != Bug::OnlyClientChecks {
             return steps.add_end(
                 "the request is rejected",
@@ -171,20 +241,39 @@ impl Single {
         }
         let stage = match ended {
             Some(ended) => Stage::Remember { ended },
-            None if call.kind == Kind::ZeroCopyRead && call.next_cell().is_some() => Stage::Copy { ended },
+            None if call.kind == Kind::ZeroCopyRead && call.next_cell().is_some() => {
+                Stage::Copy { ended }
+            }
             None => Stage::Execute,
         };
         steps.add("the request is admitted", state.with_call(call, stage));
     }
 
     /// Decides whether bytes that were copied without an active request need another check.
-    fn finish_copy(&self, state: State, call: Call, loaded: Option<Index>, steps: &mut Steps<State>) {
+    fn finish_copy(
+        &self,
+        state: State,
+        call: Call,
+        loaded: Option<Index>,
+        steps: &mut Steps<State>,
+    ) {
         let ended = (call.kind == Kind::LocalRead).then(|| loaded.unwrap_or(state.segment.ended));
-        let is_valid = if ended.is_some() { ended == state.confirmed } else { self.bug == Bug::ZeroCopyAdmittedOnce };
-        if is_valid {
-            steps.add_end("the copy needs no check", call.succeed(), state.without_call());
+        let is_valid = if ended.is_some() {
+            ended == state.confirmed
         } else {
-            steps.add("the copy needs a check", state.with_call(call, Stage::Arrive { ended }));
+            self.bug == Bug::ZeroCopyAdmittedOnce
+        };
+        if is_valid {
+            steps.add_end(
+                "the copy needs no check",
+                call.succeed(),
+                state.without_call(),
+            );
+        } else {
+            steps.add(
+                "the copy needs a check",
+                state.with_call(call, Stage::Arrive { ended }),
+            );
         }
     }
 }
@@ -205,7 +294,8 @@ impl Single {
                 steps.add("the server updates `ended`", state);
             }
             Phase::EndedRaised => {
-                let has_request = state.has_active_request() && self.bug != Bug::ZeroingIgnoresRequests;
+                let has_request =
+                    state.has_active_request() && self.bug != Bug::ZeroingIgnoresRequests;
                 state.server.phase = Phase::Waiting { has_request };
                 steps.add("the server notes the active request", state);
             }
@@ -222,21 +312,47 @@ impl Single {
 
     /// Changes the table by any number of committed entries, or by a Raft snapshot of them.
     fn begin_batch(&self, state: State, steps: &mut Steps<State>) {
-        let Server { known, pending, must_raise, .. } = state.server;
+        let Server {
+            known,
+            pending,
+            must_raise,
+            ..
+        } = state.server;
         let is_new = |zeroing: &Zeroing| zeroing.index > state.segment.applied;
         for last in known + 1..=state.commit {
             let changed = |pending, must_raise| {
-                let server = Server { known: last, phase: Phase::TableChanged, pending, must_raise, ..state.server };
+                let server = Server {
+                    known: last,
+                    phase: Phase::TableChanged,
+                    pending,
+                    must_raise,
+                    ..state.server
+                };
                 State { server, ..state }
             };
             let entries = (known + 1..=last).map(|index| self.log.at(index));
             let has_end = entries.clone().any(|entry| entry.has_end);
-            let added = entries.flat_map(|entry| entry.zeroings.iter().copied()).filter(is_new);
+            let added = entries
+                .flat_map(|entry| entry.zeroings.iter().copied())
+                .filter(is_new);
             let appended = queue_of(pending.into_iter().flatten().chain(added));
-            steps.add("the table takes entries", changed(appended, must_raise || has_end));
+            steps.add(
+                "the table takes entries",
+                changed(appended, must_raise || has_end),
+            );
 
-            let replaced = queue_of(self.log.at(last).snapshot_zeroings.iter().copied().filter(is_new));
-            steps.add("the table takes a Raft snapshot", changed(replaced, self.bug != Bug::EndedIgnoresSnapshots));
+            let replaced = queue_of(
+                self.log
+                    .at(last)
+                    .snapshot_zeroings
+                    .iter()
+                    .copied()
+                    .filter(is_new),
+            );
+            steps.add(
+                "the table takes a Raft snapshot",
+                changed(replaced, self.bug != Bug::EndedIgnoresSnapshots),
+            );
         }
     }
 
@@ -256,9 +372,18 @@ impl Single {
         steps.add("the server records the index", next);
     }
 
-    fn raise_ended(&self, State { segment, server, .. }: &mut State) {
+    fn raise_ended(
+        &self,
+        State {
+            segment, server, ..
+        }: &mut State,
+    ) {
         if std::mem::take(&mut server.must_raise) {
-            let min = if self.bug == Bug::EndedLoweredByReplay { FIRST } else { segment.ended };
+            let min = if self.bug == Bug::EndedLoweredByReplay {
+                FIRST
+            } else {
+                segment.ended
+            };
             segment.ended = server.known.max(min);
         }
     }
@@ -266,8 +391,13 @@ impl Single {
 
 impl Server {
     /// A server that applies the log from its start. Its disk or the leader may have the entries.
-    const RESTARTED: Server =
-        Server { known: FIRST, accepted: None, phase: Phase::Idle, must_raise: false, pending: [None; _] };
+    const RESTARTED: Server = Server {
+        known: FIRST,
+        accepted: None,
+        phase: Phase::Idle,
+        must_raise: false,
+        pending: [None; _],
+    };
 }
 
 impl State {
@@ -276,7 +406,11 @@ impl State {
     }
 
     fn with_call(self, call: Call, stage: Stage) -> State {
-        State { call: Some((call, stage)), ..self }.end_wait_if_inactive()
+        State {
+            call: Some((call, stage)),
+            ..self
+        }
+        .end_wait_if_inactive()
     }
 
     fn without_call(self) -> State {

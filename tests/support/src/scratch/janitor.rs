@@ -1,10 +1,11 @@
 //! A process that cleans up after a killed test, which runs no destructors.
 //!
-//! cargo-nextest gives each test a process group, and signals that group at the time limit. Frozen or hanging servers can
-//! survive this, and files always do. So a shell outside the group waits for the end of the test's process.
+//! cargo-nextest gives each test a process group, and signals that group at the time limit. Frozen
+//! or hanging servers can survive this, and files always do. So a shell outside the group waits for
+//! the end of the test's process.
 //!
-//! Leaves out other test runners. Their tests share a process, where a new child briefly holds the locks of other tests'
-//! segments.
+//! Leaves out other test runners. Their tests share a process, where a new child briefly holds the
+//! locks of other tests' segments.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -14,10 +15,9 @@ use std::process::{Child, Command, Stdio};
 /// Variable that cargo-nextest sets for each test.
 const NEXTEST: &str = "NEXTEST";
 
-/// `read` returns when the end of the test's process closes the pipe. The children of `mcomp up` have groups of their own,
-/// and the folder in their command lines.
-const SCRIPT: &str =
-    r#"read -r _; kill -KILL "-$GROUP"; pkill -KILL -f "$FOLDER/"; rm -rf "$FOLDER" "$SEGMENT_PREFIX"*"#;
+/// `read` returns when the end of the test's process closes the pipe. The children of `mcomp up`
+/// have groups of their own, and the folder in their command lines.
+const SCRIPT: &str = r#"read -r _; kill -KILL "-$GROUP"; pkill -KILL -f "$FOLDER/"; rm -rf "$FOLDER" "$SEGMENT_PREFIX"*"#;
 
 /// A waiting shell. Dropping it ends the shell without a cleanup.
 #[derive(Debug)]
@@ -31,10 +31,16 @@ impl Janitor {
         }
         let mut shell = Command::new("sh");
         shell.args(["-c", SCRIPT]).process_group(0);
-        // The values are variables, because tests find their servers by the folder in the command line.
-        shell.env("FOLDER", folder).env("SEGMENT_PREFIX", segment_prefix);
+        // The values are variables, because tests find their servers by the folder in the command
+        // line.
+        shell
+            .env("FOLDER", folder)
+            .env("SEGMENT_PREFIX", segment_prefix);
         shell.env("GROUP", std::process::id().to_string());
-        shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        shell
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         Ok(Some(Janitor(shell.spawn()?)))
     }
 }
@@ -63,7 +69,10 @@ mod tests {
         std::fs::write(cluster.segment_path(0), "").unwrap();
         let script = r#"printf '\n%s' "$@"; kill -KILL $PPID; sleep 30; echo survived"#;
         let mut shell = Command::new("sh");
-        shell.args(["-c", script, "sh"]).arg(cluster.dir.path()).arg(cluster.segment_path(0));
+        shell
+            .args(["-c", script, "sh"])
+            .arg(cluster.dir.path())
+            .arg(cluster.segment_path(0));
         shell.status().unwrap();
     }
 
@@ -77,7 +86,11 @@ mod tests {
         victim.env(VICTIM, "1").env(NEXTEST, "1").process_group(0);
         let printed = String::from_utf8(victim.output().unwrap().stdout).unwrap();
         assert!(!printed.contains("survived"), "{printed}");
-        let paths: Vec<&Path> = printed.lines().map(Path::new).filter(|path| path.is_absolute()).collect();
+        let paths: Vec<&Path> = printed
+            .lines()
+            .map(Path::new)
+            .filter(|path| path.is_absolute())
+            .collect();
         assert_eq!(paths.len(), 2, "{printed}");
         let deadline = Instant::now() + Duration::from_secs(30);
         while paths.iter().any(|path| path.exists()) {

@@ -17,7 +17,8 @@ pub(super) fn between(from: u64, to: u64) -> u64 {
     (u64::MAX >> (64 - (to - from))) << from
 }
 
-/// Calls `visit` for each order, with the first bits of the largest aligned groups of ones, until it returns true.
+/// Calls `visit` for each order, with the first bits of the largest aligned groups of ones, until
+/// it returns true.
 fn groups(ones: u64, mut visit: impl FnMut(u32, u64) -> bool) {
     let mut whole = ones;
     for (order, pairs) in (0..).zip(PAIRS) {
@@ -62,7 +63,8 @@ pub(super) fn longest(ones: u64) -> u64 {
     if ones == u64::MAX {
         return 64;
     }
-    // `at[i]` has the starts of runs of 2^i ones. The last non-empty one is extended in smaller and smaller steps.
+    // `at[i]` has the starts of runs of 2^i ones. The last non-empty one is extended in smaller and
+    // smaller steps.
     let mut at = [ones; 6];
     let mut top = 0;
     while top < 5 && at[top] & at[top] >> (1 << top) != 0 {
@@ -141,15 +143,30 @@ mod tests {
         for word in words() {
             let runs = naive_runs(word);
             let groups = naive_groups(word);
-            assert_eq!(longest(word), runs.iter().map(|run| run.1).max().unwrap_or(0), "{word:#x}");
-            assert_eq!(orders(word), groups.iter().fold(0, |set, group| set | 1 << group.1), "{word:#x}");
+            assert_eq!(
+                longest(word),
+                runs.iter().map(|run| run.1).max().unwrap_or(0),
+                "{word:#x}"
+            );
+            assert_eq!(
+                orders(word),
+                groups.iter().fold(0, |set, group| set | 1 << group.1),
+                "{word:#x}"
+            );
             for length in 1..=65 {
                 let first = runs.iter().find(|run| run.1 >= length).map(|run| run.0);
                 assert_eq!(first_run(word, length), first, "{length} in {word:#x}");
             }
             for order in 0..=6 {
-                let first = groups.iter().find(|group| group.1 == order).map(|group| group.0);
-                assert_eq!(first_group(word, order), first, "order {order} in {word:#x}");
+                let first = groups
+                    .iter()
+                    .find(|group| group.1 == order)
+                    .map(|group| group.0);
+                assert_eq!(
+                    first_group(word, order),
+                    first,
+                    "order {order} in {word:#x}"
+                );
             }
         }
     }

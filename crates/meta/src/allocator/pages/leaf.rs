@@ -81,8 +81,14 @@ pub(super) struct Leaf {
 impl Leaf {
     /// A leaf whose pages are all free, or all taken by a run that begins before it.
     pub(super) fn uniform(free: bool) -> Leaf {
-        let word = PageWord { open: if free { u64::MAX } else { 0 }, start: 0 };
-        Leaf { words: [word; CHILDREN as usize], parts: ChildSummaries::of(word.link(0)) }
+        let word = PageWord {
+            open: if free { u64::MAX } else { 0 },
+            start: 0,
+        };
+        Leaf {
+            words: [word; CHILDREN as usize],
+            parts: ChildSummaries::of(word.link(0)),
+        }
     }
 
     /// Stores the summary of a word, and returns whether it has changed.
@@ -99,6 +105,7 @@ impl Leaf {
 
     /// Whether all pages are taken by a run that begins before the leaf.
     pub(super) fn is_taken(&self) -> bool {
-        self.parts.longest == [0; CHILDREN as usize] && self.words.iter().all(|word| word.boundaries() == 0)
+        self.parts.longest == [0; CHILDREN as usize]
+            && self.words.iter().all(|word| word.boundaries() == 0)
     }
 }

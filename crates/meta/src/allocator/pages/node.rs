@@ -1,6 +1,7 @@
 //! A node: eight children of equal size, and a summary of each.
 //!
-//! The numbers of pages use as many bits as the children need: 16 in a node with small children, 8 in a leaf.
+//! The numbers of pages use as many bits as the children need: 16 in a node with small children, 8
+//! in a leaf.
 
 use std::ops::{Add, BitOr, Range};
 
@@ -15,7 +16,8 @@ pub(super) const FREE: u32 = u32::MAX;
 /// The node number of a subtree whose pages are all taken by a run that begins before it.
 pub(super) const TAKEN: u32 = u32::MAX - 1;
 
-/// The order of a subtree at this level, which has `2^order` pages. Words are level 0, leaves level 1.
+/// The order of a subtree at this level, which has `2^order` pages. Words are level 0, leaves
+/// level 1.
 pub(super) fn order_of(level: u32) -> u32 {
     6 + 3 * level
 }
@@ -45,12 +47,20 @@ impl ChildSummary {
     pub(super) fn uniform(number: u32, level: u32) -> ChildSummary {
         let pages = if number == FREE { pages_of(level) } else { 0 };
         let orders = u64::from(number == FREE) << order_of(level);
-        ChildSummary { prefix: pages, suffix: pages, longest: pages, orders, number }
+        ChildSummary {
+            prefix: pages,
+            suffix: pages,
+            longest: pages,
+            orders,
+            number,
+        }
     }
 }
 
 /// An integer for numbers of pages in a child.
-pub(super) trait Width: Copy + Into<u64> + Ord + Add<Output = Self> + BitOr<Output = Self> {
+pub(super) trait Width:
+    Copy + Into<u64> + Ord + Add<Output = Self> + BitOr<Output = Self>
+{
     fn of(value: u64) -> Self;
 }
 
@@ -63,7 +73,10 @@ impl Width for u8 {
 
 impl Width for u16 {
     fn of(value: u64) -> u16 {
-        debug_assert!(value <= u64::from(u16::MAX), "{value} pages in a narrow node");
+        debug_assert!(
+            value <= u64::from(u16::MAX),
+            "{value} pages in a narrow node"
+        );
         value as u16
     }
 }
@@ -107,8 +120,18 @@ impl<W: Width> ChildSummaries<W> {
 
     /// Stores the summary of a child, and returns whether it has changed.
     pub(super) fn update(&mut self, child: usize, link: ChildSummary) -> bool {
-        let new = [W::of(link.prefix), W::of(link.suffix), W::of(link.longest), W::of(link.orders)];
-        let old = [&mut self.prefix, &mut self.suffix, &mut self.longest, &mut self.orders];
+        let new = [
+            W::of(link.prefix),
+            W::of(link.suffix),
+            W::of(link.longest),
+            W::of(link.orders),
+        ];
+        let old = [
+            &mut self.prefix,
+            &mut self.suffix,
+            &mut self.longest,
+            &mut self.orders,
+        ];
         let mut has_changed = false;
         for (old, new) in old.into_iter().zip(new) {
             has_changed |= std::mem::replace(&mut old[child], new) != new;
@@ -116,11 +139,22 @@ impl<W: Width> ChildSummaries<W> {
         has_changed
     }
 
-    /// Combines the summaries into that of the node at this level with this number. If all pages are free or all taken,
-    /// the result has no node. `whole` has one bit for each child that is completely free.
-    pub(super) fn summary(&self, whole: u64, is_taken: impl FnOnce() -> bool, level: u32, number: u32) -> ChildSummary {
+    /// Combines the summaries into that of the node at this level with this number. If all pages
+    /// are free or all taken, the result has no node. `whole` has one bit for each child that is
+    /// completely free.
+    pub(super) fn summary(
+        &self,
+        whole: u64,
+        is_taken: impl FnOnce() -> bool,
+        level: u32,
+        number: u32,
+    ) -> ChildSummary {
         if whole == 0 {
-            return if is_taken() { ChildSummary::uniform(TAKEN, level) } else { self.summary_without_whole(number) };
+            return if is_taken() {
+                ChildSummary::uniform(TAKEN, level)
+            } else {
+                self.summary_without_whole(number)
+            };
         }
         if whole == 0xff {
             return ChildSummary::uniform(FREE, level);
@@ -131,10 +165,20 @@ impl<W: Width> ChildSummaries<W> {
         let mut carry = 0;
         let mut orders = 0;
         for child in 0..CHILDREN as usize {
-            longest = longest.max(carry + self.prefix[child].into()).max(self.longest[child].into());
+            longest = longest
+                .max(carry + self.prefix[child].into())
+                .max(self.longest[child].into());
             let is_whole = whole >> child & 1 == 1;
-            carry = if is_whole { carry + part } else { self.suffix[child].into() };
-            orders |= if is_whole { 0 } else { self.orders[child].into() };
+            carry = if is_whole {
+                carry + part
+            } else {
+                self.suffix[child].into()
+            };
+            orders |= if is_whole {
+                0
+            } else {
+                self.orders[child].into()
+            };
         }
         let low = whole.trailing_ones();
         ChildSummary {
@@ -146,13 +190,15 @@ impl<W: Width> ChildSummaries<W> {
         }
     }
 
-    /// Like [`ChildSummaries::summary`], if no child is completely free. A free run then spans at most two children, so
-    /// its length still fits into `W`.
+    /// Like [`ChildSummaries::summary`], if no child is completely free. A free run then spans at
+    /// most two children, so its length still fits into `W`.
     fn summary_without_whole(&self, number: u32) -> ChildSummary {
         let mut longest = self.longest[0];
         let mut orders = self.orders[0];
         for child in 1..CHILDREN as usize {
-            longest = longest.max(self.longest[child]).max(self.suffix[child - 1] + self.prefix[child]);
+            longest = longest
+                .max(self.longest[child])
+                .max(self.suffix[child - 1] + self.prefix[child]);
             orders = orders | self.orders[child];
         }
         ChildSummary {
@@ -164,8 +210,8 @@ impl<W: Width> ChildSummaries<W> {
         }
     }
 
-    /// Finds the lowest run of at least `count` free pages among some children of `size` pages each. `carry` is the
-    /// number of free pages directly before them, and on return, at their end.
+    /// Finds the lowest run of at least `count` free pages among some children of `size` pages
+    /// each. `carry` is the number of free pages directly before them, and on return, at their end.
     pub(super) fn first_run(
         &self,
         count: u64,
@@ -181,14 +227,20 @@ impl<W: Width> ChildSummaries<W> {
             if self.longest[child].into() >= count {
                 return Some(Start::Inside(child));
             }
-            *carry = if whole >> child & 1 == 1 { *carry + size } else { self.suffix[child].into() };
+            *carry = if whole >> child & 1 == 1 {
+                *carry + size
+            } else {
+                self.suffix[child].into()
+            };
         }
         None
     }
 
     /// The lowest child with a buddy of this order.
     pub(super) fn first_with_order(&self, order: u32) -> Option<usize> {
-        self.orders.iter().position(|&orders| orders.into() >> order & 1 == 1)
+        self.orders
+            .iter()
+            .position(|&orders| orders.into() >> order & 1 == 1)
     }
 }
 
@@ -202,7 +254,10 @@ pub(super) struct Node<W> {
 impl<W: Width> Node<W> {
     /// A node with eight equal children.
     pub(super) fn of(link: ChildSummary) -> Node<W> {
-        Node { numbers: [link.number; CHILDREN as usize], parts: ChildSummaries::of(link) }
+        Node {
+            numbers: [link.number; CHILDREN as usize],
+            parts: ChildSummaries::of(link),
+        }
     }
 
     /// Stores the link to a child, and returns whether it has changed.

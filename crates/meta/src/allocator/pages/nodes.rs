@@ -12,7 +12,8 @@ const LEAF: u32 = 1;
 /// The lowest level whose nodes have children of more than 2^15 pages.
 const WIDE: u32 = 5;
 
-/// The nodes by level and number. The number of a word consists of that of its leaf and its position there.
+/// The nodes by level and number. The number of a word consists of that of its leaf and its
+/// position there.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Nodes {
     leaves: Arena<Leaf>,
@@ -43,7 +44,10 @@ impl Nodes {
         match level {
             LEAF => {
                 let number = self.leaves.insert(Leaf::uniform(uniform == FREE));
-                assert!(number < TAKEN / CHILDREN as u32, "the allocator has {number} leaves, which is the maximum");
+                assert!(
+                    number < TAKEN / CHILDREN as u32,
+                    "the allocator has {number} leaves, which is the maximum"
+                );
                 number
             }
             ..WIDE => self.narrow.insert(Node::of(link)),
@@ -94,8 +98,15 @@ impl Nodes {
         }
     }
 
-    /// Stores the link to a child. Returns the new link to the node itself, or `None` if nothing has changed.
-    pub(super) fn update(&mut self, number: u32, level: u32, child: usize, link: ChildSummary) -> Option<ChildSummary> {
+    /// Stores the link to a child. Returns the new link to the node itself, or `None` if nothing
+    /// has changed.
+    pub(super) fn update(
+        &mut self,
+        number: u32,
+        level: u32,
+        child: usize,
+        link: ChildSummary,
+    ) -> Option<ChildSummary> {
         match level {
             LEAF => self.leaves[number].update(child, link),
             ..WIDE => self.narrow[number].update(child, link),
@@ -114,7 +125,8 @@ impl Nodes {
         at!(self, number, level, node => node.whole())
     }
 
-    /// Like [`ChildSummaries::first_run`](super::node::ChildSummaries::first_run), for some children of a node.
+    /// Like [`ChildSummaries::first_run`](super::node::ChildSummaries::first_run), for some
+    /// children of a node.
     pub(super) fn first_run(
         &self,
         number: u32,

@@ -76,12 +76,16 @@ impl PageTree {
         if later != 0 {
             return Some(page + 1 + u64::from(later.trailing_zeros()));
         }
-        Some(self.next(self.root_part(), page + 1, SearchGoal::Boundary).unwrap_or(self.count))
+        Some(
+            self.next(self.root_part(), page + 1, SearchGoal::Boundary)
+                .unwrap_or(self.count),
+        )
     }
 
     /// The end of the free pages that begin at this page; the page itself if it is taken.
     pub(in super::super) fn end_of_free(&self, page: u64) -> u64 {
-        self.next(self.root_part(), page, SearchGoal::Taken).unwrap_or(self.count)
+        self.next(self.root_part(), page, SearchGoal::Taken)
+            .unwrap_or(self.count)
     }
 
     /// The first page from `from` on that matches the goal.
@@ -95,11 +99,17 @@ impl PageTree {
             TAKEN => (goal == SearchGoal::Taken).then_some(first),
             number if part.level == 0 => {
                 let word = self.nodes.word(number);
-                let found = if goal == SearchGoal::Taken { !word.free() } else { word.boundaries() };
+                let found = if goal == SearchGoal::Taken {
+                    !word.free()
+                } else {
+                    word.boundaries()
+                };
                 let found = found >> (first - part.base);
                 (found != 0).then(|| first + u64::from(found.trailing_zeros()))
             }
-            _ => self.parts(part, first..part.end()).find_map(|child| self.next(child, from, goal)),
+            _ => self
+                .parts(part, first..part.end())
+                .find_map(|child| self.next(child, from, goal)),
         }
     }
 
@@ -121,13 +131,19 @@ impl PageTree {
             }
             if order >= below {
                 let whole = self.nodes.whole(number, level);
-                return base + (bits::first_group(whole, order - below).expect("the node has this order") << below);
+                return base
+                    + (bits::first_group(whole, order - below).expect("the node has this order")
+                        << below);
             }
-            let child = self.nodes.first_with_order(number, level, order).expect("a child has this order");
+            let child = self
+                .nodes
+                .first_with_order(number, level, order)
+                .expect("a child has this order");
             number = self.nodes.child(number, level, child);
             base += child as u64 * pages_of(level - 1);
         }
-        base + bits::first_group(self.nodes.word(number).free(), order).expect("the word has this order")
+        base + bits::first_group(self.nodes.word(number).free(), order)
+            .expect("the word has this order")
     }
 
     /// The start of the lowest run of at least `count` free pages.
@@ -140,9 +156,15 @@ impl PageTree {
         self.run_in(self.root_part(), count, within, &mut 0)
     }
 
-    /// Like [`PageTree::first_run_in`], in one subtree. `carry` is the number of free pages directly before the
-    /// subtree, and on return, at its end.
-    fn run_in(&self, part: Subtree, count: u64, within: &Range<u64>, carry: &mut u64) -> Option<u64> {
+    /// Like [`PageTree::first_run_in`], in one subtree. `carry` is the number of free pages
+    /// directly before the subtree, and on return, at its end.
+    fn run_in(
+        &self,
+        part: Subtree,
+        count: u64,
+        within: &Range<u64>,
+        carry: &mut u64,
+    ) -> Option<u64> {
         let from = within.start.max(part.base);
         let to = within.end.min(part.end());
         let link = part.link;
@@ -153,14 +175,18 @@ impl PageTree {
         }
         if number == FREE || number == TAKEN {
             let start = from - *carry;
-            *carry = if number == FREE { *carry + (to - from) } else { 0 };
+            *carry = if number == FREE {
+                *carry + (to - from)
+            } else {
+                0
+            };
             return (*carry >= count).then_some(start);
         }
         if part.level == 0 {
             return self.run_in_word(number, count, from..to, carry);
         }
-        // Children from `first` to `last` are completely inside these pages. The ones before and after them may be
-        // partly inside.
+        // Children from `first` to `last` are completely inside these pages. The ones before and
+        // after them may be partly inside.
         let size = pages_of(part.level - 1);
         let low = (from - part.base) / size;
         let first = (from - part.base).div_ceil(size);
@@ -172,18 +198,36 @@ impl PageTree {
             }
         }
         if first < last {
-            match self.nodes.first_run(number, part.level, count, first as usize..last as usize, carry) {
-                Some(Start::Before(child)) => return Some(part.base + child as u64 * size - *carry),
-                Some(Start::Inside(child)) => return Some(self.run_inside(self.part_of(part, child), count)),
+            match self.nodes.first_run(
+                number,
+                part.level,
+                count,
+                first as usize..last as usize,
+                carry,
+            ) {
+                Some(Start::Before(child)) => {
+                    return Some(part.base + child as u64 * size - *carry);
+                }
+                Some(Start::Inside(child)) => {
+                    return Some(self.run_inside(self.part_of(part, child), count));
+                }
                 None => {}
             }
         }
         let has_more = first <= last && part.base + last * size < to;
-        has_more.then(|| self.run_in(self.part_of(part, last as usize), count, within, carry)).flatten()
+        has_more
+            .then(|| self.run_in(self.part_of(part, last as usize), count, within, carry))
+            .flatten()
     }
 
     /// Like [`PageTree::run_in`], in one word.
-    fn run_in_word(&self, number: u32, count: u64, pages: Range<u64>, carry: &mut u64) -> Option<u64> {
+    fn run_in_word(
+        &self,
+        number: u32,
+        count: u64,
+        pages: Range<u64>,
+        carry: &mut u64,
+    ) -> Option<u64> {
         // The free pages of the range, shifted to the low end of a word.
         let from = pages.start % 64;
         let width = pages.end - pages.start;
@@ -192,7 +236,11 @@ impl PageTree {
         if *carry + prefix >= count {
             return Some(pages.start - *carry);
         }
-        *carry = if prefix == width { *carry + width } else { u64::from((low << (64 - width)).leading_ones()) };
+        *carry = if prefix == width {
+            *carry + width
+        } else {
+            u64::from((low << (64 - width)).leading_ones())
+        };
         bits::first_run(low, count).map(|at| pages.start + at)
     }
 
@@ -207,7 +255,10 @@ impl PageTree {
             }
             let size = pages_of(level - 1);
             let mut carry = 0;
-            match self.nodes.first_run(number, level, count, 0..CHILDREN as usize, &mut carry) {
+            match self
+                .nodes
+                .first_run(number, level, count, 0..CHILDREN as usize, &mut carry)
+            {
                 Some(Start::Before(child)) => return base + child as u64 * size - carry,
                 Some(Start::Inside(child)) => {
                     number = self.nodes.child(number, level, child);
@@ -216,7 +267,8 @@ impl PageTree {
                 None => unreachable!("the node has no run of {count} free pages"),
             }
         }
-        base + bits::first_run(self.nodes.word(number).free(), count).expect("the word has such a run")
+        base + bits::first_run(self.nodes.word(number).free(), count)
+            .expect("the word has such a run")
     }
 
     /// Pages of the longest free run inside these pages.
@@ -240,28 +292,49 @@ impl PageTree {
                 let mask = bits::between(from - part.base, to - part.base);
                 let low = (self.nodes.word(number).free() & mask) >> (from - part.base);
                 let high = low << (64 - (to - from));
-                (u64::from(low.trailing_ones()), u64::from(high.leading_ones()), bits::longest(low))
+                (
+                    u64::from(low.trailing_ones()),
+                    u64::from(high.leading_ones()),
+                    bits::longest(low),
+                )
             }
-            _ => return self.parts(part, from..to).for_each(|child| self.measure(child, within, longest, carry)),
+            _ => {
+                return self
+                    .parts(part, from..to)
+                    .for_each(|child| self.measure(child, within, longest, carry));
+            }
         };
         *longest = (*longest).max(inner).max(*carry + prefix);
-        *carry = if prefix == to - from { *carry + prefix } else { suffix };
+        *carry = if prefix == to - from {
+            *carry + prefix
+        } else {
+            suffix
+        };
     }
 
     fn root_part(&self) -> Subtree {
-        Subtree { link: self.root, level: self.levels, base: 0 }
+        Subtree {
+            link: self.root,
+            level: self.levels,
+            base: 0,
+        }
     }
 
     fn part_of(&self, part: Subtree, child: usize) -> Subtree {
         let level = part.level - 1;
         let link = self.nodes.link(part.link.number, part.level, child);
-        Subtree { link, level, base: part.base + child as u64 * pages_of(level) }
+        Subtree {
+            link,
+            level,
+            base: part.base + child as u64 * pages_of(level),
+        }
     }
 
     /// The children of a node that contain some of these pages, which must be inside it.
     fn parts(&self, part: Subtree, pages: Range<u64>) -> impl Iterator<Item = Subtree> + '_ {
         let size = pages_of(part.level - 1);
-        let children = (pages.start - part.base) / size..((pages.end - part.base).div_ceil(size)).min(CHILDREN);
+        let children = (pages.start - part.base) / size
+            ..((pages.end - part.base).div_ceil(size)).min(CHILDREN);
         children.map(move |child| self.part_of(part, child as usize))
     }
 }

@@ -1,11 +1,11 @@
 //! The agent's connection to one pager, and the parts that it serves.
 //!
-//! The order of the steps matters. The memory is inaccessible until the pager knows the mapping, because a store before that
-//! would pass unseen. Its addresses stay reserved until the pager has forgotten it, because the pager changes page tables by
-//! address.
+//! The order of the steps matters. The memory is inaccessible until the pager knows the mapping,
+//! because a store before that would pass unseen. Its addresses stay reserved until the pager has
+//! forgotten it, because the pager changes page tables by address.
 //!
-//! In place, the link registers its parts again with the next server. With a cache, it watches the pager's timer: a pager that
-//! is stopped cannot take its pages back.
+//! In place, the link registers its parts again with the next server. With a cache, it watches the
+//! pager's timer: a pager that is stopped cannot take its pages back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -27,13 +27,15 @@ use crate::application::part::Part;
 use crate::channel::Channel;
 use crate::error::MapError;
 use crate::event;
-use crate::message::{ProgramMessage, PagerMessage, Registration};
+use crate::message::{PagerMessage, ProgramMessage, Registration};
 use crate::userfault::Userfault;
 
-/// Delays between attempts to find the next server. That one waits for this program if it needs its blocks.
+/// Delays between attempts to find the next server. That one waits for this program if it needs its
+/// blocks.
 const RETRY_MIN: Duration = Duration::from_millis(1);
 const RETRY_MAX: Duration = Duration::from_millis(50);
-/// Interval in which the pages are hidden again while the timer has expired. A pager may have shown one just before it stopped.
+/// Interval in which the pages are hidden again while the timer has expired. A pager may have shown
+/// one just before it stopped.
 const HIDE_INTERVAL: Duration = Duration::from_millis(250);
 /// Messages of one pager that are taken before those of the next one.
 const MESSAGES_MAX: usize = 256;
@@ -87,8 +89,12 @@ impl Link {
     /// A link without a connection.
     pub(super) fn new(number: u64, backing: &Backing) -> Result<Link, MapError> {
         let (userfault, userfault_level) = match Userfault::create() {
-            Err(error) if error.is_no_userfault() && backing.cache().is_none() => (None, UserfaultLevel::Plain),
-            created => created.map(|(userfault, userfault_level)| (Some(userfault), userfault_level))?,
+            Err(error) if error.is_no_userfault() && backing.cache().is_none() => {
+                (None, UserfaultLevel::Plain)
+            }
+            created => {
+                created.map(|(userfault, userfault_level)| (Some(userfault), userfault_level))?
+            }
         };
         Ok(Link {
             number,
@@ -123,10 +129,13 @@ impl Link {
     }
 
     pub(super) fn has(&self, part: &Arc<Part>) -> bool {
-        self.parts.get(&part.pages.base()).is_some_and(|linked| Arc::ptr_eq(&linked.part, part))
+        self.parts
+            .get(&part.pages.base())
+            .is_some_and(|linked| Arc::ptr_eq(&linked.part, part))
     }
 
-    /// Whether the link must stay. `mcomp pager` ends an idle one itself, so that an exit soon after the last drop can wait for it.
+    /// Whether the link must stay. `mcomp pager` ends an idle one itself, so that an exit soon
+    /// after the last drop can wait for it.
     pub(super) fn is_needed(&self) -> bool {
         !self.parts.is_empty() || self.is_cached() && self.channel.is_some()
     }
@@ -150,8 +159,17 @@ impl Link {
             let channel = self.backing.connect()?;
             // A container may forbid the call. The pager then has only the end of the connection.
             let process = pidfd_open(getpid(), PidfdFlags::empty()).ok();
-            let files: Vec<_> = self.userfault.iter().map(AsFd::as_fd).chain(process.iter().map(AsFd::as_fd)).collect();
-            let hello = ProgramMessage::Hello { pid: std::process::id(), userfault_level: self.userfault_level, cache: Some(self.backing.id()) };
+            let files: Vec<_> = self
+                .userfault
+                .iter()
+                .map(AsFd::as_fd)
+                .chain(process.iter().map(AsFd::as_fd))
+                .collect();
+            let hello = ProgramMessage::Hello {
+                pid: std::process::id(),
+                userfault_level: self.userfault_level,
+                cache: Some(self.backing.id()),
+            };
             channel.send_with(&hello, &files);
             self.channel = Some(channel);
             self.waits.forget_question();
@@ -161,9 +179,19 @@ impl Link {
 
     pub(super) fn map(&mut self, part: Arc<Part>) {
         let base = part.pages.base();
-        self.tell(&ProgramMessage::Open { base, blocks: part.source.spec.blocks() });
+        self.tell(&ProgramMessage::Open {
+            base,
+            blocks: part.source.spec.blocks(),
+        });
         self.waits.observe_within(part.wait_max);
-        self.parts.insert(base, LinkedPart { part, stage: Stage::Starting, number: 0 });
+        self.parts.insert(
+            base,
+            LinkedPart {
+                part,
+                stage: Stage::Starting,
+                number: 0,
+            },
+        );
     }
 
     /// Sends a caller's message. A pin that no server can get is rejected.
@@ -204,25 +232,47 @@ impl Link {
     pub(super) fn share_timers(&mut self, cached: &[Link]) {
         let Some(channel) = &self.channel else { return };
         for Link { number, timer, .. } in cached {
-            if let Some(timer) = timer.as_ref().filter(|_| self.shared_timers.insert(*number)) {
+            if let Some(timer) = timer
+                .as_ref()
+                .filter(|_| self.shared_timers.insert(*number))
+            {
                 channel.send_with(&ProgramMessage::Watch(*number), &[timer.as_fd()]);
             }
         }
         let has_ended = |number: &u64| cached.iter().all(|link| link.number != *number);
-        self.shared_timers.extract_if(.., has_ended).for_each(|number| channel.send(&ProgramMessage::Unwatch(number)));
+        self.shared_timers
+            .extract_if(.., has_ended)
+            .for_each(|number| channel.send(&ProgramMessage::Unwatch(number)));
     }
 
-    /// Events for which the thread waits. A timer that has expired stays readable, so it is left out.
+    /// Events for which the thread waits. A timer that has expired stays readable, so it is left
+    /// out.
     pub(super) fn events(&self) -> impl Iterator<Item = PollFd<'_>> {
-        let timer = self.timer.as_ref().filter(|_| self.hide_due.is_none()).map(event::readable);
-        self.channel.iter().map(|channel| channel.event(PollFlags::IN)).chain(timer)
+        let timer = self
+            .timer
+            .as_ref()
+            .filter(|_| self.hide_due.is_none())
+            .map(event::readable);
+        self.channel
+            .iter()
+            .map(|channel| channel.event(PollFlags::IN))
+            .chain(timer)
     }
 
     /// Next time at which [`Link::keep_time`] has work.
     pub(super) fn due(&self) -> Option<Instant> {
-        let retry = self.retry.filter(|_| self.channel.is_none()).map(|(at, _)| at);
-        let patience = self.owed_since.filter(|_| !self.is_overdue).map(|since| since + self.patience);
-        [retry, patience, self.hide_due, Some(self.waits.due())].into_iter().flatten().min()
+        let retry = self
+            .retry
+            .filter(|_| self.channel.is_none())
+            .map(|(at, _)| at);
+        let patience = self
+            .owed_since
+            .filter(|_| !self.is_overdue)
+            .map(|since| since + self.patience);
+        [retry, patience, self.hide_due, Some(self.waits.due())]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Does the work whose time has come.
@@ -232,13 +282,23 @@ impl Link {
             self.hide_due = self.has_timer_expired().then(|| now + HIDE_INTERVAL);
             self.hide_due.iter().for_each(|_| self.hide_pages());
         }
-        if let Some((_, delay)) = self.retry.filter(|(at, _)| self.channel.is_none() && now >= *at) {
+        if let Some((_, delay)) = self
+            .retry
+            .filter(|(at, _)| self.channel.is_none() && now >= *at)
+        {
             self.find_next_server(delay);
         }
-        if !self.is_overdue && self.owed_since.is_some_and(|since| now >= since + self.patience) {
+        if !self.is_overdue
+            && self
+                .owed_since
+                .is_some_and(|since| now >= since + self.patience)
+        {
             self.is_overdue = true;
             self.warn_of_unsent_stores();
-            let ending = self.parts.values().filter(|linked| linked.stage == Stage::Ending);
+            let ending = self
+                .parts
+                .values()
+                .filter(|linked| linked.stage == Stage::Ending);
             ending.for_each(|linked| linked.part.change(|state| state.is_released = true));
         }
         if now >= self.waits.due() {
@@ -249,7 +309,10 @@ impl Link {
     /// Takes the messages that have arrived.
     pub(super) fn receive(&mut self) {
         let is_closed = self.userfault.as_ref().is_some_and(Userfault::is_closed)
-            || self.channel.as_ref().is_some_and(|channel| !channel.is_own());
+            || self
+                .channel
+                .as_ref()
+                .is_some_and(|channel| !channel.is_own());
         if is_closed {
             return self.end("the program has closed the descriptors of the library");
         }
@@ -259,12 +322,18 @@ impl Link {
             channel.flush();
             match channel.receive() {
                 // These concern other links too, which learn of them before the next message.
-                Ok(Some((message @ (PagerMessage::Welcome { .. } | PagerMessage::Stale), mut files))) => {
+                Ok(Some((
+                    message @ (PagerMessage::Welcome { .. } | PagerMessage::Stale),
+                    mut files,
+                ))) => {
                     self.take(message, files.pop());
                     break;
                 }
                 Ok(Some((message, mut files))) => {
-                    if let PagerMessage::Synced { base } | PagerMessage::Done { base, .. } | PagerMessage::Pinned { base, .. } = message {
+                    if let PagerMessage::Synced { base }
+                    | PagerMessage::Done { base, .. }
+                    | PagerMessage::Pinned { base, .. } = message
+                    {
                         replied.insert(base);
                     }
                     self.take(message, files.pop());
@@ -274,7 +343,9 @@ impl Link {
             }
         }
         // Once for all replies, because each wakes all threads that wait at the part.
-        replied.into_iter().for_each(|base| self.with_part(base, |part| part.change(|_| ())));
+        replied
+            .into_iter()
+            .for_each(|base| self.with_part(base, |part| part.change(|_| ())));
     }
 
     fn lose_connection(&mut self, error: &io::Error) {
@@ -284,7 +355,10 @@ impl Link {
             return;
         }
         if self.is_cached() {
-            self.revoke(&self.bases(|linked| linked.stage == Stage::Mapped), "the pager of this machine has ended");
+            self.revoke(
+                &self.bases(|linked| linked.stage == Stage::Mapped),
+                "the pager of this machine has ended",
+            );
             // No pager is left to ask the servers.
             self.is_stale |= !self.parts.is_empty() && self.has_timer_expired();
         }
@@ -300,28 +374,58 @@ impl Link {
                 self.patience = patience;
                 self.timer = file.map(Descriptor::from);
                 self.retry = None;
-                let mapped = self.parts.values().filter(|linked| linked.stage == Stage::Mapped);
+                let mapped = self
+                    .parts
+                    .values()
+                    .filter(|linked| linked.stage == Stage::Mapped);
                 mapped.for_each(|linked| self.tell(&linked.registration()));
             }
-            PagerMessage::File { base, offset, number, cache_bytes } => {
+            PagerMessage::File {
+                base,
+                offset,
+                number,
+                cache_bytes,
+            } => {
                 self.continue_start(base, |link, part| link.map_file(part, file, offset));
-                if let Some(linked) = self.parts.get_mut(&base).filter(|linked| linked.stage == Stage::Starting) {
+                if let Some(linked) = self
+                    .parts
+                    .get_mut(&base)
+                    .filter(|linked| linked.stage == Stage::Starting)
+                {
                     linked.part.lock().cache_bytes = cache_bytes;
                     linked.number = number;
-                    self.channel.iter().for_each(|channel| channel.send(&linked.registration()));
+                    self.channel
+                        .iter()
+                        .for_each(|channel| channel.send(&linked.registration()));
                 }
             }
             PagerMessage::Registered { base } => self.allow(base),
-            PagerMessage::Synced { base } => self.with_part(base, |part| part.lock().syncs_done += 1),
-            PagerMessage::Done { base, call, traffic } => self.with_part(base, |part| {
-                part.lock().calls.entry(call).and_modify(|known| *known = Some(traffic));
+            PagerMessage::Synced { base } => {
+                self.with_part(base, |part| part.lock().syncs_done += 1)
+            }
+            PagerMessage::Done {
+                base,
+                call,
+                traffic,
+            } => self.with_part(base, |part| {
+                part.lock()
+                    .calls
+                    .entry(call)
+                    .and_modify(|known| *known = Some(traffic));
             }),
             PagerMessage::Pinned { base, pin, reply } => self.with_part(base, |part| {
-                part.lock().pins.entry(pin).and_modify(|known| *known = Some(reply));
+                part.lock()
+                    .pins
+                    .entry(pin)
+                    .and_modify(|known| *known = Some(reply));
             }),
             PagerMessage::Revoked { base, reason } => self.revoke(&[base], &reason),
             PagerMessage::Unmapped { base } => {
-                if self.parts.get(&base).is_some_and(|linked| linked.stage == Stage::Ending) {
+                if self
+                    .parts
+                    .get(&base)
+                    .is_some_and(|linked| linked.stage == Stage::Ending)
+                {
                     self.release(base);
                 }
                 self.note_progress();
@@ -339,11 +443,23 @@ impl Link {
     }
 
     /// Makes a step of a part that starts. An error goes to its caller, which drops it.
-    fn continue_start(&mut self, base: u64, step: impl FnOnce(&mut Link, &Part) -> Result<(), MapError>) {
-        let starting = self.parts.get(&base).filter(|linked| linked.stage == Stage::Starting);
-        let Some(part) = starting.map(|linked| Arc::clone(&linked.part)) else { return };
+    fn continue_start(
+        &mut self,
+        base: u64,
+        step: impl FnOnce(&mut Link, &Part) -> Result<(), MapError>,
+    ) {
+        let starting = self
+            .parts
+            .get(&base)
+            .filter(|linked| linked.stage == Stage::Starting);
+        let Some(part) = starting.map(|linked| Arc::clone(&linked.part)) else {
+            return;
+        };
         let is_done = part.change(|state| {
-            !state.is_dropped && step(self, &part).map_err(|error| state.started = Some(Err(error))).is_ok()
+            !state.is_dropped
+                && step(self, &part)
+                    .map_err(|error| state.started = Some(Err(error)))
+                    .is_ok()
         });
         if !is_done {
             self.forget(base);
@@ -351,23 +467,44 @@ impl Link {
     }
 
     /// The number of a mapping in place belongs to the open file, and from now on to the pages.
-    fn map_file(&mut self, part: &Part, file: Option<OwnedFd>, offset: u64) -> Result<(), MapError> {
+    fn map_file(
+        &mut self,
+        part: &Part,
+        file: Option<OwnedFd>,
+        offset: u64,
+    ) -> Result<(), MapError> {
         let file = file.ok_or_else(|| io::Error::from_raw_os_error(libc::EMFILE));
         let file = File::from(file.map_err(MapError::io("receive the memory"))?);
-        self.inode = file.metadata().map_err(MapError::io("inspect the memory"))?.ino();
+        self.inode = file
+            .metadata()
+            .map_err(MapError::io("inspect the memory"))?
+            .ino();
         let offset = offset + part.source.spec.blocks().start * BLOCK_SIZE;
-        part.pages.map(file, offset).map_err(MapError::io("map memory"))?;
-        let register = |userfault: &Userfault| userfault.register(part.pages.base(), part.pages.len());
-        self.userfault.iter().try_for_each(register).map_err(MapError::Kernel)
+        part.pages
+            .map(file, offset)
+            .map_err(MapError::io("map memory"))?;
+        let register =
+            |userfault: &Userfault| userfault.register(part.pages.base(), part.pages.len());
+        self.userfault
+            .iter()
+            .try_for_each(register)
+            .map_err(MapError::Kernel)
     }
 
-    /// Lets the program use a part that the pager knows. From now on each first access is reported to it.
+    /// Lets the program use a part that the pager knows. From now on each first access is reported
+    /// to it.
     fn allow(&mut self, base: u64) {
         self.continue_start(base, |_, part| {
-            part.pages.allow(part.is_read_only).map_err(MapError::io("allow access to mapped memory"))
+            part.pages
+                .allow(part.is_read_only)
+                .map_err(MapError::io("allow access to mapped memory"))
         });
         match self.parts.get_mut(&base) {
-            Some(LinkedPart { part, stage: stage @ Stage::Starting, .. }) => {
+            Some(LinkedPart {
+                part,
+                stage: stage @ Stage::Starting,
+                ..
+            }) => {
                 *stage = Stage::Mapped;
                 part.change(|state| state.started = Some(Ok(self.userfault_level)));
             }
@@ -376,17 +513,21 @@ impl Link {
         }
     }
 
-    /// Makes parts inaccessible: the next access is a SIGBUS. Those that start get an error instead.
+    /// Makes parts inaccessible: the next access is a SIGBUS. Those that start get an error
+    /// instead.
     fn revoke(&mut self, bases: &[u64], reason: &str) {
         let mut has_said = false;
         for base in bases {
-            let Some(LinkedPart { part, stage, .. }) = self.parts.get(base) else { continue };
+            let Some(LinkedPart { part, stage, .. }) = self.parts.get(base) else {
+                continue;
+            };
             part.change(|state| match stage {
                 Stage::Starting => state.started = Some(Err(MapError::Rejected(reason.to_owned()))),
                 Stage::Mapped if !state.is_dropped => {
                     if !std::mem::replace(&mut has_said, true) {
                         say(&format!(
-                            "memory that this program maps is gone: {reason}. An access to it ends the program with SIGBUS."
+                            "memory that this program maps is gone: {reason}. An access to it \
+                             ends the program with SIGBUS."
                         ));
                     }
                     part.pages.revoke().unwrap_or_else(|error| abort(&error));
@@ -413,24 +554,38 @@ impl Link {
     }
 
     fn release(&mut self, base: u64) {
-        self.parts.remove(&base).iter().for_each(|linked| linked.part.change(|state| state.is_released = true));
+        self.parts
+            .remove(&base)
+            .iter()
+            .for_each(|linked| linked.part.change(|state| state.is_released = true));
     }
 
     fn warn_of_unsent_stores(&self) {
         let may_have_stores = |LinkedPart { part, stage, .. }: &LinkedPart| {
-            (self.is_leaving || *stage == Stage::Ending) && !part.pages.is_read_only() && part.check().is_ok()
+            (self.is_leaving || *stage == Stage::Ending)
+                && !part.pages.is_read_only()
+                && part.check().is_ok()
         };
-        if let Some(id) = self.backing.cache().filter(|_| self.parts.values().any(may_have_stores)) {
+        if let Some(id) = self
+            .backing
+            .cache()
+            .filter(|_| self.parts.values().any(may_have_stores))
+        {
             say(&format!(
-                "server {} has not confirmed the last stores to a mapping that has ended. The pager delivers them later, unless \
-                 it is killed. To wait for that, call `sync` before the end.",
+                "server {} has not confirmed the last stores to a mapping that has ended. The \
+                 pager delivers them later, unless it is killed. To wait for that, call `sync` \
+                 before the end.",
                 id.server
             ));
         }
     }
 
     fn note_progress(&mut self) {
-        let owes = self.is_leaving || self.parts.values().any(|linked| linked.stage == Stage::Ending);
+        let owes = self.is_leaving
+            || self
+                .parts
+                .values()
+                .any(|linked| linked.stage == Stage::Ending);
         self.owed_since = owes.then(Instant::now);
         self.is_overdue = false;
     }
@@ -439,10 +594,19 @@ impl Link {
     fn disconnect(&mut self, error: &io::Error) {
         self.channel = None;
         for base in self.bases(|linked| linked.stage == Stage::Starting) {
-            self.continue_start(base, |_, _| Err(MapError::NoPager(io::Error::new(error.kind(), error.to_string()))));
+            self.continue_start(base, |_, _| {
+                Err(MapError::NoPager(io::Error::new(
+                    error.kind(),
+                    error.to_string(),
+                )))
+            });
         }
-        self.bases(|linked| linked.stage == Stage::Ending).into_iter().for_each(|base| self.release(base));
-        self.parts.values().for_each(|linked| linked.part.change(|state| state.pins.clear()));
+        self.bases(|linked| linked.stage == Stage::Ending)
+            .into_iter()
+            .for_each(|base| self.release(base));
+        self.parts
+            .values()
+            .for_each(|linked| linked.part.change(|state| state.pins.clear()));
         self.shared_timers.clear();
         self.note_progress();
         self.retry_after(self.retry.map_or(RETRY_MIN, |(_, delay)| delay));
@@ -467,7 +631,11 @@ impl Link {
     }
 
     fn hide_pages(&self) {
-        for LinkedPart { part, .. } in self.parts.values().filter(|linked| linked.stage == Stage::Mapped) {
+        for LinkedPart { part, .. } in self
+            .parts
+            .values()
+            .filter(|linked| linked.stage == Stage::Mapped)
+        {
             part.change(|state| state.pins.clear());
             // It fails only if the program has unmapped pages, which it must not do.
             let _ = part.pages.hide();
@@ -476,31 +644,51 @@ impl Link {
 
     /// Tells the user of a fault that waits long, and ends its mapping after `mapping.wait_max`.
     fn look_at_faults(&mut self) {
-        let has_faults = !self.is_leaving && self.userfault.as_ref().is_some_and(Userfault::has_waiting_threads);
+        let has_faults = !self.is_leaving
+            && self
+                .userfault
+                .as_ref()
+                .is_some_and(Userfault::has_waiting_threads);
         if self.waits.look(has_faults) {
             self.tell(&ProgramMessage::AskWait);
         }
         let silence = match self.backing.cache() {
-            Some(id) => format!("server {} or the pager of this machine does not reply", id.server),
+            Some(id) => format!(
+                "server {} or the pager of this machine does not reply",
+                id.server
+            ),
             None => "the server of this machine does not reply".to_owned(),
         };
-        let Some((base, time, cause)) = self.waits.longest(silence) else { return };
+        let Some((base, time, cause)) = self.waits.longest(silence) else {
+            return;
+        };
         let is_over = |linked: &LinkedPart| {
             base.is_none_or(|base| base == linked.part.pages.base())
                 && linked.part.wait_max.is_some_and(|max| time >= max)
         };
         let reason = format!("an access has waited longer than mapping.wait_max, because {cause}");
-        self.revoke(&self.bases(|linked| linked.stage == Stage::Mapped && is_over(linked)), &reason);
+        self.revoke(
+            &self.bases(|linked| linked.stage == Stage::Mapped && is_over(linked)),
+            &reason,
+        );
     }
 
     /// Lets all threads that wait for a page of the part try again.
     fn repeat_faults(&self, part: &Part) {
-        // It fails only for a range outside of the address space, or after the program has closed the descriptor.
-        let _ = self.userfault.as_ref().map(|userfault| userfault.wake(part.pages.base(), part.pages.len()));
+        // It fails only for a range outside of the address space, or after the program has closed
+        // the descriptor.
+        let _ = self
+            .userfault
+            .as_ref()
+            .map(|userfault| userfault.wake(part.pages.base(), part.pages.len()));
     }
 
     fn bases(&self, is_chosen: impl Fn(&LinkedPart) -> bool) -> Vec<u64> {
-        self.parts.iter().filter(|(_, linked)| is_chosen(linked)).map(|(base, _)| *base).collect()
+        self.parts
+            .iter()
+            .filter(|(_, linked)| is_chosen(linked))
+            .map(|(base, _)| *base)
+            .collect()
     }
 
     fn with_part(&self, base: u64, act: impl FnOnce(&Part)) {
@@ -510,20 +698,34 @@ impl Link {
     }
 
     pub(super) fn tell(&self, message: &ProgramMessage) {
-        self.channel.iter().for_each(|channel| channel.send(message));
+        self.channel
+            .iter()
+            .for_each(|channel| channel.send(message));
     }
 }
 
 impl LinkedPart {
     fn registration(&self) -> ProgramMessage {
-        let Part { source, pages, session, .. } = &*self.part;
+        let Part {
+            source,
+            pages,
+            session,
+            ..
+        } = &*self.part;
         let base = pages.base();
         let spec = source.spec.clone();
-        ProgramMessage::Register(Registration { base, number: self.number, spec, session: *session })
+        ProgramMessage::Register(Registration {
+            base,
+            number: self.number,
+            spec,
+            session: *session,
+        })
     }
 }
 
 fn abort(error: &io::Error) {
-    say(&format!("cannot unmap that memory, so the program ends now: {error}"));
+    say(&format!(
+        "cannot unmap that memory, so the program ends now: {error}"
+    ));
     std::process::abort();
 }

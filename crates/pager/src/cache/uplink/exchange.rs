@@ -42,8 +42,14 @@ pub(super) enum ExchangeError {
 impl From<CallError> for ExchangeError {
     fn from(error: CallError) -> ExchangeError {
         match error {
-            CallError::Rejected { status: Status::NotFound, message } => ExchangeError::Expelled(message),
-            CallError::Rejected { status: Status::Moved, message } => ExchangeError::Moved(message),
+            CallError::Rejected {
+                status: Status::NotFound,
+                message,
+            } => ExchangeError::Expelled(message),
+            CallError::Rejected {
+                status: Status::Moved,
+                message,
+            } => ExchangeError::Moved(message),
             error => ExchangeError::Broken(error.to_string()),
         }
     }
@@ -76,37 +82,56 @@ impl Uplink {
                 }
             }
             None if self.announcements.len() > ANNOUNCEMENTS_MAX => {}
-            None => self.cache.return_saved(if self.is_closed { ToHome::Detach } else { ToHome::Rejoin }),
+            None => self.cache.return_saved(if self.is_closed {
+                ToHome::Detach
+            } else {
+                ToHome::Rejoin
+            }),
         }
-        if self.announcements.is_empty() && self.cache.exchange().0.is_empty() && !self.owes_exchange {
+        if self.announcements.is_empty()
+            && self.cache.exchange().0.is_empty()
+            && !self.owes_exchange
+        {
             return Ok(false);
         }
-        // After the changed pages were copied: their stores are from a time at which all leases were valid.
-        let result = match self.connection.take().filter(|_| self.shared.leases.overrun(LeaseOverrun::may_exchange)) {
+        // After the changed pages were copied: their stores are from a time at which all leases
+        // were valid.
+        let result = match self
+            .connection
+            .take()
+            .filter(|_| self.shared.leases.overrun(LeaseOverrun::may_exchange))
+        {
             Some(mut connection) => self.exchange(&mut connection).map(|()| connection),
             None => Err(ExchangeError::Broken("the pager is in doubt".to_owned())),
         };
         if has_write_back && result.is_ok() {
             // A longer time is a pause of the server, and not the speed of the link.
-            self.write_back.pause(Instant::now(), began.elapsed().min(self.lease_time / 8));
+            self.write_back
+                .pause(Instant::now(), began.elapsed().min(self.lease_time / 8));
         }
         self.continue_with(result)?;
         Ok(self.connection.is_some())
     }
 
     fn add_heartbeat(&mut self) {
-        let age = self.write_back.oldest_store(&self.cache).map(|time| time.elapsed().as_millis() as u64);
+        let age = self
+            .write_back
+            .oldest_store(&self.cache)
+            .map(|time| time.elapsed().as_millis() as u64);
         self.announcements.push_front(ToHome::OldestStore(age));
     }
 
     pub(super) fn receive_push(&mut self) -> io::Result<()> {
-        let Some(mut connection) = self.connection.take() else { return Ok(()) };
+        let Some(mut connection) = self.connection.take() else {
+            return Ok(());
+        };
         self.owes_exchange = true;
         let result = self.receive(&mut connection).map(|_| connection);
         self.continue_with(result)
     }
 
-    /// Asks the server to give this pager up. If the message is lost, that happens after `mapping.give_up`.
+    /// Asks the server to give this pager up. If the message is lost, that happens after
+    /// `mapping.give_up`.
     pub(super) fn abandon(&mut self) {
         self.lease = None;
         if let Ok(mut connection) = self.connect() {
@@ -117,7 +142,10 @@ impl Uplink {
 
     pub(super) fn disconnect(&mut self) {
         self.connection = None;
-        self.pages.specs.values_mut().for_each(|spec| spec.is_allowed = false);
+        self.pages
+            .specs
+            .values_mut()
+            .for_each(|spec| spec.is_allowed = false);
         for fetch in self.cache.disconnect() {
             // After an error, the pages stay until they are fetched again.
             let _ = self.pages.unreserve(&fetch, None);
@@ -135,7 +163,11 @@ impl Uplink {
                 self.shared.leases.note_pager_state(self.attach.token, None);
                 // The reply to its own last message may have been lost.
                 self.is_detached = self.is_closed && !self.cache.has_changes();
-                return if self.is_detached { Ok(()) } else { Err(io::Error::other(reason)) };
+                return if self.is_detached {
+                    Ok(())
+                } else {
+                    Err(io::Error::other(reason))
+                };
             }
             Err(ExchangeError::Fatal(error)) => return Err(error),
         }
@@ -144,7 +176,9 @@ impl Uplink {
 
     /// Time for the next step: until the stop, or `stopped` after it.
     fn timeout(&self, stopped: Duration) -> Duration {
-        self.lease.map_or(stopped, |lease| lease.left()).max(Duration::from_millis(1))
+        self.lease
+            .map_or(stopped, |lease| lease.left())
+            .max(Duration::from_millis(1))
     }
 
     /// Makes the first connection, which waits for a move of the server.
@@ -152,7 +186,9 @@ impl Uplink {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         loop {
             match self.connect() {
-                Err(ExchangeError::Moved(_)) if Instant::now() < deadline => std::thread::sleep(RETRY_MIN),
+                Err(ExchangeError::Moved(_)) if Instant::now() < deadline => {
+                    std::thread::sleep(RETRY_MIN)
+                }
                 connected => return connected,
             }
         }
@@ -163,37 +199,54 @@ impl Uplink {
         let connected = (self.shared.settings.connect)(server, self.timeout(CONNECT_TIMEOUT) / 2);
         let mut connection = connected.map_err(ExchangeError::Broken)?;
         if *connection.handshake().welcome.segment.as_bytes() != self.id.segment_id {
-            return Err(io::Error::other(format!("the memory of server {server} was replaced")).into());
+            return Err(
+                io::Error::other(format!("the memory of server {server} was replaced")).into(),
+            );
         }
         connection.set_request_timeout(self.timeout(CONNECT_TIMEOUT))?;
-        let Attached { lease_ms, expel_after_ms, pager_state } = connection.call(Kind::PagerAttach, &self.attach)?;
+        let Attached {
+            lease_ms,
+            expel_after_ms,
+            pager_state,
+        } = connection.call(Kind::PagerAttach, &self.attach)?;
         let duration = |ms: u64| Duration::from_millis(ms.clamp(1, u32::MAX.into()));
         self.lease_time = duration(lease_ms);
         self.expel_after = duration(expel_after_ms);
-        self.shared.leases.note_pager_state(self.attach.token, Some(pager_state));
-        // A short timeout of the socket lets `receive` watch the lease, without a further system call for each fault.
+        self.shared
+            .leases
+            .note_pager_state(self.attach.token, Some(pager_state));
+        // A short timeout of the socket lets `receive` watch the lease, without a further system
+        // call for each fault.
         connection.set_request_timeout(self.lease_time / 10)?;
-        let specs = self.pages.specs.iter().map(|(number, spec)| ToHome::Map(*number, spec.info.clone()));
+        let specs = self
+            .pages
+            .specs
+            .iter()
+            .map(|(number, spec)| ToHome::Map(*number, spec.info.clone()));
         self.announcements = specs.chain([ToHome::Announced]).collect();
         self.attach.resumes = true;
         Ok(connection)
     }
 
     fn exchange(&mut self, connection: &mut Connection) -> Result<(), ExchangeError> {
-        let announcements: Vec<_> =
-            self.announcements.drain(..self.announcements.len().min(ANNOUNCEMENTS_MAX)).collect();
+        let announcements: Vec<_> = self
+            .announcements
+            .drain(..self.announcements.len().min(ANNOUNCEMENTS_MAX))
+            .collect();
         let (messages, bytes) = self.cache.exchange();
         let head = control::encode(&announcements.iter().chain(messages).collect::<Vec<_>>());
         let parts = [&head[..], bytes];
         let sent = mcomp_net::boot_time();
-        let header = connection.header(Kind::PagerExchange, 0).for_parts(&parts, connection.handshake().checksum);
+        let header = connection
+            .header(Kind::PagerExchange, 0)
+            .for_parts(&parts, connection.handshake().checksum);
         connection.send(header, &parts)?;
         for message in messages {
             match message {
                 ToHome::Fetch(fetch) => self.pages.reserve(fetch),
-                ToHome::Return(give) if give.has_bytes => {
-                    self.pages.count(&give.blocks, |traffic| &mut traffic.sent_bytes)
-                }
+                ToHome::Return(give) if give.has_bytes => self
+                    .pages
+                    .count(&give.blocks, |traffic| &mut traffic.sent_bytes),
                 _ => {}
             }
         }
@@ -207,7 +260,10 @@ impl Uplink {
         self.is_detached = detaches;
         self.round_trip = self.round_trip.min(mcomp_net::boot_time() - sent);
         let lease = Lease::new(sent, self.lease_time);
-        if !self.cache.is_suspended() && !detaches && self.lease.is_none_or(|old| old.is_renewed_by(&lease)) {
+        if !self.cache.is_suspended()
+            && !detaches
+            && self.lease.is_none_or(|old| old.is_renewed_by(&lease))
+        {
             self.renew(lease)?;
         }
         if has_bytes {
@@ -228,12 +284,19 @@ impl Uplink {
 
     /// Lets the programs wait on that drop a mapping or exit.
     fn report_progress(&self) {
-        let waiting = self.flushes.iter().filter_map(|flush| flush.program.as_ref()).chain(&self.last_programs);
+        let waiting = self
+            .flushes
+            .iter()
+            .filter_map(|flush| flush.program.as_ref())
+            .chain(&self.last_programs);
         let mut waiting: Vec<&Arc<Program>> = waiting.collect();
         waiting.sort_unstable_by_key(|program| Arc::as_ptr(program));
         waiting.dedup_by_key(|program| Arc::as_ptr(program));
         // A program that is stopped gets no more of them than its socket holds.
-        waiting.iter().filter(|program| program.channel.flush()).for_each(|program| program.notify(&PagerMessage::Progress));
+        waiting
+            .iter()
+            .filter(|program| program.channel.flush())
+            .for_each(|program| program.notify(&PagerMessage::Progress));
     }
 
     /// Takes the messages of one frame, and returns its kind.
@@ -243,18 +306,27 @@ impl Uplink {
             // The timeout of the socket would last beyond the deadline.
             let left = deadline.saturating_duration_since(Instant::now());
             let is_near = left < self.lease_time / 10 && !connection.has_buffered();
-            if is_near && !event::wait([event::readable(&connection.stream().as_fd())], Some(left))?[0] {
-                return Err(ExchangeError::Broken("no reply has come in time".to_owned()));
+            if is_near
+                && !event::wait([event::readable(&connection.stream().as_fd())], Some(left))?[0]
+            {
+                return Err(ExchangeError::Broken(
+                    "no reply has come in time".to_owned(),
+                ));
             }
             match connection.receive(deadline) {
-                Err(CallError::TimedOut(_)) if Instant::now() < deadline && !self.must_suspend() => {}
+                Err(CallError::TimedOut(_))
+                    if Instant::now() < deadline && !self.must_suspend() => {}
                 frame => break frame?,
             }
         };
         if self.lease.is_some_and(|lease| lease.left().is_zero()) {
-            return Err(ExchangeError::Broken("the reply came after the time for the stop".to_owned()));
+            return Err(ExchangeError::Broken(
+                "the reply came after the time for the stop".to_owned(),
+            ));
         }
-        let kind = frame.kind().filter(|kind| matches!(kind, Kind::PagerExchange | Kind::PagerPush));
+        let kind = frame
+            .kind()
+            .filter(|kind| matches!(kind, Kind::PagerExchange | Kind::PagerPush));
         let kind = kind.ok_or(Violation("a frame of another kind"))?;
         for (message, bytes) in mapping::parse(connection.body(&frame)).map_err(CallError::from)? {
             self.take(message, bytes)?;
@@ -266,14 +338,25 @@ impl Uplink {
     fn take(&mut self, message: ToPager, bytes: &[u8]) -> Result<(), ExchangeError> {
         match message {
             ToPager::Grant(grant) => self.take_grant(&grant, bytes)?,
-            ToPager::Zeros(blocks, mode) => self.take_grant(&Transfer { blocks, mode, has_bytes: true }, &[])?,
+            ToPager::Zeros(blocks, mode) => self.take_grant(
+                &Transfer {
+                    blocks,
+                    mode,
+                    has_bytes: true,
+                },
+                &[],
+            )?,
             ToPager::Skipped(block) => self.pages.unreserve(&self.cache.end_fetch(block)?, None)?,
             ToPager::Lost(block) => {
                 self.pages.unreserve(&self.cache.end_fetch(block)?, None)?;
                 let reason = lost_reason(self.addr_of(block));
                 let waiting = self.faults.iter().filter(|waiting| waiting.block == block);
-                let mappings: Vec<_> = waiting.map(|waiting| Arc::clone(&waiting.mapping)).collect();
-                mappings.iter().for_each(|mapping| self.revoke(mapping, &reason));
+                let mappings: Vec<_> = waiting
+                    .map(|waiting| Arc::clone(&waiting.mapping))
+                    .collect();
+                mappings
+                    .iter()
+                    .for_each(|mapping| self.revoke(mapping, &reason));
             }
             ToPager::Recall(recall) => self.cache.recall(recall)?,
             ToPager::Mapped(number) => {
@@ -284,8 +367,15 @@ impl Uplink {
             }
             ToPager::Revoke(number, reason) => {
                 let reason = limits::sentence(reason.as_bytes());
-                let mappings = self.pages.specs.get(&number).map(|spec| spec.mappings.clone());
-                mappings.iter().flatten().for_each(|mapping| self.revoke(mapping, &reason));
+                let mappings = self
+                    .pages
+                    .specs
+                    .get(&number)
+                    .map(|spec| spec.mappings.clone());
+                mappings
+                    .iter()
+                    .flatten()
+                    .for_each(|mapping| self.revoke(mapping, &reason));
             }
         }
         Ok(())
@@ -306,9 +396,14 @@ impl Uplink {
         }
         // Long enough to fetch a second block, because one instruction may need two.
         let end = Instant::now() + self.round_trip.saturating_mul(3).clamp(STAY_MIN, STAY_MAX);
-        for waiting in self.faults.iter().filter(|waiting| Some(waiting.block) == fetch.needed) {
+        for waiting in self
+            .faults
+            .iter()
+            .filter(|waiting| Some(waiting.block) == fetch.needed)
+        {
             self.fresh.push((waiting.block, end));
-            self.fresh.extend(waiting.block_below().map(|(block, _)| (block, end)));
+            self.fresh
+                .extend(waiting.block_below().map(|(block, _)| (block, end)));
         }
         Ok(())
     }

@@ -19,9 +19,11 @@ use crate::cache::cache_file::CachedMapping;
 use crate::cache::lease::time_to_stop;
 use crate::cache::remains::Remains;
 use crate::event;
-use crate::message::{ProgramMessage, PagerMessage, PinReply, Registration, Wait};
+use crate::message::{PagerMessage, PinReply, ProgramMessage, Registration, Wait};
 use crate::pins::pin_time;
-use crate::program::{ACCESS_BYTES_MAX, Mappings, PROGRAMS_MAX, PageTable, Program, failure_reason};
+use crate::program::{
+    ACCESS_BYTES_MAX, Mappings, PROGRAMS_MAX, PageTable, Program, failure_reason,
+};
 use crate::userfault::{Fault, Userfault};
 
 /// Longest time for which a block stays while a fault waits for the next one.
@@ -55,29 +57,45 @@ impl CacheUser {
     }
 
     fn userfault(&self) -> &Userfault {
-        self.program.userfault.as_ref().expect("a cache has no plain mappings")
+        self.program
+            .userfault
+            .as_ref()
+            .expect("a cache has no plain mappings")
     }
 }
 
 impl WaitingFault {
-    /// The block below, if the instruction may need that too, and the time until which it stays. All machines take the lower
-    /// block first, so they cannot wait for each other.
+    /// The block below, if the instruction may need that too, and the time until which it stays.
+    /// All machines take the lower block first, so they cannot wait for each other.
     pub(super) fn block_below(&self) -> Option<(u64, Instant)> {
-        let is_at_border = u64::from(self.fault.offset()) < ACCESS_BYTES_MAX && self.block > self.mapping.blocks.start;
+        let is_at_border = u64::from(self.fault.offset()) < ACCESS_BYTES_MAX
+            && self.block > self.mapping.blocks.start;
         is_at_border.then(|| (self.block - 1, self.since + BELOW_STAY_MAX))
     }
 }
 
 impl Uplink {
     pub(super) fn admit_programs(&mut self) {
-        let programs = self.uplink_handle.programs.lock().as_mut().map(std::mem::take);
+        let programs = self
+            .uplink_handle
+            .programs
+            .lock()
+            .as_mut()
+            .map(std::mem::take);
         for program in programs.into_iter().flatten() {
             if self.users.len() >= PROGRAMS_MAX {
-                program.end(&format!("{PROGRAMS_MAX} processes map memory of the server through this pager: end some"));
+                program.end(&format!(
+                    "{PROGRAMS_MAX} processes map memory of the server through this pager: end \
+                     some"
+                ));
                 continue;
             }
-            let welcome = PagerMessage::Welcome { patience: time_to_stop(self.lease_time) };
-            program.channel.send_with(&welcome, &[self.shared.leases.timer.as_fd()]);
+            let welcome = PagerMessage::Welcome {
+                patience: time_to_stop(self.lease_time),
+            };
+            program
+                .channel
+                .send_with(&welcome, &[self.shared.leases.timer.as_fd()]);
             self.users.push(CacheUser {
                 program: Arc::new(program),
                 mappings: Mappings::default(),
@@ -89,13 +107,24 @@ impl Uplink {
 
     /// Takes the events of the user at this place, in the order of [`CacheUser::events`].
     pub(super) fn read_user(&mut self, at: usize, ready: &[bool]) {
-        let faults = if ready[0] { self.read_faults(at) } else { Ok(()) };
-        let message =
-            faults.and_then(|()| if ready[1] || ready[2] { self.users[at].program.receive_message() } else { Ok(None) });
+        let faults = if ready[0] {
+            self.read_faults(at)
+        } else {
+            Ok(())
+        };
+        let message = faults.and_then(|()| {
+            if ready[1] || ready[2] {
+                self.users[at].program.receive_message()
+            } else {
+                Ok(None)
+            }
+        });
         match message {
             Ok(None) => {}
             Ok(Some((ProgramMessage::Leave, _))) => self.remove_user(at, true),
-            Ok(Some((message, _))) => self.receive_message(at, message).unwrap_or_else(|_| self.remove_user(at, false)),
+            Ok(Some((message, _))) => self
+                .receive_message(at, message)
+                .unwrap_or_else(|_| self.remove_user(at, false)),
             Err(_) => self.remove_user(at, false),
         }
     }
@@ -103,45 +132,87 @@ impl Uplink {
     fn read_faults(&mut self, at: usize) -> io::Result<()> {
         let user = &self.users[at];
         for fault in user.userfault().faults()? {
-            let Some((mapping, block)) = user.mappings.find(fault) else { continue };
+            let Some((mapping, block)) = user.mappings.find(fault) else {
+                continue;
+            };
             // A thread repeats its fault after each signal.
-            if !self.faults.iter().any(|known| known.fault == fault && Arc::ptr_eq(&known.mapping, &mapping)) {
-                self.faults.push(WaitingFault { mapping, block, fault, since: Instant::now() });
+            if !self
+                .faults
+                .iter()
+                .any(|known| known.fault == fault && Arc::ptr_eq(&known.mapping, &mapping))
+            {
+                self.faults.push(WaitingFault {
+                    mapping,
+                    block,
+                    fault,
+                    since: Instant::now(),
+                });
             }
         }
         Ok(())
     }
 
     fn receive_message(&mut self, at: usize, message: ProgramMessage) -> io::Result<()> {
-        let CacheUser { program, mappings, used_at, owed_hides } = &mut self.users[at];
+        let CacheUser {
+            program,
+            mappings,
+            used_at,
+            owed_hides,
+        } = &mut self.users[at];
         let program = Arc::clone(program);
         *used_at = Instant::now();
-        let blocks_of = |base| mappings.get(base).map_or(0..0, |mapping| mapping.blocks.clone());
+        let blocks_of = |base| {
+            mappings
+                .get(base)
+                .map_or(0..0, |mapping| mapping.blocks.clone())
+        };
         match message {
             ProgramMessage::Open { base, .. } => {
-                let file =
-                    PagerMessage::File { base, offset: 0, number: 0, cache_bytes: Some(self.shared.sizes.max_bytes()) };
+                let file = PagerMessage::File {
+                    base,
+                    offset: 0,
+                    number: 0,
+                    cache_bytes: Some(self.shared.sizes.max_bytes()),
+                };
                 program.channel.send_with(&file, &[self.pages.file.as_fd()]);
             }
             ProgramMessage::Register(registration @ Registration { base, .. }) => {
-                self.register(at, registration).unwrap_or_else(|reason| program.revoke(base, &reason));
+                self.register(at, registration)
+                    .unwrap_or_else(|reason| program.revoke(base, &reason));
             }
             // A mapping that was revoked gets no reply, because its stores may be gone.
             ProgramMessage::Sync { base } if mappings.get(base).is_none() => {}
             ProgramMessage::Sync { base } => {
                 let (blocks, done) = (blocks_of(base), Some(PagerMessage::Synced { base }));
-                self.flushes.push_back(Flush { blocks, program: Some(program), done });
+                self.flushes.push_back(Flush {
+                    blocks,
+                    program: Some(program),
+                    done,
+                });
             }
             ProgramMessage::Discard { base, call, blocks } => {
                 if let Some(mapping) = mappings.get(base) {
-                    let blocks = Some(common(&blocks, &mapping.blocks)).filter(|own| !own.is_empty()).unwrap_or(0..0);
-                    self.discards.push_back(Discard { blocks, mapping: Arc::clone(mapping), call });
+                    let blocks = Some(common(&blocks, &mapping.blocks))
+                        .filter(|own| !own.is_empty())
+                        .unwrap_or(0..0);
+                    self.discards.push_back(Discard {
+                        blocks,
+                        mapping: Arc::clone(mapping),
+                        call,
+                    });
                 }
             }
-            ProgramMessage::AskTraffic { base, call } => mappings.get(base).iter().for_each(|mapping| mapping.reply(call)),
+            ProgramMessage::AskTraffic { base, call } => mappings
+                .get(base)
+                .iter()
+                .for_each(|mapping| mapping.reply(call)),
             ProgramMessage::Pin { base, pin, blocks } => {
                 let blocks = common(&blocks, &blocks_of(base));
-                program.notify(&PagerMessage::Pinned { base, pin, reply: self.pin(&program, pin, base, blocks) });
+                program.notify(&PagerMessage::Pinned {
+                    base,
+                    pin,
+                    reply: self.pin(&program, pin, base, blocks),
+                });
             }
             ProgramMessage::Unpin(pin) => program.pins.remove(pin),
             ProgramMessage::Unmap { base } => {
@@ -157,25 +228,42 @@ impl Uplink {
             }
             ProgramMessage::Hidden => *owed_hides = owed_hides.saturating_sub(1),
             ProgramMessage::Forked => *program.forked_at.lock() = Some(Instant::now()),
-            ProgramMessage::AskWait => program.notify(&PagerMessage::Waits(self.oldest_wait(&program))),
+            ProgramMessage::AskWait => {
+                program.notify(&PagerMessage::Waits(self.oldest_wait(&program)))
+            }
             other => return Err(other.out_of_order()),
         }
         Ok(())
     }
 
-    /// Adds a mapping, or returns the reason against it. Only the first one of a claim needs a message to the home.
+    /// Adds a mapping, or returns the reason against it. Only the first one of a claim needs a
+    /// message to the home.
     fn register(&mut self, at: usize, registration: Registration) -> Result<(), String> {
-        if self.numbers.len() >= MAX_MAPPING_SPECS && !self.numbers.contains_key(&registration.spec) {
-            return Err(format!("this pager maps {MAX_MAPPING_SPECS} different ranges of the server already: end some"));
+        if self.numbers.len() >= MAX_MAPPING_SPECS && !self.numbers.contains_key(&registration.spec)
+        {
+            return Err(format!(
+                "this pager maps {MAX_MAPPING_SPECS} different ranges of the server already: end \
+                 some"
+            ));
         }
-        let CacheUser { program, mappings, .. } = &mut self.users[at];
+        let CacheUser {
+            program, mappings, ..
+        } = &mut self.users[at];
         let mapping = mappings.add(program, registration, self.shared.settings.k_bytes)?;
-        let number = *self.numbers.entry(mapping.registration.spec.clone()).or_insert_with(|| {
-            self.last_number = self.last_number.wrapping_add(1);
-            self.announcements.push_back(ToHome::Map(self.last_number, mapping.info()));
-            self.last_number
-        });
-        let new = || CachedMapping { info: mapping.info(), mappings: Vec::new(), is_allowed: false };
+        let number = *self
+            .numbers
+            .entry(mapping.registration.spec.clone())
+            .or_insert_with(|| {
+                self.last_number = self.last_number.wrapping_add(1);
+                self.announcements
+                    .push_back(ToHome::Map(self.last_number, mapping.info()));
+                self.last_number
+            });
+        let new = || CachedMapping {
+            info: mapping.info(),
+            mappings: Vec::new(),
+            is_allowed: false,
+        };
         let spec = self.pages.specs.entry(number).or_insert_with(new);
         if spec.is_allowed {
             mapping.admit();
@@ -187,8 +275,15 @@ impl Uplink {
     fn pin(&self, program: &Program, pin: u64, base: u64, blocks: Range<u64>) -> PinReply {
         let time = pin_time(self.lease_time);
         // A chain of pins must not keep recalls waiting.
-        let is_wanted = self.cache.has_recalls() || self.flushes.iter().any(|flush| overlap(&flush.blocks, &blocks));
-        let is_writable = !blocks.is_empty() && blocks.clone().all(|block| self.cache.access(block) == Mode::Write);
+        let is_wanted = self.cache.has_recalls()
+            || self
+                .flushes
+                .iter()
+                .any(|flush| overlap(&flush.blocks, &blocks));
+        let is_writable = !blocks.is_empty()
+            && blocks
+                .clone()
+                .all(|block| self.cache.access(block) == Mode::Write);
         if is_wanted
             || !is_writable
             || self.hiding_until.is_some()
@@ -201,7 +296,10 @@ impl Uplink {
     }
 
     fn oldest_wait(&self, program: &Arc<Program>) -> Option<Wait> {
-        let waiting = self.faults.iter().find(|waiting| Arc::ptr_eq(&waiting.mapping.program, program))?;
+        let waiting = self
+            .faults
+            .iter()
+            .find(|waiting| Arc::ptr_eq(&waiting.mapping.program, program))?;
         let server = self.id.server;
         let addr = self.addr_of(waiting.block);
         let cause = if !self.shared.leases.overrun(LeaseOverrun::may_exchange) {
@@ -209,9 +307,16 @@ impl Uplink {
         } else if self.lease.is_none() || self.connection.is_none() {
             format!("server {server} does not reply")
         } else {
-            format!("another pager has not returned the block at {addr}, or server {server} keeps it for a snapshot")
+            format!(
+                "another pager has not returned the block at {addr}, or server {server} keeps it \
+                 for a snapshot"
+            )
         };
-        Some(Wait { base: waiting.mapping.base(), time: waiting.since.elapsed(), cause })
+        Some(Wait {
+            base: waiting.mapping.base(),
+            time: waiting.since.elapsed(),
+            cause,
+        })
     }
 
     /// Address of a block in the cluster.
@@ -219,37 +324,67 @@ impl Uplink {
         u64::from(self.id.server) * self.shared.settings.k_bytes + block * BLOCK_SIZE
     }
 
-    /// Ends all mappings of a process. If it has announced its exit, its connection ends when the server has its stores.
+    /// Ends all mappings of a process. If it has announced its exit, its connection ends when the
+    /// server has its stores.
     fn remove_user(&mut self, at: usize, is_announced: bool) {
-        let CacheUser { program, mappings, .. } = self.users.swap_remove(at);
+        let CacheUser {
+            program, mappings, ..
+        } = self.users.swap_remove(at);
         if !is_announced {
             program.channel.close();
         }
-        mappings.iter().for_each(|mapping| self.end_mapping(mapping, Some(&program)));
+        mappings
+            .iter()
+            .for_each(|mapping| self.end_mapping(mapping, Some(&program)));
         self.last_programs.push(Arc::clone(&program));
-        let remains = mappings.iter().next().and_then(|_| Remains::of(&program, is_announced));
-        self.departures.push(Departure { program, sessions: mappings.sessions(), remains, is_announced });
+        let remains = mappings
+            .iter()
+            .next()
+            .and_then(|_| Remains::of(&program, is_announced));
+        self.departures.push(Departure {
+            program,
+            sessions: mappings.sessions(),
+            remains,
+            is_announced,
+        });
     }
 
     /// Ends a mapping at the pager's own decision, and tells its program.
     pub(super) fn revoke(&mut self, mapping: &Arc<PageTable>, reason: &str) {
-        let user = self.users.iter_mut().find(|user| Arc::ptr_eq(&user.program, &mapping.program));
-        if user.and_then(|user| user.mappings.remove(mapping.base())).is_some() {
+        let user = self
+            .users
+            .iter_mut()
+            .find(|user| Arc::ptr_eq(&user.program, &mapping.program));
+        if user
+            .and_then(|user| user.mappings.remove(mapping.base()))
+            .is_some()
+        {
             self.end_mapping(mapping, None);
             mapping.program.revoke(mapping.base(), reason);
         }
     }
 
-    /// Stops the stores of a mapping that its user no longer lists, and begins to give them to the server.
+    /// Stops the stores of a mapping that its user no longer lists, and begins to give them to the
+    /// server.
     pub(super) fn end_mapping(&mut self, mapping: &Arc<PageTable>, waiter: Option<&Arc<Program>>) {
         mapping.protect(&mapping.blocks);
         mapping.program.pins.remove_of_mapping(mapping.base());
-        self.faults.retain(|waiting| !Arc::ptr_eq(&waiting.mapping, mapping));
+        self.faults
+            .retain(|waiting| !Arc::ptr_eq(&waiting.mapping, mapping));
         // Its blocks may get another owner, whose stores must stay.
-        self.discards.retain(|discard| !Arc::ptr_eq(&discard.mapping, mapping));
-        self.flushes.push_back(Flush { blocks: mapping.blocks.clone(), program: waiter.cloned(), done: None });
+        self.discards
+            .retain(|discard| !Arc::ptr_eq(&discard.mapping, mapping));
+        self.flushes.push_back(Flush {
+            blocks: mapping.blocks.clone(),
+            program: waiter.cloned(),
+            done: None,
+        });
         let number = self.numbers[&mapping.registration.spec];
-        let spec = self.pages.specs.get_mut(&number).expect("the claim of a number");
+        let spec = self
+            .pages
+            .specs
+            .get_mut(&number)
+            .expect("the claim of a number");
         spec.mappings.retain(|other| !Arc::ptr_eq(other, mapping));
         match spec.mappings.first() {
             None => {
@@ -259,7 +394,8 @@ impl Uplink {
             }
             Some(first) if first.program.pid != spec.info.pid => {
                 spec.info = first.info();
-                self.announcements.push_back(ToHome::Map(number, first.info()));
+                self.announcements
+                    .push_back(ToHome::Map(number, first.info()));
             }
             Some(_) => {}
         }
@@ -273,14 +409,17 @@ impl Uplink {
                 at += 1;
                 continue;
             }
-            if self.hiding_until.is_some() || self.lease.is_none_or(|lease| lease.left().is_zero()) {
+            if self.hiding_until.is_some() || self.lease.is_none_or(|lease| lease.left().is_zero())
+            {
                 return;
             }
             let mut waiting = self.faults.remove(at);
             match self.show(&waiting) {
                 Ok(()) => {}
                 // Linux before 6.4 shows no protected pages, so a load needs the right to store.
-                Err(error) if error.kind() == io::ErrorKind::InvalidInput && !waiting.fault.stores => {
+                Err(error)
+                    if error.kind() == io::ErrorKind::InvalidInput && !waiting.fault.stores =>
+                {
                     waiting.fault = waiting.fault.with_mode(Mode::Write);
                     self.faults.insert(at, waiting);
                 }
@@ -293,12 +432,26 @@ impl Uplink {
     }
 
     /// Shows the page of a fault, and its neighbours with the same access.
-    fn show(&mut self, &WaitingFault { ref mapping, block, fault, .. }: &WaitingFault) -> io::Result<()> {
+    fn show(
+        &mut self,
+        &WaitingFault {
+            ref mapping,
+            block,
+            fault,
+            ..
+        }: &WaitingFault,
+    ) -> io::Result<()> {
         if self.cache.access(block) < fault.mode() {
-            self.write_back.note_stores(&self.cache.allow_stores(block, &mapping.blocks), Instant::now());
+            self.write_back.note_stores(
+                &self.cache.allow_stores(block, &mapping.blocks),
+                Instant::now(),
+            );
         }
         let access = self.cache.access(block);
-        let near = common(&(block.saturating_sub(AREA_BLOCKS - 1)..block + AREA_BLOCKS), &mapping.blocks);
+        let near = common(
+            &(block.saturating_sub(AREA_BLOCKS - 1)..block + AREA_BLOCKS),
+            &mapping.blocks,
+        );
         let run = range_around(block, &near, |block| self.cache.access(block) == access);
         // Those below come first, because the thread continues with its own page.
         mapping.allow(&(run.start..block), access, fault.is_protected)?;

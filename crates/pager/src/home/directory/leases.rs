@@ -1,4 +1,5 @@
-//! The time of a home: a pager without an exchange becomes expired after its lease, and is given up much later.
+//! The time of a home: a pager without an exchange becomes expired after its lease, and is given up
+//! much later.
 //!
 //! Times are counted in ticks of a thread, so a server that was suspended harms no pager.
 
@@ -19,7 +20,8 @@ pub struct LeaseRules {
     pub lease: Duration,
     /// Time after which it is given up.
     pub give_up: Duration,
-    /// Whether its writable blocks then have the bytes of the last write-back. Otherwise they are lost.
+    /// Whether its writable blocks then have the bytes of the last write-back. Otherwise they are
+    /// lost.
     pub accepts_loss: bool,
 }
 
@@ -35,7 +37,11 @@ impl Directory {
         loop {
             self.timers.check();
             let mut state = self.state.lock();
-            self.stopping.wait_while_for(&mut state, |state| !state.is_stopping, self.rules.time_of(1));
+            self.stopping.wait_while_for(
+                &mut state,
+                |state| !state.is_stopping,
+                self.rules.time_of(1),
+            );
             if state.is_stopping {
                 return;
             }
@@ -62,7 +68,10 @@ impl Directory {
         let mut has_ended = false;
         for (id, pager) in pagers {
             let is_live = self.pager_state(*id) == PagerState::Live;
-            let owes = pager.waker.is_none() || !pager.is_announced || home.awaits(*id) || pager.has_revoked();
+            let owes = pager.waker.is_none()
+                || !pager.is_announced
+                || home.awaits(*id)
+                || pager.has_revoked();
             pager.quiet_ticks += 1;
             pager.owing_ticks += u64::from(is_live && owes);
             has_ended |= is_live && pager.quiet_ticks > LEASE_TICKS;
@@ -76,7 +85,10 @@ impl Directory {
         }
         for (id, pager) in &mut state.pagers {
             if pager.quiet_ticks > LEASE_TICKS && self.pager_state(*id) == PagerState::Live {
-                let poisoned_blocks = state.home.expire(*id, pager.blocks(&self.segment), &mut self.blocks());
+                let poisoned_blocks =
+                    state
+                        .home
+                        .expire(*id, pager.blocks(&self.segment), &mut self.blocks());
                 pager.find_poisoned_areas(*id, &self.segment);
                 // Its connection ends, so it learns its standing before its next exchange.
                 pager.waker.take().iter().for_each(|waker| waker.wake());
@@ -94,7 +106,12 @@ impl Directory {
     fn expel_overdue(&self, state: &mut DirectoryState) {
         for id in self.expired_pagers(state) {
             if self.rules.time_of(state.pagers[&id].quiet_ticks) > self.rules.give_up {
-                self.expel(state, id, "it was expired for mapping.give_up", self.rules.accepts_loss);
+                self.expel(
+                    state,
+                    id,
+                    "it was expired for mapping.give_up",
+                    self.rules.accepts_loss,
+                );
             }
         }
     }
@@ -105,8 +122,17 @@ impl Directory {
             Home::recover(*id, pager.blocks(&self.segment), &mut self.blocks());
             pager.find_poisoned_areas(*id, &self.segment);
         }
-        while let Some((&id, _)) = state.pagers.iter().find(|(_, pager)| pager.token == REVOKED_TOKEN) {
-            self.expel(state, id, "the last server had begun to give it up", self.rules.accepts_loss);
+        while let Some((&id, _)) = state
+            .pagers
+            .iter()
+            .find(|(_, pager)| pager.token == REVOKED_TOKEN)
+        {
+            self.expel(
+                state,
+                id,
+                "the last server had begun to give it up",
+                self.rules.accepts_loss,
+            );
         }
     }
 
@@ -117,25 +143,47 @@ impl Directory {
         }
     }
 
-    /// Gives up the expired pagers that have writable blocks, and serves the last bytes of these. Returns their number.
+    /// Gives up the expired pagers that have writable blocks, and serves the last bytes of these.
+    /// Returns their number.
     pub(crate) fn accept_loss(&self) -> u64 {
         let mut state = self.state.lock();
         let mut writers = self.expired_pagers(&state);
         writers.retain(|_| !self.segment.is_closed_by_move());
-        writers.retain(|id| state.pagers[id].writable(*id, &self.segment).next().is_some());
-        writers.into_iter().map(|id| self.expel(&mut state, id, "the loss of its stores was accepted", true)).sum()
+        writers.retain(|id| {
+            state.pagers[id]
+                .writable(*id, &self.segment)
+                .next()
+                .is_some()
+        });
+        writers
+            .into_iter()
+            .map(|id| self.expel(&mut state, id, "the loss of its stores was accepted", true))
+            .sum()
     }
 
     /// Removes a pager that gets no grants any more. Returns the number of its writable blocks.
-    pub(super) fn expel(&self, state: &mut DirectoryState, id: PagerId, reason: &str, accepts_loss: bool) -> u64 {
+    pub(super) fn expel(
+        &self,
+        state: &mut DirectoryState,
+        id: PagerId,
+        reason: &str,
+        accepts_loss: bool,
+    ) -> u64 {
         let pager = state.pagers.remove(&id).expect("a known pager");
         // If the server is killed now, the pager must not return to a part of its blocks.
         self.segment.set_pager_token(id, REVOKED_TOKEN);
-        let accepted: Vec<u64> = pager.writable(id, &self.segment).take_while(|_| accepts_loss).collect();
-        let blocks = state.home.expel(id, pager.blocks(&self.segment), &mut self.blocks());
+        let accepted: Vec<u64> = pager
+            .writable(id, &self.segment)
+            .take_while(|_| accepts_loss)
+            .collect();
+        let blocks = state
+            .home
+            .expel(id, pager.blocks(&self.segment), &mut self.blocks());
         self.segment.set_pager_token(id, 0);
         self.blocks().set_pager_state(id, PagerState::Live);
-        accepted.into_iter().for_each(|block| _ = self.segment.unpoison(block));
+        accepted
+            .into_iter()
+            .for_each(|block| _ = self.segment.unpoison(block));
         pager.waker.iter().for_each(|waker| waker.wake());
         let machine = &*pager.machine;
         match accepts_loss {
@@ -145,19 +193,32 @@ impl Directory {
                 blocks,
                 "a pager was given up, and its blocks have their last write-back"
             ),
-            false => tracing::warn!(machine, reason, lost_blocks = blocks, "a pager was given up"),
+            false => tracing::warn!(
+                machine,
+                reason,
+                lost_blocks = blocks,
+                "a pager was given up"
+            ),
         }
         self.advance(state, None);
         blocks
     }
 
     pub(super) fn expired_pagers(&self, state: &DirectoryState) -> Vec<PagerId> {
-        state.pagers.keys().copied().filter(|id| self.pager_state(*id) != PagerState::Live).collect()
+        state
+            .pagers
+            .keys()
+            .copied()
+            .filter(|id| self.pager_state(*id) != PagerState::Live)
+            .collect()
     }
 
     /// The caller has the lock.
     pub(super) fn pager_state(&self, id: PagerId) -> PagerState {
-        match (self.segment.expired_pagers() >> id & 1, self.segment.is_lease_broken(id)) {
+        match (
+            self.segment.expired_pagers() >> id & 1,
+            self.segment.is_lease_broken(id),
+        ) {
             (0, _) => PagerState::Live,
             (_, false) => PagerState::Expired,
             (_, true) => PagerState::LeaseBroken,

@@ -1,7 +1,8 @@
 //! The thread of the server for the faults of one process.
 //!
-//! Each fault gets a pin, which recalls its blocks from other machines. The thread does not wait for one pin, because an expired
-//! pager may keep a block for minutes. It serves each fault whose pin is ready.
+//! Each fault gets a pin, which recalls its blocks from other machines. The thread does not wait
+//! for one pin, because an expired pager may keep a block for minutes. It serves each fault whose
+//! pin is ready.
 
 use std::io;
 use std::ops::Range;
@@ -20,7 +21,9 @@ use crate::areas::AREA_BLOCKS;
 use crate::event::{self, Waker};
 use crate::home::directory::Pin;
 use crate::message::Wait;
-use crate::program::{ACCESS_BYTES_MAX, Mappings, PageTable, Program, STAY_MIN, failure_reason, lost_reason};
+use crate::program::{
+    ACCESS_BYTES_MAX, Mappings, PageTable, Program, STAY_MIN, failure_reason, lost_reason,
+};
 use crate::userfault::Fault;
 
 /// Blocks that a first load makes readable. Kernels map as many pages of a file at once.
@@ -71,35 +74,58 @@ impl LocalProgram {
     }
 
     pub(super) fn oldest_wait(&self) -> Option<Wait> {
-        self.oldest_fault.lock().clone().map(|(base, since, cause)| Wait { base, time: since.elapsed(), cause })
+        self.oldest_fault
+            .lock()
+            .clone()
+            .map(|(base, since, cause)| Wait {
+                base,
+                time: since.elapsed(),
+                cause,
+            })
     }
 }
 
 impl Context {
     pub(super) fn serve_faults(&self, local: &LocalProgram) -> io::Result<()> {
-        let Some(userfault) = &local.program.userfault else { return Ok(()) };
+        let Some(userfault) = &local.program.userfault else {
+            return Ok(());
+        };
         let mut waiting: Vec<WaitingFault<'_>> = Vec::new();
         while !local.is_ending.load(Relaxed) {
             let timeout = (!waiting.is_empty()).then_some(LOOK_INTERVAL);
-            if event::wait([event::readable(&*local.waker), event::readable(userfault)], timeout)?[0] {
+            if event::wait(
+                [event::readable(&*local.waker), event::readable(userfault)],
+                timeout,
+            )?[0]
+            {
                 local.waker.reset();
             }
             self.timers.check();
             for fault in userfault.faults()? {
-                let Some((mapping, block)) = local.mappings.lock().find(fault) else { continue };
+                let Some((mapping, block)) = local.mappings.lock().find(fault) else {
+                    continue;
+                };
                 // A thread repeats its fault after each signal.
-                if !waiting.iter().any(|known| known.fault == fault && Arc::ptr_eq(&known.mapping, &mapping)) {
+                if !waiting
+                    .iter()
+                    .any(|known| known.fault == fault && Arc::ptr_eq(&known.mapping, &mapping))
+                {
                     waiting.push(self.plan(fault, mapping, block));
                 }
             }
             let mut has_moved = false;
-            let served: Vec<_> = waiting.extract_if(.., |fault| self.try_serve(fault, local, &mut has_moved)).collect();
+            let served: Vec<_> = waiting
+                .extract_if(.., |fault| self.try_serve(fault, local, &mut has_moved))
+                .collect();
             if has_moved {
                 std::thread::sleep(STAY_MIN);
             }
             drop(served);
-            let oldest = waiting.first().filter(|fault| fault.since.elapsed() >= LOOK_INTERVAL);
-            *local.oldest_fault.lock() = oldest.map(|fault| (fault.mapping.base(), fault.since, self.cause(fault)));
+            let oldest = waiting
+                .first()
+                .filter(|fault| fault.since.elapsed() >= LOOK_INTERVAL);
+            *local.oldest_fault.lock() =
+                oldest.map(|fault| (fault.mapping.base(), fault.since, self.cause(fault)));
         }
         Ok(())
     }
@@ -109,21 +135,44 @@ impl Context {
         mapping.faults.fetch_add(1, Relaxed);
         self.directory.faults.fetch_add(1, Relaxed);
         let conflicting_holders = self.directory.conflicting_holders(block, fault.mode());
-        let ahead =
-            read_ahead(&mapping.last_run.lock(), block, if fault.stores || conflicting_holders != 0 { 1 } else { LOAD_BLOCKS });
+        let ahead = read_ahead(
+            &mapping.last_run.lock(),
+            block,
+            if fault.stores || conflicting_holders != 0 {
+                1
+            } else {
+                LOAD_BLOCKS
+            },
+        );
         *mapping.last_run.lock() = ahead.clone();
         // Reading ahead disturbs only those machines that the first block disturbs anyway.
-        let is_alike = |block| self.directory.conflicting_holders(block, fault.mode()) == conflicting_holders;
+        let is_alike =
+            |block| self.directory.conflicting_holders(block, fault.mode()) == conflicting_holders;
         let mut blocks = range_around(block, &common(&ahead, &mapping.blocks), is_alike);
         if conflicting_holders != 0 && may_cross(fault) {
-            // One pin for both, because other machines could take each block while the thread waits for the other.
+            // One pin for both, because other machines could take each block while the thread waits
+            // for the other.
             blocks.end = blocks.end.max(mapping.blocks.end.min(block + 2));
         }
-        WaitingFault { fault, mapping, block, blocks, is_contested: conflicting_holders != 0, pin: None, since: Instant::now() }
+        WaitingFault {
+            fault,
+            mapping,
+            block,
+            blocks,
+            is_contested: conflicting_holders != 0,
+            pin: None,
+            since: Instant::now(),
+        }
     }
 
-    /// Returns whether the fault has ended. Sets `has_moved` if its block has come from another machine.
-    fn try_serve<'a>(&'a self, waiting: &mut WaitingFault<'a>, local: &LocalProgram, has_moved: &mut bool) -> bool {
+    /// Returns whether the fault has ended. Sets `has_moved` if its block has come from another
+    /// machine.
+    fn try_serve<'a>(
+        &'a self,
+        waiting: &mut WaitingFault<'a>,
+        local: &LocalProgram,
+        has_moved: &mut bool,
+    ) -> bool {
         let mapping = Arc::clone(&waiting.mapping);
         let has_overrun = mapping.program.has_overrun.lock();
         if mapping.is_gone.load(Relaxed) || mapping.revoked_at.lock().is_some() {
@@ -135,7 +184,11 @@ impl Context {
             return false;
         }
         let run = (waiting.blocks.clone(), waiting.fault.mode().into());
-        match waiting.pin.get_or_insert_with(|| self.directory.pin_for_fault(run, &local.waker)).state() {
+        match waiting
+            .pin
+            .get_or_insert_with(|| self.directory.pin_for_fault(run, &local.waker))
+            .state()
+        {
             PinState::Ready => {}
             // The expired pager may have only a block that is read ahead.
             PinState::Blocked(_) if waiting.blocks.end - waiting.blocks.start > 1 => {
@@ -157,12 +210,14 @@ impl Context {
             Err(error) => Some(failure_reason(&error)),
             Ok(is_served) => (!is_served).then(|| lost_reason(self.addr_of(waiting.block))),
         };
-        // The mapping stays known until the program has removed its pages, so they show no stale bytes meanwhile.
+        // The mapping stays known until the program has removed its pages, so they show no stale
+        // bytes meanwhile.
         if let Some(reason) = reason {
             *mapping.revoked_at.lock() = Some(Instant::now());
             mapping.program.revoke(mapping.base(), &reason);
         } else if waiting.is_contested {
-            self.directory.count_move(waiting.block * BLOCK_SIZE + u64::from(waiting.fault.offset()));
+            self.directory
+                .count_move(waiting.block * BLOCK_SIZE + u64::from(waiting.fault.offset()));
             *has_moved = true;
         }
         true
@@ -171,7 +226,14 @@ impl Context {
     /// Lets the program access pinned blocks. Returns `false` if that of the fault is lost.
     fn serve_fault(
         &self,
-        &WaitingFault { fault, ref mapping, block, ref blocks, is_contested, .. }: &WaitingFault<'_>,
+        &WaitingFault {
+            fault,
+            ref mapping,
+            block,
+            ref blocks,
+            is_contested,
+            ..
+        }: &WaitingFault<'_>,
     ) -> io::Result<bool> {
         let mut blocks = blocks.clone();
         if self.segment.torn_blocks() > 0 {
@@ -184,7 +246,8 @@ impl Context {
             let mut allowed = Ok(());
             if !blocks.is_empty() {
                 let grant = |blocks| allowed = mapping.allow(&blocks, fault.mode(), are_present);
-                self.segment.serve_fault(mapping.registration.number, blocks, fault.stores, grant);
+                self.segment
+                    .serve_fault(mapping.registration.number, blocks, fault.stores, grant);
             }
             allowed
         };
@@ -216,8 +279,8 @@ fn may_cross(fault: Fault) -> bool {
     u64::from(fault.offset()) > BLOCK_SIZE - ACCESS_BYTES_MAX
 }
 
-/// Blocks to ask for with `block`. Their number doubles while faults follow each other, upward or downward. `alone` is that for
-/// a fault that follows no other.
+/// Blocks to ask for with `block`. Their number doubles while faults follow each other, upward or
+/// downward. `alone` is that for a fault that follows no other.
 fn read_ahead(last: &Range<u64>, block: u64, alone: u64) -> Range<u64> {
     let len = (2 * (last.end - last.start)).min(AREA_BLOCKS);
     match block {
@@ -236,7 +299,11 @@ mod tests {
     fn scans_in_both_directions_need_few_faults() {
         for blocks in [Vec::from_iter(0..4096), Vec::from_iter((0..4096).rev())] {
             let mut last = 0..0;
-            let faults = |block: &u64| (!last.contains(block)).then(|| last = read_ahead(&last, *block, 1)).is_some();
+            let faults = |block: &u64| {
+                (!last.contains(block))
+                    .then(|| last = read_ahead(&last, *block, 1))
+                    .is_some()
+            };
             assert_eq!(blocks.into_iter().filter(faults).count(), 24);
         }
     }

@@ -17,7 +17,7 @@ use mcomp_wire::mapping::Mode;
 use super::Context;
 use super::faults::LocalProgram;
 use crate::event;
-use crate::message::{ProgramMessage, PagerMessage, PinReply, Registration};
+use crate::message::{PagerMessage, PinReply, ProgramMessage, Registration};
 use crate::pins::pin_time;
 use crate::program::{PageTable, Program, lost_reason};
 
@@ -43,14 +43,16 @@ impl Context {
             return Ok(());
         }
         let served = std::thread::scope(|scope| {
-            // Faults have another thread, because one may wait for the end of a pin. It starts before a mapping is
-            // known: without threads, the program waits and tries again.
-            Builder::new().name("map-faults".to_owned()).spawn_scoped(scope, || {
-                if let Err(error) = self.serve_faults(&local) {
-                    tracing::debug!(%error, "faults cannot be read");
-                    program.channel.close();
-                }
-            })?;
+            // Faults have another thread, because one may wait for the end of a pin. It starts
+            // before a mapping is known: without threads, the program waits and tries again.
+            Builder::new()
+                .name("map-faults".to_owned())
+                .spawn_scoped(scope, || {
+                    if let Err(error) = self.serve_faults(&local) {
+                        tracing::debug!(%error, "faults cannot be read");
+                        program.channel.close();
+                    }
+                })?;
             let served = self.handle_messages(&local);
             program.pins.clear();
             local.end_faults();
@@ -59,13 +61,19 @@ impl Context {
         let mappings = std::mem::take(&mut *local.mappings.lock());
         // The program of a server that stops goes on, as after a kill.
         let is_stopping = self.programs.is_stopping();
-        mappings.iter().filter(|_| !is_stopping).for_each(|mapping| self.take_back(mapping));
+        mappings
+            .iter()
+            .filter(|_| !is_stopping)
+            .for_each(|mapping| self.take_back(mapping));
         self.programs.disconnect(program);
         self.directory.withhold_missing();
         self.timers.forget(program, None);
         program.channel.close();
         let sessions = mappings.sessions();
-        if let Some(close) = self.close_session.get().filter(|_| !is_stopping && !sessions.is_empty())
+        if let Some(close) = self
+            .close_session
+            .get()
+            .filter(|_| !is_stopping && !sessions.is_empty())
             && program.await_exit()
         {
             sessions.into_iter().for_each(close);
@@ -74,7 +82,9 @@ impl Context {
     }
 
     fn handle_messages(&self, local: &LocalProgram) -> io::Result<()> {
-        local.program.notify(&PagerMessage::Welcome { patience: PATIENCE });
+        local
+            .program
+            .notify(&PagerMessage::Welcome { patience: PATIENCE });
         loop {
             match local.program.receive_message()? {
                 Some((message, mut files)) => self.handle_message(local, message, files.pop())?,
@@ -84,18 +94,27 @@ impl Context {
         }
     }
 
-    fn handle_message(&self, local: &LocalProgram, message: ProgramMessage, file: Option<OwnedFd>) -> io::Result<()> {
+    fn handle_message(
+        &self,
+        local: &LocalProgram,
+        message: ProgramMessage,
+        file: Option<OwnedFd>,
+    ) -> io::Result<()> {
         let program = &local.program;
         match message {
             ProgramMessage::Open { base, blocks } => {
-                self.send_segment(program, base, &blocks).unwrap_or_else(|reason| program.revoke(base, &reason));
+                self.send_segment(program, base, &blocks)
+                    .unwrap_or_else(|reason| program.revoke(base, &reason));
             }
             ProgramMessage::Register(registration @ Registration { base, .. }) => {
-                self.register(local, registration).unwrap_or_else(|reason| program.revoke(base, &reason));
+                self.register(local, registration)
+                    .unwrap_or_else(|reason| program.revoke(base, &reason));
             }
             ProgramMessage::Pin { base, pin, blocks } => {
                 let mapping = local.mappings.lock().get(base).cloned();
-                let reply = mapping.map_or(PinReply::Rejected, |mapping| self.pin_pages(&mapping, pin, &blocks));
+                let reply = mapping.map_or(PinReply::Rejected, |mapping| {
+                    self.pin_pages(&mapping, pin, &blocks)
+                });
                 program.notify(&PagerMessage::Pinned { base, pin, reply });
             }
             ProgramMessage::Unpin(pin) => program.pins.remove(pin),
@@ -118,49 +137,89 @@ impl Context {
     }
 
     /// Gives a program the file of the segment, with the locks of a new mapping.
-    fn send_segment(&self, program: &Program, base: u64, blocks: &Range<u64>) -> Result<(), String> {
+    fn send_segment(
+        &self,
+        program: &Program,
+        base: u64,
+        blocks: &Range<u64>,
+    ) -> Result<(), String> {
         if blocks.is_empty() || blocks.end > self.segment.blocks() {
-            return Err(format!("blocks {blocks:?} are outside of the server's memory"));
+            return Err(format!(
+                "blocks {blocks:?} are outside of the server's memory"
+            ));
         }
         let opened = self.segment.open_data(blocks, program.is_plain());
-        let DataFile { file, offset, number } = opened.map_err(|error| error.to_string())?;
-        program.channel.send_with(&PagerMessage::File { base, offset, number, cache_bytes: None }, &[file.as_fd()]);
+        let DataFile {
+            file,
+            offset,
+            number,
+        } = opened.map_err(|error| error.to_string())?;
+        program.channel.send_with(
+            &PagerMessage::File {
+                base,
+                offset,
+                number,
+                cache_bytes: None,
+            },
+            &[file.as_fd()],
+        );
         Ok(())
     }
 
-    /// Admits a mapping, or returns the reason against it. One that has pages stays known until its program has removed them.
+    /// Admits a mapping, or returns the reason against it. One that has pages stays known until its
+    /// program has removed them.
     fn register(&self, local: &LocalProgram, registration: Registration) -> Result<(), String> {
-        if !self.segment.has_mapping(registration.number).unwrap_or(false) {
-            return Err(format!("the segment has no mapping {}", registration.number));
+        if !self
+            .segment
+            .has_mapping(registration.number)
+            .unwrap_or(false)
+        {
+            return Err(format!(
+                "the segment has no mapping {}",
+                registration.number
+            ));
         }
-        let mapping = local.mappings.lock().add(&local.program, registration, self.segment.k_bytes())?;
+        let mapping =
+            local
+                .mappings
+                .lock()
+                .add(&local.program, registration, self.segment.k_bytes())?;
         // Known first: a change of the rules is then seen here, or revokes this mapping.
         let specs = self.programs.add(Arc::clone(&mapping));
         if self.timers.has_expired(&local.program) {
             mapping.protect(&mapping.blocks);
         }
-        let checked = self.check(&mapping, specs).and_then(|()| self.admit_plain(&mapping));
+        let checked = self
+            .check(&mapping, specs)
+            .and_then(|()| self.admit_plain(&mapping));
         checked.inspect_err(|_| *mapping.revoked_at.lock() = Some(Instant::now()))?;
         mapping.admit();
         Ok(())
     }
 
-    /// Returns the reason if a mapping is not possible. `specs` is their number if the mapping has added one.
+    /// Returns the reason if a mapping is not possible. `specs` is their number if the mapping has
+    /// added one.
     fn check(&self, mapping: &PageTable, specs: Option<usize>) -> Result<(), String> {
         self.await_move()?;
         if self.segment.is_restoring() {
             return Err("a restore has begun and not ended".to_owned());
         }
         if specs.is_some_and(|specs| specs > MAX_MAPPING_SPECS) {
-            return Err(format!("programs map {MAX_MAPPING_SPECS} different ranges of the server already: end some"));
+            return Err(format!(
+                "programs map {MAX_MAPPING_SPECS} different ranges of the server already: end some"
+            ));
         }
         self.directory.check(&mapping.registration.spec)
     }
 
-    /// Waits until an undecided move lets the memory open. The mapping has its file lock, so no move closes it afterwards.
+    /// Waits until an undecided move lets the memory open. The mapping has its file lock, so no
+    /// move closes it afterwards.
     fn await_move(&self) -> Result<(), String> {
         while self.segment.is_closed_by_move() {
-            let has_left = matches!(self.segment.move_gate().stage, MoveStage::Gone | MoveStage::Incoming);
+            let has_left = matches!(
+                self.segment.move_gate().stage,
+                MoveStage::Gone | MoveStage::Incoming
+            );
             if has_left || self.programs.is_stopping() {
                 return Err("its server moves to another machine".to_owned());
             }
@@ -169,26 +228,39 @@ impl Context {
         Ok(())
     }
 
-    /// Brings the blocks of a plain mapping home for good, or returns the reason against the mapping.
+    /// Brings the blocks of a plain mapping home for good, or returns the reason against the
+    /// mapping.
     fn admit_plain(&self, mapping: &PageTable) -> Result<(), String> {
-        let PageTable { program, registration, blocks, .. } = mapping;
+        let PageTable {
+            program,
+            registration,
+            blocks,
+            ..
+        } = mapping;
         if !program.is_plain() {
             return Ok(());
         }
-        let needs_userfault = |what| format!("{what}, and this program has no userfaultfd: see `mcomp doctor`");
+        let needs_userfault =
+            |what| format!("{what}, and this program has no userfaultfd: see `mcomp doctor`");
         if registration.spec.fence.is_some() {
             return Err(needs_userfault("the memory is mapped with a fence"));
         }
         if !self.directory.keep_at_home(mapping) {
             return Err(needs_userfault("another machine or user maps the memory"));
         }
-        drop(self.directory.pin(vec![(blocks.clone(), Need::Write)]).map_err(|error| error.to_string())?);
+        drop(
+            self.directory
+                .pin(vec![(blocks.clone(), Need::Write)])
+                .map_err(|error| error.to_string())?,
+        );
         if let Some(lost) = blocks.clone().find(|block| self.segment.is_torn(*block)) {
             return Err(lost_reason(self.addr_of(lost)));
         }
         self.segment.mark_changed(blocks.clone());
         self.programs.note_plain(blocks);
-        let freed = blocks.clone().filter(|block| self.segment.block_use(*block) == BlockUse::Freed);
+        let freed = blocks
+            .clone()
+            .filter(|block| self.segment.block_use(*block) == BlockUse::Freed);
         freed.for_each(|block| self.segment.set_block_use(block, BlockUse::Plain));
         let pid = program.pid;
         let addr = self.addr_of(blocks.start);
@@ -203,16 +275,19 @@ impl Context {
     fn pin_pages(&self, mapping: &PageTable, pin: u64, blocks: &Range<u64>) -> PinReply {
         let mut blocks = common(blocks, &mapping.blocks);
         let pins = &mapping.program.pins;
-        // Added first: a thread that takes a block back either waits for the pin, or makes the check fail.
+        // Added first: a thread that takes a block back either waits for the pin, or makes the
+        // check fail.
         let time = pin_time(self.directory.lease());
         pins.add(pin, mapping.base(), blocks.clone(), time);
         let is_granted = |block| self.directory.conflicting_holders(block, Mode::Write) != 0;
         let reply = if self.is_cutting.load(SeqCst) {
             self.has_waiting_pin.store(true, Relaxed);
             PinReply::AfterCut
-        } else if blocks
-            .all(|block| self.segment.stays_exported(block, mapping.registration.number) && !is_granted(block))
-        {
+        } else if blocks.all(|block| {
+            self.segment
+                .stays_exported(block, mapping.registration.number)
+                && !is_granted(block)
+        }) {
             return PinReply::Granted(time);
         } else {
             PinReply::Rejected

@@ -1,0 +1,2 @@
+# Rules for ast-grep, which scripts/lint runs.
+ruleDirs: [scripts/lints]

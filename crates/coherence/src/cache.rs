@@ -1,4 +1,5 @@
-//! The side of a pager: the blocks that its machine has of one home.
+//! The pager's side of the coherence protocol: which blocks this machine has cached from one home
+//! server, and which messages it has to send there next.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -6,65 +7,68 @@ use std::ops::Range;
 use mcomp_wire::limits::{MAX_PAGER_BLOCKS, MAX_PAGER_FETCHES};
 use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, ToHome, Transfer};
 
-use crate::mutant::{self, Mutant};
-use crate::{Violation, check_run, common, overlap, range_around, range_while};
+use crate::mutant;
+use crate::{Violation, check_range, common, overlap, range_around, range_while};
 
-/// Pages of a cache, and the page tables of the programs that map them.
+/// The memory behind a [`Cache`]: the cached pages, and the page tables of the programs that map
+/// them.
 pub trait Pages {
-    /// Failure of the system. The cache must not be used after it.
+    /// An operating system failure. The cache must not be used after one.
     type Error;
 
-    /// Stops all stores to the blocks. When it returns, none is under way.
+    /// Write-protects the blocks in all programs. When this returns, no store to them is in
+    /// progress.
     fn protect(&mut self, blocks: &Range<u64>);
-    /// Appends the contents of the blocks.
+    /// Appends the contents of the blocks to `out`.
     fn read(&mut self, blocks: &Range<u64>, out: &mut Vec<u8>) -> Result<(), Self::Error>;
-    /// Takes the blocks from all programs, and frees their memory.
+    /// Unmaps the blocks from all programs and frees their memory.
     fn discard(&mut self, blocks: &Range<u64>) -> Result<(), Self::Error>;
 }
 
-/// Rights of a pager to the blocks of one home, and its next exchange.
+/// A pager's access rights to the blocks of one home server, and the next batch of messages
+/// (*exchange*) to send there.
 ///
-/// The caller adds messages with [`Cache::reply_to_recalls`], [`Cache::return_blocks`],
-/// [`Cache::return_discarded`], [`Cache::write_back`] and [`Cache::fetch`], or after a stop with
-/// [`Cache::return_saved`]. It sends [`Cache::exchange`], and adds no more before
-/// [`Cache::confirm`] or [`Cache::disconnect`].
+/// The caller builds the batch with [`Cache::reply_to_recalls`], [`Cache::return_blocks`],
+/// [`Cache::return_discarded`], [`Cache::write_back`] and [`Cache::fetch`], or with
+/// [`Cache::return_saved`] while access is suspended. It then sends [`Cache::exchange`], and must
+/// not add anything until it has called [`Cache::confirm`] or [`Cache::disconnect`].
 ///
 /// Invariants, asserted when a message is added and in [`Cache::exchange`]:
-/// - The reply to a recall follows the return of its blocks (rule 1).
-/// - A block leaves with its bytes exactly if programs could store to it since it last left, and it
-///   was not discarded.
-/// - A new fetch has no block of another fetch, and none whose return is unconfirmed (rule 3).
+/// - A recall is acknowledged only after its blocks have been returned.
+/// - A returned block carries its bytes if and only if it is dirty and wasn't discarded.
+/// - A new fetch overlaps neither another fetch nor an unconfirmed return.
 /// - An exchange carries at most [`MAX_PAGER_BLOCKS`] blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Cache {
     held: BTreeMap<u64, Held>,
-    /// Fetches without a reply. They have no block in common.
+    /// Fetches that the home hasn't answered yet. They never overlap.
     fetches: Vec<Fetch>,
-    /// Recalls without a reply, the oldest first.
+    /// Recalls that we haven't acknowledged yet, oldest first.
     recalls: VecDeque<Recall>,
     messages: Vec<ToHome>,
-    /// Contents of the blocks that `messages` carry.
+    /// The contents of the blocks that `messages` return, concatenated in message order.
     bytes: Vec<u8>,
-    /// Contents of the changed blocks from a stop until their return. `None` while the cache is in
-    /// use.
+    /// The dirty blocks that we saved when suspending access, until we have returned them to the
+    /// home. `None` unless access is suspended.
     saved: Option<BTreeMap<u64, Box<[u8]>>>,
-    /// Start and end of each discarded run whose return is in no exchange yet. Its blocks are
-    /// neither held nor fetched.
+    /// Discarded block ranges (start to end) that we have yet to report to the home. These blocks
+    /// are neither cached nor being fetched.
     discarded: BTreeMap<u64, u64>,
-    /// Whether the home may list this pager as the writer of blocks that are not in `held`: after a
-    /// lost grant, or a stop.
+    /// Whether the home might list us as the writer of blocks that aren't in `held`. That happens
+    /// if a grant was lost with its connection, or after we suspended access.
     may_have_other_rights: bool,
 }
 
-/// A block in the cache.
+/// The state of one cached block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Held {
     mode: Mode,
-    /// Whether programs could store to it since its bytes were last copied for the home.
+    /// Whether programs have had write access since we last copied the block for the home. We don't
+    /// see individual stores, so a writable page counts as dirty.
     is_dirty: bool,
-    /// Whether it came for a load, and was not given since. Only such blocks are a sign of a scan.
-    /// Otherwise the owner of one half of a grid would take 1 MiB of the other half with each row
-    /// of the border.
+    /// Whether the block was fetched for reading and hasn't been recalled or written back since.
+    /// Read-ahead treats only such blocks as evidence of a scan. Otherwise, a program that owns
+    /// half of a grid would pull in 1 MiB of the other half whenever it reads a boundary row.
     is_loaded: bool,
 }
 
@@ -75,26 +79,28 @@ const NOT_HELD: Held = Held {
 };
 
 impl Cache {
-    /// Right of this pager to a block.
+    /// Returns the access to a block that the home has granted to this pager.
     pub fn mode(&self, block: u64) -> Mode {
         self.held(block).mode
     }
 
-    /// Access to a block that programs may have. It is less than the right after a write-back,
-    /// until [`Cache::allow_stores`].
+    /// Returns the access that programs should currently have in their page tables. After a
+    /// write-back, this is read-only even though we still hold the block for writing, so that the
+    /// next store faults and [`Cache::allow_stores`] marks the block dirty again.
     pub fn access(&self, block: u64) -> Mode {
         let Held { mode, is_dirty, .. } = self.held(block);
         if is_dirty { mode } else { mode.min(Mode::Read) }
     }
 
-    /// Whether any of these blocks has at least this right.
+    /// Whether we hold any of these blocks with at least the given access.
     pub fn holds_any(&self, blocks: &Range<u64>, mode: Mode) -> bool {
         self.held
             .range(blocks.clone())
             .any(|(_, held)| held.mode >= mode)
     }
 
-    /// Whether any of these blocks may have stores that no exchange has.
+    /// Whether any of these blocks is dirty. Blocks stop being dirty once they are copied into an
+    /// outgoing batch.
     pub fn is_any_dirty(&self, blocks: &Range<u64>) -> bool {
         self.held
             .range(blocks.clone())
@@ -106,13 +112,14 @@ impl Cache {
         self.held.len() as u64
     }
 
-    /// Whether this pager may have stores that the home lacks.
+    /// Whether this pager might have stores that haven't reached the home yet.
     pub fn has_changes(&self) -> bool {
         let has_saved = self.saved.as_ref().is_some_and(|saved| !saved.is_empty());
         has_saved || !self.bytes.is_empty() || self.is_any_dirty(&(0..u64::MAX))
     }
 
-    /// Whether the home may lose blocks if it gives this pager up.
+    /// Whether the home might list this pager as the writer of some block, which would be lost if
+    /// the pager were expelled.
     pub fn may_be_writer(&self) -> bool {
         let has_rights = self.may_have_other_rights || self.has_discarded();
         has_rights || self.has_changes() || self.holds_any(&(0..u64::MAX), Mode::Write)
@@ -123,29 +130,32 @@ impl Cache {
         !self.discarded.is_empty()
     }
 
-    /// Whether a fetch waits for its reply.
+    /// Whether any fetch is still waiting for the home's reply.
     pub fn has_fetches(&self) -> bool {
         !self.fetches.is_empty()
     }
 
-    /// Whether a recall waits for its reply.
+    /// Whether we still have to acknowledge a recall.
     pub fn has_recalls(&self) -> bool {
         !self.recalls.is_empty()
     }
 
-    /// Whether the cache is between a stop and the confirmation of its return.
+    /// Whether access is suspended. That lasts from [`Cache::suspend`] until the home confirms that
+    /// we have rejoined or detached.
     pub fn is_suspended(&self) -> bool {
         self.saved.is_some()
     }
 
-    /// Blocks to fetch for a fault at `block`, which is one of them.
+    /// Returns the range to fetch for a page fault at `block`, including read-ahead.
     ///
-    /// Suppose that a program has loaded blocks 10, 12, 14 and 15, and now loads block 16. Half of
-    /// the 8 blocks below are cached, and fewer than half of the 16. So the result is the 8 blocks
-    /// from 16 up. For a store, all blocks of the window must be writable. This needs no state, so
-    /// it works for any number of interleaved scans, upward and downward.
+    /// Suppose that a program has read blocks 10, 12, 14 and 15, and now faults at block 16. Half
+    /// of the preceding 8 blocks are cached, but fewer than half of the preceding 16, so we fetch 8
+    /// blocks starting at 16. For a write fault, all the preceding blocks must be writable. Because
+    /// the heuristic looks only at the cache contents, it handles any number of interleaved scans,
+    /// in either direction.
     pub fn read_ahead(&self, block: u64, mode: Mode) -> Range<u64> {
-        // A recall waits behind the grants of all fetches, so they share two frames.
+        // The home's recalls queue up behind its grants on the same connection. To bound that
+        // delay, we limit the read-ahead of all outstanding fetches to two frames' worth of blocks.
         let asked: u64 = self
             .fetches
             .iter()
@@ -160,22 +170,24 @@ impl Cache {
         }
     }
 
-    /// Counts a writable block as changed, and its neighbours in `within` if programs store in
-    /// sequence. The caller lets programs store to the returned blocks.
+    /// Marks a block that we hold for writing as dirty, after a write fault. If programs are
+    /// writing sequentially, this includes the following blocks in `within`, to save them further
+    /// faults. The caller must make the returned range writable.
     pub fn allow_stores(&mut self, block: u64, within: &Range<u64>) -> Range<u64> {
         assert_eq!(self.mode(block), Mode::Write, "a store to block {block}");
         let ahead = common(
             &self.window(block, MAX_PAGER_BLOCKS, 1, |held| held.is_dirty),
             within,
         );
-        let run = range_around(block, &ahead, |block| self.mode(block) == Mode::Write);
-        self.held
-            .range_mut(run.clone())
-            .for_each(|(_, held)| held.is_dirty = true);
-        run
+        let range = range_around(block, &ahead, |block| self.mode(block) == Mode::Write);
+        for (_, held) in self.held.range_mut(range.clone()) {
+            held.is_dirty = true;
+        }
+        range
     }
 
-    /// Whether a block lacks this right, and is not on its way in either direction.
+    /// Whether we need to fetch a block to get this access, and can do so now. We can't while the
+    /// block is already being fetched or returned, or while access is suspended.
     pub fn may_fetch(&self, block: u64, mode: Mode) -> bool {
         self.mode(block) < mode
             && !self.is_fetched(block)
@@ -183,48 +195,30 @@ impl Cache {
             && !self.is_suspended()
     }
 
-    /// Asks for the block `needed`, and for the others of `blocks` as far as possible. It does
-    /// nothing if the block is on its way in either direction, so call it again after each
-    /// exchange. `offset` is the accessed byte of the block.
+    /// Fetches the block `needed`, and as much of the read-ahead range `blocks` as possible.
+    /// `offset` is the faulting byte within the needed block.
+    ///
+    /// This does nothing if the needed block is already being fetched or returned, so call it again
+    /// after each exchange.
     pub fn fetch(&mut self, needed: u64, blocks: &Range<u64>, mode: Mode, offset: u16) {
         if !self.may_fetch(needed, mode) || self.fetches.len() >= MAX_PAGER_FETCHES {
             return;
         }
-        self.fetch_run(
-            needed,
-            blocks,
-            Fetch {
-                blocks: 0..0,
-                mode,
-                has_copy: false,
-                offset,
-                needed: Some(needed),
-            },
-        );
+        self.fetch_range(needed, blocks, mode, offset, Some(needed));
         let mut rest = blocks.clone();
-        // The other half of the fetches is for faults.
+        // Read-ahead may use only half of the allowed fetches. We keep the rest for page faults.
         while self.fetches.len() < MAX_PAGER_FETCHES / 2
             && let Some(first) = rest.find(|block| self.may_fetch(*block, mode))
         {
-            self.fetch_run(
-                first,
-                &(first..rest.end),
-                Fetch {
-                    blocks: 0..0,
-                    mode,
-                    has_copy: false,
-                    offset,
-                    needed: None,
-                },
-            );
+            self.fetch_range(first, &(first..rest.end), mode, offset, None);
         }
     }
 
-    /// Takes a grant. The caller stores its bytes before a program accesses them. Returns the fetch
-    /// that it ends.
+    /// Handles a grant from the home and returns the fetch that it answers. The caller must put the
+    /// granted bytes into the cache before it lets a program access them.
     pub fn granted(&mut self, grant: &Transfer) -> Result<Fetch, Violation> {
         let fetch = self.end_fetch(grant.blocks.start)?;
-        check_run(&grant.blocks, fetch.blocks.end)?;
+        check_range(&grant.blocks, fetch.blocks.end)?;
         let held = if grant.has_bytes {
             Mode::None
         } else {
@@ -254,28 +248,31 @@ impl Cache {
         Ok(fetch)
     }
 
-    /// Ends the fetch of a block, because its reply has come.
+    /// Removes and returns the outstanding fetch that contains `block`, once the home has answered
+    /// it.
     pub fn end_fetch(&mut self, block: u64) -> Result<Fetch, Violation> {
-        let at = self
+        let position = self
             .fetches
             .iter()
             .position(|fetch| fetch.blocks.contains(&block));
-        Ok(self
-            .fetches
-            .remove(at.ok_or(Violation("a reply without a fetch"))?))
+        let position = position.ok_or(Violation("a reply without a fetch"))?;
+        Ok(self.fetches.remove(position))
     }
 
-    /// Takes a recall. A stopped cache ignores it, because its return replies to all recalls.
+    /// Queues a recall from the home. While access is suspended we ignore recalls, because
+    /// rejoining releases all our blocks anyway.
     pub fn recall(&mut self, recall: Recall) -> Result<(), Violation> {
-        check_run(&recall.blocks, u64::MAX)?;
-        if !self.is_suspended() || mutant::active() == Mutant::SuspendedReplies {
+        check_range(&recall.blocks, u64::MAX)?;
+        let must_reply = !self.is_suspended();
+        mutant!(SuspendedReplies, must_reply = true);
+        if must_reply {
             self.recalls.push_back(recall);
         }
         Ok(())
     }
 
-    /// Replies to recalls in their order, while `may_go` accepts their blocks and the exchange has
-    /// room.
+    /// Returns the recalled blocks and acknowledges the recalls, oldest first. Stops at the first
+    /// recall whose blocks `may_go` wants to keep for now, or when the outgoing batch is full.
     pub fn reply_to_recalls<P: Pages>(
         &mut self,
         may_go: impl Fn(&Range<u64>) -> bool,
@@ -302,54 +299,52 @@ impl Cache {
         Ok(())
     }
 
-    /// Returns blocks without a recall, as far as the exchange has room. `blocks` becomes the rest.
+    /// Voluntarily returns blocks to the home, keeping at most the access `keeps`. Stops when the
+    /// outgoing batch is full, and leaves the unprocessed remainder in `blocks`.
     pub fn return_blocks<P: Pages>(
         &mut self,
         blocks: &mut Range<u64>,
         keeps: Mode,
         pages: &mut P,
     ) -> Result<(), P::Error> {
-        self.lower(
-            blocks,
-            |_| keeps,
-            mutant::active() == Mutant::EvictFetched,
-            pages,
-        )
+        let is_recall = false;
+        mutant!(EvictFetched, is_recall = true);
+        self.lower(blocks, |_| keeps, is_recall, pages)
     }
 
-    /// Sends the bytes of changed blocks, and keeps the right to store to them. Writable blocks
-    /// that are unchanged become copies. This goes as far as the exchange has room, and `blocks`
-    /// becomes the rest.
+    /// Writes back the dirty blocks while keeping write access to them. Writable blocks that are
+    /// still clean from the previous write-back are downgraded to read-only. Stops when the
+    /// outgoing batch is full, and leaves the unprocessed remainder in `blocks`.
     pub fn write_back<P: Pages>(
         &mut self,
         blocks: &mut Range<u64>,
         pages: &mut P,
     ) -> Result<(), P::Error> {
-        self.lower(
-            blocks,
-            |held| {
-                if held.is_dirty {
-                    Mode::Write
-                } else {
-                    Mode::Read
-                }
-            },
-            false,
-            pages,
-        )
+        let keeps = |held: Held| {
+            if held.is_dirty {
+                Mode::Write
+            } else {
+                Mode::Read
+            }
+        };
+        self.lower(blocks, keeps, false, pages)
     }
 
-    /// Frees the first run of cached blocks with its changes, and all saved blocks. `blocks`
-    /// becomes the rest.
+    /// Drops the first contiguous cached range in `blocks` without writing it back, and leaves the
+    /// unprocessed remainder in `blocks`. Any of the blocks that were saved by [`Cache::suspend`]
+    /// are dropped too.
     ///
-    /// A copy stays while a fetch relies on it. An unconfirmed message keeps its bytes.
+    /// A read-only copy is kept while its upgrade is being fetched, because that grant won't
+    /// include the bytes. Bytes that are already in an unconfirmed message are still sent.
     pub fn discard<P: Pages>(
         &mut self,
         blocks: &mut Range<u64>,
         pages: &mut P,
     ) -> Result<(), P::Error> {
         if let Some(saved) = &mut self.saved {
-            saved.extract_if(blocks.clone(), |_, _| true).for_each(drop);
+            while let Some((&block, _)) = saved.range(blocks.clone()).next() {
+                saved.remove(&block);
+            }
         }
         let Some((&first, _)) = self
             .held
@@ -360,83 +355,90 @@ impl Cache {
             return Ok(());
         };
         let may_go = |block| self.held.contains_key(&block) && !self.is_fetched(block);
-        let run = range_while(&(first..blocks.end.min(first + MAX_PAGER_BLOCKS)), may_go);
-        pages.discard(&run)?;
-        run.clone().for_each(|block| _ = self.held.remove(&block));
-        self.discarded.insert(run.start, run.end);
-        blocks.start = run.end;
+        let range = range_while(&(first..blocks.end.min(first + MAX_PAGER_BLOCKS)), may_go);
+        pages.discard(&range)?;
+        for block in range.clone() {
+            self.held.remove(&block);
+        }
+        self.discarded.insert(range.start, range.end);
+        blocks.start = range.end;
         Ok(())
     }
 
-    /// Returns discarded blocks without their bytes, as far as the exchange has room.
+    /// Tells the home that we no longer hold the discarded blocks, as far as the outgoing batch has
+    /// room.
     pub fn return_discarded(&mut self) {
-        while self.has_discarded() && self.room() > 0 {
-            let blocks = self
-                .discarded
-                .pop_first()
-                .map(|(start, end)| start..end)
-                .expect("a run");
+        while self.room() > 0
+            && let Some((start, end)) = self.discarded.pop_first()
+        {
             self.messages.push(ToHome::Return(Transfer {
-                blocks,
+                blocks: start..end,
                 mode: Mode::None,
                 has_bytes: false,
             }));
         }
     }
 
-    /// Takes all blocks from the programs, and saves the changed ones for [`Cache::return_saved`].
+    /// Suspends access: unmaps all blocks from the programs, and saves the dirty ones for
+    /// [`Cache::return_saved`].
     ///
     /// # Panics
-    /// If a fetch waits for its reply, or if a message is neither confirmed nor left by
-    /// [`Cache::disconnect`].
+    /// If the connection is still in use. Call [`Cache::disconnect`] first, unless all fetches are
+    /// answered and all messages confirmed.
     pub fn suspend<P: Pages>(&mut self, pages: &mut P) -> Result<(), P::Error> {
-        assert_eq!(self.fetches, [], "a grant could follow the stop");
-        // An expired pager must keep no right, and the home takes no newer bytes after a message
-        // that keeps none.
+        assert_eq!(
+            self.fetches,
+            [],
+            "a grant could arrive after access is suspended"
+        );
+        // We can't simply resend an unconfirmed write-back later. An expired pager isn't allowed to
+        // keep write access, and if the message gave that up, the home would ignore the newer bytes
+        // that follow. So we merge its bytes into the saved blocks instead.
         self.save_unconfirmed();
         self.recalls.clear();
         self.may_have_other_rights |=
             self.has_discarded() || self.holds_any(&(0..u64::MAX), Mode::Write);
         self.discarded.clear();
         let (dirty, clean): (Vec<_>, Vec<_>) = self
-            .runs()
+            .ranges()
             .into_iter()
-            .partition(|run| self.held(run.start).is_dirty);
-        dirty.iter().for_each(|run| pages.protect(run));
-        // These come first, because copying the others takes long.
-        if mutant::active() != Mutant::SuspendKeepsCopies {
-            clean.iter().try_for_each(|run| pages.discard(run))?;
+            .partition(|range| self.held(range.start).is_dirty);
+        for range in &dirty {
+            pages.protect(range);
+        }
+
+        // The lease is about to expire, so we drop the clean blocks before the slow work of copying
+        // the dirty ones.
+        mutant!(SuspendKeepsCopies, clean = Vec::new());
+        for range in &clean {
+            pages.discard(range)?;
         }
         let mut bytes = Vec::new();
-        for run in dirty {
+        for range in dirty {
             bytes.clear();
-            pages.read(&run, &mut bytes)?;
-            pages.discard(&run)?;
-            if mutant::active() != Mutant::SuspendDropsChanges {
-                self.save(run, &bytes);
-            }
+            pages.read(&range, &mut bytes)?;
+            pages.discard(&range)?;
+            mutant!(SuspendDropsChanges, continue);
+            self.save(range, &bytes);
         }
         self.held.clear();
         Ok(())
     }
 
-    /// Returns the blocks that a stop has saved, as far as the exchange has room. After all of them
-    /// it adds `last`, which is [`ToHome::Rejoin`] or [`ToHome::Detach`]. The confirmation of that
-    /// message ends the stop.
+    /// Returns the dirty blocks that [`Cache::suspend`] saved, as far as the outgoing batch has
+    /// room. After the final block, it appends `last`, which is [`ToHome::Rejoin`] or
+    /// [`ToHome::Detach`]. The suspension is over once the home confirms that message.
     pub fn return_saved(&mut self, last: ToHome) {
         let mut room = self.room();
         let Some(saved) = &mut self.saved else { return };
-        if mutant::active() == Mutant::RejoinFirst {
-            self.messages.push(last.clone());
-        }
+        mutant!(RejoinFirst, self.messages.push(last.clone()));
         while room > 0
             && let Some((&first, _)) = saved.first_key_value()
         {
             let blocks = range_while(&(first..first + room), |block| saved.contains_key(&block));
-            blocks
-                .clone()
-                .filter_map(|block| saved.remove(&block))
-                .for_each(|bytes| self.bytes.extend_from_slice(&bytes));
+            for (_, bytes) in saved.extract_if(blocks.clone(), |_, _| true) {
+                self.bytes.extend_from_slice(&bytes);
+            }
             room -= blocks.end - blocks.start;
             self.messages.push(ToHome::Return(Transfer {
                 blocks,
@@ -449,17 +451,17 @@ impl Cache {
         }
     }
 
-    /// Number of blocks that the next exchange can still give.
+    /// Number of blocks that still fit into the outgoing batch. A message without bytes counts as
+    /// one block.
     pub fn room(&self) -> u64 {
-        MAX_PAGER_BLOCKS.saturating_sub(
-            self.messages
-                .iter()
-                .map(|message| message.carried_blocks().max(1))
-                .sum(),
-        )
+        let mut used = 0;
+        for message in &self.messages {
+            used += message.carried_blocks().max(1);
+        }
+        MAX_PAGER_BLOCKS.saturating_sub(used)
     }
 
-    /// Messages of the next exchange, and the bytes that they carry.
+    /// Returns the outgoing batch: its messages, and the block contents that they carry.
     pub fn exchange(&self) -> (&[ToHome], &[u8]) {
         let carried: u64 = self.messages.iter().map(Message::carried_blocks).sum();
         assert!(
@@ -469,7 +471,7 @@ impl Cache {
         (&self.messages, &self.bytes)
     }
 
-    /// Ends an exchange whose reply has come.
+    /// Clears the outgoing batch after the home has confirmed it.
     pub fn confirm(&mut self) {
         if matches!(self.messages.last(), Some(ToHome::Rejoin | ToHome::Detach)) {
             self.saved = None;
@@ -479,15 +481,13 @@ impl Cache {
         self.bytes.clear();
     }
 
-    /// Forgets the state of a broken connection. The next exchange gives the same blocks again.
-    /// Returns the fetches that get no reply.
+    /// Resets the per-connection state after the connection broke. Unconfirmed returns stay in the
+    /// outgoing batch, to be resent. Returns the fetches that will now never be answered.
     pub fn disconnect(&mut self) -> Vec<Fetch> {
         self.recalls.clear();
         self.messages
             .retain(|message| matches!(message, ToHome::Return(_)));
-        if mutant::active() == Mutant::ForgetReturned {
-            self.confirm();
-        }
+        mutant!(ForgetReturned, self.confirm());
         self.may_have_other_rights |= self.fetches.iter().any(|fetch| fetch.mode == Mode::Write);
         std::mem::take(&mut self.fetches)
     }
@@ -496,8 +496,12 @@ impl Cache {
         self.held.get(&block).copied().unwrap_or(NOT_HELD)
     }
 
-    /// Finds the widest window of at most `max` blocks beside `block`, of which one in `share`
-    /// counts. Returns as many blocks from `block` on to the other side.
+    /// Detects a scan that is approaching `block`, and returns the range that it will probably
+    /// access next.
+    ///
+    /// We look for the widest window directly below or above `block`, of at most `max` blocks, in
+    /// which at least `1 / share` of the blocks satisfy `counts`. The result has the same width,
+    /// and extends from `block` in the opposite direction.
     fn window(
         &self,
         block: u64,
@@ -531,44 +535,57 @@ impl Cache {
         block..block + 1
     }
 
-    /// Adds a fetch of `block`, and of its neighbours in `within` that are in the same state.
-    fn fetch_run(&mut self, block: u64, within: &Range<u64>, fetch: Fetch) {
+    /// Queues one fetch for `block` and for the adjacent blocks in `within` that are in the same
+    /// state.
+    fn fetch_range(
+        &mut self,
+        block: u64,
+        within: &Range<u64>,
+        mode: Mode,
+        offset: u16,
+        needed: Option<u64>,
+    ) {
         let held = self.held(block);
         let blocks = range_around(block, within, |block| {
-            self.held(block) == held && self.may_fetch(block, fetch.mode)
+            self.held(block) == held && self.may_fetch(block, mode)
         });
         self.assert_may_fetch(&blocks);
         let fetch = Fetch {
             blocks,
+            mode,
             has_copy: held.mode == Mode::Read,
-            ..fetch
+            offset,
+            needed,
         };
         self.fetches.push(fetch.clone());
         self.messages.push(ToHome::Fetch(fetch));
     }
 
-    /// All blocks in runs: changed ones of at most [`MAX_PAGER_BLOCKS`], and between them unchanged
-    /// ones with their gaps.
-    fn runs(&self) -> Vec<Range<u64>> {
-        let mut runs = Vec::<Range<u64>>::new();
-        let mut was_changed = false;
+    /// Splits the cached blocks into dirty and clean ranges. A dirty range is contiguous and has at
+    /// most [`MAX_PAGER_BLOCKS`] blocks. A clean range can span uncached gaps, so that one call
+    /// unmaps all of it.
+    fn ranges(&self) -> Vec<Range<u64>> {
+        let can_extend = |last: &Range<u64>, block: u64, is_dirty: bool| {
+            let is_adjacent = last.end == block;
+            !is_dirty || (is_adjacent && block - last.start < MAX_PAGER_BLOCKS)
+        };
+        let mut ranges = Vec::<Range<u64>>::new();
+        let mut was_dirty = false;
         for (&block, &Held { is_dirty, .. }) in &self.held {
-            let has_room = |run: &Range<u64>| {
-                !is_dirty || run.end == block && block - run.start < MAX_PAGER_BLOCKS
-            };
-            match runs
-                .last_mut()
-                .filter(|run| was_changed == is_dirty && has_room(run))
+            if let Some(last) = ranges.last_mut()
+                && was_dirty == is_dirty
+                && can_extend(last, block, is_dirty)
             {
-                Some(run) => run.end = block + 1,
-                None => runs.push(block..block + 1),
+                last.end = block + 1;
+            } else {
+                ranges.push(block..block + 1);
             }
-            was_changed = is_dirty;
+            was_dirty = is_dirty;
         }
-        runs
+        ranges
     }
 
-    /// Takes the messages out of the next exchange, and saves the blocks that they carry.
+    /// Empties the outgoing batch and moves the block contents that it carried into `saved`.
     fn save_unconfirmed(&mut self) {
         self.saved.get_or_insert_default();
         let messages = std::mem::take(&mut self.messages);
@@ -580,35 +597,37 @@ impl Cache {
             let own = rest
                 .split_off(..message.carried_blocks() as usize * block_bytes)
                 .expect("the bytes of a message");
-            let ToHome::Return(give) = message else {
-                panic!("{message:?} is unconfirmed at a stop")
+            let ToHome::Return(transfer) = message else {
+                panic!("{message:?} is unconfirmed while suspending access")
             };
             self.may_have_other_rights = true;
-            let repeated = match mutant::active() {
-                Mutant::SuspendKeepsRight => give,
-                Mutant::SuspendReturnsOlderFirst => Transfer {
-                    mode: Mode::None,
-                    ..give
-                },
-                _ => {
-                    self.save(give.blocks, own);
-                    continue;
-                }
-            };
-            self.messages.push(ToHome::Return(repeated));
-            self.bytes.extend(own);
+            mutant!(SuspendKeepsRight, {
+                self.messages.push(ToHome::Return(transfer));
+                self.bytes.extend(own);
+                continue;
+            });
+            mutant!(SuspendReturnsOlderFirst, {
+                let mode = Mode::None;
+                self.messages
+                    .push(ToHome::Return(Transfer { mode, ..transfer }));
+                self.bytes.extend(own);
+                continue;
+            });
+            self.save(transfer.blocks, own);
         }
     }
 
     fn save(&mut self, blocks: Range<u64>, bytes: &[u8]) {
         let block_bytes = bytes.len() / (blocks.end - blocks.start) as usize;
-        self.saved
-            .get_or_insert_default()
-            .extend(blocks.zip(bytes.chunks(block_bytes.max(1)).map(Box::from)));
+        let saved = self.saved.get_or_insert_default();
+        for (block, contents) in blocks.zip(bytes.chunks(block_bytes.max(1))) {
+            saved.insert(block, Box::from(contents));
+        }
     }
 
-    /// Sends the changes of the blocks, and leaves at most `keeps` of each. Without a recall, a
-    /// copy stays while a fetch relies on it.
+    /// Writes back the dirty blocks in the range and downgrades each block to at most `keeps`.
+    /// Unless the home recalled them, we skip read-only copies whose upgrade is being fetched,
+    /// because that grant won't include the bytes.
     fn lower<P: Pages>(
         &mut self,
         blocks: &mut Range<u64>,
@@ -631,43 +650,50 @@ impl Cache {
                 return Ok(());
             }
             let is_alike = |other: Held| (other.mode, other.is_dirty) == (held.mode, held.is_dirty);
-            let run = range_while(&(first..blocks.end.min(first + room)), |block| {
+            let range = range_while(&(first..blocks.end.min(first + room)), |block| {
                 is_alike(self.held(block)) && may_go(block)
             });
-            blocks.start = run.end;
-            self.give_run(
-                Transfer {
-                    blocks: run,
-                    mode: keeps(held),
-                    has_bytes: held.is_dirty,
-                },
-                pages,
-            )?;
+            blocks.start = range.end;
+            let transfer = Transfer {
+                blocks: range,
+                mode: keeps(held),
+                has_bytes: held.is_dirty,
+            };
+            self.return_range(transfer, pages)?;
         }
     }
 
-    fn give_run<P: Pages>(&mut self, give: Transfer, pages: &mut P) -> Result<(), P::Error> {
-        if give.has_bytes {
-            if mutant::active() != Mutant::CopyUnprotected {
-                pages.protect(&give.blocks);
-            }
-            pages.read(&give.blocks, &mut self.bytes)?;
+    fn return_range<P: Pages>(
+        &mut self,
+        transfer: Transfer,
+        pages: &mut P,
+    ) -> Result<(), P::Error> {
+        let must_protect = transfer.has_bytes;
+        mutant!(CopyUnprotected, must_protect = false);
+        if must_protect {
+            pages.protect(&transfer.blocks);
         }
-        if give.mode == Mode::None && mutant::active() != Mutant::ReplyFirst {
-            pages.discard(&give.blocks)?;
+        if transfer.has_bytes {
+            pages.read(&transfer.blocks, &mut self.bytes)?;
         }
-        for block in give.blocks.clone() {
-            let held = match give.mode {
+
+        let must_invalidate = transfer.mode == Mode::None;
+        mutant!(ReplyFirst, must_invalidate = false);
+        if must_invalidate {
+            pages.discard(&transfer.blocks)?;
+        }
+        for block in transfer.blocks.clone() {
+            let held = match transfer.mode {
                 Mode::None => self.held.remove(&block),
                 mode => self.held.insert(block, Held { mode, ..NOT_HELD }),
             };
             assert_eq!(
                 held.map(|held| held.is_dirty),
-                Some(give.has_bytes),
-                "{give:?} returns block {block}"
+                Some(transfer.has_bytes),
+                "{transfer:?} returns block {block}"
             );
         }
-        self.messages.push(ToHome::Return(give));
+        self.messages.push(ToHome::Return(transfer));
         Ok(())
     }
 
@@ -677,11 +703,12 @@ impl Cache {
             .iter()
             .find(|fetch| overlap(&fetch.blocks, blocks));
         assert_eq!(fetch, None, "blocks {blocks:?} are fetched twice");
-        let gives = |message: &&ToHome| matches!(message, ToHome::Return(give) if overlap(&give.blocks, blocks));
-        let give = self.messages.iter().find(gives);
+        let transfer = self
+            .unconfirmed_returns()
+            .find(|transfer| overlap(&transfer.blocks, blocks));
         assert!(
-            give.is_none() || mutant::is_any_active(),
-            "blocks {blocks:?} are fetched before the reply to {give:?}"
+            transfer.is_none() || mutant::is_any_active(),
+            "blocks {blocks:?} are fetched before the reply to {transfer:?}"
         );
     }
 
@@ -692,12 +719,22 @@ impl Cache {
     }
 
     fn is_being_returned(&self, block: u64) -> bool {
-        let gives = |message: &ToHome| matches!(message, ToHome::Return(give) if give.blocks.contains(&block));
+        mutant!(AskEarly, return false);
         let is_discarded = self
             .discarded
             .range(..=block)
             .next_back()
             .is_some_and(|(_, end)| block < *end);
-        (is_discarded || self.messages.iter().any(gives)) && mutant::active() != Mutant::AskEarly
+        is_discarded
+            || self
+                .unconfirmed_returns()
+                .any(|transfer| transfer.blocks.contains(&block))
+    }
+
+    fn unconfirmed_returns(&self) -> impl Iterator<Item = &Transfer> {
+        self.messages.iter().filter_map(|message| match message {
+            ToHome::Return(transfer) => Some(transfer),
+            _ => None,
+        })
     }
 }

@@ -1,4 +1,5 @@
-//! The side of the home server: it orders the accesses to its blocks, and recalls them from pagers.
+//! The home server's side of the coherence protocol. It orders conflicting accesses to its blocks,
+//! and recalls the blocks from the pagers that cache them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -6,36 +7,41 @@ use std::ops::Range;
 use mcomp_wire::limits::{MAX_PAGER_BLOCKS, MAX_PAGER_FETCHES, MAX_PAGER_MESSAGES};
 use mcomp_wire::mapping::{Fetch, Message, Mode, PagerState, Recall, ToPager, Transfer};
 
-use crate::mutant::{self, Mutant};
-use crate::{Violation, check_run, overlap, range_around, range_while};
+use crate::mutant;
+use crate::{Violation, check_range, overlap, range_around, range_while};
 
-/// Maximum number of unanswered recalls of one pager. Further ones wait.
+/// Maximum number of unacknowledged recalls per pager. Further recalls wait until some are
+/// acknowledged.
 const MAX_RECALLS: usize = 64;
 
-/// Number of a pager at one home, below 128.
+/// Identifies a pager at one home server. IDs are below 128, so that a `u128` can serve as a bitmap
+/// of pagers.
 pub type PagerId = u8;
 
-/// Pagers that may hold a block.
+/// The pagers that might have a block in their cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Holders {
-    /// One bit for each pager.
+    /// Bitmap of the holders, indexed by pager ID.
     pub pagers: u128,
-    /// Whether the only holder may store to the block. The bytes of the home are stale then.
+    /// Whether the block has a single holder with write access. If so, the home's own copy may be
+    /// stale.
     pub is_exclusive: bool,
 }
 
 impl Holders {
-    /// Right of a pager to the block.
+    /// Returns the access that a pager has to the block.
     pub fn mode(self, pager: PagerId) -> Mode {
-        match (self.pagers >> pager & 1, self.is_exclusive) {
-            (0, _) => Mode::None,
-            (_, false) => Mode::Read,
-            (_, true) => Mode::Write,
+        if !contains(self.pagers, pager) {
+            Mode::None
+        } else if self.is_exclusive {
+            Mode::Write
+        } else {
+            Mode::Read
         }
     }
 
-    /// Bits of the pagers that must return the block before an access by `user`. `None` is the
-    /// server itself.
+    /// Returns the bitmap of the pagers from which we must recall the block before `user` can
+    /// access it in this mode. `None` stands for the server itself.
     pub fn conflicting_holders(self, user: Option<PagerId>, mode: Mode) -> u128 {
         let own = user.map_or(0, |pager| 1 << pager);
         if self.is_exclusive || mode == Mode::Write {
@@ -46,7 +52,10 @@ impl Holders {
     }
 
     fn with(self, pager: PagerId, mode: Mode) -> Holders {
-        let pagers = self.pagers & !(1 << pager) | u128::from(mode != Mode::None) << pager;
+        let mut pagers = self.pagers & !(1 << pager);
+        if mode != Mode::None {
+            pagers |= 1 << pager;
+        }
         Holders {
             pagers,
             is_exclusive: mode == Mode::Write,
@@ -54,7 +63,8 @@ impl Holders {
     }
 }
 
-/// Memory of a home. It outlives the server.
+/// The home's blocks and their coherence state. They live in the shared memory segment, so they
+/// survive a restart of the server process.
 pub trait Blocks {
     /// Number of blocks.
     fn count(&self) -> u64;
@@ -64,36 +74,38 @@ pub trait Blocks {
     fn set_holders(&mut self, block: u64, holders: Holders);
     /// Replaces the contents of a block.
     fn write(&mut self, block: u64, bytes: &[u8]);
-    /// Marks the contents of a block as lost, unless the memory knows that the grant has never
-    /// left.
+    /// Poisons a block, so that its stale contents can't be read. An implementation can skip this
+    /// if it knows that the write grant was never actually sent to the pager.
     fn lose(&mut self, block: u64);
-    /// Clears that mark, because the contents are right after all.
+    /// Clears a block's poison, because the contents turned out to be up to date.
     fn unpoison(&mut self, block: u64);
-    /// Whether the contents of a block are lost.
+    /// Whether a block is poisoned, and therefore unreadable.
     fn is_lost(&self, block: u64) -> bool;
-    /// The last pager that could store to a block. It only limits reading ahead, so a memory need
-    /// not know it.
+    /// Returns the pager that last had write access to a block. This is only a hint for limiting
+    /// read-ahead, so an implementation doesn't have to track it.
     fn last_writer(&self, _block: u64) -> Option<PagerId> {
         None
     }
-    /// One bit for each pager that is not live.
+    /// Returns the bitmap of the pagers whose lease has expired, including those whose lease was
+    /// then broken.
     fn expired(&self) -> u128;
-    /// Stores the standing of a pager.
+    /// Stores the state of a pager's lease.
     fn set_pager_state(&mut self, pager: PagerId, pager_state: PagerState);
 }
 
-/// Use that the server makes of pinned blocks.
+/// What the server intends to do with the blocks that it pins (reserves) for its own use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Need {
-    /// It reads them.
+    /// Read the blocks.
     Read,
-    /// It changes parts of them.
+    /// Modify parts of the blocks.
     Write,
-    /// It replaces each block as a whole. The write takes a writable block from an expired pager,
-    /// by clearing its mark.
+    /// Replace each block entirely. The old contents don't matter, so this doesn't wait for an
+    /// expired pager that holds a block for writing: the write clears the poison and takes the
+    /// block from it.
     Overwrite,
-    /// It reads them for a cut. That leaves out the writable blocks of an expired pager, which have
-    /// a mark.
+    /// Read the blocks for a snapshot. This doesn't wait for an expired pager that holds a block
+    /// for writing: the snapshot records the block as poisoned instead.
     Save,
 }
 
@@ -116,46 +128,47 @@ impl From<Mode> for Need {
     }
 }
 
-/// Progress of a pin.
+/// The progress of a pin, which is the server's request to reserve blocks for its own use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PinState {
-    /// It waits for live pagers, or for earlier accesses.
+    /// The pin is waiting for live pagers to answer recalls, or for earlier accesses to the same
+    /// blocks.
     Waiting,
-    /// It needs a block that this expired pager may have changed. Meanwhile it delays no other
-    /// access.
+    /// The pin needs a block that this expired pager may have modified. That can take minutes, so
+    /// other accesses don't queue up behind the pin.
     Blocked(PagerId),
-    /// The server may use the blocks.
+    /// The server can use the blocks now.
     Ready,
 }
 
-/// State of a home that ends with its process. Call [`Home::advance`] after changes.
+/// The home server's volatile coherence state: queued accesses and outgoing messages. Call
+/// [`Home::advance`] after every change.
 ///
-/// Invariants, asserted by each connection, pin and grant:
-/// - The number of a pager has a bit in [`Holders`].
-/// - No two pins have the same id.
-/// - A grant has no block that the server uses in a conflicting way (rule 2).
-/// - A grant has no block of an unanswered recall to its pager (rule 6), and no withheld block.
-/// - No grant allows stores to a pager that is paused for a cut (rule 8).
+/// Invariants, asserted on each connection, pin and grant:
+/// - Every pager ID fits into the bitmap of [`Holders`].
+/// - Pin IDs are unique.
+/// - A grant never conflicts with blocks that the server has pinned and is using.
+/// - A grant never includes a withheld block, or one whose recall the pager has yet to acknowledge.
+/// - A pager that is paused for a snapshot cut is never granted write access.
 ///
-/// No assertion depends on the holders of a block, because they are in the segment, which may be
-/// damaged.
+/// We assert nothing about a block's holders, because they are stored in the shared segment, which
+/// could be corrupt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Home {
     peers: BTreeMap<PagerId, Peer>,
-    /// Pins and fetches in the order of their arrival. Those that conflict are served in this
-    /// order.
+    /// Pins and fetches in arrival order. Conflicting accesses are served in this order.
     queue: Vec<Access>,
-    /// One bit for each pager whose grants for stores wait.
+    /// Bitmap of the pagers whose write fetches are delayed, because a snapshot cut is in progress.
     paused: u128,
-    /// Blocks for which all grants wait.
+    /// Block ranges that we currently grant to no pager.
     withheld: Vec<Range<u64>>,
 }
 
-/// Messages to a pager.
+/// The outgoing messages and outstanding recalls of one pager.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Peer {
     outbox: VecDeque<ToPager>,
-    /// Recalls without a reply, the oldest first.
+    /// Recalls that the pager hasn't acknowledged yet, oldest first.
     recalls: VecDeque<Recall>,
 }
 
@@ -163,10 +176,10 @@ struct Peer {
 enum Access {
     Pin {
         id: u64,
-        runs: Vec<(Range<u64>, Need)>,
+        ranges: Vec<(Range<u64>, Need)>,
         state: PinState,
     },
-    /// A paused fetch delays no other access.
+    /// A pager's request for blocks. While it is paused, later accesses can overtake it.
     Fetch {
         pager: PagerId,
         fetch: Fetch,
@@ -175,8 +188,8 @@ enum Access {
 }
 
 impl Home {
-    /// Begins a connection to a pager. Of the messages of its earlier connection, only recalls are
-    /// repeated.
+    /// Starts a new connection to a pager. We resend the unacknowledged recalls of its previous
+    /// connection and drop all other queued messages.
     pub fn connect(&mut self, pager: PagerId) {
         assert!(
             u32::from(pager) < u128::BITS,
@@ -187,13 +200,14 @@ impl Home {
         peer.outbox = peer.recalls.iter().cloned().map(ToPager::Recall).collect();
     }
 
-    /// Ends the connection to a pager. It remains the holder of its blocks.
+    /// Drops a pager's queued fetches when its connection closes. The pager remains the holder of
+    /// its blocks.
     pub fn disconnect(&mut self, pager: PagerId) {
         self.queue.retain(|access| !access.is_fetch_of(pager));
     }
 
-    /// Takes all blocks from a pager that has given all changed ones, and makes it live. It holds
-    /// none outside of `within`.
+    /// Makes a pager live again after it has returned all its dirty blocks, and releases whatever
+    /// else it held. `within` must cover every block that the pager might hold.
     pub fn rejoin(
         &mut self,
         pager: PagerId,
@@ -210,7 +224,7 @@ impl Home {
         blocks.set_pager_state(pager, PagerState::Live);
     }
 
-    /// Removes a pager that has given all changed blocks.
+    /// Removes a pager that is leaving cleanly, after it has returned all its dirty blocks.
     pub fn detach(
         &mut self,
         pager: PagerId,
@@ -221,8 +235,8 @@ impl Home {
         self.peers.remove(&pager);
     }
 
-    /// Marks the writable blocks of a pager whose lease has ended, and ends its connection. Returns
-    /// the number of these blocks.
+    /// Handles the expiry of a pager's lease: disconnects the pager and poisons the blocks that it
+    /// holds for writing. Returns the number of those blocks.
     pub fn expire(
         &mut self,
         pager: PagerId,
@@ -231,12 +245,15 @@ impl Home {
     ) -> u64 {
         self.disconnect(pager);
         self.peers.remove(&pager);
-        // A block of an expired pager that lacks its mark has been overwritten. So the marks come
-        // first, and only once.
-        let needs_poison = !is_expired(pager, blocks) && mutant::active() != Mutant::Revert;
-        if mutant::active() == Mutant::ExpiredBeforePoison {
-            blocks.set_pager_state(pager, PagerState::Expired);
-        }
+        // If an expired pager's writable block isn't poisoned, we conclude that a request has
+        // overwritten it. So we must poison the blocks before we record the expiry, and never
+        // poison them a second time.
+        let needs_poison = !is_expired(pager, blocks);
+        mutant!(Revert, needs_poison = false);
+        mutant!(
+            ExpiredBeforePoison,
+            blocks.set_pager_state(pager, PagerState::Expired)
+        );
         let mut writable = 0;
         for block in within {
             if needs_poison && blocks.holders(block).mode(pager) == Mode::Write {
@@ -245,7 +262,9 @@ impl Home {
                     lower(pager, block, Mode::None, blocks);
                 }
             }
-            writable += u64::from(blocks.holders(block).mode(pager) == Mode::Write);
+            if blocks.holders(block).mode(pager) == Mode::Write {
+                writable += 1;
+            }
         }
         if !is_expired(pager, blocks) {
             blocks.set_pager_state(pager, PagerState::Expired);
@@ -253,8 +272,9 @@ impl Home {
         writable
     }
 
-    /// Repairs the blocks of a pager for a new server. The last one may have been killed between a
-    /// mark and its reason.
+    /// Repairs the state of a pager's blocks after a server restart. Changing a block's poison and
+    /// changing its holder or the pager's state are separate stores, and the previous server could
+    /// have been killed between them.
     pub fn recover(pager: PagerId, within: impl Iterator<Item = u64>, blocks: &mut impl Blocks) {
         for block in within {
             match blocks.holders(block).mode(pager) {
@@ -265,8 +285,11 @@ impl Home {
         }
     }
 
-    /// Removes a pager whose programs have lost their pages. Returns the number of blocks that are
-    /// lost with it. The caller has revoked its token for good, and repeats this after a crash.
+    /// Permanently removes a pager whose programs can no longer access its cache. Returns the
+    /// number of blocks that stay poisoned because it held them for writing.
+    ///
+    /// The caller must first revoke the pager's token so that it can't reconnect, and must call
+    /// this again if the server crashes midway.
     pub fn expel(
         &mut self,
         pager: PagerId,
@@ -274,43 +297,46 @@ impl Home {
         blocks: &mut impl Blocks,
     ) -> u64 {
         let lost = self.expire(pager, within.clone(), blocks);
-        within.for_each(|block| lower(pager, block, Mode::None, blocks));
+        for block in within {
+            lower(pager, block, Mode::None, blocks);
+        }
         lost
     }
 
-    /// Lets the fetches for stores wait of the pagers with these bits, and serves those of all
-    /// others.
+    /// Delays write fetches from the pagers in this bitmap, and resumes those from all other
+    /// pagers.
     pub fn pause(&mut self, pagers: u128) {
-        self.paused = if mutant::active() == Mutant::GrantInCut {
-            0
-        } else {
-            pagers
-        };
+        mutant!(GrantInCut, pagers = 0);
+        self.paused = pagers;
     }
 
-    /// Lets fetches of these blocks wait, and serves those of all others.
+    /// Delays all fetches of these blocks. The list replaces that of the previous call.
     pub fn withhold(&mut self, blocks: Vec<Range<u64>>) {
         self.withheld = blocks;
     }
 
-    /// Asks for blocks for the server itself. It may use them from [`PinState::Ready`] until
-    /// [`Home::unpin`]. Pins do not exclude each other.
-    pub fn pin(&mut self, id: u64, mut runs: Vec<(Range<u64>, Need)>) {
+    /// Asks to pin (reserve) blocks for the server's own use. The server can use them from
+    /// [`PinState::Ready`] until [`Home::unpin`]. Pins exclude pagers, but not other pins.
+    pub fn pin(&mut self, id: u64, ranges: Vec<(Range<u64>, Need)>) {
         assert!(
             !self.queue.iter().any(|access| access.is_pin(id)),
             "pin {id} exists already"
         );
-        if mutant::active() == Mutant::WriteKeepsCopies {
-            runs.iter_mut().for_each(|(_, need)| *need = Need::Read);
-        }
+        mutant!(
+            WriteKeepsCopies,
+            ranges = ranges
+                .into_iter()
+                .map(|(range, _)| (range, Need::Read))
+                .collect()
+        );
         self.queue.push(Access::Pin {
             id,
-            runs,
+            ranges,
             state: PinState::Waiting,
         });
     }
 
-    /// Progress of a pin, if it exists.
+    /// Returns the progress of a pin, or `None` if there is no pin with this ID.
     pub fn pin_state(&self, pin: u64) -> Option<PinState> {
         self.queue.iter().find_map(|access| match access {
             Access::Pin { id, state, .. } if *id == pin => Some(*state),
@@ -318,56 +344,56 @@ impl Home {
         })
     }
 
-    /// Ends a pin, also one that is not ready.
+    /// Releases a pin, or cancels it if it isn't ready yet.
     pub fn unpin(&mut self, pin: u64, blocks: &mut impl Blocks) {
         self.take_overwritten(blocks);
         self.queue.retain(|access| !access.is_pin(pin));
     }
 
-    /// Whether the messages of a pager must wait, because the server may be overwriting one of its
-    /// writable blocks.
+    /// Whether we must defer an expired pager's messages. The server might be overwriting one of
+    /// the pager's writable blocks right now, and the pager must not return its own bytes for that
+    /// block concurrently.
     pub fn defers(&self, pager: PagerId, blocks: &impl Blocks) -> bool {
+        mutant!(ReturnDuringOverwrite, return false);
         is_expired(pager, blocks)
-            && mutant::active() != Mutant::ReturnDuringOverwrite
             && self
                 .overwritable()
                 .any(|block| expired_writer(block, blocks) == Some(pager))
     }
 
-    /// Blocks that the server may replace now.
+    /// Returns the blocks that the server has pinned for overwriting, and could be writing right
+    /// now.
     fn overwritable(&self) -> impl Iterator<Item = u64> {
-        let runs = self.queue.iter().flat_map(|access| match access {
+        let ranges = self.queue.iter().flat_map(|access| match access {
             Access::Pin {
-                runs,
+                ranges,
                 state: PinState::Ready,
                 ..
-            } => &runs[..],
+            } => &ranges[..],
             _ => &[],
         });
-        runs.filter(|(_, need)| *need == Need::Overwrite)
-            .flat_map(|(run, _)| run.clone())
+        ranges
+            .filter(|(_, need)| *need == Need::Overwrite)
+            .flat_map(|(range, _)| range.clone())
     }
 
     fn take_overwritten(&self, blocks: &mut impl Blocks) {
         if blocks.expired() != 0 {
-            self.overwritable()
-                .for_each(|block| take_if_overwritten(block, blocks));
+            for block in self.overwritable() {
+                take_if_overwritten(block, blocks);
+            }
         }
     }
 
-    /// Takes a pager's request for blocks.
+    /// Validates and queues a pager's request for blocks.
     pub fn fetch(
         &mut self,
         pager: PagerId,
         fetch: Fetch,
         blocks: &impl Blocks,
     ) -> Result<(), Violation> {
-        check_run(&fetch.blocks, blocks.count())?;
-        if fetch.mode == Mode::None
-            || fetch
-                .needed
-                .is_some_and(|needed| !fetch.blocks.contains(&needed))
-        {
+        check_range(&fetch.blocks, blocks.count())?;
+        if fetch.mode == Mode::None || !fetch.blocks.contains(&first_of(&fetch)) {
             return Err(Violation(
                 "a fetch without a mode, or without its needed block",
             ));
@@ -375,13 +401,8 @@ impl Home {
         if is_expired(pager, blocks) {
             return Err(Violation("a fetch of an expired pager"));
         }
-        if self
-            .queue
-            .iter()
-            .filter(|access| access.is_fetch_of(pager))
-            .count()
-            >= MAX_PAGER_FETCHES
-        {
+        let queued = self.queue.iter().filter(|access| access.is_fetch_of(pager));
+        if queued.count() >= MAX_PAGER_FETCHES {
             return Err(Violation("too many fetches"));
         }
         self.queue.push(Access::Fetch {
@@ -392,39 +413,45 @@ impl Home {
         Ok(())
     }
 
-    /// Takes blocks that a pager returns. `bytes` has their contents, or is empty.
+    /// Handles blocks that a pager returns or writes back. `bytes` holds their contents, or is
+    /// empty if they are clean.
     pub fn return_blocks(
         pager: PagerId,
-        give: &Transfer,
+        transfer: &Transfer,
         bytes: &[u8],
         blocks: &mut impl Blocks,
     ) -> Result<(), Violation> {
-        check_run(&give.blocks, blocks.count())?;
-        // The write would clear the marks of blocks that can still change.
-        if give.mode == Mode::Write
-            && is_expired(pager, blocks)
-            && mutant::active() != Mutant::ExpiredKeepsRight
-        {
+        check_range(&transfer.blocks, blocks.count())?;
+        // An expired pager must give up write access when it returns a block. Storing the bytes
+        // clears the poison, which would be wrong for a block that the pager can still modify.
+        let is_forbidden = transfer.mode == Mode::Write && is_expired(pager, blocks);
+        mutant!(ExpiredKeepsRight, is_forbidden = false);
+        if is_forbidden {
             return Err(Violation("an expired pager keeps the right to store"));
         }
-        let block_bytes = bytes.len() / (give.blocks.end - give.blocks.start) as usize;
-        for (block, bytes) in give.blocks.clone().zip(bytes.chunks(block_bytes.max(1))) {
-            let is_believed = match mutant::active() {
-                Mutant::BelieveAll => true,
-                Mutant::BelieveExpired if is_expired(pager, blocks) => true,
-                // Otherwise this repeats a message whose confirmation was lost, and the block may
-                // have changed since.
-                _ => blocks.holders(block).mode(pager) == Mode::Write,
-            };
-            if is_believed {
+        let block_bytes = bytes.len() / (transfer.blocks.end - transfer.blocks.start) as usize;
+        for (block, bytes) in transfer
+            .blocks
+            .clone()
+            .zip(bytes.chunks(block_bytes.max(1)))
+        {
+            // If the pager is no longer the writer, it is resending a message whose confirmation
+            // was lost. Somebody else may have written the block since, so we ignore these bytes.
+            let is_writer = blocks.holders(block).mode(pager) == Mode::Write;
+            mutant!(BelieveAll, is_writer = true);
+            mutant!(
+                BelieveExpired,
+                is_writer = is_writer || is_expired(pager, blocks)
+            );
+            if is_writer {
                 blocks.write(block, bytes);
             }
         }
-        release(pager, give.blocks.clone(), give.mode, blocks);
+        release(pager, transfer.blocks.clone(), transfer.mode, blocks);
         Ok(())
     }
 
-    /// Takes the reply to the oldest recall of a pager.
+    /// Handles a pager's acknowledgement of its oldest outstanding recall.
     pub fn recall_acked(
         &mut self,
         pager: PagerId,
@@ -439,48 +466,49 @@ impl Home {
         Ok(())
     }
 
-    /// Whether a pager has not answered all recalls.
+    /// Whether a pager still has to acknowledge a recall.
     pub fn awaits(&self, pager: PagerId) -> bool {
         self.peers
             .get(&pager)
             .is_some_and(|peer| !peer.recalls.is_empty())
     }
 
-    /// Appends a message to those for the present connection of a pager.
+    /// Queues a message for a pager. Does nothing if the pager is expired or unknown.
     pub fn send(&mut self, pager: PagerId, message: ToPager) {
         if let Some(peer) = self.peers.get_mut(&pager) {
             peer.outbox.push_back(message);
         }
     }
 
-    /// Number of messages that wait to be sent to a pager.
+    /// Number of messages queued for a pager.
     pub fn unsent(&self, pager: PagerId) -> usize {
         self.peers.get(&pager).map_or(0, |peer| peer.outbox.len())
     }
 
-    /// Takes the next messages for a pager: at most `count`, which carry at most `room` blocks. The
-    /// caller adds the bytes of grants; they do not change while the pager is a holder.
+    /// Dequeues up to `count` messages for a pager, which together carry at most `room` blocks. The
+    /// caller attaches the block contents to grants. Those can't change in the meantime, because
+    /// the pager is already recorded as a holder.
     pub fn take_messages(&mut self, pager: PagerId, count: usize, mut room: u64) -> Vec<ToPager> {
         let Some(Peer { outbox, .. }) = self.peers.get_mut(&pager) else {
             return Vec::new();
         };
-        let fits = |message: &&ToPager| {
-            room.checked_sub(message.carried_blocks())
-                .map(|left| room = left)
-                .is_some()
-        };
-        let count = outbox
-            .iter()
-            .take(count.min(MAX_PAGER_MESSAGES))
-            .take_while(fits)
-            .count();
-        outbox.drain(..count).collect()
+        let mut messages = Vec::new();
+        while messages.len() < count.min(MAX_PAGER_MESSAGES)
+            && let Some(message) = outbox.pop_front_if(|next| next.carried_blocks() <= room)
+        {
+            room -= message.carried_blocks();
+            messages.push(message);
+        }
+        messages
     }
 
-    /// Serves all accesses that are possible now, and recalls the blocks of the others.
+    /// Serves every queued access that can proceed now, and sends the recalls that the remaining
+    /// ones need.
     pub fn advance(&mut self, blocks: &mut impl Blocks) {
         self.take_overwritten(blocks);
-        (0..self.queue.len()).for_each(|at| self.update_pause(at, blocks));
+        for at in 0..self.queue.len() {
+            self.update_pause(at, blocks);
+        }
         let mut at = 0;
         while let Some(access) = self.queue.get(at) {
             match access {
@@ -495,17 +523,16 @@ impl Home {
                 } => {
                     let pager = *pager;
                     let fetch = fetch.clone();
-                    let is_paused = *is_paused;
-                    let granted = if is_paused {
-                        None
-                    } else {
-                        self.reply(at, pager, &fetch, blocks)
-                    };
-                    let skipped = fetch
-                        .needed
-                        .is_none()
-                        .then_some(ToPager::Skipped(fetch.blocks.start));
-                    if let Some(reply) = granted.or(skipped) {
+                    let mut reply = None;
+                    if !*is_paused {
+                        reply = self.reply(at, pager, &fetch, blocks);
+                    }
+                    // No program is waiting for a pure read-ahead, so we skip it instead of
+                    // queueing it.
+                    if reply.is_none() && fetch.needed.is_none() {
+                        reply = Some(ToPager::Skipped(fetch.blocks.start));
+                    }
+                    if let Some(reply) = reply {
                         self.send(pager, reply);
                         self.queue.remove(at);
                         continue;
@@ -517,8 +544,8 @@ impl Home {
         }
     }
 
-    /// Finds out whether the access at this place of the queue waits for a cut, a missing program
-    /// or an expired pager.
+    /// Updates whether the access at queue position `at` is in for a long wait, during which others
+    /// can overtake it. The causes are a snapshot cut, a withheld block, or an expired pager.
     fn update_pause(&mut self, at: usize, blocks: &impl Blocks) {
         let Home {
             queue,
@@ -531,8 +558,9 @@ impl Home {
                 state: PinState::Ready,
                 ..
             } => {}
-            Access::Pin { runs, state, .. } => {
-                *state = blocking_pager(runs, blocks).map_or(PinState::Waiting, PinState::Blocked);
+            Access::Pin { ranges, state, .. } => {
+                *state =
+                    blocking_pager(ranges, blocks).map_or(PinState::Waiting, PinState::Blocked);
             }
             Access::Fetch {
                 pager,
@@ -540,10 +568,11 @@ impl Home {
                 is_paused,
             } => {
                 let first = first_of(fetch);
-                *is_paused = fetch.mode == Mode::Write && *paused >> *pager & 1 == 1
-                    || withheld.iter().any(|blocks| blocks.contains(&first))
-                    || expired_writer(first, blocks).is_some()
-                        && mutant::active() != Mutant::GrantPoisoned;
+                let waits_for_cut = fetch.mode == Mode::Write && contains(*paused, *pager);
+                let is_withheld = withheld.iter().any(|blocks| blocks.contains(&first));
+                let is_poisoned = expired_writer(first, blocks).is_some();
+                mutant!(GrantPoisoned, is_poisoned = false);
+                *is_paused = waits_for_cut || is_withheld || is_poisoned;
             }
         }
     }
@@ -553,60 +582,63 @@ impl Home {
     }
 
     fn advance_pin(&mut self, at: usize, blocks: &mut impl Blocks) {
-        let Access::Pin { runs, .. } = &self.queue[at] else {
+        let Access::Pin { ranges, .. } = &self.queue[at] else {
             return;
         };
-        let mut earlier = self.queue[..at].iter().filter(|access| {
-            matches!(
-                access,
-                Access::Fetch {
-                    is_paused: false,
-                    ..
+        for earlier in &self.queue[..at] {
+            if let Access::Fetch { is_paused, .. } = earlier
+                && !is_paused
+                && ranges
+                    .iter()
+                    .any(|(range, need)| earlier.conflicts(range, need.mode()))
+            {
+                return;
+            }
+        }
+        let mut is_free = true;
+        for (range, need) in ranges {
+            if !recall(&mut self.peers, range.clone(), None, need.mode(), blocks) {
+                is_free = false;
+            }
+        }
+        if is_free && let Access::Pin { ranges, state, .. } = &mut self.queue[at] {
+            for (range, need) in ranges {
+                if need.mode() == Mode::Write {
+                    take_copies(range.clone(), blocks);
                 }
-            )
-        });
-        if earlier.any(|fetch| {
-            runs.iter()
-                .any(|(run, need)| fetch.conflicts(run, need.mode()))
-        }) {
-            return;
-        }
-        let mut is_home = true;
-        for (run, need) in runs {
-            is_home &= recall(&mut self.peers, run.clone(), None, need.mode(), blocks);
-        }
-        if is_home && let Access::Pin { runs, state, .. } = &mut self.queue[at] {
-            let written = runs.iter().filter(|(_, need)| need.mode() == Mode::Write);
-            written.for_each(|(run, _)| take_copies(run.clone(), blocks));
+            }
             *state = PinState::Ready;
         }
     }
 
-    /// Whether the fetch at this place of the queue must leave a block to another access.
+    /// Whether the fetch at queue position `at` must leave `block` alone, because a conflicting
+    /// access has priority.
     fn must_yield(&self, at: usize, block: u64, mode: Mode) -> bool {
-        self.queue.iter().enumerate().any(|(place, access)| {
+        for (place, access) in self.queue.iter().enumerate() {
             let precedes = match access {
-                // A later pin becomes ready while the fetch is paused, or if it has only blocks
-                // that are read ahead.
-                Access::Pin {
-                    state: PinState::Ready,
-                    ..
-                } => mutant::active() != Mutant::GrantPinned,
-                Access::Pin {
-                    state: PinState::Waiting,
-                    ..
-                } => place < at,
-                Access::Pin {
-                    state: PinState::Blocked(_),
-                    ..
-                } => mutant::active() == Mutant::BlockedPinDelays,
+                Access::Pin { state, .. } => match state {
+                    // Even a later pin can be ready. It overtakes a fetch that is paused, and
+                    // doesn't wait for blocks that the fetch only wants to read ahead.
+                    PinState::Ready => true,
+                    PinState::Waiting => place < at,
+                    PinState::Blocked(_) => false,
+                },
                 Access::Fetch { is_paused, .. } => place < at && !is_paused,
             };
-            precedes && access.conflicts(&(block..block + 1), mode)
-        })
+            mutant!(GrantPinned, precedes = precedes && !access.is_ready_pin());
+            mutant!(
+                BlockedPinDelays,
+                precedes = precedes || access.is_blocked_pin()
+            );
+            if precedes && access.conflicts(&(block..block + 1), mode) {
+                return true;
+            }
+        }
+        false
     }
 
-    /// Returns the reply to the fetch at this place of the queue, or `None` if it has to wait.
+    /// Tries to serve the fetch at queue position `at`. Returns `None` if it has to wait, in which
+    /// case this may have sent recalls on its behalf.
     fn reply(
         &mut self,
         at: usize,
@@ -617,130 +649,116 @@ impl Home {
         let first = first_of(fetch);
         let mode = fetch.mode;
         let peer = self.peers.get(&pager)?;
-        let is_recalled = |block| {
-            peer.is_recalled(block, Mode::Read) && mutant::active() != Mutant::GrantRecalled
-        };
-        let likeness = |block| {
-            (
-                blocks.holders(block).conflicting_holders(Some(pager), mode),
-                blocks.holders(block).mode(pager),
-            )
-        };
-        let (conflicting_holders, held) = likeness(first);
+        let holders = blocks.holders(first);
+        let conflicting_holders = holders.conflicting_holders(Some(pager), mode);
+        let held = holders.mode(pager);
         let live_conflicts = conflicting_holders & !blocks.expired();
-        // Most waiting fetches end here, which keeps a long queue cheap.
-        let needs_recall = |(id, peer): (&PagerId, &Peer)| {
-            live_conflicts >> id & 1 == 1 && peer.may_recall(first, mode)
-        };
-        if conflicting_holders != 0 && fetch.needed.is_none()
-            || live_conflicts != 0 && !self.peers.iter().any(needs_recall)
-        {
+
+        // A pure read-ahead never takes a block from another pager.
+        let is_read_ahead = fetch.needed.is_none();
+        if is_read_ahead && conflicting_holders != 0 {
             return None;
         }
+
+        // If there is no new recall to send, we can only wait for the replies. Most waiting fetches
+        // return here, which keeps scanning a long queue cheap.
+        let needs_recall = |(id, peer): (&PagerId, &Peer)| {
+            contains(live_conflicts, *id) && peer.may_recall(first, mode)
+        };
+        if live_conflicts != 0 && !self.peers.iter().any(needs_recall) {
+            return None;
+        }
+
         let is_free = |block| {
-            !self.must_yield(at, block, mode) && !is_recalled(block) && !self.is_withheld(block)
+            let is_recalled = peer.is_recalled(block, Mode::Read);
+            mutant!(GrantRecalled, is_recalled = false);
+            !is_recalled && !self.must_yield(at, block, mode) && !self.is_withheld(block)
         };
         if !is_free(first) {
             return None;
         }
-        if blocks.is_lost(first) && mutant::active() != Mutant::GrantPoisoned {
+
+        let is_lost = blocks.is_lost(first);
+        mutant!(GrantPoisoned, is_lost = false);
+        if is_lost {
             return fetch.needed.map(ToPager::Lost);
         }
-        // Reading ahead disturbs only those pagers that the needed block disturbs anyway. For
-        // stores it ends where the part of another pager begins, because that one would lose its
-        // blocks with this one.
-        let other_writer = |block| {
-            blocks
-                .last_writer(block)
-                .filter(|writer| *writer != pager && mode == Mode::Write)
-        };
-        let part = |block| {
-            (
-                other_writer(block),
-                blocks
-                    .holders(block)
-                    .conflicting_holders(Some(pager), Mode::Read),
-            )
-        };
-        if fetch.needed.is_none() && other_writer(first).is_some() {
+
+        // We extend the grant only over blocks that are shared exactly like the first one. That
+        // way, read-ahead disturbs no pager that the needed block doesn't disturb anyway.
+        let sharing = Sharing::of(first, pager, mode, blocks);
+        if is_read_ahead && sharing.other_last_writer.is_some() {
             return None;
         }
-        let is_alike = |block| {
-            likeness(block) == (conflicting_holders, held)
-                && part(block) == part(first)
+        let range = range_around(first, &fetch.blocks, |block| {
+            Sharing::of(block, pager, mode, blocks) == sharing
                 && !blocks.is_lost(block)
-        };
-        let run = range_around(first, &fetch.blocks, |block| {
-            is_alike(block) && is_free(block)
+                && is_free(block)
         });
         if live_conflicts != 0 {
-            recall(&mut self.peers, run, Some(pager), mode, blocks);
+            recall(&mut self.peers, range, Some(pager), mode, blocks);
             return None;
         }
         if conflicting_holders != 0 {
-            take_copies(run.clone(), blocks);
+            take_copies(range.clone(), blocks);
         }
-        let has_copy = match mutant::active() {
-            Mutant::TrustHolders => held != Mode::None,
-            Mutant::TrustCopy => fetch.has_copy,
-            _ => fetch.has_copy && held != Mode::None,
-        };
-        self.assert_may_grant(pager, &run, mode);
-        run.clone()
-            .for_each(|block| blocks.set_holders(block, blocks.holders(block).with(pager, mode)));
+        // We can omit the bytes only if both sides agree that the pager has a copy. The holders may
+        // list a pager that never received its grant, and a recall may have invalidated the copy
+        // since the pager sent its fetch.
+        let has_copy = fetch.has_copy && held != Mode::None;
+        mutant!(TrustHolders, has_copy = held != Mode::None);
+        mutant!(TrustCopy, has_copy = fetch.has_copy);
+        self.assert_may_grant(pager, &range, mode);
+        for block in range.clone() {
+            blocks.set_holders(block, blocks.holders(block).with(pager, mode));
+        }
         Some(ToPager::Grant(Transfer {
-            blocks: run,
+            blocks: range,
             mode,
             has_bytes: !has_copy,
         }))
     }
 
-    fn assert_may_grant(&self, pager: PagerId, run: &Range<u64>, mode: Mode) {
+    fn assert_may_grant(&self, pager: PagerId, range: &Range<u64>, mode: Mode) {
         if mutant::is_any_active() {
             return;
         }
-        let mut ready = self.queue.iter().filter(|access| {
-            matches!(
-                access,
-                Access::Pin {
-                    state: PinState::Ready,
-                    ..
-                }
-            )
-        });
-        let pin = ready.find(|pin| pin.conflicts(run, mode));
+        let mut ready = self.queue.iter().filter(|access| access.is_ready_pin());
+        let pin = ready.find(|pin| pin.conflicts(range, mode));
         assert_eq!(
             pin, None,
-            "pager {pager} gets {mode:?} of the pinned blocks {run:?}"
+            "pager {pager} gets {mode:?} of the pinned blocks {range:?}"
         );
         let recall = self.peers[&pager]
             .recalls
             .iter()
-            .find(|recall| overlap(&recall.blocks, run));
+            .find(|recall| overlap(&recall.blocks, range));
         assert_eq!(
             recall, None,
-            "pager {pager} gets the recalled blocks {run:?}"
+            "pager {pager} gets the recalled blocks {range:?}"
         );
-        let withheld = self.withheld.iter().find(|blocks| overlap(blocks, run));
+        let withheld = self.withheld.iter().find(|blocks| overlap(blocks, range));
         assert_eq!(
             withheld, None,
-            "pager {pager} gets the withheld blocks {run:?}"
+            "pager {pager} gets the withheld blocks {range:?}"
         );
-        let is_paused = self.paused >> pager & 1 == 1;
+        let is_paused = contains(self.paused, pager);
         assert!(
             !is_paused || mode != Mode::Write,
-            "pager {pager} may store to blocks {run:?} during a cut"
+            "pager {pager} may store to blocks {range:?} during a cut"
         );
     }
 }
 
 impl Peer {
-    /// Whether a recall of a block for an access of this mode is new, and possible now.
+    /// Whether we should recall a block from this pager to allow an access in `mode`. We shouldn't
+    /// if an equivalent recall is outstanding, or if the pager has too many outstanding recalls.
     fn may_recall(&self, block: u64, mode: Mode) -> bool {
-        self.recalls.len() < MAX_RECALLS && !self.is_recalled(block, kept_beside(mode))
+        self.recalls.len() < MAX_RECALLS && !self.is_recalled(block, kept_during(mode))
     }
 
-    /// Whether an unanswered recall leaves the pager at most `keeps` of a block.
+    /// Whether an outstanding recall already downgrades this pager's access to the block to `keeps`
+    /// or less.
     fn is_recalled(&self, block: u64, keeps: Mode) -> bool {
         self.recalls
             .iter()
@@ -753,17 +771,32 @@ impl Access {
         matches!(self, Access::Pin { id, .. } if *id == pin)
     }
 
+    fn is_ready_pin(&self) -> bool {
+        matches!(self, Access::Pin { state, .. } if *state == PinState::Ready)
+    }
+
+    fn is_blocked_pin(&self) -> bool {
+        matches!(
+            self,
+            Access::Pin {
+                state: PinState::Blocked(_),
+                ..
+            }
+        )
+    }
+
     fn is_fetch_of(&self, pager: PagerId) -> bool {
         matches!(self, Access::Fetch { pager: of, .. } if *of == pager)
     }
 
-    /// Whether this access needs one of the blocks in a way that excludes `mode`.
+    /// Whether this access conflicts with accessing any of `blocks` in `mode`. For a fetch, only
+    /// the faulting block counts, not the read-ahead.
     fn conflicts(&self, blocks: &Range<u64>, mode: Mode) -> bool {
         let excludes = |own: Mode| own.max(mode) == Mode::Write;
         match self {
-            Access::Pin { runs, .. } => runs
+            Access::Pin { ranges, .. } => ranges
                 .iter()
-                .any(|(run, need)| excludes(need.mode()) && overlap(run, blocks)),
+                .any(|(range, need)| excludes(need.mode()) && overlap(range, blocks)),
             Access::Fetch { fetch, .. } => {
                 excludes(fetch.mode) && fetch.needed.is_some_and(|block| blocks.contains(&block))
             }
@@ -771,72 +804,128 @@ impl Access {
     }
 }
 
-/// The block that decides about a fetch.
+/// How a block is shared with other pagers, as seen by a pager that fetches it.
+#[derive(PartialEq, Eq)]
+struct Sharing {
+    /// The access that the fetching pager already has.
+    held: Mode,
+    /// Bitmap of the pagers that must return the block before the fetch can be granted.
+    conflicting_holders: u128,
+    /// Bitmap with the bit of the other pager that holds the block exclusively, if there is one.
+    exclusive_holder: u128,
+    /// For a write fetch, the other pager that wrote the block last. Programs often partition an
+    /// array, and we don't want to read ahead into another machine's partition.
+    other_last_writer: Option<PagerId>,
+}
+
+impl Sharing {
+    fn of(block: u64, pager: PagerId, mode: Mode, blocks: &impl Blocks) -> Sharing {
+        let holders = blocks.holders(block);
+        let mut other_last_writer = None;
+        if mode == Mode::Write {
+            other_last_writer = blocks.last_writer(block).filter(|writer| *writer != pager);
+        }
+        Sharing {
+            held: holders.mode(pager),
+            conflicting_holders: holders.conflicting_holders(Some(pager), mode),
+            exclusive_holder: holders.conflicting_holders(Some(pager), Mode::Read),
+            other_last_writer,
+        }
+    }
+}
+
+/// Whether a pager's bit is set in a bitmap of pagers.
+fn contains(pagers: u128, pager: PagerId) -> bool {
+    (pagers >> pager) & 1 == 1
+}
+
+/// Returns the block that determines whether a fetch can be granted: the faulting block, or the
+/// first block of a pure read-ahead.
 fn first_of(fetch: &Fetch) -> u64 {
     fetch.needed.unwrap_or(fetch.blocks.start)
 }
 
 fn is_expired(pager: PagerId, blocks: &impl Blocks) -> bool {
-    blocks.expired() >> pager & 1 == 1
+    contains(blocks.expired(), pager)
 }
 
-/// The expired pager that may have changed a block.
+/// Returns the expired pager that holds a block for writing, if there is one.
 fn expired_writer(block: u64, blocks: &impl Blocks) -> Option<PagerId> {
     let expired = blocks.holders(block).conflicting_holders(None, Mode::Read) & blocks.expired();
-    (expired != 0).then(|| expired.trailing_zeros() as PagerId)
+    if expired == 0 {
+        return None;
+    }
+    Some(expired.trailing_zeros() as PagerId)
 }
 
-/// An expired pager for which a pin has to wait.
-fn blocking_pager(runs: &[(Range<u64>, Need)], blocks: &impl Blocks) -> Option<PagerId> {
+/// Returns an expired pager that may have modified one of these blocks, if the server can't proceed
+/// without the latest bytes of that block.
+fn blocking_pager(ranges: &[(Range<u64>, Need)], blocks: &impl Blocks) -> Option<PagerId> {
     if blocks.expired() == 0 {
         return None;
     }
-    let waits = |need: Need| match need {
-        Need::Read | Need::Write => true,
-        Need::Overwrite => false,
-        Need::Save => mutant::active() == Mutant::CutWaitsForExpired,
-    };
-    let mut needed = runs
-        .iter()
-        .filter(|(_, need)| waits(*need))
-        .flat_map(|(run, _)| run.clone());
-    needed.find_map(|block| expired_writer(block, blocks))
+    for (range, need) in ranges {
+        let needs_latest_bytes = matches!(need, Need::Read | Need::Write);
+        mutant!(
+            CutWaitsForExpired,
+            needs_latest_bytes = *need != Need::Overwrite
+        );
+        if needs_latest_bytes
+            && let Some(pager) = range
+                .clone()
+                .find_map(|block| expired_writer(block, blocks))
+        {
+            return Some(pager);
+        }
+    }
+    None
 }
 
-/// Takes the copies of the blocks of `run` from all expired pagers.
-fn take_copies(run: Range<u64>, blocks: &mut impl Blocks) {
+/// Invalidates all read-only copies of these blocks that expired pagers hold. This breaks those
+/// pagers' leases.
+fn take_copies(range: Range<u64>, blocks: &mut impl Blocks) {
     let expired = blocks.expired();
-    for block in run.take_while(|_| expired != 0) {
+    if expired == 0 {
+        return;
+    }
+    for block in range {
         let Holders {
             pagers,
             is_exclusive,
         } = blocks.holders(block);
-        if is_exclusive && mutant::active() != Mutant::TakeBeforeWrite {
+        mutant!(TakeBeforeWrite, is_exclusive = false);
+        if is_exclusive {
             continue;
         }
-        for pager in (0..u128::BITS as PagerId).filter(|pager| (pagers & expired) >> pager & 1 == 1)
-        {
-            blocks.set_pager_state(pager, PagerState::LeaseBroken);
-            lower(pager, block, Mode::None, blocks);
+        for pager in 0..u128::BITS as PagerId {
+            if contains(pagers & expired, pager) {
+                blocks.set_pager_state(pager, PagerState::LeaseBroken);
+                lower(pager, block, Mode::None, blocks);
+            }
         }
     }
 }
 
-/// Takes a writable block from an expired pager, if a write has cleared its mark.
+/// Takes a block from its expired writer if a request has overwritten it, which we can tell because
+/// the write cleared the poison.
 fn take_if_overwritten(block: u64, blocks: &mut impl Blocks) {
-    let Some(pager) = expired_writer(block, blocks).filter(|_| !blocks.is_lost(block)) else {
+    let Some(pager) = expired_writer(block, blocks) else {
         return;
     };
-    if mutant::active() != Mutant::OverwriteUnnoted {
-        blocks.set_pager_state(pager, PagerState::LeaseBroken);
+    if blocks.is_lost(block) {
+        return;
     }
-    if mutant::active() != Mutant::OverwriteKeepsHolder {
-        lower(pager, block, Mode::None, blocks);
-    }
+    mutant!(
+        OverwriteUnnoted,
+        return lower(pager, block, Mode::None, blocks)
+    );
+    blocks.set_pager_state(pager, PagerState::LeaseBroken);
+    mutant!(OverwriteKeepsHolder, return);
+    lower(pager, block, Mode::None, blocks);
 }
 
-/// Right that other pagers may keep beside an access.
-fn kept_beside(mode: Mode) -> Mode {
+/// Returns the access that other pagers can keep while somebody accesses a block in `mode`.
+fn kept_during(mode: Mode) -> Mode {
     if mode == Mode::Write {
         Mode::None
     } else {
@@ -844,52 +933,55 @@ fn kept_beside(mode: Mode) -> Mode {
     }
 }
 
-/// Recalls the blocks of `run` from the live pagers that prevent an access. Returns whether there
-/// are no such pagers.
+/// Recalls the blocks from all live pagers whose access conflicts with that of `user`. Returns true
+/// if there are no such pagers, so that the access can proceed.
 fn recall(
     peers: &mut BTreeMap<PagerId, Peer>,
-    mut run: Range<u64>,
+    mut range: Range<u64>,
     user: Option<PagerId>,
     mode: Mode,
     blocks: &impl Blocks,
 ) -> bool {
     let live = !blocks.expired();
     let conflicting_holders = |block| blocks.holders(block).conflicting_holders(user, mode) & live;
-    let mut is_home = true;
-    while let Some(first) = run.find(|block| conflicting_holders(*block) != 0) {
+    let mut is_free = true;
+    while let Some(first) = range.find(|block| conflicting_holders(*block) != 0) {
         let pagers = conflicting_holders(first);
-        let alike = range_while(&(first..run.end.min(first + MAX_PAGER_BLOCKS)), |block| {
+        let alike = range_while(&(first..range.end.min(first + MAX_PAGER_BLOCKS)), |block| {
             conflicting_holders(block) == pagers
         });
-        for (_, peer) in peers
-            .iter_mut()
-            .filter(|(pager, _)| pagers >> **pager & 1 == 1)
-        {
-            if peer.may_recall(first, mode) {
+        for (pager, peer) in peers.iter_mut() {
+            if contains(pagers, *pager) && peer.may_recall(first, mode) {
                 let recall = Recall {
                     blocks: alike.clone(),
-                    keeps: kept_beside(mode),
+                    keeps: kept_during(mode),
                 };
                 peer.recalls.push_back(recall.clone());
                 peer.outbox.push_back(ToPager::Recall(recall));
             }
         }
-        is_home = false;
-        run.start = alike.end;
+        is_free = false;
+        range.start = alike.end;
     }
-    is_home
+    is_free
 }
 
-/// Lowers the right of a pager at its own word: it has given all changes of these blocks.
-fn release(pager: PagerId, run: impl Iterator<Item = u64>, keeps: Mode, blocks: &mut impl Blocks) {
-    for block in run {
-        let has_own_poison = match mutant::active() {
-            Mutant::RejoinKeepsPoison => false,
-            Mutant::RejoinClearsAllPoison => true,
-            _ => is_expired(pager, blocks) && blocks.holders(block).mode(pager) == Mode::Write,
-        };
-        // The mark goes first. If the server is killed in between, the next one takes the block as
-        // overwritten.
+/// Downgrades a pager's access to `keeps`, after the pager has told us that it has returned all its
+/// changes to these blocks.
+fn release(
+    pager: PagerId,
+    range: impl Iterator<Item = u64>,
+    keeps: Mode,
+    blocks: &mut impl Blocks,
+) {
+    for block in range {
+        let has_own_poison =
+            is_expired(pager, blocks) && blocks.holders(block).mode(pager) == Mode::Write;
+        mutant!(RejoinKeepsPoison, has_own_poison = false);
+        mutant!(RejoinClearsAllPoison, has_own_poison = true);
+        // We clear the poison before we change the holder. If the server is killed in between, its
+        // successor treats the block as overwritten and finishes the job. In the other order, an
+        // up-to-date block would stay poisoned with no holder to clear it.
         if has_own_poison {
             blocks.unpoison(block);
         }
@@ -897,7 +989,7 @@ fn release(pager: PagerId, run: impl Iterator<Item = u64>, keeps: Mode, blocks: 
     }
 }
 
-/// Leaves a pager at most `keeps` of a block.
+/// Downgrades a pager's access to a block to at most `keeps`.
 fn lower(pager: PagerId, block: u64, keeps: Mode, blocks: &mut impl Blocks) {
     let holders = blocks.holders(block);
     if holders.mode(pager) > keeps {

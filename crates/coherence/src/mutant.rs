@@ -1,87 +1,91 @@
-//! Known bugs, so that tests can prove that they detect them. Without the feature `mutants`,
-//! [`active`] is the constant [`Mutant::None`].
+//! Known bugs in the coherence protocol, which tests inject to prove that they detect them. Without
+//! the `mutants` feature, [`active`] is the constant [`Mutant::None`].
 
 /// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
     /// No bug.
     None,
-    /// A pager answers a recall while its programs can still load the block.
+    /// A pager acknowledges a recall while its programs can still read the block.
     ReplyFirst,
-    /// A pager copies a block while its programs can still store to it.
+    /// A pager copies a dirty block without write-protecting it first.
     CopyUnprotected,
-    /// A write of the server recalls no copies.
+    /// The server writes a block without invalidating the pagers' read-only copies.
     WriteKeepsCopies,
-    /// A block is granted while the server uses it.
+    /// The home grants a block to a pager while the server has it pinned for its own use.
     GrantPinned,
-    /// A pager forgets what it gave when the connection breaks.
+    /// A pager doesn't resend the blocks that it was returning when its connection broke.
     ForgetReturned,
-    /// A pager asks for a block before its return is confirmed.
+    /// A pager fetches a block again before the home has confirmed the block's return.
     AskEarly,
-    /// A home takes bytes from any pager.
+    /// The home accepts a block's bytes from any pager, not just from the current writer.
     BelieveAll,
-    /// A home sends no bytes to a pager that it lists as a holder.
+    /// The home omits the bytes from a grant whenever it lists the pager as a holder.
     TrustHolders,
-    /// A home sends no bytes to a pager that had a copy when it asked.
+    /// The home omits the bytes from a grant whenever the pager had a copy when it sent the fetch.
     TrustCopy,
-    /// A home grants a block that it has just recalled.
+    /// The home grants a block to a pager that hasn't yet acknowledged a recall of that block.
     GrantRecalled,
-    /// A pager evicts a copy while it asks for the right to store to it.
+    /// A pager evicts a read-only copy while its request to upgrade that copy is in flight.
     EvictFetched,
-    /// The writable blocks of an expired pager get no mark.
+    /// The home doesn't poison an expired pager's writable blocks, so they revert to older bytes.
     Revert,
-    /// A home grants stores during a cut.
+    /// The home grants write access during a snapshot cut.
     GrantInCut,
-    /// Programs keep their copies through a stop.
+    /// A pager that suspends access leaves the clean pages mapped in its programs.
     SuspendKeepsCopies,
-    /// A stop saves no changed blocks.
+    /// A pager that suspends access doesn't save its dirty blocks.
     SuspendDropsChanges,
-    /// A stopped pager repeats an unconfirmed give that keeps the right to store.
+    /// After suspending access, a pager resends an unconfirmed write-back that retains write
+    /// access.
     SuspendKeepsRight,
-    /// A stopped pager returns the bytes of an unconfirmed give, and then the newer ones.
+    /// After suspending access, a pager returns a block twice: first with the bytes of an
+    /// unconfirmed write-back, then with the newer bytes, which the home ignores.
     SuspendReturnsOlderFirst,
-    /// A stopped pager takes recalls, and replies to them after its return.
+    /// A pager queues recalls while access is suspended, and acknowledges them after it has
+    /// rejoined.
     SuspendedReplies,
-    /// A pager says that it has returned before it gives its changed blocks.
+    /// A pager sends `Rejoin` before it has returned its dirty blocks.
     RejoinFirst,
-    /// A pager continues after a lease has ended before its stop.
+    /// A pager carries on although its lease expired before it had suspended access.
     IgnoreOverrun,
-    /// The reply of one home ends the doubt.
+    /// After a lease overrun, the pager resumes as soon as a single home has replied.
     AskOneHome,
-    /// A reply from before the stop ends the doubt.
+    /// After a lease overrun, the pager trusts a reply that it received before suspending access.
     AskBeforeSuspend,
-    /// Each doubt ends the programs.
+    /// Every lease overrun terminates the programs, even if no home broke the lease.
     AlwaysStale,
-    /// A home takes bytes from any expired pager.
+    /// The home accepts a block's bytes from any expired pager, not just from the current writer.
     BelieveExpired,
-    /// An expired pager may give bytes, and keep the right to store.
+    /// An expired pager is allowed to write back a block and retain write access to it.
     ExpiredKeepsRight,
-    /// A home grants its own bytes of a block that an expired pager may have changed.
+    /// The home grants its own stale copy of a block that an expired pager may have modified.
     GrantPoisoned,
-    /// An expired pager stays the writer of a block that is overwritten.
+    /// An expired pager remains the writer of a block that a request has overwritten.
     OverwriteKeepsHolder,
-    /// An expired pager is not overtaken when its writable block is overwritten.
+    /// The home doesn't record a broken lease when it overwrites an expired pager's writable block.
     OverwriteUnnoted,
-    /// A pin takes the writable block of an expired pager before the write, which may never happen.
+    /// The server takes an expired pager's writable block as soon as it pins the block, although
+    /// the write might never happen.
     TakeBeforeWrite,
-    /// An expired pager may return a block while the server overwrites it.
+    /// An expired pager is allowed to return a block while the server is overwriting it.
     ReturnDuringOverwrite,
-    /// A pager is expired before its blocks have their marks.
+    /// The home records a pager as expired before it has poisoned the pager's writable blocks.
     ExpiredBeforePoison,
-    /// A pin that waits for an expired pager delays fetches.
+    /// A pin that is waiting for an expired pager also delays the fetches of other pagers.
     BlockedPinDelays,
-    /// The unchanged blocks of a pager that has returned keep their marks.
+    /// When a pager rejoins, the blocks that it didn't modify stay poisoned.
     RejoinKeepsPoison,
-    /// The return of a pager also clears the marks of other pagers' blocks.
+    /// When a pager rejoins, the home also clears the poison from other pagers' blocks.
     RejoinClearsAllPoison,
-    /// A cut waits for expired pagers.
+    /// A snapshot cut waits for expired pagers to return their blocks.
     CutWaitsForExpired,
 }
 
 mcomp_mutant::per_thread_switch!();
 
-/// Whether a bug is active. The assertions that it breaks pass then, because the models must detect
-/// it by themselves.
+/// Whether any bug is injected. We skip internal assertions in that case, because the model checker
+/// must be able to detect the bug on its own.
 pub(crate) fn is_any_active() -> bool {
     active() != Mutant::None
 }

@@ -1,72 +1,86 @@
-//! A pager that may have run beyond a lease, as on a machine that was suspended.
+//! Recovery from a lease overrun: the pager's programs may have kept running after its lease
+//! expired, for example because the whole machine was suspended.
 //!
-//! Its programs could still load a block that the home had given to a writer. They may have stored
-//! what they computed from those stale bytes, also to the blocks of another home. So no home gets a
-//! block until that is ruled out.
+//! Those programs could have read a cached block that its home server had already reassigned to
+//! another writer. They could then have stored results computed from the stale bytes, even into
+//! blocks of a different home. So the pager sends no block to any home until it has ruled this out.
 
 use std::collections::BTreeMap;
 
 use mcomp_wire::mapping::PagerState;
 
-use crate::mutant::{self, Mutant};
+use crate::mutant;
 
-/// The homes that a pager must ask before it continues. Each has a number of the caller's choice.
+/// Tracks the home servers that a pager must check with after overrunning its lease. The caller
+/// chooses the IDs that identify the homes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LeaseOverrun {
-    /// Each home that has not replied, and whether the pager has stopped there.
+    /// The homes that haven't replied yet. The value says whether the pager has already suspended
+    /// its programs' access to that home's blocks.
     unasked: BTreeMap<u64, bool>,
     is_stale: bool,
 }
 
 impl LeaseOverrun {
-    /// Begins the doubt. `live` are all homes whose blocks programs may still access.
+    /// Records that a lease was overrun. `live` lists every home whose blocks the programs can
+    /// still access.
     pub fn raise(&mut self, live: impl IntoIterator<Item = u64>) {
-        if mutant::active() != Mutant::IgnoreOverrun {
-            self.unasked
-                .extend(live.into_iter().map(|home| (home, false)));
+        mutant!(IgnoreOverrun, return);
+        for home in live {
+            self.unasked.insert(home, false);
         }
     }
 
-    /// Whether the pager must stop at this home, and close its connection.
+    /// Whether the pager still has to suspend its programs' access to this home's blocks and close
+    /// the connection to it.
     pub fn must_suspend(&self, home: u64) -> bool {
         self.unasked.get(&home) == Some(&false)
     }
 
-    /// Whether the doubt lasts until this home replies.
+    /// Whether we are still waiting for this home to tell us if it broke our lease.
     pub fn awaits(&self, home: u64) -> bool {
         self.unasked.contains_key(&home)
     }
 
-    /// Notes that the pager has stopped at this home, and has no connection to it.
+    /// Records that the pager has suspended access to this home's blocks and disconnected from it.
     pub fn note_suspended(&mut self, home: u64) {
-        self.unasked
-            .entry(home)
-            .and_modify(|has_suspended| *has_suspended = true);
-    }
-
-    /// Takes the reply to an attach. `None`: the home has given the pager up, or can no longer be
-    /// asked.
-    pub fn note_pager_state(&mut self, home: u64, pager_state: Option<PagerState>) {
-        let is_whole = matches!(pager_state, Some(PagerState::Live | PagerState::Expired));
-        // Before the stop, the home can still take a block that programs load.
-        let is_early =
-            is_whole && self.must_suspend(home) && mutant::active() != Mutant::AskBeforeSuspend;
-        if !is_early && self.unasked.remove(&home).is_some() {
-            self.is_stale |= !is_whole || mutant::active() == Mutant::AlwaysStale;
-            if mutant::active() == Mutant::AskOneHome {
-                self.unasked.retain(|_, has_suspended| !*has_suspended);
-            }
+        if let Some(has_suspended) = self.unasked.get_mut(&home) {
+            *has_suspended = true;
         }
     }
 
-    /// Whether the pager may begin an exchange with a home. Ask after the changed blocks were
-    /// copied.
+    /// Handles the pager state that a home reported when we reconnected. `None` means that the home
+    /// has expelled the pager or can no longer be asked.
+    pub fn note_pager_state(&mut self, home: u64, pager_state: Option<PagerState>) {
+        let lease_unbroken = matches!(pager_state, Some(PagerState::Live | PagerState::Expired));
+
+        // Until we suspend access, the home can still reassign a block that programs are reading,
+        // so a reassuring reply proves nothing yet.
+        let too_early = lease_unbroken && self.must_suspend(home);
+        mutant!(AskBeforeSuspend, too_early = false);
+        if too_early || !self.awaits(home) {
+            return;
+        }
+
+        self.unasked.remove(&home);
+        if !lease_unbroken {
+            self.is_stale = true;
+        }
+        mutant!(AlwaysStale, self.is_stale = true);
+        mutant!(
+            AskOneHome,
+            self.unasked.retain(|_, has_suspended| !*has_suspended)
+        );
+    }
+
+    /// Whether the pager is allowed to send a batch of messages to a home. Call this after copying
+    /// the dirty blocks into the batch, so that an overrun during the copy is noticed too.
     pub fn may_exchange(&self) -> bool {
         self.unasked.is_empty() && !self.is_stale
     }
 
-    /// Whether programs may have loaded stale bytes. They must end, and the pager abandons all
-    /// homes. This stays true.
+    /// Whether programs might have read stale bytes. If so, they must be terminated and the pager
+    /// must abandon its dirty blocks at all homes. Once true, this stays true.
     pub fn is_stale(&self) -> bool {
         self.is_stale
     }

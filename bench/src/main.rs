@@ -259,10 +259,9 @@ fn peers(args: &PeersArgs, settings: Settings) -> anyhow::Result<ExitCode> {
     if let Some(path) = &args.json {
         report.write_json(path)?;
     }
-    report
-        .failures
-        .iter()
-        .for_each(|failure| eprintln!("failed: {failure}"));
+    for failure in report.failures.iter() {
+        eprintln!("failed: {failure}");
+    }
     Ok(if report.failures.is_empty() {
         ExitCode::SUCCESS
     } else {

@@ -116,8 +116,12 @@ fn with_own_segment(
 /// a cost of the memory, because it leaves the processor room for fewer cache misses at a time.
 fn words(bench: &mut Bench, segment: &Segment, mapping: &MappedMemory) -> anyhow::Result<()> {
     let (plain, mapped) = (segment.raw_words(), mapping.view::<u64>()?);
-    plain.iter().for_each(|word| word.store(1, Relaxed));
-    (0..mapped.len()).for_each(|index| mapped.set(index, 1));
+    for word in plain.iter() {
+        word.store(1, Relaxed);
+    }
+    for index in 0..mapped.len() {
+        mapped.set(index, 1);
+    }
     let loads = [
         at_random(PLAIN, move |at| plain[at].load(Relaxed)),
         at_random(MAPPED, move |at| mapped.get(at)),
@@ -197,17 +201,17 @@ fn whole(bench: &mut Bench, cluster: &Cluster, bytes: u64) -> anyhow::Result<()>
 /// The mapping has all pages from the start (MAP_POPULATE).
 fn touch_plain(file: &OwnedFd, bytes: usize) -> anyhow::Result<()> {
     let plain = Staging::open(file.try_clone()?, bytes)?;
-    (0..bytes)
-        .step_by(BLOCK_BYTES)
-        .for_each(|at| plain.put(at, &[1; 8]));
+    for at in (0..bytes).step_by(BLOCK_BYTES) {
+        plain.put(at, &[1; 8]);
+    }
     Ok(())
 }
 
 fn touch_mapped(mapping: &MappedMemory) -> anyhow::Result<()> {
     let words = mapping.view::<u64>()?;
-    (0..words.len())
-        .step_by(BLOCK_BYTES / 8)
-        .for_each(|index| words.set(index, 1));
+    for index in (0..words.len()).step_by(BLOCK_BYTES / 8) {
+        words.set(index, 1);
+    }
     Ok(())
 }
 

@@ -130,13 +130,14 @@ impl Heat {
     }
 
     fn title(self, large_bytes: u64) -> String {
-        match self.is_hot {
-            true => format!("get {}, hot", size_word(self.size_bytes)),
-            false => format!(
+        if self.is_hot {
+            format!("get {}, hot", size_word(self.size_bytes))
+        } else {
+            format!(
                 "get {}, random over {}",
                 size_word(self.size_bytes),
                 size_word(large_bytes as usize)
-            ),
+            )
         }
     }
 }

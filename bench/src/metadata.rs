@@ -56,9 +56,10 @@ fn rates(bench: &mut Bench, counts: &[usize]) -> anyhow::Result<()> {
     bench.cores.enter_client(Placement::Free)?;
     let folder = Scratch::disk_folder()?;
     let servers = Servers::start_in(&bench.scratch, SERVERS, K_BYTES, folder.path())?;
-    let etcd = match bench.wants_system(etcd::NAME) {
-        true => Etcd::start(&bench.scratch, folder.path(), SERVERS)?,
-        false => None,
+    let etcd = if bench.wants_system(etcd::NAME) {
+        Etcd::start(&bench.scratch, folder.path(), SERVERS)?
+    } else {
+        None
     };
     let mut systems: Vec<System<'_>> = Vec::new();
     for &clients in counts {
@@ -162,9 +163,9 @@ fn allocations(sessions: &[Session], window: Duration) -> anyhow::Result<Sample>
         for (session, addrs) in sessions.iter().zip(&allocated) {
             // Remaining allocations only take space.
             scope.spawn(move || {
-                addrs
-                    .iter()
-                    .for_each(|addr| drop(session.free(*addr, None)))
+                for addr in addrs.iter() {
+                    drop(session.free(*addr, None));
+                }
             });
         }
     });

@@ -42,12 +42,12 @@ fn run_case(bench: &mut Bench) -> anyhow::Result<CaseResult> {
     for _ in 0..bench.settings.rounds {
         bench.check_asked()?;
         let values = measure(bench, k_bytes)?;
-        samples.iter_mut().zip(values).for_each(|(samples, value)| {
+        for (samples, value) in samples.iter_mut().zip(values) {
             samples.push(Sample {
                 value,
                 ..Sample::default()
             })
-        });
+        }
     }
     let rows = ROWS
         .iter()

@@ -219,7 +219,9 @@ fn cut_beside_stores(
     let mapping = cluster.map_range(0, cluster.size())?;
     let (words, is_over) = (mapping.view::<u64>()?, AtomicBool::new(false));
     let pages = (0..words.len()).step_by(BLOCK_WORDS);
-    pages.clone().for_each(|at| words.set(at, 1));
+    for at in pages.clone() {
+        words.set(at, 1);
+    }
     std::thread::scope(|scope| {
         let cutting = scope.spawn(|| {
             let held = cut(node);

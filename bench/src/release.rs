@@ -58,10 +58,9 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
 fn mean_ms(grid: &mut ReleaseMapping, acquires: bool, window: Duration) -> anyhow::Result<Sample> {
     let (start, mut count) = (Instant::now(), 0);
     while start.elapsed() < window {
-        grid.values_mut::<u64>()
-            .iter_mut()
-            .step_by(BLOCK_BYTES / 8)
-            .for_each(|word| *word = !*word);
+        for word in grid.values_mut::<u64>().iter_mut().step_by(BLOCK_BYTES / 8) {
+            *word = !*word;
+        }
         anyhow::ensure!(
             grid.release()? == 512 * 8,
             "other bytes than the changed ones were sent"

@@ -45,9 +45,12 @@ fn run_case(bench: &mut Bench, case: Case, peers: &[Box<dyn Peer>]) -> anyhow::R
                 .push(format!("{id}, {}: {error:#}", peer.label())),
             Ok(mut conns) => {
                 let (pids, depth) = ([peer.pid()], case.work.depth);
-                let measure = move |window: Duration| match case.is_trip() {
-                    true => measure::trips(conns[0].as_mut(), &pids, window),
-                    false => measure::rate(&mut conns, depth, &pids, window),
+                let measure = move |window: Duration| {
+                    if case.is_trip() {
+                        measure::trips(conns[0].as_mut(), &pids, window)
+                    } else {
+                        measure::rate(&mut conns, depth, &pids, window)
+                    }
                 };
                 systems.push((peer.label(), Box::new(measure)));
             }

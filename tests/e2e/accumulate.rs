@@ -87,10 +87,9 @@ fn floats_are_added_in_the_given_order() {
             let values: Vec<f64> = (0..count * run).map(|_| random.f64() - 0.5).collect();
             add(&client, &offsets, 8 * run, &values).expect("no fault");
             for (offset, values) in offsets.iter().zip(values.chunks(run)) {
-                expected[*offset as usize / 8..]
-                    .iter_mut()
-                    .zip(values)
-                    .for_each(|(sum, value)| *sum += value);
+                for (sum, value) in expected[*offset as usize / 8..].iter_mut().zip(values) {
+                    *sum += value;
+                }
             }
             assert!(
                 floats(&client) == expected,

@@ -82,8 +82,12 @@ fn a_killed_server_restarts_with_all_its_data() {
             "bytes were lost with server {id}"
         );
     }
-    (0..N).for_each(|id| cluster.kill_server(id));
-    (0..N).for_each(|id| cluster.start_server(id));
+    for id in 0..N {
+        cluster.kill_server(id);
+    }
+    for id in 0..N {
+        cluster.start_server(id);
+    }
     assert!(
         whole(&cluster.client()) == noise,
         "bytes were lost with all servers"
@@ -99,7 +103,9 @@ fn a_killed_server_restarts_with_all_its_data() {
 #[test]
 fn a_stopped_server_keeps_its_segment() {
     let (mut cluster, noise) = full_of_noise();
-    (0..N).for_each(|id| cluster.stop_server(id));
+    for id in 0..N {
+        cluster.stop_server(id);
+    }
     assert!(
         (0..N).all(|id| segment(&cluster, id).exists()),
         "SIGTERM leaves the memory"
@@ -406,9 +412,9 @@ fn no_block_is_torn_when_a_server_is_killed_under_writes() {
             drop(stopping);
             cluster.start_server(0);
         });
-        (0..)
-            .zip(&progress)
-            .for_each(|(writer, progress)| check_written(&cluster, writer, progress));
+        for (writer, progress) in (0..).zip(&progress) {
+            check_written(&cluster, writer, progress);
+        }
         let status = cluster.client().status(0).expect("a status");
         assert_eq!(status.counters.torn_blocks, 0, "round {round}");
     }

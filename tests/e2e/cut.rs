@@ -74,9 +74,9 @@ fn run_writer(client: &Client, remote: &Client, me: usize, writers: &Writers) {
             };
         }
         let bytes = fields.map(u64::to_le_bytes).concat();
-        block
-            .chunks_exact_mut(bytes.len())
-            .for_each(|chunk| chunk.copy_from_slice(&bytes));
+        for chunk in block.chunks_exact_mut(bytes.len()) {
+            chunk.copy_from_slice(&bytes);
+        }
         client
             .write_at(address(me, count % RING), &block)
             .expect("the ring is written");
@@ -130,7 +130,9 @@ fn violation(image: &[u8]) -> Option<String> {
                 return Some(format!("block {block} of server {server} is mixed"));
             }
             *newest_count = word(at).max(*newest_count);
-            (0..SERVERS).for_each(|other| seen[other] = seen[other].max(word(at + 8 + 8 * other)));
+            for other in 0..SERVERS {
+                seen[other] = seen[other].max(word(at + 8 + 8 * other));
+            }
         }
     }
     for server in 0..SERVERS {

@@ -381,13 +381,13 @@ fn a_killed_master_leaves_no_unfinished_snapshot() {
         let created = std::thread::scope(|scope| {
             let creating = scope.spawn(|| create(&config, false, &mut |_| {}));
             let begun = Instant::now();
-            wait_until(
-                "the file begins or is done, or the moment has come",
-                || match at_creation {
-                    true => !temporary_files(&folder).is_empty() || creating.is_finished(),
-                    false => begun.elapsed() >= timeout,
-                },
-            );
+            wait_until("the file begins or is done, or the moment has come", || {
+                if at_creation {
+                    !temporary_files(&folder).is_empty() || creating.is_finished()
+                } else {
+                    begun.elapsed() >= timeout
+                }
+            });
             cluster.kill_snapshotter(0);
             creating.join().expect("the snapshot ends")
         });

@@ -293,11 +293,17 @@ fn servers_stop_while_their_disks_are_slow() {
         .status();
     assert!(built.expect("a C compiler").success());
     let preload = format!("LD_PRELOAD={}", library.display());
-    (0..3).for_each(|id| drop(cluster.start_server_with_prefix(&["env", &preload], id)));
+    for id in 0..3 {
+        drop(cluster.start_server_with_prefix(&["env", &preload], id));
+    }
     let _ = cluster.run(&["--timeout", "1s", "alloc", "16"]);
     let began = Instant::now();
-    (0..3).for_each(|id| cluster.signal_server(id, Signal::TERM));
-    (0..3).for_each(|id| cluster.stop_server(id));
+    for id in 0..3 {
+        cluster.signal_server(id, Signal::TERM);
+    }
+    for id in 0..3 {
+        cluster.stop_server(id);
+    }
     assert!(
         began.elapsed() < Duration::from_secs(8),
         "{:?}",

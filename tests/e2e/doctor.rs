@@ -165,7 +165,9 @@ fn a_healthy_cluster_has_no_failures() {
             .contains("servers 0, 1 need")
     );
     cluster.start_all_servers();
-    (0..2).for_each(|id| cluster.start_snapshotter(id));
+    for id in 0..2 {
+        cluster.start_snapshotter(id);
+    }
     create(&cluster.config(), false, &mut |_| {}).expect("a snapshot");
     let before = file_states(&cluster);
     let found = doctor(&cluster, 0);

@@ -27,8 +27,12 @@ fn replicated() -> Setup {
 }
 
 fn start_all(mut cluster: Cluster) -> (Cluster, Gateway) {
-    (0..cluster.n).for_each(|id| cluster.start_server(id));
-    (0..cluster.n).for_each(|id| cluster.start_snapshotter(id));
+    for id in 0..cluster.n {
+        cluster.start_server(id);
+    }
+    for id in 0..cluster.n {
+        cluster.start_snapshotter(id);
+    }
     let gateway = Gateway::start(&cluster, &[]);
     (cluster, gateway)
 }
@@ -254,8 +258,12 @@ fn rebuilding() {
 #[test]
 fn most_copies_gone() {
     let (mut cluster, gateway) = healthy(replicated());
-    (0..2).for_each(|id| lose_memory(&mut cluster, id));
-    (0..2).for_each(|id| cluster.start_server(id));
+    for id in 0..2 {
+        lose_memory(&mut cluster, id);
+    }
+    for id in 0..2 {
+        cluster.start_server(id);
+    }
     shows(
         &gateway,
         "DOWN",

@@ -170,9 +170,9 @@ fn no_call_of_a_split_handle_reaches_the_next_owner() {
                     .expect("a handle")
             };
             let old = open();
-            CALLS.iter().for_each(|(name, call)| {
+            for (name, call) in CALLS.iter() {
                 call(&old).unwrap_or_else(|error| panic!("{name}: {error}"))
-            });
+            }
             free(&session, &old);
             let next = open();
             assert!(contains_only(&next, 0));
@@ -199,9 +199,9 @@ fn no_call_of_an_old_handle_reaches_the_next_owner() {
         {
             allocate(&session, "old", size);
             let old = client.open("old").expect("a handle");
-            CALLS.iter().for_each(|(name, call)| {
+            for (name, call) in CALLS.iter() {
                 call(&old).unwrap_or_else(|error| panic!("{name}: {error}"))
-            });
+            }
             free(&session, &old);
             let next = filled(&session, "next", size, 7);
             assert_eq!(next.address_of(0), old.address_of(0));
@@ -357,9 +357,9 @@ fn local_reads_need_one_request_after_each_free() {
     };
     let read_all = || {
         let mut batch = client.batch();
-        handles
-            .iter()
-            .for_each(|handle| _ = batch.on(handle).read(0, 1));
+        for handle in handles.iter() {
+            _ = batch.on(handle).read(0, 1);
+        }
         let bytes = batch
             .run()
             .into_iter()
@@ -368,7 +368,9 @@ fn local_reads_need_one_request_after_each_free() {
     };
     for round in 1..=2 {
         free(&session, &filled(&session, "other", 8, 0));
-        (0..3).for_each(|_| read_all());
+        for _ in 0..3 {
+            read_all();
+        }
         assert!(contains_only(&handles[7], 7));
         assert_eq!((executed("batch"), executed("read")), (round, 20 * round));
     }
@@ -449,7 +451,9 @@ fn a_restarted_server_needs_no_majority_to_judge_handles() {
         .expect("a handle");
     free(&session, &old);
     session.close().expect("a majority");
-    (0..3).for_each(|id| cluster.kill_server(id));
+    for id in 0..3 {
+        cluster.kill_server(id);
+    }
     cluster.start_server((old.address_of(0) / K) as u32);
     for handle in kept_handles.iter().chain([&listed]) {
         wait_until("the client has connected again", || {

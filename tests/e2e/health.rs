@@ -42,7 +42,9 @@ fn reboot_all_in_turn(n: u32) {
             .replicated(n)
             .with("[snapshot]\nevery = \"off\""),
     );
-    (0..n).for_each(|id| cluster.start_server(id));
+    for id in 0..n {
+        cluster.start_server(id);
+    }
     wait_until_ready(&cluster);
     let client = cluster.client();
     let address = cluster.ok(&["alloc", "100", "--name", "ledger"]);
@@ -141,7 +143,9 @@ fn health_and_ok_to_stop_name_the_reasons() {
     let is_ready = |id| client.status(id).is_ok_and(|status| status.is_ready());
     wait_until("all servers are ready", || (0..3).all(is_ready));
     assert!(text(cluster.exits(0, &["health"])).starts_with("OK: "));
-    (0..3).for_each(|id| drop(cluster.exits(0, &["ok-to-stop", &id.to_string()])));
+    for id in 0..3 {
+        drop(cluster.exits(0, &["ok-to-stop", &id.to_string()]));
+    }
 
     cluster.kill_server(1);
     wait_until("the others notice it", || !is_ready(0) && !is_ready(2));
@@ -192,7 +196,9 @@ fn health_and_ok_to_stop_name_the_reasons() {
 fn a_frozen_server_is_a_problem_of_the_others() {
     let cluster = with_http(Setup::new(3, "64KiB").with("[snapshot]\nevery = \"off\""));
     let mut cluster = cluster;
-    (0..3).for_each(|id| cluster.start_server(id));
+    for id in 0..3 {
+        cluster.start_server(id);
+    }
     wait_until_ready(&cluster);
     cluster.freeze_server(2);
     wait_until("the others notice it", || {
@@ -243,9 +249,9 @@ fn status_fails_if_the_servers_cannot_reach_each_other() {
     let cluster = Setup::new(2, "64KiB").breakable().start_servers();
     cluster.wait_until_serving();
     cluster.ok(&["status"]);
-    [(0, 1), (1, 0)]
-        .into_iter()
-        .for_each(|(from, to)| cluster.network().set_rule(from, to, Rule::LoseMetadata));
+    for (from, to) in [(0, 1), (1, 0)] {
+        cluster.network().set_rule(from, to, Rule::LoseMetadata);
+    }
     wait_until("status says what health says", || {
         cluster.run(&["status"]).status.code() == Some(69)
     });

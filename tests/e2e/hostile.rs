@@ -520,12 +520,14 @@ fn a_server_without_a_log_asks_no_node_that_calls_it() {
             .welcome()
             .cluster_id()
             .expect("an id");
-        (0..2).for_each(|id| cluster.kill_server(id));
+        for id in 0..2 {
+            cluster.kill_server(id);
+        }
         let log = cluster.config().metadata_file(0);
         let files = [log.with_extension("journal"), log, cluster.segment_path(0)];
-        files[..3 - usize::from(has_memory)]
-            .iter()
-            .for_each(|file| std::fs::remove_file(file).expect("it exists"));
+        for file in files[..3 - usize::from(has_memory)].iter() {
+            std::fs::remove_file(file).expect("it exists");
+        }
         cluster.start_server(0);
 
         let node = FakeServer::start(16);

@@ -217,7 +217,9 @@ fn clients_do_not_notice_lazy_learners(replicas: u32) {
             &format!("the scenario {name} does not wait for the leader's timer"),
             || {
                 let began = Instant::now();
-                (0..RUNS).for_each(|_| scenario(&caller));
+                for _ in 0..RUNS {
+                    scenario(&caller);
+                }
                 began.elapsed() < LAZY_DELAY * (RUNS - 2)
             },
         );
@@ -231,11 +233,9 @@ fn clients_do_not_notice_lazy_learners(replicas: u32) {
     std::thread::scope(|scope| {
         for caller in callers {
             scope.spawn(move || {
-                SCENARIOS
-                    .iter()
-                    .cycle()
-                    .take(30)
-                    .for_each(|(_, scenario)| scenario(&caller))
+                for (_, scenario) in SCENARIOS.iter().cycle().take(30) {
+                    scenario(&caller);
+                }
             });
         }
     });
@@ -284,10 +284,12 @@ fn learners_report_gone_servers_and_a_lost_leader() {
     };
     wait_until("the learner follows the next leader", has_other_leader);
     let voters = client.consensus(witness).unwrap().voters;
-    voters
+    for id in voters
         .into_iter()
         .filter(|id| *id != leader && *id != witness)
-        .for_each(|id| cluster.kill_server(id));
+    {
+        cluster.kill_server(id);
+    }
     wait_until("the learner has no leader", || {
         problem(ProblemKind::NoLeader).is_some()
     });

@@ -160,7 +160,9 @@ fn lost_metadata_is_not_a_new_cluster() {
         let read = || client.read_vec(addr, 8);
         let addr = addr.to_string();
         assert_eq!(read().expect("its allocation"), b"precious");
-        (0..n).for_each(|id| cluster.stop_server(id));
+        for id in 0..n {
+            cluster.stop_server(id);
+        }
         for id in 0..n {
             let file = cluster.config().metadata_file(id);
             if id == 0 {
@@ -170,7 +172,9 @@ fn lost_metadata_is_not_a_new_cluster() {
             }
             .expect("it has metadata");
         }
-        (0..n).for_each(|id| cluster.start_server(id));
+        for id in 0..n {
+            cluster.start_server(id);
+        }
         wait_until("the loss is known", || {
             state(&cluster, 0) == "serving without log"
         });
@@ -218,7 +222,9 @@ fn a_server_without_any_file_waits_for_the_others() {
             .start_servers();
         cluster.wait_until_serving();
         cluster.ok(&["write", "0", "gone"]);
-        (0..3).for_each(|id| cluster.stop_server(id));
+        for id in 0..3 {
+            cluster.stop_server(id);
+        }
         remove_all_files(&cluster, 0);
         if !is_one_machine {
             cluster.ok(&["purge"]);
@@ -232,10 +238,14 @@ fn a_server_without_any_file_waits_for_the_others() {
         }
         cluster.start_server(0);
         // The second read comes after the attempts to reach the others have failed.
-        (0..2).for_each(|_| drop(cluster.exits(69, &["read", "0", "4"])));
+        for _ in 0..2 {
+            drop(cluster.exits(69, &["read", "0", "4"]));
+        }
         assert_eq!(state(&cluster, 0), "joining");
         if is_one_machine {
-            (1..3).for_each(|id| cluster.start_server(id));
+            for id in 1..3 {
+                cluster.start_server(id);
+            }
             wait_until("the loss is known", || state(&cluster, 0) == "memory lost");
         }
     }
@@ -248,7 +258,9 @@ fn a_server_without_any_file_waits_for_starting_servers() {
         let mut cluster = Setup::new(3, "64KiB").start_servers();
         cluster.wait_until_serving();
         cluster.ok(&["write", "0", "gone"]);
-        (0..3).for_each(|id| cluster.stop_server(id));
+        for id in 0..3 {
+            cluster.stop_server(id);
+        }
         remove_all_files(&cluster, 0);
         let spec = |id| SegmentSpec {
             cluster: cluster.name.clone(),
@@ -258,16 +270,19 @@ fn a_server_without_any_file_waits_for_starting_servers() {
             registers: false,
         };
         for id in 1..3 {
-            match is_segment_finished {
-                true => Segment::open(&spec(id))
+            if is_segment_finished {
+                Segment::open(&spec(id))
                     .expect("its segment")
                     .0
-                    .set_applied_index(0, 0),
-                false => fs::write(cluster.segment_path(id), [0; 4096]).expect("its segment"),
+                    .set_applied_index(0, 0)
+            } else {
+                fs::write(cluster.segment_path(id), [0; 4096]).expect("its segment")
             }
         }
         cluster.start_server(0);
-        (0..2).for_each(|_| drop(cluster.exits(69, &["read", "0", "4"])));
+        for _ in 0..2 {
+            drop(cluster.exits(69, &["read", "0", "4"]));
+        }
     }
 }
 
@@ -344,7 +359,9 @@ fn clusters_with_the_same_name_do_not_mix() {
         wait_until("all have applied it", || {
             client.statuses().iter().flatten().all(|one| one.is_ready())
         });
-        (0..2).for_each(|id| cluster.stop_server(id));
+        for id in 0..2 {
+            cluster.stop_server(id);
+        }
         fs::rename(cluster.segment_path(1), kept).expect("it has a segment");
         if *config == configs[0] {
             fs::rename(cluster.segment_path(0), cluster.segment_path(72))
@@ -405,9 +422,13 @@ fn a_client_of_replicas_notices_a_new_cluster() {
     cluster.wait_until_serving();
     let client = cluster.client();
     client.write_at(0, b"old").expect("three of three");
-    (0..3).for_each(|id| cluster.kill_server(id));
+    for id in 0..3 {
+        cluster.kill_server(id);
+    }
     cluster.ok(&["purge"]);
-    (0..3).for_each(|id| cluster.start_server(id));
+    for id in 0..3 {
+        cluster.start_server(id);
+    }
     cluster.wait_until_serving();
     for addr in [0, SECOND] {
         assert_eq!(
@@ -455,18 +476,18 @@ fn a_snapshot_of_a_cluster_with_the_same_name_is_foreign() {
         (cluster.segment_path(0), cluster.segment_path(70)),
         (cluster.metadata_dir(), cluster.dir.path().join("aside")),
     ];
-    moved
-        .iter()
-        .for_each(|(path, aside)| fs::rename(path, aside).expect("it exists"));
+    for (path, aside) in moved.iter() {
+        fs::rename(path, aside).expect("it exists");
+    }
     cluster.start_server(0);
     cluster.start_snapshotter(0);
     cluster.ok(&["write", "0", "second"]);
     let snapshot = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path");
     cluster.stop_server(0);
     fs::remove_dir_all(cluster.metadata_dir()).expect("it exists");
-    moved
-        .iter()
-        .for_each(|(path, aside)| fs::rename(aside, path).expect("it exists"));
+    for (path, aside) in moved.iter() {
+        fs::rename(aside, path).expect("it exists");
+    }
     cluster.start_server(0);
     let error = message(&cluster.exits(78, &["restore", snapshot.trim()]));
     assert!(error.contains("same name"), "{error}");

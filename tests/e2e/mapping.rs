@@ -98,9 +98,9 @@ fn all_machines_see_one_memory() {
         programs.push(machines.client(0));
         for (value, writer) in (1..).zip([1, 0, 3, 2, 4, 3]) {
             programs[writer].ok(&format!("fill 512 {value}000"));
-            programs
-                .iter_mut()
-                .for_each(|program| program.ok(&format!("check 512 {value}000")));
+            for program in programs.iter_mut() {
+                program.ok(&format!("check 512 {value}000"));
+            }
         }
         // Large reads have a path of their own.
         programs[1].ok("fill 512 7");
@@ -109,9 +109,9 @@ fn all_machines_see_one_memory() {
             .remote_client()
             .read_vec(0, 2 * K)
             .expect("a read");
-        (7u64..)
-            .zip(memory.chunks(BLOCK as usize))
-            .for_each(|(value, block)| assert_eq!(block[..8], value.to_le_bytes()));
+        for (value, block) in (7u64..).zip(memory.chunks(BLOCK as usize)) {
+            assert_eq!(block[..8], value.to_le_bytes());
+        }
     };
     Machines::both_ways(setup(), check);
     #[cfg(feature = "tls")]
@@ -135,9 +135,9 @@ fn accumulations_see_the_stores_of_all_machines() {
         client
             .accumulate(AccumulateOp::Add, ElementType::U64, &[(0, &ones)])
             .expect("an accumulation");
-        programs
-            .iter_mut()
-            .for_each(|program| program.ok(&format!("check 4 {}", value + 1)));
+        for program in programs.iter_mut() {
+            program.ok(&format!("check 4 {}", value + 1));
+        }
     }
 }
 
@@ -150,13 +150,12 @@ fn atomic_adds_of_all_machines_are_exact() {
         // The second time with 200 threads.
         for command in ["add 0 100000 1", "add 0 4000 25"] {
             client.tell("add 0 25 8");
-            programs
-                .iter_mut()
-                .for_each(|program| program.tell(command));
-            programs
-                .iter_mut()
-                .chain([&mut client])
-                .for_each(|program| assert_eq!(program.reply(), "ok"));
+            for program in programs.iter_mut() {
+                program.tell(command);
+            }
+            for program in programs.iter_mut().chain([&mut client]) {
+                assert_eq!(program.reply(), "ok");
+            }
         }
         assert_eq!(client.ask("load 0"), "1600400");
     });
@@ -205,10 +204,9 @@ fn litmus_tests_show_only_what_one_processor_allows() {
                 }
                 let mut outcomes = vec![String::new(); rounds as usize];
                 for program in &mut programs[..count] {
-                    outcomes
-                        .iter_mut()
-                        .zip(program.reply().split(','))
-                        .for_each(|(all, own)| *all += own);
+                    for (all, own) in outcomes.iter_mut().zip(program.reply().split(',')) {
+                        *all += own;
+                    }
                 }
                 let outcomes = BTreeSet::from_iter(outcomes);
                 println!("{name} on {placement}: {outcomes:?}");
@@ -257,9 +255,9 @@ fn commands_list_mappings_and_false_sharing() {
     let cluster = &machines.cluster;
     cluster.ok(&["alloc", "64KiB", "--name", "grid"]);
     let mut programs = [1, 2].map(|machine| machines.client(machine));
-    programs
-        .iter_mut()
-        .for_each(|program| program.ok("map grid"));
+    for program in programs.iter_mut() {
+        program.ok("map grid");
+    }
     for _ in 0..3 {
         programs[0].ok("store 8 1");
         programs[1].ok("store 2048 1");
@@ -283,7 +281,9 @@ fn commands_list_mappings_and_false_sharing() {
         String::from_utf8_lossy(&top.stderr).contains("release mode"),
         "{top:?}"
     );
-    programs.iter_mut().for_each(|program| program.ok("unmap"));
+    for program in programs.iter_mut() {
+        program.ok("unmap");
+    }
     wait_until("no mapping is listed", || {
         report(cluster, "ls")["mappings"] == json!([])
     });
@@ -376,11 +376,11 @@ fn only_listed_users_map_in_place() {
         Program::start(with_prefix(&["sh", "-c", &script, "sh"], command).current_dir(&folder))
     };
     let mut programs = ["65533", "65534"].map(|user| start(user, cluster.config_path()));
-    programs.iter_mut().for_each(|program| {
-        ["map-all", "add 0 1000 8"]
-            .into_iter()
-            .for_each(|line| program.ok(line))
-    });
+    for program in programs.iter_mut() {
+        for line in ["map-all", "add 0 1000 8"] {
+            program.ok(line);
+        }
+    }
     let listed = report(&cluster, "ls");
     let is_in_place = |program: &Program| {
         let mut mappings = listed["mappings"].as_array().expect("a list").iter();

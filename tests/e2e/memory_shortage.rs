@@ -214,10 +214,12 @@ fn writers_never_meet_a_full_dev_shm() {
             }
         });
         scope.spawn(|| {
-            (2..=255)
+            for b in (2..=255)
                 .cycle()
                 .take_while(|_| !done.load(Ordering::Relaxed))
-                .for_each(|b| check_all_bytes(&cluster, b))
+            {
+                check_all_bytes(&cluster, b);
+            }
         });
         let _stop = StopOnDrop(&done);
         while made + full < 20 || (made == 0 || full == 0) && made + full < 2_000 {
@@ -258,13 +260,12 @@ fn a_start_during_memory_pressure_succeeds_or_fails() {
         let _stop = StopOnDrop(&done);
         while served + full < 20 || (served == 0 || full == 0) && served + full < 1_000 {
             let (ready, output) = start_once(&shm, &cluster);
-            match ready {
-                true => served += 1,
-                false => {
-                    check_full(&output, K);
-                    full += 1;
-                    assert!(!segment.exists(), "a segment without its memory is left");
-                }
+            if ready {
+                served += 1
+            } else {
+                check_full(&output, K);
+                full += 1;
+                assert!(!segment.exists(), "a segment without its memory is left");
             }
             let _ = fs::remove_file(&segment);
         }
@@ -304,7 +305,9 @@ fn a_replica_can_restart_after_its_segment_was_removed() {
         return;
     };
     let mut cluster = Setup::new(3, "1MiB").replicated(3).prepare();
-    (0..3).for_each(|id| drop(cluster.start_server_with_prefix(&shm.enter(), id)));
+    for id in 0..3 {
+        drop(cluster.start_server_with_prefix(&shm.enter(), id));
+    }
     cluster.wait_until_serving();
     cluster.kill_server(0);
     let name = format!("mcomp.{}.0", cluster.config().name());

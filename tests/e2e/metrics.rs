@@ -228,7 +228,9 @@ fn slow_requests_are_logged() {
 fn many_monitors_get_the_changes_of_each_slice() {
     let cluster = Setup::new(2, "64KiB").start_servers();
     let client = cluster.client();
-    (0..5).for_each(|_| client.write_at((64 + 36) << 10, b"x").expect("a write"));
+    for _ in 0..5 {
+        client.write_at((64 + 36) << 10, b"x").expect("a write");
+    }
     let monitor = || {
         for _ in 0..10 {
             assert_eq!(
@@ -237,7 +239,11 @@ fn many_monitors_get_the_changes_of_each_slice() {
             );
         }
     };
-    std::thread::scope(|scope| (0..16).for_each(|_| drop(scope.spawn(monitor))));
+    std::thread::scope(|scope| {
+        for _ in 0..16 {
+            drop(scope.spawn(monitor));
+        }
+    });
     let slices = |wanted| client.activity(0, wanted).expect("a reply").0.changes[&0].len();
     assert_eq!([0, 3, u32::MAX].map(slices), [0, 3, 16]);
 }
@@ -338,7 +344,7 @@ fn random_requests_get_an_error_or_a_closed_connection() {
                 0 => bytes[at] = random.u8(..),
                 1 => bytes.insert(at, random.u8(..)),
                 2 => bytes.truncate(at.max(1)),
-                _ => bytes.splice(at..at, valid.bytes()).for_each(drop),
+                _ => drop(bytes.splice(at..at, valid.bytes())),
             }
         }
         let mut stream = TcpStream::connect(&address).expect("it listens");

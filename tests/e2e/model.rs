@@ -125,7 +125,9 @@ fn run_in_parallel(users: Vec<User>) -> Vec<User> {
     std::thread::scope(|scope| {
         let run = |mut user: User| {
             scope.spawn(move || {
-                (0..STEPS).for_each(|_| user.step());
+                for _ in 0..STEPS {
+                    user.step();
+                }
                 user
             })
         };

@@ -315,8 +315,16 @@ fn buttons_need_permission_the_own_page_and_the_token() {
 fn many_viewers_get_no_error() {
     let cluster = Setup::new(1, "64KiB").start_servers();
     let gateway = Gateway::start(&cluster, &[]);
-    let view = || (0..10).for_each(|_| assert_eq!(gateway.get("/v1/live/0").json()["k"], 65536));
-    std::thread::scope(|scope| (0..32).for_each(|_| drop(scope.spawn(view))));
+    let view = || {
+        for _ in 0..10 {
+            assert_eq!(gateway.get("/v1/live/0").json()["k"], 65536);
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..32 {
+            drop(scope.spawn(view));
+        }
+    });
 }
 
 /// With `--nocapture`, it prints the time to the first picture, and the load of the open page.

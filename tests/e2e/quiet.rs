@@ -429,7 +429,9 @@ fn an_upgrade_and_a_return_cause_no_errors() {
     let previous = std::env::var("MCOMP_TEST_PREVIOUS").unwrap_or_else(|_| MCOMP.to_owned());
     let as_previous = ["sh", "-c", "shift && exec \"$0\" \"$@\"", &previous];
     let mut cluster = Setup::new(3, "2MiB").without_disk().replicated(3).prepare();
-    (0..3).for_each(|id| cluster.spawn_server(&as_previous, id));
+    for id in 0..3 {
+        cluster.spawn_server(&as_previous, id);
+    }
     cluster.wait_until_ready();
     let client = cluster.client();
     let session = Arc::new(client.session_with_ttl(TIMEOUT).expect("a session"));
@@ -660,10 +662,9 @@ fn other_addresses_of_the_same_servers_cause_no_errors() {
     cluster.wait_until_serving();
     let mut options = Options::from_config(&cluster.config());
     // A leading zero in the port.
-    options
-        .servers
-        .iter_mut()
-        .for_each(|address| *address = address.replace(':', ":0"));
+    for address in options.servers.iter_mut() {
+        *address = address.replace(':', ":0");
+    }
     for threads in THREADS {
         let client = Cluster::with_options(options.clone()).expect("a client");
         std::thread::scope(|scope| {
@@ -714,9 +715,9 @@ fn many_readers_of_snapshots_get_no_errors() {
             1
         ),
     };
-    THREADS
-        .into_iter()
-        .for_each(|threads| at_once(threads, read));
+    for threads in THREADS {
+        at_once(threads, read);
+    }
 }
 
 /// Calls `work` on this many threads at the same time, with the number of each.

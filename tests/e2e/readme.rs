@@ -215,7 +215,9 @@ fn run_document(document: &str) {
         compare(&step, &ready);
         running.push(started);
     }
-    running.into_iter().rev().for_each(Running::stop);
+    for process in running.into_iter().rev() {
+        process.stop();
+    }
     cluster.ok(&["purge"]);
 }
 

@@ -44,10 +44,13 @@ fn writers_of_neighbouring_bytes_meet_at_barriers() {
             let mut grid = client.map_release("grid[3:9001]").expect("a mapping");
             for round in 1..=4 {
                 // The bytes pass to the next writer in each round.
-                grid.iter_mut()
+                for byte in grid
+                    .iter_mut()
                     .skip((writer + round) % WRITERS)
                     .step_by(WRITERS)
-                    .for_each(|byte| *byte += 1);
+                {
+                    *byte += 1;
+                }
                 grid.barrier(&barrier, TIMEOUT).expect("all arrive");
                 assert!(
                     grid.iter().all(|byte| usize::from(*byte) == round),
@@ -182,7 +185,9 @@ fn a_mapping_survives_a_killed_server_but_not_its_memory() {
     cluster.start_server(0);
     wait_until("the store is sent again", || range.release().is_ok());
 
-    (0..3).for_each(|id| cluster.start_snapshotter(id));
+    for id in 0..3 {
+        cluster.start_snapshotter(id);
+    }
     let snapshot = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path");
     cluster.ok(&["restore", snapshot.trim()]);
     range[0] = 3;

@@ -178,7 +178,9 @@ fn harms_nothing(remedy: fn(&Cluster) -> Remedy) {
     let commands =
         commands_in(&Installation::new(&config, &[]).adapt(&remedy(&cluster).to_string(), 0));
     assert!(!commands.is_empty());
-    commands.iter().for_each(|command| run(command));
+    for command in commands.iter() {
+        run(command);
+    }
     assert_healthy_and_kept(&cluster);
 }
 
@@ -258,7 +260,9 @@ fn reboot(cluster: &mut Cluster) {
         cluster.kill_server(id);
         fs::remove_file(cluster.segment_path(id)).expect("a segment");
     }
-    (0..cluster.n).for_each(|id| cluster.start_server(id));
+    for id in 0..cluster.n {
+        cluster.start_server(id);
+    }
 }
 
 fn lost_memory() {
@@ -294,9 +298,9 @@ fn lost_metadata() {
     cluster.kill_server(0);
     fs::remove_dir_all(cluster.metadata_dir()).expect("a folder");
     cluster.start_server(0);
-    remedy(&cluster, "log_failed", "")
-        .iter()
-        .for_each(|command| run(command));
+    for command in remedy(&cluster, "log_failed", "").iter() {
+        run(command);
+    }
     assert_healthy_and_kept(&cluster);
 }
 
@@ -305,9 +309,9 @@ fn a_full_cluster() {
     cluster.ok(&["alloc", "56KiB", "--name", "most"]);
     cluster.ok(&["health"]);
     cluster.ok(&["alloc", "4KiB", "--name", "more"]);
-    remedy(&cluster, "nearly_full", "")
-        .iter()
-        .for_each(|command| run(command));
+    for command in remedy(&cluster, "nearly_full", "").iter() {
+        run(command);
+    }
     cluster.ok(&["free", "more"]);
     wait_until("the cluster is healthy", || {
         cluster.run(&["health"]).status.success()

@@ -228,9 +228,9 @@ fn a_removal_ends_while_another_server_is_down() {
 fn idle_programs_follow_a_removal() {
     let mut cluster = setup(4, 1).start_servers();
     let (first, second) = (cluster.client(), cluster.remote_client());
-    [&first, &second]
-        .into_iter()
-        .for_each(|client| client.write_at(3 * K, b"old").expect("a write"));
+    for client in [&first, &second] {
+        client.write_at(3 * K, b"old").expect("a write");
+    }
     cluster.kill_server(3);
     let output = cluster.exits(0, &["member", "remove", "--discard"]);
     assert!(
@@ -254,11 +254,15 @@ fn a_removal_continues_after_kills() {
     for victim in [0, 3, 1] {
         cluster.kill_server(victim);
     }
-    (0..2).for_each(|id| cluster.start_server(id));
+    for id in 0..2 {
+        cluster.start_server(id);
+    }
     assert_eq!(member(&cluster, &["remove", "3"])["done"], json!(true));
     cluster.kill_server(2);
     assert!(client.read_vec(0, 3 * K).expect("two of three") == data);
-    (0..2).for_each(|id| cluster.start_snapshotter(id));
+    for id in 0..2 {
+        cluster.start_snapshotter(id);
+    }
     let path = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path");
     cluster.start_server(2);
     cluster.wait_until_serving();
@@ -294,7 +298,9 @@ fn a_cluster_shrinks_to_one_server_and_restores_what_fits() {
         advice.contains("server 1 was removed") && !advice.contains("member add"),
         "{advice}"
     );
-    (1..3).for_each(|id| cluster.await_end_of_snapshotter(id));
+    for id in 1..3 {
+        cluster.await_end_of_snapshotter(id);
+    }
     client.write_at(5, b"later").expect("a write");
     let later = create(&cluster, &["--incremental"]);
     let output = cluster.run(&["restore", &larger]);

@@ -158,7 +158,9 @@ fn a_read_takes_one_round_without_concurrent_writes() {
             }
         }
         let before = (count_ops("read_replica"), count_ops("read"));
-        (0..10).for_each(|_| read());
+        for _ in 0..10 {
+            read();
+        }
         assert_eq!(
             (count_ops("read_replica"), count_ops("read")),
             (before.0 + 20, before.1),
@@ -364,7 +366,9 @@ fn writes_without_a_majority_report_what_is_known() {
         .client()
         .write_at(0, b"one")
         .expect("three of three");
-    [1, 2].into_iter().for_each(|id| cluster.freeze_server(id));
+    for id in [1, 2] {
+        cluster.freeze_server(id);
+    }
     let hello = raw::hello(&cluster, 0, Role::Client);
     let write = |addr| raw::body(&Request::Write { addr, data: b"two" });
     // The server has a ballot for the first block. For the second it must ask the others first, so
@@ -391,9 +395,9 @@ fn writes_without_a_majority_report_what_is_known() {
         );
         peer
     });
-    [1, 2]
-        .into_iter()
-        .for_each(|id| cluster.signal_server(id, Signal::CONT));
+    for id in [1, 2] {
+        cluster.signal_server(id, Signal::CONT);
+    }
     for mut peer in peers {
         wait_until("a majority answers again", || {
             peer.call(Kind::Write as u8, 9, &write(0)).status() == Status::Ok
@@ -491,7 +495,9 @@ fn after_the_loss_of_all_replicas_errors_explain_recovery() {
         cluster.kill_server(id);
         std::fs::remove_file(cluster.segment_path(id)).expect("its memory is there");
     }
-    (0..SERVERS).for_each(|id| cluster.start_server(id));
+    for id in 0..SERVERS {
+        cluster.start_server(id);
+    }
     let is_lost = |status: &Result<mcomp_client::ServerStatus, _>| {
         status
             .as_ref()
@@ -597,7 +603,7 @@ fn every_add_is_executed_once_while_servers_are_killed() {
             match clients[adder % clients.len()].fetch_add(8, 1) {
                 Ok(before) => own.push(before),
                 Err(error) if error.outcome() == Outcome::Unknown => {
-                    drop(unknown.fetch_add(1, Relaxed))
+                    unknown.fetch_add(1, Relaxed);
                 }
                 Err(_) => {}
             }

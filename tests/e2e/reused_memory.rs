@@ -131,7 +131,9 @@ fn inject_faults(cluster: &mut Cluster, tally: &Tally, random: &mut Rng) {
             Instant::now() < end + MAX_OVERTIME,
             "too little has happened: {tally:?}"
         );
-        workers.iter_mut().for_each(|worker| worker.tick(tally));
+        for worker in workers.iter_mut() {
+            worker.tick(tally);
+        }
         servers.tick(cluster, tally);
         std::thread::sleep(TICK);
     }

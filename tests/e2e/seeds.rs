@@ -93,7 +93,9 @@ fn one_seed_and_the_secret_replace_the_file() {
         assert_eq!(output.status.code(), Some(code), "{args:?}: {output:?}");
     }
     // The last server has no leader.
-    (0..2).for_each(|id| cluster.kill_server(id));
+    for id in 0..2 {
+        cluster.kill_server(id);
+    }
     let list = json(&without_file(
         &["--seed", &seeds, "member", "ls", "--json"],
         &[secret],
@@ -155,9 +157,9 @@ fn running_programs_use_an_added_server() {
     let old = cluster.dir.path().join("old.cfg");
     fs::copy(cluster.config_path(), &old).expect("a copy");
     let clients = [(); 6].map(|()| cluster.client());
-    clients
-        .iter()
-        .for_each(|client| client.write_at(0, b"first").expect("one of one"));
+    for client in clients.iter() {
+        client.write_at(0, b"first").expect("one of one");
+    }
     cluster.add_server_to_config(setup());
     cluster.start_server(1);
     cluster.start_snapshotter(1);

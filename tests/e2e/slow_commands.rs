@@ -170,7 +170,9 @@ impl Stage {
         old: &Allocation,
         start: impl FnOnce() -> T,
     ) -> (T, Replaced<'_>) {
-        (0..self.cluster.n).for_each(|id| self.network.set_rule(0, id, Rule::HoldData));
+        for id in 0..self.cluster.n {
+            self.network.set_rule(0, id, Rule::HoldData);
+        }
         let started = start();
         wait_until("the process has sent a request", || self.network.held() > 0);
         let replaced = self.replace(old);

@@ -209,11 +209,15 @@ fn a_snapshot_works_without_a_metadata_majority() {
     let (mut cluster, allocated) = with_allocations(3, "64KiB");
     let whole = snapshot(&cluster);
     // All are killed at once, because a living leader would send its log to the others.
-    (0..3).for_each(|id| cluster.kill_server(id));
+    for id in 0..3 {
+        cluster.kill_server(id);
+    }
     for id in 1..3 {
         fs::remove_file(cluster.config().metadata_file(id)).expect("the log of a server");
     }
-    (0..3).for_each(|id| cluster.start_server(id));
+    for id in 0..3 {
+        cluster.start_server(id);
+    }
     let created = cluster.run(&["snapshot", "create"]);
     assert!(
         String::from_utf8_lossy(&created.stderr).contains("leaves nothing allocated"),
@@ -252,7 +256,9 @@ fn a_snapshot_works_without_a_metadata_majority() {
         message.contains("`mcomp purge` on each machine"),
         "{message}"
     );
-    (0..3).for_each(|id| cluster.stop_server(id));
+    for id in 0..3 {
+        cluster.stop_server(id);
+    }
     cluster.ok(&["purge"]);
     cluster.start_all_servers();
     cluster.ok(&["restore", whole]);

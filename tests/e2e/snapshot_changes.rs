@@ -251,7 +251,9 @@ fn changeable(session: &Session) -> impl FnOnce() + '_ {
     ];
     let [removed, _, shrunk, moved, unnamed, half] =
         names.map(|name| filled(session, spec(name), 1));
-    (100..120).for_each(|byte| drop(filled(session, stable(byte), byte)));
+    for byte in 100..120 {
+        drop(filled(session, stable(byte), byte));
+    }
     let grown = filled(session, spec(Some("grown")), 2);
     move || {
         let resize = |old: &Allocation, size| {
@@ -507,24 +509,28 @@ fn check_steady_replacement(setup: Setup) {
     let cluster = setup.start();
     let session = session(&cluster);
     let versions = filled(&session, spec(Some("versions")), 0);
-    (0..WRITERS * NAMES_PER_WRITER).for_each(|number| put(&session, &versions, number, 0));
+    for number in 0..WRITERS * NAMES_PER_WRITER {
+        put(&session, &versions, number, 0);
+    }
     let (stop, puts) = (AtomicBool::new(false), AtomicU64::new(0));
     let write = |writer: u64| {
         for version in (1..).take_while(|_| !stop.load(Ordering::Relaxed)) {
-            (0..NAMES_PER_WRITER).for_each(|own| {
+            for own in 0..NAMES_PER_WRITER {
                 put(
                     &session,
                     &versions,
                     writer * NAMES_PER_WRITER + own,
                     version,
                 )
-            });
+            }
             puts.fetch_add(1, Ordering::Relaxed);
         }
     };
     let snapshots: Vec<Saved> = std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
-        (0..WRITERS).for_each(|writer| drop(scope.spawn(move || write(writer))));
+        for writer in 0..WRITERS {
+            drop(scope.spawn(move || write(writer)));
+        }
         wait_until("the writers run", || {
             puts.load(Ordering::Relaxed) >= WRITERS
         });

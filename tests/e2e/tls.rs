@@ -131,7 +131,9 @@ fn all_commands_work_under_tls_and_with_a_secret() {
         setup.with(SECURITY.trim_start_matches("[security]\n")),
         None,
     );
-    (0..2).for_each(|id| cluster.start_snapshotter(id));
+    for id in 0..2 {
+        cluster.start_snapshotter(id);
+    }
     let run = |args: &[&str]| String::from_utf8(cluster.ok(args)).expect("text");
     run(&["--remote", "write", "65530", "hello, both of you"]);
     assert_eq!(

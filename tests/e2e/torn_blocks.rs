@@ -100,9 +100,9 @@ fn concurrent_writes_never_tear_a_block() {
             let mut random = fastrand::Rng::with_seed(seed.wrapping_add(thread as u64));
             if thread < WRITERS {
                 writers.push(scope.spawn(move || {
-                    (0..writes).for_each(|_| {
+                    for _ in 0..writes {
                         write_block(client, &mut random).expect("a block is written")
-                    });
+                    }
                 }));
             } else {
                 scope.spawn(move || {
@@ -113,9 +113,9 @@ fn concurrent_writes_never_tear_a_block() {
                 });
             }
         }
-        writers
-            .into_iter()
-            .for_each(|writer| writer.join().expect("a writer"));
+        for writer in writers {
+            writer.join().expect("a writer");
+        }
     });
     let checks = checks.load(Ordering::Relaxed);
     assert!(

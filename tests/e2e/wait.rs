@@ -127,7 +127,9 @@ fn each_change_wakes_its_waiters() {
             };
             let began = Instant::now();
             thread::scope(|scope| {
-                (0..2).for_each(|player| drop(scope.spawn(move || play(player))))
+                for player in 0..2 {
+                    drop(scope.spawn(move || play(player)));
+                }
             });
             assert!(
                 began.elapsed() < LIMIT,
@@ -176,7 +178,11 @@ fn a_signal_follows_its_whole_write() {
                 barrier.wait(2 * TIMEOUT).expect("all arrive");
             }
         };
-        thread::scope(|scope| (0..threads).for_each(|own| drop(scope.spawn(move || run(own)))));
+        thread::scope(|scope| {
+            for own in 0..threads {
+                drop(scope.spawn(move || run(own)));
+            }
+        });
     }
 }
 

@@ -16,9 +16,10 @@ pub(super) fn run(bench: &mut Bench, pair: &Pair, case: &Case) -> anyhow::Result
     bench.cores.enter_client(Placement::Free)?;
     // The folder must outlive the nodes.
     let folder = Scratch::memory_folder()?;
-    let etcd = match bench.wants_system(etcd::NAME) {
-        true => Etcd::start(&bench.scratch, folder.path(), SERVERS)?,
-        false => None,
+    let etcd = if bench.wants_system(etcd::NAME) {
+        Etcd::start(&bench.scratch, folder.path(), SERVERS)?
+    } else {
+        None
     };
     let mut systems = Vec::new();
     for (name, servers) in pair.wanted(bench) {

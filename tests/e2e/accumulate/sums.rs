@@ -58,10 +58,9 @@ impl Sums {
             }
             Err(error) => panic!("{error}"),
         };
-        offsets
-            .iter()
-            .zip(values)
-            .for_each(|(offset, value)| sums[*offset as usize / 8] += value);
+        for (offset, value) in offsets.iter().zip(values) {
+            sums[*offset as usize / 8] += value;
+        }
     }
 
     fn merge(mut self, other: Sums) -> Sums {
@@ -69,9 +68,9 @@ impl Sums {
             (&mut self.certain, other.certain),
             (&mut self.unknown, other.unknown),
         ] {
-            own.iter_mut()
-                .zip(other)
-                .for_each(|(sum, value)| *sum += value);
+            for (sum, value) in own.iter_mut().zip(other) {
+                *sum += value;
+            }
         }
         self
     }

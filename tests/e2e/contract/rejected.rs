@@ -206,7 +206,9 @@ fn code_73_names_the_needed_and_the_available_memory() {
 
     cluster.reset(setup());
     cluster.start_all_servers();
-    (0..2).for_each(|id| cluster.start_snapshotter(id));
+    for id in 0..2 {
+        cluster.start_snapshotter(id);
+    }
     cluster.ok(&["write", "65536", "beyond the first half"]);
     let path = snapshot(&cluster);
     cluster.reset(Setup::new(1, "64KiB"));

@@ -96,9 +96,9 @@ fn restart_under_load(cluster: &mut Cluster, restarts: u64, mut restart: impl Fn
         (ok..=ok + unknown).contains(&found),
         "{ok} done, {unknown} unknown, {found} there"
     );
-    (0..)
-        .zip(&progress)
-        .for_each(|(writer, progress)| check_written(cluster, writer, progress));
+    for (writer, progress) in (0..).zip(&progress) {
+        check_written(cluster, writer, progress);
+    }
     let counters = cluster.client().status(0).expect("a status").counters;
     assert_eq!(
         (counters.torn_blocks, counters.repaired_blocks),

@@ -39,7 +39,9 @@ fn purge_keeps_segments_beside_running_servers() {
         cluster.client().read_vec(live, K).expect("new memory"),
         vec![0; K as usize]
     );
-    (0..N).for_each(|id| cluster.kill_server(id));
+    for id in 0..N {
+        cluster.kill_server(id);
+    }
     cluster.ok(&["purge"]);
     assert!(
         (0..N).all(|id| !segment(&cluster, id).exists()),

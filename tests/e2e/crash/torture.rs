@@ -83,7 +83,7 @@ impl Torture {
                     self.done.fetch_add(1, Relaxed),
                 )),
                 Err(error) if error.outcome() == Outcome::Unknown => {
-                    drop(self.unknown_adds.fetch_add(1, Relaxed))
+                    self.unknown_adds.fetch_add(1, Relaxed);
                 }
                 Err(error) => self.check_error(&error),
             }

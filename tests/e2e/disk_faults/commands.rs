@@ -86,8 +86,9 @@ fn an_export_survives_a_fault_at_every_call() {
         let reset = |_: &FaultyCluster| {
             let _ = fs::remove_dir_all(&folder);
             fs::create_dir(&folder).expect("a folder for images");
-            old.iter()
-                .for_each(|old| fs::write(&out, old).expect("an old image"));
+            for old in old.iter() {
+                fs::write(&out, old).expect("an old image");
+            }
         };
         test_every_fault(&mut cluster, &args, reset, |cluster, output, fault| {
             let found = fs::read(&out).ok();

@@ -93,9 +93,9 @@ impl FaultyCluster {
             assert_eq!(created.full, !incremental);
             self.images.insert(created.name, self.memory.clone());
         }
-        files_in(&self.folder())
-            .iter()
-            .for_each(|name| make_scheduled(&self.folder().join(name)));
+        for name in files_in(&self.folder()).iter() {
+            make_scheduled(&self.folder().join(name));
+        }
         self.stop();
         fs::rename(self.folder(), &self.originals).expect("the files are put aside");
         fs::write(self.originals.join(UNFINISHED), "half a snapshot").expect("a leftover");

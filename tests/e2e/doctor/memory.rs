@@ -118,7 +118,9 @@ fn an_old_mcomp_cfg_does_not_suggest_removing_used_segments() {
         served.contains("newest mcomp.cfg") && !served.contains("rm "),
         "{served}"
     );
-    (0..2).for_each(|id| cluster.stop_server(id));
+    for id in 0..2 {
+        cluster.stop_server(id);
+    }
     let found = doctor_by_old();
     let left = fix(finding_of(&found, "segment", "warn", &path));
     assert!(

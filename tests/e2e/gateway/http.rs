@@ -240,7 +240,7 @@ fn random_requests_get_an_error_or_a_closed_connection() {
                 0 => bytes[at] = random.u8(..),
                 1 => bytes.insert(at, random.u8(..)),
                 2 => bytes.truncate(at.max(1)),
-                _ => bytes.splice(at..at, valid.bytes()).for_each(drop),
+                _ => drop(bytes.splice(at..at, valid.bytes())),
             }
         }
         let mut stream = connect(&gateway.address);

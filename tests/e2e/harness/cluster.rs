@@ -94,7 +94,9 @@ impl Setup {
     /// Starts all servers and all snapshot processes.
     pub(crate) fn start(self) -> Cluster {
         let mut cluster = self.start_servers();
-        (0..cluster.n).for_each(|id| cluster.start_snapshotter(id));
+        for id in 0..cluster.n {
+            cluster.start_snapshotter(id);
+        }
         cluster
     }
 }
@@ -151,7 +153,9 @@ impl Cluster {
         self.snapshotters.resize_with(self.n as usize, || None);
         self.write_config(&setup.shape);
         if self.network.is_some() {
-            (0..self.n).for_each(|id| self.write_config_of_server(id, &setup.shape));
+            for id in 0..self.n {
+                self.write_config_of_server(id, &setup.shape);
+            }
         }
         if let Some(keyring) = &setup.secret {
             keyring
@@ -303,7 +307,9 @@ impl Cluster {
     /// Starts all servers, and waits until they are ready. On a loaded machine, the first election
     /// takes seconds.
     pub(crate) fn start_all_servers(&mut self) {
-        (0..self.n).for_each(|id| self.start_server(id));
+        for id in 0..self.n {
+            self.start_server(id);
+        }
         if self.n > 1 {
             self.wait_until_ready();
         }
@@ -409,7 +415,9 @@ impl Cluster {
             self.start_process_with_config(&config, &[], "snapshotter", 0)
                 .0,
         );
-        (1..self.n).for_each(|id| self.start_snapshotter(id));
+        for id in 1..self.n {
+            self.start_snapshotter(id);
+        }
         network
     }
 

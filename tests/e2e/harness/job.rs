@@ -20,9 +20,10 @@ impl Job {
         if !is_root_or_skip("control groups need root") {
             return None;
         }
-        let (root, limit) = match Path::new("/sys/fs/cgroup/memory").is_dir() {
-            true => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-            false => ("/sys/fs/cgroup", "memory.max"),
+        let (root, limit) = if Path::new("/sys/fs/cgroup/memory").is_dir() {
+            ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+        } else {
+            ("/sys/fs/cgroup", "memory.max")
         };
         let job = Job {
             folder: Path::new(root).join(format!("{}-{name}", cluster.name)),

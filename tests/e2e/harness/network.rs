@@ -173,10 +173,9 @@ impl Drop for Network {
             self.shared.changed.notify_all();
         }
         // Each thread waits in `accept`, and checks the flag after the next connection.
-        self.ports
-            .iter()
-            .flatten()
-            .for_each(|port| drop(TcpStream::connect(port)));
+        for port in self.ports.iter().flatten() {
+            drop(TcpStream::connect(port));
+        }
         for acceptor in self.acceptors.drain(..) {
             // A thread that panicked has printed its message.
             let _ = acceptor.join();

@@ -108,7 +108,9 @@ fn replicas_without_files_survive_the_end_of_up() {
     let cluster = setup(3).replicated(3).prepare();
     let (up, _) = Up::start(&cluster);
     let data = fill(&cluster, 1);
-    (0..3).for_each(|id| fs::remove_file(cluster.segment_path(id)).expect("a segment"));
+    for id in 0..3 {
+        fs::remove_file(cluster.segment_path(id)).expect("a segment");
+    }
     cluster.ok(&["up", "--restart", "1"]);
     up.signal(Signal::TERM);
     assert!(up.ended().success());
@@ -247,7 +249,9 @@ fn saved_memory_never_replaces_newer_bytes() {
 fn all_replicas_come_back_from_disk() {
     let mut cluster = setup(3).replicated(3).start();
     let data = fill(&cluster, 1);
-    (0..3).for_each(|id| stop_to_disk(&mut cluster, id));
+    for id in 0..3 {
+        stop_to_disk(&mut cluster, id);
+    }
     cluster.start_all_servers();
     assert_kept(&cluster, &data);
 }

@@ -185,9 +185,9 @@ fn data_request(values: &mut Values) -> (Kind, Vec<u8>) {
         ),
         2 => {
             let mut batch = Vec::new();
-            requests[..3]
-                .iter()
-                .for_each(|request| mcomp_wire::emit_item(request, &mut batch));
+            for request in requests[..3].iter() {
+                mcomp_wire::emit_item(request, &mut batch);
+            }
             (Kind::Batch, batch)
         }
         _ => (requests[0].kind(), body(&requests[0])),

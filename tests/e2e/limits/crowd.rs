@@ -74,10 +74,10 @@ fn many_slow_peers_are_closed_without_affecting_others() {
                 }
             })
             .collect();
-        non_reading.iter_mut().for_each(|peer| {
+        for peer in non_reading.iter_mut() {
             peer.shrink_receive_buffer();
             request_without_reading(peer);
-        });
+        }
         let mut requests: Vec<Peer> = (0..slow).map(|_| open_peer(&cluster)).collect();
         let mut handshakes: Vec<Peer> = (0..slow)
             .map(|_| Peer::connect(&tcp(&cluster, 0)))

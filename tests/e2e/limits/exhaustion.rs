@@ -80,16 +80,17 @@ fn a_server_without_file_descriptors_rejects_and_recovers() {
 /// The command prefix that runs a program as an ordinary user, because root has no limit of
 /// threads. Root becomes the user `nobody`.
 fn as_ordinary_user() -> Option<Vec<&'static str>> {
-    let prefix = match geteuid().is_root() {
-        true => vec![
+    let prefix = if geteuid().is_root() {
+        vec![
             "setpriv",
             "--reuid",
             "65534",
             "--regid",
             "65534",
             "--clear-groups",
-        ],
-        false => vec!["env"],
+        ]
+    } else {
+        vec!["env"]
     };
     let probe = Command::new(prefix[0])
         .args(&prefix[1..])

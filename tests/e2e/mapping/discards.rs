@@ -12,9 +12,9 @@ fn only_blocks_with_contents_count_as_traffic() {
     let [mut local, mut writer, mut reader] = [0, 1, 2].map(|machine| machines.program(machine));
     let mut keeper = machines.client(1);
     keeper.ok("map-read-only");
-    ["fill 512 1", "sync"]
-        .into_iter()
-        .for_each(|command| writer.ok(command));
+    for command in ["fill 512 1", "sync"] {
+        writer.ok(command);
+    }
     let traffic = keeper.ask("traffic");
     // A write-back may have sent blocks that were read ahead, before their store.
     let sent = traffic
@@ -86,9 +86,9 @@ fn a_discard_needs_no_server() {
             .start_servers(),
     );
     let (mut keeper, mut writer) = (machines.program(1), machines.program(1));
-    ["fill 256 1000", "sync", "fill 256 2000"]
-        .into_iter()
-        .for_each(|command| writer.ok(command));
+    for command in ["fill 256 1000", "sync", "fill 256 2000"] {
+        writer.ok(command);
+    }
     machines.cluster.kill_server(0);
     keeper.ok(&format!("discard 0 {}", 100 * BLOCK));
     // The pager has stopped by the end of this call, and has saved the other blocks.

@@ -69,9 +69,9 @@ fn a_stopped_or_killed_program_loses_and_delays_nothing() {
 fn no_store_is_lost_while_servers_are_killed() {
     let mut machines = Machines::named(setup().start_servers());
     let mut programs = [0, 1, 2].map(|machine| machines.program(machine));
-    programs
-        .iter_mut()
-        .for_each(|program| program.tell(&format!("count 0 4096 {K}")));
+    for program in programs.iter_mut() {
+        program.tell(&format!("count 0 4096 {K}"));
+    }
     let client = machines.cluster.client();
     for round in 0..scaled(12) as u32 {
         match round % 4 {
@@ -98,9 +98,9 @@ fn no_store_is_lost_while_servers_are_killed() {
 /// its program.
 fn lose_machine(machines: &mut Machines, fail: impl FnOnce(&mut Machines)) -> Program {
     let (mut victim, mut other) = (machines.program(1), machines.program(2));
-    ["store 0 1", "store 8192 2"]
-        .into_iter()
-        .for_each(|command| victim.ok(command));
+    for command in ["store 0 1", "store 8192 2"] {
+        victim.ok(command);
+    }
     keep_storing(&machines.cluster, &mut victim, "copy 8192 8192");
     fail(machines);
     // This waits for the end of the lease, because machine 1 has a copy.
@@ -226,9 +226,9 @@ fn a_recovery_of_the_metadata_ends_all_mappings() {
     let mut machines = Machines::named(Setup::new(2, "1MiB").start_servers());
     machines.cluster.ok(&["alloc", "64KiB", "--name", "kept"]);
     let mut programs = [0, 1].map(|machine| machines.client(machine));
-    programs
-        .iter_mut()
-        .for_each(|program| program.ok("map kept"));
+    for program in programs.iter_mut() {
+        program.ok("map kept");
+    }
     machines.cluster.kill_server(1);
     std::fs::remove_file(machines.cluster.config().metadata_file(1)).expect("it has a log");
     machines.cluster.start_server(1);
@@ -239,9 +239,9 @@ fn a_recovery_of_the_metadata_ends_all_mappings() {
             .status
             .success()
     });
-    programs
-        .into_iter()
-        .for_each(|program| program.dies_of("spin 0", "the metadata was recovered"));
+    for program in programs {
+        program.dies_of("spin 0", "the metadata was recovered");
+    }
     machines.cluster.ok(&["stat", "kept"]);
 }
 
@@ -272,9 +272,9 @@ fn only_a_present_lease_ends_mappings() {
     machines.cluster.kill_server(0);
     machines.cluster.start_server(0);
     machines.cluster.ok(&["alloc", "64KiB"]);
-    programs
-        .iter_mut()
-        .for_each(|program| program.ok("fill 256 1"));
+    for program in programs.iter_mut() {
+        program.ok("fill 256 1");
+    }
 }
 
 #[test]
@@ -308,17 +308,17 @@ fn a_sleeping_program_delays_only_its_blocks_after_a_restart() {
     let mut machines = Machines::named(setup_of_one_server().start_servers());
     machines.cluster.ok(&["alloc", "4KiB", "--name", "first"]);
     let mut sleeper = machines.client(0);
-    ["map first", "store 0 7"]
-        .into_iter()
-        .for_each(|command| sleeper.ok(command));
+    for command in ["map first", "store 0 7"] {
+        sleeper.ok(command);
+    }
     freeze(sleeper.pid());
     machines.cluster.kill_server(0);
     machines.cluster.start_server(0);
     machines.cluster.ok(&["alloc", "64KiB"]);
     let mut other = machines.program(1);
-    ["store 4096 1", "sync"]
-        .into_iter()
-        .for_each(|command| other.ok(command));
+    for command in ["store 4096 1", "sync"] {
+        other.ok(command);
+    }
     other.tell("add 0 1 1");
     let health = || String::from_utf8_lossy(&machines.cluster.run(&["health"]).stdout).into_owned();
     wait_until("health reports the program", || {
@@ -391,15 +391,15 @@ fn requests_continue_while_a_program_unmaps_gigabytes() {
 fn mappings_end_with_their_segment() {
     let mut machines = Machines::named(setup_of_one_server().start_servers());
     let mut programs = [0, 1].map(|machine| machines.program(machine));
-    programs
-        .iter_mut()
-        .for_each(|program| program.ok("store 0 7"));
+    for program in programs.iter_mut() {
+        program.ok("store 0 7");
+    }
     machines.cluster.kill_server(0);
     std::fs::remove_file(machines.cluster.segment_path(0)).expect("it has a segment");
     machines.cluster.start_server(0);
-    programs
-        .into_iter()
-        .for_each(|program| program.dies_of("spin 0", "replaced"));
+    for program in programs {
+        program.dies_of("spin 0", "replaced");
+    }
 }
 
 #[test]
@@ -423,9 +423,9 @@ fn a_program_that_continues_protects_its_allocation_again() {
     cluster.ok(&["realloc", "moved", "512KiB"]);
     // The program does this before its session has noticed anything.
     programs[0].tell("sync");
-    programs
-        .iter()
-        .for_each(|program| send_signal(program.pid(), Signal::CONT));
+    for program in programs.iter() {
+        send_signal(program.pid(), Signal::CONT);
+    }
     assert!(programs[0].reply().contains("has ended"));
     programs[1].ok("sync");
     let rejection = cluster.run(&["realloc", "kept", "8"]);
@@ -453,9 +453,9 @@ fn a_server_without_descriptors_rejects_a_mapping_or_serves_it() {
         if program.ask("map-all") != "ok" {
             return true;
         }
-        ["store 0 2", "unmap"]
-            .into_iter()
-            .for_each(|command| program.ok(command));
+        for command in ["store 0 2", "unmap"] {
+            program.ok(command);
+        }
         false
     });
     assert!(rejected.is_some_and(|free| free < 11), "{rejected:?}");

@@ -102,12 +102,12 @@ fn workers_share_a_pager_that_is_no_child_and_ends() {
         .env(CONFIG, "mcomp.cfg")
         .env("MCOMP_PROGRAM", "./counted");
     let mut programs = [(); 8].map(|()| Program::start(&mut command));
-    programs
-        .iter_mut()
-        .for_each(|program| program.ok("watch-children"));
-    programs
-        .iter_mut()
-        .for_each(|program| program.tell("map-all\nadd 0 10 1"));
+    for program in programs.iter_mut() {
+        program.ok("watch-children");
+    }
+    for program in programs.iter_mut() {
+        program.tell("map-all\nadd 0 10 1");
+    }
     for program in &mut programs {
         assert_eq!([program.reply(), program.reply()], ["ok", "ok"]);
         assert_eq!(program.ask("children"), "no SIGCHLD, []");
@@ -308,9 +308,9 @@ fn the_session_of_a_process_is_closed_when_it_has_ended() {
     );
     let cluster = &machines.cluster;
     // Each server gets one.
-    ["first", "second"]
-        .iter()
-        .for_each(|name| drop(cluster.ok(&["alloc", "1MiB", "--name", name])));
+    for name in ["first", "second"].iter() {
+        drop(cluster.ok(&["alloc", "1MiB", "--name", name]));
+    }
     for machine in [0, 1] {
         for end in ["exit", "_exit", "SIGKILL"] {
             let mut program = machines.client(machine);
@@ -336,9 +336,9 @@ fn the_session_of_a_process_is_closed_when_it_has_ended() {
 #[test]
 fn a_thousand_drops_wait_once_for_servers_that_are_down() {
     let cluster = serving(Setup::new(3, "1MiB").without_disk().with(PATIENT));
-    ["many", "kept"]
-        .iter()
-        .for_each(|name| drop(cluster.ok(&["alloc", "8KiB", "--name", name])));
+    for name in ["many", "kept"].iter() {
+        drop(cluster.ok(&["alloc", "8KiB", "--name", name]));
+    }
     let mut program = Program::start(&mut Program::command(&cluster));
     program.ok("map-often many 40 25");
     wait_until("all threads share one session", || {
@@ -355,14 +355,18 @@ fn a_thousand_drops_wait_once_for_servers_that_are_down() {
             .addr
             / K;
         let others = (0..3).filter(|id| u64::from(*id) != home);
-        others.clone().for_each(|id| cluster.freeze_server(id));
+        for id in others.clone() {
+            cluster.freeze_server(id);
+        }
         program.tell(unmap);
         assert_eq!(
             program.reply_within(TIMEOUT).as_deref(),
             Some("ok"),
             "{unmap}"
         );
-        others.for_each(|id| cluster.signal_server(id, Signal::CONT));
+        for id in others {
+            cluster.signal_server(id, Signal::CONT);
+        }
         wait_until("the references have ended", || {
             cluster.run(&["realloc", name, "8"]).status.success()
         });

@@ -53,14 +53,18 @@ impl Machines {
             text.replace(loopback, &format!("{NETWORK}.1")),
         )
         .expect("mcomp.cfg");
-        (0..cluster.n).for_each(|id| drop(cluster.start_server_with_prefix(&[], id)));
+        for id in 0..cluster.n {
+            drop(cluster.start_server_with_prefix(&[], id));
+        }
         Some(Machines::new(cluster, Some(namespaces)))
     }
 
     /// Runs a test with both kinds of machines.
     pub(super) fn both_ways(setup: Setup, test: impl Fn(Machines)) {
         test(Machines::named(setup.clone().start_servers()));
-        Machines::in_namespaces(setup).into_iter().for_each(test);
+        for Machine in Machines::in_namespaces(setup) {
+            test(Machine);
+        }
     }
 
     fn new(cluster: Cluster, namespaces: Option<Namespaces>) -> Machines {

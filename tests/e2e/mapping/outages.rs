@@ -32,9 +32,9 @@ fn machines(keys: &str) -> Machines {
 /// Waits until it is expired.
 pub(super) fn expire_writer(machines: &mut Machines) -> Program {
     let mut writer = machines.program(1);
-    ["store 0 1", "store 8192 2"]
-        .into_iter()
-        .for_each(|command| writer.ok(command));
+    for command in ["store 0 1", "store 8192 2"] {
+        writer.ok(command);
+    }
     keep_storing(&machines.cluster, &mut writer, "count 8200");
     freeze(machines.pager(1).id());
     await_pager(&machines.cluster, "is expired", |pager| {
@@ -59,9 +59,9 @@ fn a_program_waits_for_a_server_that_is_stopped_or_killed() {
     );
     machines.cluster.signal_server(0, Signal::CONT);
     assert_eq!(program.reply(), "ok");
-    ["check 100 5", "fill 100 6"]
-        .into_iter()
-        .for_each(|command| program.ok(command));
+    for command in ["check 100 5", "fill 100 6"] {
+        program.ok(command);
+    }
 
     machines.cluster.kill_server(0);
     program.tell("store 901120 1");
@@ -97,9 +97,9 @@ fn an_expired_pager_keeps_its_stores_through_a_restart() {
         assert_eq!(reader.reply_within(MOMENT), None);
     }
     send_signal(machines.pager(1).id(), Signal::CONT);
-    readers
-        .iter_mut()
-        .for_each(|reader| assert_eq!(reader.reply(), "2"));
+    for reader in readers.iter_mut() {
+        assert_eq!(reader.reply(), "2");
+    }
     let count = writer.ask("stop");
     assert_eq!(readers[0].ask("load 8200"), count);
 }
@@ -109,9 +109,9 @@ fn a_new_allocation_after_a_restart_spares_an_expired_pager() {
     let mut machines = machines("lease = \"2s\"");
     machines.cluster.ok(&["alloc", "64KiB", "--name", "grid"]);
     let mut writer = machines.client(1);
-    ["map grid", "store 0 7"]
-        .into_iter()
-        .for_each(|command| writer.ok(command));
+    for command in ["map grid", "store 0 7"] {
+        writer.ok(command);
+    }
     freeze(machines.pager(1).id());
     machines.cluster.kill_server(0);
     machines.cluster.start_server(0);
@@ -153,7 +153,9 @@ fn a_mapping_of_freed_memory_ends_also_after_a_restart() {
     machines.cluster.freeze_server(0);
     assert!(writer.said().contains("waits for mapped memory"));
     let processes = [writer.pid(), machines.pager(1).id()];
-    processes.into_iter().for_each(freeze);
+    for processe in processes {
+        freeze(processe);
+    }
     machines.cluster.signal_server(0, Signal::CONT);
     await_pager(&machines.cluster, "is expired", |pager| {
         pager.is_expired && pager.poisoned_blocks == 1
@@ -165,9 +167,9 @@ fn a_mapping_of_freed_memory_ends_also_after_a_restart() {
     });
     machines.cluster.kill_server(0);
     machines.cluster.start_server(0);
-    processes
-        .into_iter()
-        .for_each(|pid| send_signal(pid, Signal::CONT));
+    for pid in processes {
+        send_signal(pid, Signal::CONT);
+    }
     writer.ends_with_sigbus("");
 }
 
@@ -190,9 +192,9 @@ fn reuse_of_its_memory_after_a_restart_ends_an_expired_pager() {
     let mut machines = machines("lease = \"1s\"\n[client]\ntimeout = \"30s\"");
     machines.cluster.ok(&["alloc", "1MiB", "--name", "old"]);
     let mut writer = machines.client(1);
-    ["map old", "store 0 7"]
-        .into_iter()
-        .for_each(|command| writer.ok(command));
+    for command in ["map old", "store 0 7"] {
+        writer.ok(command);
+    }
     freeze(machines.pager(1).id());
     machines.cluster.kill_server(0);
     machines.cluster.start_server(0);
@@ -209,14 +211,14 @@ fn a_write_of_a_whole_block_ends_the_wait_and_a_suspended_pager() {
     let mut machines = machines("lease = \"2s\"");
     let (writer, client) = (expire_writer(&mut machines), machines.cluster.client());
     let mut readers = [0, 2].map(|machine| machines.program(machine));
-    readers
-        .iter_mut()
-        .for_each(|reader| reader.tell("load 8192"));
+    for reader in readers.iter_mut() {
+        reader.tell("load 8192");
+    }
     assert!(client.fill(2 * BLOCK, BLOCK - 1, 0).is_err());
     client.fill(2 * BLOCK, BLOCK, 0).expect("a whole block");
-    readers
-        .iter_mut()
-        .for_each(|reader| assert_eq!(reader.reply(), "0"));
+    for reader in readers.iter_mut() {
+        assert_eq!(reader.reply(), "0");
+    }
     send_signal(machines.pager(1).id(), Signal::CONT);
     writer.ends_with_sigbus("did not run until");
     assert_eq!(
@@ -253,13 +255,13 @@ fn waiting_programs_continue_when_the_loss_is_accepted() {
     let mut machines = machines("lease = \"2s\"");
     let writer = expire_writer(&mut machines);
     let mut readers = [0, 2].map(|machine| machines.program(machine));
-    readers
-        .iter_mut()
-        .for_each(|reader| reader.tell("load 8192"));
+    for reader in readers.iter_mut() {
+        reader.tell("load 8192");
+    }
     machines.cluster.ok(&["map", "accept-loss"]);
-    readers
-        .iter_mut()
-        .for_each(|reader| assert_eq!(reader.reply(), "2"));
+    for reader in readers.iter_mut() {
+        assert_eq!(reader.reply(), "2");
+    }
     readers[0].ok("store 8200 0");
     send_signal(machines.pager(1).id(), Signal::CONT);
     writer.ends_with_sigbus("did not run until");
@@ -304,9 +306,13 @@ fn a_machine_that_dies_after_its_write_back_loses_nothing() {
 fn a_writer_that_dies_has_not_taken_the_part_of_its_neighbour() {
     let mut machines = machines("lease = \"2s\"\ngive_up = \"2s\"");
     let (mut victim, mut neighbour) = (machines.program(1), machines.program(2));
-    (100..110).for_each(|block| neighbour.ok(&format!("store {} 7", block * BLOCK)));
+    for block in 100..110 {
+        neighbour.ok(&format!("store {} 7", block * BLOCK));
+    }
     neighbour.ok("sync");
-    (0..100).for_each(|block| assert_eq!(neighbour.ask(&format!("load {}", block * BLOCK)), "0"));
+    for block in 0..100 {
+        assert_eq!(neighbour.ask(&format!("load {}", block * BLOCK)), "0");
+    }
     victim.ok("fill 100 1");
     machines.pager(1).kill().expect("a kill");
     assert_eq!(neighbour.ask(&format!("load {}", 100 * BLOCK)), "7");
@@ -318,9 +324,9 @@ fn a_wait_can_have_a_limit() {
     // The limit is short for a machine with other load, so there is no access before.
     let programs = [0, 1].map(|machine| machines.program(machine));
     machines.cluster.kill_server(0);
-    programs
-        .into_iter()
-        .for_each(|program| program.dies_of("load 0", "mapping.wait_max"));
+    for program in programs {
+        program.dies_of("load 0", "mapping.wait_max");
+    }
 }
 
 /// The program maps the memory in place and through a pager. Its stores in place could carry stale

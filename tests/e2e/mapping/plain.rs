@@ -24,21 +24,21 @@ fn plain_mappings_add_together_with_others() {
         without_userfault(&machines, 0),
         machines.program(0),
     ];
-    programs[..2]
-        .iter_mut()
-        .for_each(|program| program.ok("map-all"));
+    for program in programs[..2].iter_mut() {
+        program.ok("map-all");
+    }
     assert_eq!(programs[0].ask("userfault"), "Plain");
     machines.cluster.kill_server(0);
     machines.cluster.start_server(0);
     // The block of the second word is not exported.
     programs[2].tell("count 0");
-    programs[..2]
-        .iter_mut()
-        .for_each(|program| program.tell("count 0 4096"));
+    for program in programs[..2].iter_mut() {
+        program.tell("count 0 4096");
+    }
     let mut client = machines.client(1);
-    ["add 0 100 32", "add 4096 100 32"]
-        .into_iter()
-        .for_each(|command| client.ok(command));
+    for command in ["add 0 100 32", "add 4096 100 32"] {
+        client.ok(command);
+    }
     let [first, second, full] = programs
         .each_mut()
         .map(|program| program.ask("stop").parse::<u64>().expect("a count"));
@@ -58,17 +58,17 @@ fn plain_mappings_and_other_machines_take_turns() {
             .contains("may not use userfaultfd")
     );
     let (mut plain, mut remote) = (without_userfault(&machines, 0), machines.program(1));
-    ["fill 512 1", "check 512 1"]
-        .into_iter()
-        .for_each(|command| remote.ok(command));
+    for command in ["fill 512 1", "check 512 1"] {
+        remote.ok(command);
+    }
     assert!(plain.ask("map-all").contains("another machine"));
     remote.ok("unmap");
     super::wait_until("the pager has reported the end", || {
         plain.ask("map-all") == "ok"
     });
-    ["check 512 1", "fill 512 2"]
-        .into_iter()
-        .for_each(|command| plain.ok(command));
+    for command in ["check 512 1", "fill 512 2"] {
+        plain.ok(command);
+    }
     assert!(remote.ask("map-all").contains("without userfaultfd"));
     plain.ok("unmap");
     super::wait_until("the server has noticed the end", || {
@@ -87,9 +87,9 @@ fn a_restart_lets_no_newcomer_end_a_mapping() {
     machines.cluster.start_server(0);
     assert!(remote.ask("map-all").contains("without userfaultfd"));
     send_signal(plain.pid(), Signal::CONT);
-    ["fill 512 1", "sync"]
-        .into_iter()
-        .for_each(|command| plain.ok(command));
+    for command in ["fill 512 1", "sync"] {
+        plain.ok(command);
+    }
 }
 
 #[test]

@@ -326,33 +326,48 @@ impl Memory {
             }
             ("reuse", &[blocks, threads]) => std::thread::scope(|scope| {
                 let memory = &*self;
-                (0..threads).for_each(|at| {
+                for at in 0..threads {
                     drop(scope.spawn(move || memory.reuse(at * blocks..(at + 1) * blocks)))
-                });
+                }
             }),
             ("userfault", []) => return Ok(format!("{:?}", self.mapping().userfault_level())),
             ("load", &[at]) => return Ok(self.load(at).to_string()),
             ("store", &[at, value]) => self.store(at, value),
             ("add", &[at, times, threads]) => std::thread::scope(|scope| {
-                (0..threads)
-                    .for_each(|_| drop(scope.spawn(|| (0..times).for_each(|_| self.add(at)))));
+                for _ in 0..threads {
+                    drop(scope.spawn(|| {
+                        for _ in 0..times {
+                            self.add(at);
+                        }
+                    }));
+                }
             }),
             // These use the first word of each block.
             ("fill", &[blocks, value]) => {
-                (0..blocks).for_each(|block| self.store(block * BLOCK, value + block))
+                for block in 0..blocks {
+                    self.store(block * BLOCK, value + block);
+                }
             }
             ("check", &[blocks, value]) => {
-                (0..blocks).for_each(|block| assert_eq!(self.load(block * BLOCK), value + block));
+                for block in 0..blocks {
+                    assert_eq!(self.load(block * BLOCK), value + block);
+                }
             }
             ("fill", &[first, end, value]) => {
-                (first..end).for_each(|block| self.store(block * BLOCK, value + block))
+                for block in first..end {
+                    self.store(block * BLOCK, value + block);
+                }
             }
             ("check", &[first, end, value]) => {
-                (first..end).for_each(|block| assert_eq!(self.load(block * BLOCK), value + block));
+                for block in first..end {
+                    assert_eq!(self.load(block * BLOCK), value + block);
+                }
             }
             ("count", places) => {
                 return Ok(until_next_line(|| {
-                    places.iter().for_each(|at| self.add(*at))
+                    for at in places.iter() {
+                        self.add(*at);
+                    }
                 }));
             }
             ("copy", &[from, to]) => {
@@ -392,8 +407,13 @@ impl Memory {
                         .and_then(|pinned| pinned.unpin())
                         .expect("a pin")
                 };
-                (0..threads as usize)
-                    .for_each(|at| drop(scope.spawn(move || (0..10).for_each(|_| pin(at * 5000)))));
+                for at in 0..threads as usize {
+                    drop(scope.spawn(move || {
+                        for _ in 0..10 {
+                            pin(at * 5000);
+                        }
+                    }));
+                }
             }),
             ("litmus", &[at, rounds, parties]) => {
                 return Ok(self.litmus(at, rounds, parties, &words[4..]));
@@ -426,7 +446,11 @@ impl Memory {
                 .prefetch(0..self.client.size() as usize)
                 .expect("a prefetch");
         };
-        std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(prefetch))));
+        std::thread::scope(|scope| {
+            for _ in 0..threads {
+                drop(scope.spawn(prefetch));
+            }
+        });
     }
 
     /// Uses blocks again and again, as an allocator does.
@@ -438,9 +462,9 @@ impl Memory {
                 assert_eq!(self.load(at + 8), 0);
                 self.store(at + 8, round);
             }
-            blocks
-                .clone()
-                .for_each(|block| assert_eq!(self.load(block * BLOCK), round));
+            for block in blocks.clone() {
+                assert_eq!(self.load(block * BLOCK), round);
+            }
             self.mapping()
                 .discard(start as usize..end as usize)
                 .expect("a discard");

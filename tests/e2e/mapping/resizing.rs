@@ -225,7 +225,9 @@ impl Worker {
                 self.free(std::mem::replace(share, self.allocate(server)?))?;
             }
             // The changes of the cluster need the processor, too.
-            (0..4).for_each(|_| pause_between_polls());
+            for _ in 0..4 {
+                pause_between_polls();
+            }
         }
         Ok(())
     }
@@ -265,12 +267,14 @@ impl Worker {
         share.count += 1;
         if let Some(mapping) = &share.mapping {
             let words = mapping.view::<u64>()?;
-            (0..SIZE as usize / 8).for_each(|at| words.set(at, words.get(at) + 1));
+            for at in 0..SIZE as usize / 8 {
+                words.set(at, words.get(at) + 1);
+            }
         } else if let Some(copy) = &mut share.copy {
             copy.acquire()?;
-            copy.values_mut::<u64>()
-                .iter_mut()
-                .for_each(|word| *word += 1);
+            for word in copy.values_mut::<u64>().iter_mut() {
+                *word += 1;
+            }
             copy.release()?;
         } else if let Kind::Add = self.kind {
             assert_eq!(share.handle.fetch_add(0, 1)? + 1, share.count);

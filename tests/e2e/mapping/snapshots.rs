@@ -81,11 +81,11 @@ impl Master {
                 .expect("prepared");
             epoch = epoch.max(prepared.epoch + 1);
         }
-        servers.iter_mut().for_each(|server| {
+        for server in servers.iter_mut() {
             server
                 .call(Kind::CutSwitch, &CutSwitch { cut, epoch })
                 .expect("switched")
-        });
+        }
         for server in servers.iter_mut() {
             let _: CutReleased = server
                 .call(Kind::CutRelease, &CutRelease { cut })
@@ -107,11 +107,11 @@ impl Master {
                 .expect("a block");
             *value = u64::from_le_bytes(*bytes.first_chunk().expect("a word"));
         }
-        servers.iter_mut().for_each(|server| {
+        for server in servers.iter_mut() {
             server
                 .call(Kind::CutEnd, &CutEnd { cut, failure: None })
                 .expect("ended")
-        });
+        }
     }
 }
 
@@ -137,9 +137,9 @@ fn cuts_beside_chained_stores_are_exact() {
         await_progress(&machines.cluster);
         master.cut(1..2, &mut values);
         assert!(!is_exact(&values), "{values:?}");
-        chain
-            .iter_mut()
-            .for_each(|program| drop(program.ask("stop")));
+        for program in chain.iter_mut() {
+            drop(program.ask("stop"));
+        }
     });
 }
 
@@ -154,17 +154,19 @@ fn many_threads_store_and_prefetch_beside_cuts() {
     let [mut writer, mut readers @ ..] = [1, 0, 2].map(|machine| machines.program(machine));
     for threads in [8, 100] {
         writer.tell(&format!("add 0 2000 {}", 2 * threads));
-        readers
-            .iter_mut()
-            .for_each(|reader| reader.tell(&format!("prefetch-often {threads}")));
-        (0..10).for_each(|_| master.cut(0..2, &mut [0; 5]));
+        for reader in readers.iter_mut() {
+            reader.tell(&format!("prefetch-often {threads}"));
+        }
+        for _ in 0..10 {
+            master.cut(0..2, &mut [0; 5]);
+        }
         assert_eq!(writer.reply(), "ok");
-        readers.iter_mut().for_each(|reader| {
+        for reader in readers.iter_mut() {
             _ = reader
                 .ask("stop")
                 .parse::<u64>()
                 .expect("a number of rounds")
-        });
+        }
     }
     assert_eq!(readers[1].ask("load 0"), (2000 * 216).to_string());
 }
@@ -315,9 +317,9 @@ fn with_lease(servers: u32, lease: &str) -> Setup {
 
 /// Lets a program add to words without end, so that their blocks stay writable.
 fn keep_changing(program: &mut Program, places: &[u64]) {
-    places
-        .iter()
-        .for_each(|at| program.ok(&format!("store {at} 1")));
+    for at in places.iter() {
+        program.ok(&format!("store {at} 1"));
+    }
     program.tell(
         &places
             .iter()
@@ -461,9 +463,9 @@ fn after_a_death(setup: Setup, before: impl FnOnce(&Cluster)) -> Machines {
     ]);
     before(&machines.cluster);
     let mut victim = machines.client(1);
-    ["map old", "fill 256 1"]
-        .into_iter()
-        .for_each(|command| victim.ok(command));
+    for command in ["map old", "fill 256 1"] {
+        victim.ok(command);
+    }
     machines.pager(1).kill().expect("a kill");
     let path = machines.cluster.config_path();
     let text = std::fs::read_to_string(path).expect("mcomp.cfg");
@@ -517,9 +519,9 @@ fn a_machine_that_returns_loses_only_the_freed_memory() {
     let [freed, mut kept] = ["freed", "kept"].map(|name| {
         cluster.ok(&["alloc", "4KiB", "--name", name]);
         let mut program = machines.client(1);
-        [format!("map {name}"), "store 8 7".to_owned()]
-            .iter()
-            .for_each(|command| program.ok(command));
+        for command in [format!("map {name}"), "store 8 7".to_owned()].iter() {
+            program.ok(command);
+        }
         keep_changing(&mut program, &[0]);
         program
     });

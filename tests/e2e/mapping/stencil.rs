@@ -36,10 +36,9 @@ fn a_stencil_outlasts_outages_and_a_dead_machine() {
     run.finish();
 
     run.clear_other_jobs();
-    run.workers
-        .iter_mut()
-        .zip(0..)
-        .for_each(|(program, worker)| program.tell(&format!("stencil {worker}")));
+    for (program, worker) in run.workers.iter_mut().zip(0..) {
+        program.tell(&format!("stencil {worker}"));
+    }
     run.await_progress();
     run.await_unpoisoned_snapshot();
     let dead = run.rng.usize(1..=2);
@@ -105,7 +104,9 @@ impl Run {
         let setup = setup.env("MCOMP_LOG", "mcomp_snapshot::master=info,warn");
         let mut machines = Machines::in_namespaces(setup.clone())
             .unwrap_or_else(|| Machines::named(setup.start_servers()));
-        (0..2).for_each(|id| machines.cluster.start_snapshotter(id));
+        for id in 0..2 {
+            machines.cluster.start_snapshotter(id);
+        }
         grid::create(&machines.cluster.client());
         let (workers, began) = (Vec::new(), Instant::now());
         let mut run = Run {
@@ -136,7 +137,9 @@ impl Run {
     fn await_progress(&mut self) {
         let (client, mut first) = (self.machines.cluster.client(), None);
         wait_until("the stencil continues", || {
-            self.workers.iter_mut().for_each(Program::assert_alive);
+            for worker in self.workers.iter_mut() {
+                Program::assert_alive(worker);
+            }
             grid::steps(&client)
                 .is_ok_and(|steps| steps >= *first.get_or_insert(steps) + PROGRESS_STEPS)
         });
@@ -149,13 +152,12 @@ impl Run {
             .iter_mut()
             .map(|program| program.ask("stop").parse::<u64>().expect("a count"));
         let steps = reached.max().expect("workers");
-        self.workers
-            .iter_mut()
-            .zip(0..)
-            .for_each(|(program, worker)| program.tell(&format!("stencil {worker} {steps}")));
-        self.workers
-            .iter_mut()
-            .for_each(|program| assert_eq!(program.reply(), steps.to_string()));
+        for (program, worker) in self.workers.iter_mut().zip(0..) {
+            program.tell(&format!("stencil {worker} {steps}"));
+        }
+        for program in self.workers.iter_mut() {
+            assert_eq!(program.reply(), steps.to_string());
+        }
         grid::check(&self.machines.cluster.client(), steps);
         let log = self.machines.cluster.log("snapshotter", 0);
         let (made, aborted) = (
@@ -228,7 +230,9 @@ impl Run {
 
     fn begin(&mut self, fault: Fault) {
         self.note(format_args!("{fault:?} begins"));
-        self.workers.iter_mut().for_each(Program::assert_alive);
+        for worker in self.workers.iter_mut() {
+            Program::assert_alive(worker);
+        }
         match fault {
             Fault::StoppedServer(id) => self.machines.cluster.freeze_server(id),
             Fault::KilledServer(id) => self.machines.cluster.kill_server(id),
@@ -298,7 +302,9 @@ impl Run {
             .iter()
             .zip(PLACEMENT)
             .filter(|(_, machine)| *machine == dead);
-        victims.for_each(|(program, _)| send_signal(program.pid(), Signal::KILL));
+        for (program, _) in victims {
+            send_signal(program.pid(), Signal::KILL);
+        }
         let died_at = Timestamp::now();
         self.note(format_args!("machine {dead} dies"));
         // A snapshot that was in progress does not count.

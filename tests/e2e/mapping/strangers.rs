@@ -106,9 +106,9 @@ fn await_free(name: &str) {
 fn add_one(cluster: &Cluster, is_far: bool) -> Program {
     let mut program =
         Program::start(Program::command(cluster).envs(is_far.then_some(("MCOMP_PAGER", "far"))));
-    ["map-all", "add 0 1 1", "sync"]
-        .into_iter()
-        .for_each(|line| program.ok(line));
+    for line in ["map-all", "add 0 1 1", "sync"] {
+        program.ok(line);
+    }
     program
 }
 
@@ -150,9 +150,9 @@ fn a_reload_keeps_all_sockets() {
     };
     let before = sockets();
     change_limit(&cluster);
-    ["server", "snapshotter"]
-        .into_iter()
-        .for_each(|role| reload(&cluster, role));
+    for role in ["server", "snapshotter"] {
+        reload(&cluster, role);
+    }
     assert_eq!(sockets(), before);
     program.ok("fill 256 7");
     cluster.ok(&["snapshot", "create"]);
@@ -166,7 +166,9 @@ fn many_threads_find_a_substitute_without_errors() {
     let mut cluster = Setup::new(1, "64KiB").start_servers();
     let names = server_names(&cluster);
     cluster.stop_server(0);
-    names.iter().for_each(|name| await_free(name));
+    for name in names.iter() {
+        await_free(name);
+    }
     let _held: Vec<_> = names
         .iter()
         .map(|name| hold_name(name, Grip::Silent))
@@ -185,9 +187,9 @@ fn many_threads_find_a_substitute_without_errors() {
         .expect(name);
         cluster.client().fetch_add(0, 1).expect("an addition");
     };
-    THREADS
-        .into_iter()
-        .for_each(|threads| at_once(threads, connect));
+    for threads in THREADS {
+        at_once(threads, connect);
+    }
     assert_eq!(
         cluster.client().fetch_add(0, 0).expect("the counter"),
         THREADS.iter().sum::<usize>() as u64
@@ -227,7 +229,9 @@ fn a_server_and_its_mappings_outlive_the_loss_of_their_names() {
 
         drop(held);
         // A child that another test starts has copies of the sockets until it calls exec.
-        names.iter().for_each(|name| await_free(name));
+        for name in names.iter() {
+            await_free(name);
+        }
         change_limit(&cluster);
         reload(&cluster, "server");
         assert!(
@@ -266,7 +270,9 @@ fn pagers_start_and_exclude_each_other_without_their_names() {
     wait_until("both share a pager", || {
         client.mappings(0).expect("a report").pagers.len() == 1
     });
-    programs.iter_mut().for_each(|program| program.ok("unmap"));
+    for program in programs.iter_mut() {
+        program.ok("unmap");
+    }
     let _service = start_pager(cluster.command(&["pager"]).env("MCOMP_PAGER", "far"));
     let second = cluster
         .command(&["pager"])

@@ -37,12 +37,20 @@ fn a_tag_ends_with_its_mapping() {
                 "kill" => send_signal(program.pid(), Signal::KILL),
                 command => program.tell(command),
             }
-            [0, K]
-                .into_iter()
-                .for_each(|addr| await_end(&client, addr, tag));
+            for addr in [0, K] {
+                await_end(&client, addr, tag);
+            }
         }
-        let ask = || (0..50).for_each(|_| assert!(client.is_mapped(0, 99).expect("a reply")));
-        std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(ask))));
+        let ask = || {
+            for _ in 0..50 {
+                assert!(client.is_mapped(0, 99).expect("a reply"));
+            }
+        };
+        std::thread::scope(|scope| {
+            for _ in 0..8 {
+                drop(scope.spawn(ask));
+            }
+        });
     }
     client
         .is_mapped(2 * K, 1)

@@ -198,9 +198,9 @@ fn leases_keep_their_deadline_when_a_clock_jumps() {
     for by in JUMPS {
         let (leader, _) = one_leader(&client, &[0, 1, 2]);
         check_leases(&mut cluster, &session, &long, |cluster| {
-            (0..3)
-                .filter(|id| *id != leader)
-                .for_each(|id| set_clock(cluster, id, by));
+            for id in (0..3).filter(|id| *id != leader) {
+                set_clock(cluster, id, by);
+            }
             cluster.kill_server(leader);
             start_with_clock(cluster, &mut fake_clocks, &library, leader);
         });
@@ -218,15 +218,17 @@ fn replicas_accept_writes_while_a_clock_is_days_off() {
     );
     fs::write(clock_offset_file(&cluster, 0), "-3d").expect("a scratch file is written");
     start_with_clock(&mut cluster, &mut fake_clocks, &library, 0);
-    (1..3).for_each(|id| cluster.start_server(id));
+    for id in 1..3 {
+        cluster.start_server(id);
+    }
     cluster.wait_until_serving();
     let client = cluster.client();
     let write = |word: &[u8]| {
-        (0..3).for_each(|home| {
+        for home in 0..3 {
             client
                 .write_at(home * K, word)
                 .unwrap_or_else(|error| panic!("server {home}: {error}"))
-        });
+        }
         assert_eq!(
             client
                 .read_vec(0, word.len() as u64)

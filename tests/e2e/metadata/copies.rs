@@ -103,12 +103,12 @@ fn a_copy_that_starts_late_ends_the_session_for_both() {
     let cluster = start();
     let client = cluster.client();
     let session = client.session_with_ttl(LONG).expect("a session");
-    (1..=3).for_each(|number| {
+    for number in 1..=3 {
         assert_eq!(
             send_as_copy(&cluster, &session, number, Command::KeepAlive),
             Status::Ok
         )
-    });
+    }
     let error = session.allocate(spec()).expect_err("the number is used");
     assert!(
         error.outcome() == Outcome::Unknown && error.to_string().contains("two copies"),

@@ -39,9 +39,9 @@ fn with_results(setup: Setup) -> Cluster {
 fn lose_disk(cluster: &mut Cluster, id: u32) {
     cluster.kill_server(id);
     let log = cluster.config().metadata_file(id);
-    [log.with_extension("journal"), log]
-        .into_iter()
-        .for_each(|file| fs::remove_file(file).expect("it exists"));
+    for file in [log.with_extension("journal"), log] {
+        fs::remove_file(file).expect("it exists");
+    }
 }
 
 fn list(cluster: &Cluster) -> MembersReport {
@@ -77,7 +77,9 @@ fn a_disk_is_lost_while_an_added_server_gets_the_log() {
     });
     cluster.kill_server(3);
     lose_disk(&mut cluster, 0);
-    [0, 3].into_iter().for_each(|id| cluster.start_server(id));
+    for id in [0, 3] {
+        cluster.start_server(id);
+    }
     assert_works(&cluster);
     let report = cluster.client().consensus(0).expect("a report");
     assert_eq!(
@@ -126,8 +128,12 @@ fn a_recovery_continues_with_the_last_log() {
         let handle = old.open("split").expect("a handle");
         handle.write_at(4092, b"two servers").expect("its memory");
         let before = list(&cluster);
-        lost.iter().for_each(|id| lose_disk(&mut cluster, *id));
-        lost.iter().for_each(|id| cluster.start_server(*id));
+        for id in lost.iter() {
+            lose_disk(&mut cluster, *id);
+        }
+        for id in lost.iter() {
+            cluster.start_server(*id);
+        }
         wait_for_remedy(&cluster);
         let reply = json_of(&cluster, 0, &["member", "recover"]);
         assert!(
@@ -173,7 +179,9 @@ fn a_recovery_needs_every_server_or_its_id() {
     });
     cluster.stop_server(1);
     lose_disk(&mut cluster, 0);
-    [0, 2].into_iter().for_each(|id| cluster.start_server(id));
+    for id in [0, 2] {
+        cluster.start_server(id);
+    }
     let error = cluster.exits(69, &["member", "recover"]);
     assert!(
         String::from_utf8_lossy(&error.stderr).contains("--gone 1"),
@@ -213,9 +221,13 @@ fn change_addresses(cluster: &Cluster, ids: &[u32]) -> String {
 fn servers_keep_their_disks_at_new_addresses() {
     let mut cluster = with_results(setup(3).replicated(3));
     for ids in [&[0, 1, 2][..], &[1]] {
-        ids.iter().for_each(|id| cluster.kill_server(*id));
+        for id in ids.iter() {
+            cluster.kill_server(*id);
+        }
         change_addresses(&cluster, ids);
-        ids.iter().for_each(|id| cluster.start_server(*id));
+        for id in ids.iter() {
+            cluster.start_server(*id);
+        }
         assert_works(&cluster);
         let config = cluster.config();
         let is_recorded = |id: &u32| {

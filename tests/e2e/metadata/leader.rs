@@ -137,8 +137,12 @@ fn check_leader_change(n: u32) {
     });
     assert_eq!(allocation_table(&cluster), before);
 
-    all.iter().for_each(|id| cluster.kill_server(*id));
-    all.iter().for_each(|id| cluster.start_server(*id));
+    for id in all.iter() {
+        cluster.kill_server(*id);
+    }
+    for id in all.iter() {
+        cluster.start_server(*id);
+    }
     one_leader(&client, &all);
     assert_eq!(
         allocation_table(&cluster),
@@ -199,7 +203,9 @@ fn commands_succeed_with_a_majority_and_fail_without() {
     options.timeout = Duration::from_secs(1);
     let session = super::session_of(&Client::with_options(options).expect("a client"));
 
-    frozen[..2].iter().for_each(|id| cluster.freeze_server(*id));
+    for id in frozen[..2].iter() {
+        cluster.freeze_server(*id);
+    }
     let three: Vec<u32> = all
         .iter()
         .copied()
@@ -235,9 +241,9 @@ fn commands_succeed_with_a_majority_and_fail_without() {
     let error = error.expect_err("there is no majority");
     assert_eq!(error.kind(), "unknown", "{error}");
 
-    frozen
-        .iter()
-        .for_each(|id| cluster.signal_server(*id, Signal::CONT));
+    for id in frozen.iter() {
+        cluster.signal_server(*id, Signal::CONT);
+    }
     one_leader(&client, &all);
     let mut after = allocation_table(&cluster);
     // The command with the unknown outcome may have been executed, at most once.

@@ -395,7 +395,9 @@ fn connections_leave_no_descriptor_behind() {
         json_of(&cluster, 0, &["stat"])["sessions"] == 1
     });
     let before = [descriptors(0), descriptors(1)];
-    (0..scaled(1000)).for_each(one);
+    for seed in 0..scaled(1000) {
+        one(seed);
+    }
     wait_until("there are as many descriptors as before", || {
         // The client that asks the servers has connections too, and opens and closes them.
         descriptors(0) <= before[0] && descriptors(1) <= before[1]
@@ -429,7 +431,9 @@ fn a_lease_ends_in_time_while_servers_restart() {
         .expect("a lease");
     let after = Instant::now();
     session.close().expect("it lived");
-    (0..3).for_each(|id| drop(cluster.restart_server(id)));
+    for id in 0..3 {
+        drop(cluster.restart_server(id));
+    }
     let restarted = after.elapsed();
     let lease = leased.lease.expect("it was asked for").id;
     wait_until("the lease has ended", || {

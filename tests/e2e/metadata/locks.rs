@@ -114,7 +114,9 @@ fn a_lock_is_held_until_its_command_has_ended() {
 #[test]
 fn lock_times_out_without_a_majority() {
     let mut cluster = cluster();
-    (1..3).for_each(|id| cluster.kill_server(id));
+    for id in 1..3 {
+        cluster.kill_server(id);
+    }
     let output = lock_command(&cluster, &["door", "--timeout", "1s"], "true")
         .output()
         .expect("mcomp runs");

@@ -98,7 +98,9 @@ fn check_all(client: &Client, blocks: &[Block]) {
                 allocation.size
             )))
     );
-    blocks.iter().for_each(|block| block.check(client));
+    for block in blocks.iter() {
+        block.check(client);
+    }
 }
 
 /// Runs `work` in as many threads, each with its own session, and returns all their results.
@@ -178,9 +180,9 @@ fn opening_a_name_does_not_zero_its_memory_again() {
             }
         };
         std::thread::scope(|scope| {
-            [0, 8]
-                .into_iter()
-                .for_each(|place| drop(scope.spawn(move || own(place))))
+            for place in [0, 8] {
+                drop(scope.spawn(move || own(place)));
+            }
         });
         for allocation in cluster.client().allocations().expect("the table") {
             let found = cluster
@@ -212,14 +214,17 @@ fn many_allocations_exist_at_the_same_time() {
     );
     let session = cluster.client().session().expect("a session");
     let mut threads: Vec<Vec<Block>> = (0..32).map(|_| Vec::new()).collect();
-    blocks
-        .into_iter()
-        .enumerate()
-        .for_each(|(number, block)| threads[number % 32].push(block));
+    for (number, block) in blocks.into_iter().enumerate() {
+        threads[number % 32].push(block);
+    }
     std::thread::scope(|scope| {
         for blocks in threads {
             let session = &session;
-            scope.spawn(move || blocks.into_iter().for_each(|block| block.free(session)));
+            scope.spawn(move || {
+                for block in blocks {
+                    block.free(session);
+                }
+            });
         }
     });
     check_all_free(&cluster);
@@ -292,11 +297,13 @@ fn a_block_grows_byte_by_byte_and_shrinks_again() {
             "from {before} bytes to {size}: new ones are no zeros"
         );
     }
-    neighbours.iter().for_each(|block| block.check(client));
+    for block in neighbours.iter() {
+        block.check(client);
+    }
     session.free(allocation.addr, None).expect("it is there");
-    neighbours
-        .into_iter()
-        .for_each(|block| block.free(&session));
+    for block in neighbours {
+        block.free(&session);
+    }
     check_all_free(&cluster);
 }
 
@@ -321,7 +328,9 @@ fn holes_are_filled_by_allocations_of_their_size() {
     let odd: Vec<Block> = (0..blocks.len() / 2)
         .map(|at| blocks.remove(at + 1))
         .collect();
-    blocks.into_iter().for_each(|block| block.free(&session));
+    for block in blocks {
+        block.free(&session);
+    }
     let two = allocate(&session, PAGE + 1).expect_err("no hole has two pages");
     assert!(
         matches!(
@@ -338,7 +347,9 @@ fn holes_are_filled_by_allocations_of_their_size() {
         .collect();
     all.extend(odd);
     check_all(session.cluster(), &all);
-    all.into_iter().for_each(|block| block.free(&session));
+    for block in all {
+        block.free(&session);
+    }
     check_all_free(&cluster);
 }
 
@@ -369,7 +380,9 @@ fn many_threads_allocate_at_random() {
     });
     check_all(&cluster.client(), &left);
     let session = cluster.client().session().expect("a session");
-    left.into_iter().for_each(|block| block.free(&session));
+    for block in left {
+        block.free(&session);
+    }
     check_all_free(&cluster);
 }
 

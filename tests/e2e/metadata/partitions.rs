@@ -129,9 +129,9 @@ fn sides_without_a_majority_have_no_leader_and_commit_nothing() {
         };
         wait_until("no server leads", no_leader);
         std::thread::scope(|scope| {
-            sessions
-                .iter()
-                .for_each(|session| drop(scope.spawn(|| check_that_nothing_commits(session))));
+            for session in sessions.iter() {
+                drop(scope.spawn(|| check_that_nothing_commits(session)));
+            }
         });
         let begun = Instant::now();
         while begun.elapsed() < min_duration() {
@@ -236,9 +236,9 @@ fn three_of_four_continue_without_an_isolated_leader() {
 fn a_leader_that_receives_nothing_steps_down() {
     for rule in [Rule::Hold, Rule::Lose] {
         check_three_continue(|cluster, first| {
-            (0..4)
-                .filter(|id| *id != first)
-                .for_each(|id| cluster.network().set_rule(id, first, rule));
+            for id in (0..4).filter(|id| *id != first) {
+                cluster.network().set_rule(id, first, rule);
+            }
         });
     }
 }
@@ -247,9 +247,9 @@ fn a_leader_that_receives_nothing_steps_down() {
 fn a_leader_that_cannot_send_is_replaced() {
     for rule in [Rule::Hold, Rule::Lose] {
         check_three_continue(|cluster, first| {
-            (0..4)
-                .filter(|id| *id != first)
-                .for_each(|id| cluster.network().set_rule(first, id, rule));
+            for id in (0..4).filter(|id| *id != first) {
+                cluster.network().set_rule(first, id, rule);
+            }
         });
     }
 }

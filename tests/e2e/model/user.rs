@@ -189,9 +189,9 @@ impl User {
         if self.check_ranges(&spans, done) {
             for (span, operands) in spans.into_iter().zip(parts) {
                 let bytes = self.expected_mut(span).iter_mut();
-                bytes
-                    .zip(operands)
-                    .for_each(|(byte, operand)| *byte = combine(*byte, operand));
+                for (byte, operand) in bytes.zip(operands) {
+                    *byte = combine(*byte, operand);
+                }
             }
         }
     }
@@ -237,10 +237,9 @@ impl User {
         }
         let outcomes = batch.run();
         assert_eq!(outcomes.len(), items.len());
-        items
-            .into_iter()
-            .zip(outcomes)
-            .for_each(|(item, outcome)| self.check_item(item, outcome));
+        for (item, outcome) in items.into_iter().zip(outcomes) {
+            self.check_item(item, outcome);
+        }
     }
 
     fn item(&mut self) -> Item {

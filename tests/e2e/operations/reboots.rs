@@ -25,7 +25,9 @@ pub(super) fn reboot(cluster: &mut Cluster, ids: &[u32]) {
         cluster.kill_server(id);
         fs::remove_file(cluster.segment_path(id)).expect("it has a segment");
     }
-    ids.iter().for_each(|&id| cluster.start_server(id));
+    for &id in ids.iter() {
+        cluster.start_server(id);
+    }
 }
 
 pub(super) fn wait_for_restores(cluster: &Cluster, count: usize) {
@@ -40,7 +42,9 @@ fn reboot_by_script(n: u32) {
     let zones = &["a", "b", "c", "d", "e"][..n as usize];
     set_zones(&cluster, &zones.concat());
     cluster.start_all_servers();
-    (0..n).for_each(|id| cluster.start_snapshotter(id));
+    for id in 0..n {
+        cluster.start_snapshotter(id);
+    }
     cluster.wait_until_ready();
     cluster.ok(&["snapshot", "create"]);
     let data = random_bytes(u64::from(n - 1) * K);
@@ -111,7 +115,9 @@ fn comes_back(n: u32, replicas: u32, lost: &[u32]) -> (Cluster, Vec<u8>) {
         let old = cluster.remote_client();
         let epoch = old.status(0).expect("a status").restore_epoch;
         // Each write raises the ballots of the replicas that survive.
-        (0..3).for_each(|byte| old.fill(0, data.len() as u64, byte).expect("a write"));
+        for byte in 0..3 {
+            old.fill(0, data.len() as u64, byte).expect("a write");
+        }
         reboot(&mut cluster, lost);
         wait_for_restores(&cluster, count);
         old.write_at(0, b"stale")
@@ -140,7 +146,9 @@ fn memory_comes_back_after_the_loss_of_all_replicas() {
 #[test]
 fn surviving_replicas_do_not_undo_the_restore() {
     let (mut cluster, data) = comes_back(5, 5, &[0, 1, 2]);
-    (0..2).for_each(|id| cluster.kill_server(id));
+    for id in 0..2 {
+        cluster.kill_server(id);
+    }
     assert!(
         cluster
             .client()

@@ -66,7 +66,9 @@ fn run_as_printed(cluster: &Cluster, command: &str) {
 /// The master has saved "old", and process 1 "new" in its absence. All processes run.
 fn with_newest_at_a_deputy() -> (Cluster, String) {
     let mut cluster = setup(3, 3).start_servers();
-    (0..3).for_each(|id| start_on_own_disk(&mut cluster, id));
+    for id in 0..3 {
+        start_on_own_disk(&mut cluster, id);
+    }
     cluster.wait_until_ready();
     save(&cluster, "old");
     cluster.kill_snapshotter(0);
@@ -78,7 +80,9 @@ fn with_newest_at_a_deputy() -> (Cluster, String) {
 #[test]
 fn the_restore_waits_for_the_deputy_with_the_newest_snapshot() {
     let (mut cluster, _) = with_newest_at_a_deputy();
-    (0..2).for_each(|id| cluster.kill_snapshotter(id));
+    for id in 0..2 {
+        cluster.kill_snapshotter(id);
+    }
     reboot(&mut cluster, &[0, 1, 2]);
     wait_for_blocker(&cluster, "waits for snapshot process 0");
     start_on_own_disk(&mut cluster, 0);
@@ -326,7 +330,9 @@ fn a_rewound_log_does_not_make_new_snapshots_old() {
             .success()
     );
     cluster.start_server(0);
-    (0..20).for_each(|_| drop(cluster.ok(&["alloc", "64"])));
+    for _ in 0..20 {
+        drop(cluster.ok(&["alloc", "64"]));
+    }
     save(&cluster, "two");
     cluster.kill_snapshotter(0);
     cluster.kill_server(0);

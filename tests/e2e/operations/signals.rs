@@ -128,7 +128,11 @@ fn a_rotated_operation_log_loses_no_line() {
         cluster.remote_client(),
         ["ops.0", "old"].map(|name| cluster.dir.path().join(name)),
     );
-    let write = |count| (0..count).for_each(|_| client.write_at(0, b"x").expect("a write"));
+    let write = |count| {
+        for _ in 0..count {
+            client.write_at(0, b"x").expect("a write");
+        }
+    };
     write(20);
     fs::rename(&new, &old).expect("a log");
     write(30);
@@ -164,8 +168,9 @@ fn keys_change_while_clients_write() {
             for step in ["rotate", "retire"] {
                 thief.status(0).expect("the old key is valid");
                 cluster.ok(&["secret", step]);
-                (0..n)
-                    .for_each(|id| assert_has(&reload(cluster, "server", id), "applied: secret;"));
+                for id in 0..n {
+                    assert_has(&reload(cluster, "server", id), "applied: secret;");
+                }
                 assert_has(&reload(cluster, "snapshotter", 0), "applied: secret;");
             }
         });
@@ -211,7 +216,9 @@ fn sigterm_waits_while_the_server_is_needed() {
         .replicated(3)
         .without_disk()
         .prepare();
-    (1..3).for_each(|id| cluster.start_server(id));
+    for id in 1..3 {
+        cluster.start_server(id);
+    }
     cluster.start_server_with_prefix(UNSUPERVISED, 0);
     cluster.wait_until_ready();
     cluster.kill_server(1);

@@ -112,9 +112,9 @@ impl Browser {
     fn exchange(&mut self, method: &str, params: Value) -> Value {
         self.last_id += 1;
         let mut request = json!({"id": self.last_id, "method": method, "params": params});
-        self.session
-            .iter()
-            .for_each(|session| request["sessionId"] = session.clone());
+        for session in self.session.iter() {
+            request["sessionId"] = session.clone();
+        }
         // The end of the browser is reported below, with its log.
         let _ = self
             .child

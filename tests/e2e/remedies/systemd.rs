@@ -154,9 +154,9 @@ fn under_systemd_the_remedies_name_the_units() {
     let health = || machine.command(&[MCOMP, "health", "--config", config]);
     let run = |line: &str| assert!(machine.succeeds(line), "{line}");
     let apply = |kind: &str, expected: &str| {
-        await_remedy(health, kind, expected)
-            .iter()
-            .for_each(|line| run(line))
+        for line in await_remedy(health, kind, expected).iter() {
+            run(line);
+        }
     };
 
     apply("unreachable", "`systemctl start mcomp-server@0`");

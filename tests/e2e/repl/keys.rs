@@ -87,7 +87,9 @@ fn lines_that_arrive_together_all_run() {
 #[test]
 fn purge_asks_on_a_terminal() {
     let mut cluster = setup().start_servers();
-    (0..2).for_each(|id| cluster.kill_server(id));
+    for id in 0..2 {
+        cluster.kill_server(id);
+    }
     let mut repl = Terminal::start(repl(&cluster));
     for (reply, result) in [
         ("\r", "mcomp: nothing was deleted"),

@@ -95,9 +95,10 @@ fn servers_are_added_under_load_and_kills() {
                 });
                 let victim = random.u32(..=id);
                 cluster.kill_server(victim);
-                match victim < SERVERS && random.bool() {
-                    true => drop(cluster.start_server_elsewhere(victim, &old_config, &[])),
-                    false => cluster.start_server(victim),
+                if victim < SERVERS && random.bool() {
+                    drop(cluster.start_server_elsewhere(victim, &old_config, &[]))
+                } else {
+                    cluster.start_server(victim)
                 }
             }
             let reply = add(&cluster, id, &[]);
@@ -169,7 +170,9 @@ fn restore_with(old_config: &Path, snapshot: &str) {
 
 /// A snapshot and a restore cover all servers, also if the command has the old mcomp.cfg.
 fn save_and_restore(cluster: &mut Cluster, old_config: &Path) {
-    (0..cluster.n).for_each(|id| cluster.start_snapshotter(id));
+    for id in 0..cluster.n {
+        cluster.start_snapshotter(id);
+    }
     let path = create_with(old_config);
     assert_eq!(Chain::open(path.trim()).expect("a snapshot").meta().n(), 5);
     let client = cluster.client();
@@ -312,7 +315,9 @@ fn a_cluster_without_replicas_grows_to_three_servers() {
         "{missing:?}"
     );
     // The process of server 0 started with the old mcomp.cfg, and runs on.
-    (1..3).for_each(|id| cluster.start_snapshotter(id));
+    for id in 1..3 {
+        cluster.start_snapshotter(id);
+    }
     let path = create_with(&old_config);
     let grown = cluster.client();
     let kept = grown.read_vec(0, grown.size()).expect("three of three");
@@ -331,9 +336,13 @@ fn a_cluster_without_replicas_grows_to_three_servers() {
     let grown = cluster.client();
     assert!(grown.read_vec(0, grown.size()).expect("three of three") == kept);
     // All servers restart, one of them with the old mcomp.cfg.
-    (0..3).for_each(|id| cluster.kill_server(id));
+    for id in 0..3 {
+        cluster.kill_server(id);
+    }
     drop(cluster.start_server_elsewhere(0, &old_config, &[]));
-    (1..3).for_each(|id| cluster.start_server(id));
+    for id in 1..3 {
+        cluster.start_server(id);
+    }
     wait_until("they have a leader", || cluster.client().session().is_ok());
     assert!(
         cluster
@@ -397,9 +406,9 @@ fn a_server_is_added_to_a_cluster_with_five_replicas() {
     let id = start_adding(&mut cluster, five());
     assert_eq!(add(&cluster, id, &[])["done"], json!(true));
     for victims in [[0, 1], [2, 3], [4, 5]] {
-        victims
-            .into_iter()
-            .for_each(|victim| cluster.kill_server(victim));
+        for victim in victims {
+            cluster.kill_server(victim);
+        }
         assert!(
             client
                 .read_vec(0, data.len() as u64)
@@ -407,9 +416,9 @@ fn a_server_is_added_to_a_cluster_with_five_replicas() {
                 == data,
             "without {victims:?}"
         );
-        victims
-            .into_iter()
-            .for_each(|victim| cluster.start_server(victim));
+        for victim in victims {
+            cluster.start_server(victim);
+        }
         cluster.wait_until_serving();
     }
 }
@@ -448,21 +457,20 @@ fn a_server_that_never_joined_can_be_replaced() {
     let output = mcomp(&["member", "add", &address, "--json", "--config", config])
         .output()
         .expect("mcomp runs");
-    match has_joined {
-        true => assert_eq!(
+    if has_joined {
+        assert_eq!(
             output.status.code(),
             Some(75),
             "a server that has joined must be replaced: {output:?}"
-        ),
-        false => {
-            assert!(output.status.success(), "{output:?}");
-            let reply: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-            assert_eq!(
-                (&reply["done"], &reply["address"]),
-                (&json!(true), &json!(address)),
-                "{reply}"
-            );
-        }
+        )
+    } else {
+        assert!(output.status.success(), "{output:?}");
+        let reply: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        assert_eq!(
+            (&reply["done"], &reply["address"]),
+            (&json!(true), &json!(address)),
+            "{reply}"
+        );
     }
 }
 

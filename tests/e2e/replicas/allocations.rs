@@ -237,14 +237,20 @@ fn memory_is_zeroed_for_new_owners_after_a_lost_log() {
         client
             .fill(allocation.addr, allocation.size, 7)
             .expect("three of three");
-        (0..3).for_each(|_| write(&client, allocation.addr));
+        for _ in 0..3 {
+            write(&client, allocation.addr);
+        }
     }
     // A server without memory starts another membership epoch, which the new log must exceed.
     lose_memory(&mut cluster, 1);
     cluster.wait_until_serving();
-    (0..SERVERS).for_each(|id| cluster.stop_server(id));
+    for id in 0..SERVERS {
+        cluster.stop_server(id);
+    }
     std::fs::remove_dir_all(cluster.metadata_dir()).expect("it is there");
-    (0..SERVERS).for_each(|id| cluster.start_server(id));
+    for id in 0..SERVERS {
+        cluster.start_server(id);
+    }
     cluster.ok(&["member", "recover"]);
     cluster.wait_until_serving();
     let client = cluster.client();
@@ -291,9 +297,9 @@ fn allocated_memory_survives_the_restart_of_any_server() {
         cluster.start_server(victim);
         cluster.wait_until_serving();
         let check = |allocated: &[Allocated], when: &str| {
-            allocated.iter().for_each(|one| {
+            for one in allocated.iter() {
                 one.check(&session, &format!("server {victim} {when}, seed {seed}"))
-            });
+            }
         };
         check(&allocated, "was restarted");
         lose_memory(&mut cluster, victim);

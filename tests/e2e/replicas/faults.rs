@@ -71,9 +71,9 @@ pub(super) fn run_with_faults(
         wait_for(100);
         cluster.signal_server(broken, Signal::CONT);
         stop.store(true, Relaxed);
-        workers
-            .into_iter()
-            .for_each(|worker| worker.join().expect("a client without errors"));
+        for worker in workers {
+            worker.join().expect("a client without errors");
+        }
     });
     cluster.wait_until_serving();
     faults

@@ -140,8 +140,9 @@ fn reload(cluster: &mut Cluster, ids: &[u32]) {
         config + "\n[limits]\nmax_connections = 900\n",
     )
     .expect("mcomp.cfg is writable");
-    ids.iter()
-        .for_each(|id| cluster.signal_server(*id, Signal::HUP));
+    for id in ids.iter() {
+        cluster.signal_server(*id, Signal::HUP);
+    }
     wait_until("the servers have reloaded", || {
         ids.iter()
             .all(|id| cluster.log("server", *id).contains("reloaded"))
@@ -160,7 +161,11 @@ fn planned_restarts_leave_no_outcome_unknown() {
 
 #[test]
 fn restarts_of_all_servers_leave_no_outcome_unknown() {
-    let restart_in_turn = |cluster: &mut Cluster| (0..SERVERS).for_each(|id| restart(cluster, id));
+    let restart_in_turn = |cluster: &mut Cluster| {
+        for id in 0..SERVERS {
+            restart(cluster, id);
+        }
+    };
     beside_a_busy_block(&[&restart_in_turn, &|cluster| reload(cluster, &[0, 1, 2])]);
 }
 
@@ -259,8 +264,12 @@ fn results_outlive_restarts_in_turn() {
 #[test]
 fn results_outlive_a_stop_of_all_servers() {
     let restart_all = |cluster: &mut Cluster| {
-        (0..SERVERS).for_each(|id| cluster.signal_server(id, Signal::INT));
-        (0..SERVERS).for_each(|id| cluster.stop_server(id));
+        for id in 0..SERVERS {
+            cluster.signal_server(id, Signal::INT);
+        }
+        for id in 0..SERVERS {
+            cluster.stop_server(id);
+        }
         cluster.start_all_servers();
         assert!(
             (0..SERVERS).all(|id| !cluster.config().history_file(id).exists()),

@@ -50,7 +50,9 @@ fn batch_items_after_many_ranges_have_their_own_ids() {
     let (ranges, _) = Ranges::parse(&list).expect("a list");
     let mut body = Vec::new();
     emit_item(&Request::WriteV(ranges, b"abcde"), &mut body);
-    (10..14).for_each(|addr| emit_item(&Request::Write { addr, data: b"x" }, &mut body));
+    for addr in 10..14 {
+        emit_item(&Request::Write { addr, data: b"x" }, &mut body);
+    }
     let mut peer = peer(&cluster);
     for _ in 0..2 {
         let reply = peer.call_named(

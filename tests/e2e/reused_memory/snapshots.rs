@@ -34,9 +34,9 @@ pub(super) fn take_and_compare(config: &Config, tally: &Tally, stop: &AtomicBool
         );
         paths.push(created.path);
         if paths.len() == CHAIN_LEN {
-            paths
-                .drain(..)
-                .for_each(|path| fs::remove_file(path).expect("a snapshot can be removed"));
+            for path in paths.drain(..) {
+                fs::remove_file(path).expect("a snapshot can be removed");
+            }
         }
     }
 }

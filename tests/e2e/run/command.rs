@@ -154,9 +154,9 @@ fn patterns_select_the_names_and_the_report_lists_them() {
 fn the_library_is_found_or_its_build_is_explained() {
     let site = Site::new();
     let folders = ["bin", "lib/mcomp"].map(|folder| site.folder().join(folder));
-    folders
-        .iter()
-        .for_each(|folder| fs::create_dir_all(folder).expect("a folder"));
+    for folder in folders.iter() {
+        fs::create_dir_all(folder).expect("a folder");
+    }
     copy_program(MCOMP.as_ref(), &folders[0].join("mcomp"));
     let start = || {
         let mut command = site.command(0, SHARE, &["grep", "-q", LIBRARY, "/proc/self/maps"]);

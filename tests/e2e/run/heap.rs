@@ -95,9 +95,9 @@ fn a_killed_program_leaves_no_memory() {
     assert!(!site.is_empty());
     // The frozen command cannot react to the end of the program.
     freeze(run.pid());
-    [program, run.pid()]
-        .into_iter()
-        .for_each(|pid| send_signal(pid, Signal::KILL));
+    for pid in [program, run.pid()] {
+        send_signal(pid, Signal::KILL);
+    }
     wait_at_most(BEFORE_EXPIRY, "the keeper has freed the heap", || {
         site.is_empty()
     });

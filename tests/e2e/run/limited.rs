@@ -134,10 +134,9 @@ fn programs_outgrow_their_limit_through_two_outages() {
     let expected = LOADS
         .each_ref()
         .map(|load| load.output(load.start(&site, false, None), 0));
-    LOADS
-        .iter()
-        .zip(&jobs)
-        .for_each(|(load, job)| drop(load.output(load.start(&site, false, Some(job)), KILLED)));
+    for (load, job) in LOADS.iter().zip(&jobs) {
+        drop(load.output(load.start(&site, false, Some(job)), KILLED));
+    }
 
     let mut runs: Vec<Run> = LOADS
         .iter()

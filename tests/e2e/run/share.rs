@@ -47,12 +47,14 @@ fn a_stopped_program_keeps_its_lock_and_its_memory() {
         )
     });
     let stopped = [holder.await_ready(), holder.pid()];
-    stopped.into_iter().for_each(freeze);
+    for pid in stopped {
+        freeze(pid);
+    }
     drop(waiter.take_stdin());
     waiter.await_line("waited");
-    stopped
-        .into_iter()
-        .for_each(|pid| send_signal(pid, Signal::CONT));
+    for pid in stopped {
+        send_signal(pid, Signal::CONT);
+    }
     holder.succeeds();
     waiter.succeeds();
     site.await_empty();

@@ -188,7 +188,9 @@ impl Site {
             );
             statuses.iter().all(Option::is_some)
         });
-        runs.into_iter().for_each(|run| drop(run.succeeds()));
+        for run in runs {
+            drop(run.succeeds());
+        }
     }
 
     /// Names of all allocations.
@@ -224,9 +226,9 @@ impl Site {
                 return;
             }
             // A process may have ended meanwhile.
-            processes
-                .into_iter()
-                .for_each(|pid| _ = kill_process(pid, Signal::KILL));
+            for pid in processes {
+                _ = kill_process(pid, Signal::KILL);
+            }
             pause_between_polls();
         }
     }

@@ -80,10 +80,12 @@ fn a_shell_works_when_its_servers_start_later() {
         "{states:?}"
     );
     cluster.start_all_servers();
-    of_server_1()
-        .into_iter()
-        .for_each(|request| drop(shell.ok(request)));
-    (0..2).for_each(|id| cluster.start_snapshotter(id));
+    for request in of_server_1() {
+        drop(shell.ok(request));
+    }
+    for id in 0..2 {
+        cluster.start_snapshotter(id);
+    }
     shell.ok(json!({"op": "snapshot"}));
     shell.end();
 }
@@ -127,9 +129,9 @@ fn a_killed_server_is_named_and_used_after_its_restart() {
         shell.ok(json!({"op": "read", "addr": K - 2, "len": 4}))["data"],
         "a2VwdA=="
     );
-    of_server_1()
-        .into_iter()
-        .for_each(|request| drop(shell.ok(request)));
+    for request in of_server_1() {
+        drop(shell.ok(request));
+    }
     shell.end();
 }
 
@@ -163,9 +165,9 @@ fn acknowledged_requests_survive_killed_servers() {
         // This thread fills the pipe and blocks, so that there are always requests in progress.
         // It is not scoped, because after a panic only the end of the shell unblocks it.
         let writer = std::thread::spawn(move || {
-            (0..ADDS).for_each(|_| {
+            for _ in 0..ADDS {
                 std::io::Write::write_all(&mut stdin, line.as_bytes()).expect("it reads on")
-            });
+            }
         });
         for reply in 0..ADDS {
             tally.count(&shell.reply());

@@ -167,9 +167,9 @@ fn up_ends_when_all_servers_are_dead() {
     let cluster = setup().prepare();
     let (up, ready) = Up::start(&cluster);
     cluster.ok(&["write", "65534", "kept"]);
-    pids(&ready, "servers")
-        .into_iter()
-        .for_each(|pid| signal_pid(pid, Signal::KILL));
+    for pid in pids(&ready, "servers") {
+        signal_pid(pid, Signal::KILL);
+    }
     let log = up.log.clone();
     // The second line of stdout is the JSON of its error.
     let reply: Value = serde_json::from_str(&up.line()).expect("JSON");

@@ -108,9 +108,9 @@ impl Drop for Demo {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        segments(&self.segments_prefix())
-            .iter()
-            .for_each(|path| drop(fs::remove_file(path)));
+        for path in segments(&self.segments_prefix()).iter() {
+            drop(fs::remove_file(path));
+        }
     }
 }
 
@@ -163,7 +163,9 @@ fn wait_for_steps(demo: &Demo, steps: usize) {
             !processes(demo.dir()).is_empty()
         });
     }
-    (0..steps).for_each(|_| while !demo.line().starts_with('✓') {});
+    for _ in 0..steps {
+        while !demo.line().starts_with('✓') {}
+    }
 }
 
 #[test]

@@ -30,7 +30,9 @@ pub fn request(data: &[u8]) {
             batch.requests().any(|one| one.modifies()),
             request.modifies()
         );
-        batch.requests().for_each(|one| check_sizes(&one));
+        for one in batch.requests() {
+            check_sizes(&one);
+        }
     }
 }
 

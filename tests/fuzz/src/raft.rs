@@ -104,7 +104,9 @@ fn node(choice: u8) -> Node {
     let mut random = fastrand::Rng::with_seed(choice.into());
     let mut node =
         Node::new(config, recovered, Box::new(move || random.u128(..))).expect("a valid log");
-    (1..3).for_each(|server| node.connected(&listed()[server as usize].address, peer(server)));
+    for server in 1..3 {
+        node.connected(&listed()[server as usize].address, peer(server));
+    }
     node
 }
 

@@ -189,14 +189,12 @@ fn correct_regions(fields: &mut [u8; FIELDS]) -> Option<u64> {
         [HEADER, table, data_at, k, slots_at, slots],
         [shadow_at, k, end],
     );
-    (256..)
-        .step_by(8)
-        .zip(before)
-        .for_each(|(at, value)| put(fields, at, &value.to_le_bytes()));
-    (312..)
-        .step_by(8)
-        .zip(after)
-        .for_each(|(at, value)| put(fields, at, &value.to_le_bytes()));
+    for (at, value) in (256..).step_by(8).zip(before) {
+        put(fields, at, &value.to_le_bytes());
+    }
+    for (at, value) in (312..).step_by(8).zip(after) {
+        put(fields, at, &value.to_le_bytes());
+    }
     Some(end)
 }
 
@@ -305,7 +303,9 @@ fn image() -> Vec<u8> {
     let slots = &file[u64_at(&file, 288) as usize..];
     let used = u32_at(&image, FIELDS + 4) - 1;
     image.extend_from_slice(&slots[used as usize * 64..][..64]);
-    (0..2).for_each(|block| put(&mut image, FIELDS + block * ENTRY + 4, &1u32.to_le_bytes()));
+    for block in 0..2 {
+        put(&mut image, FIELDS + block * ENTRY + 4, &1u32.to_le_bytes());
+    }
     // Cluster name, boot id, segment id, times and process id.
     for (at, len) in [(40, 64), (104, 16), (120, 16), (136, 8), (152, 4), (160, 8)] {
         image[at..at + len].fill(0);

@@ -325,10 +325,9 @@ fn facts() -> (Meta, Meta) {
         cut: full.cut,
         epoch: full.cut_epoch,
     });
-    incremental
-        .servers
-        .iter_mut()
-        .for_each(|server| (server.change_from_epoch, server.cut_epoch) = (1, 2));
+    for server in incremental.servers.iter_mut() {
+        (server.change_from_epoch, server.cut_epoch) = (1, 2);
+    }
     (full, incremental)
 }
 

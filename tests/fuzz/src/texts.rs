@@ -38,9 +38,9 @@ pub fn config(data: &[u8]) {
         }
         Err(ConfigError::Invalid(problems)) => {
             assert!(!problems.is_empty());
-            problems
-                .iter()
-                .for_each(|problem| assert!(!problem.text.is_empty(), "{problem}"));
+            for problem in problems.iter() {
+                assert!(!problem.text.is_empty(), "{problem}");
+            }
         }
         Err(error) => panic!("{error}"),
     }
@@ -71,10 +71,9 @@ fn check_config(config: &Config) {
             "{} stands twice",
             server.address
         );
-        server
-            .snapshot
-            .iter()
-            .for_each(|one| assert!(endpoints.insert(one.clone()), "{one} stands twice"));
+        for one in server.snapshot.iter() {
+            assert!(endpoints.insert(one.clone()), "{one} stands twice");
+        }
         assert!(config.snapshot().every.is_none() || server.snapshot.is_some());
     }
     let (snapshot, limits, client) = (config.snapshot(), config.limits(), config.client());

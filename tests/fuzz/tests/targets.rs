@@ -32,7 +32,9 @@ fn exercise(name: &str) {
         .into_iter()
         .map(|(_, bytes)| bytes)
         .collect();
-    seeds.iter().for_each(|seed| run(target, seed));
+    for seed in seeds.iter() {
+        run(target, seed);
+    }
     let chosen = std::env::var("MCOMP_TEST_SEED")
         .ok()
         .map(|text| text.parse().expect("a number"));

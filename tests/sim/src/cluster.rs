@@ -200,7 +200,9 @@ impl Cluster {
                 ..Default::default()
             });
         }
-        (0..n as usize).for_each(|at| cluster.start(at));
+        for at in 0..n as usize {
+            cluster.start(at);
+        }
         if has_changes {
             cluster.at(500, Event::Operator);
         }
@@ -534,7 +536,9 @@ impl Cluster {
         }
         (server.node, server.life, server.frozen_until_ms) = (Some(node), server.life + 1, 0);
         let life = server.life;
-        self.links[at].iter_mut().for_each(|link| link.ends = None);
+        for link in self.links[at].iter_mut() {
+            link.ends = None;
+        }
         let in_ms = self.rng.u64(0..TICK_MS);
         self.at(in_ms, Event::Tick { server: at, life });
     }

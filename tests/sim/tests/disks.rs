@@ -37,7 +37,9 @@ fn check(story: fn(), mutants: &[(Mutant, &str)]) {
 
 /// Restarts all processes, so that only stored state counts, and lets the cluster repair itself.
 fn restart_and_heal(world: &mut World) {
-    world.all().into_iter().for_each(|at| world.restart(at));
+    for at in world.all() {
+        world.restart(at);
+    }
     world.heal();
 }
 
@@ -77,12 +79,12 @@ fn a_lost_vote_makes_no_second_leader() {
         let sessions = [(); 2].map(|()| world.session(&[old, a, b, c, e]));
         // The leader is frozen. A wins the pre-vote and gets the vote of B. Its request to C is
         // still on the way.
-        [(b, 8), (c, 8), (a, 16)]
-            .into_iter()
-            .for_each(|(at, ticks)| world.tick(at, ticks));
-        [(a, b), (a, c), (b, a), (c, a), (a, b), (b, a)]
-            .into_iter()
-            .for_each(|(from, to)| world.deliver(from, to));
+        for (at, ticks) in [(b, 8), (c, 8), (a, 16)] {
+            world.tick(at, ticks);
+        }
+        for (from, to) in [(a, b), (a, c), (b, a), (c, a), (a, b), (b, a)] {
+            world.deliver(from, to);
+        }
         // A is frozen. The old leader continues for a moment, and restarts. It elects a leader with
         // B and E.
         world.lose_disk(b);
@@ -160,7 +162,9 @@ fn a_server_loses_its_disk_again_at_any_step_of_the_repair() {
         for steps in 0..90 {
             let mut world = World::new(3);
             world.lose_disk(1);
-            (0..steps).for_each(|_| world.step());
+            for _ in 0..steps {
+                world.step();
+            }
             world.lose_disk(1);
             restart_and_heal(&mut world);
         }
@@ -202,7 +206,9 @@ fn another_disk_is_lost_at_any_step_of_a_move() {
         for steps in 0..90 {
             let mut world = World::new(3);
             begin_move(&mut world, 1);
-            (0..steps).for_each(|_| world.step());
+            for _ in 0..steps {
+                world.step();
+            }
             world.lose_disk(0);
             restart_and_heal(&mut world);
         }
@@ -435,7 +441,9 @@ fn a_recovery_takes_the_longer_log_of_a_learner() {
     let story = || {
         let mut world = World::new(4);
         world.execute(&[0, 1, 3], allocate("kept", 0));
-        [0, 1].into_iter().for_each(|at| world.lose_disk(at));
+        for at in [0, 1] {
+            world.lose_disk(at);
+        }
         world.recover(&[2, 3, 0, 1], 2);
         world.heal();
         assert!(world.has_name(0, "kept"), "an entry is lost");
@@ -449,7 +457,9 @@ fn the_founder_of_a_recovery_loses_its_disk() {
         let mut world = World::new(5);
         let all = world.all();
         world.execute(&all, allocate("kept", 0));
-        (0..3).for_each(|at| world.lose_disk(at));
+        for at in 0..3 {
+            world.lose_disk(at);
+        }
         let founder = world.recover(&all, 2);
         world.lose_disk(founder);
         world.run(30, &all);

@@ -173,7 +173,9 @@ fn register(rng: &mut Rng) -> Register<Word> {
 
 fn home_history(rng: &mut Rng) -> usize {
     let (mut home, mut table) = (Home::default(), BlockTable::new(BLOCKS));
-    PAGERS.into_iter().for_each(|pager| home.connect(pager));
+    for pager in PAGERS {
+        home.connect(pager);
+    }
     let mut grants = 0;
     for pin in 0..STEPS {
         let pager = PAGERS[rng.usize(..PAGERS.len())];
@@ -196,7 +198,11 @@ fn home_history(rng: &mut Rng) -> usize {
                     .map(|_| (valid_blocks(rng), need(rng)))
                     .collect(),
             ),
-            6 => (0..rng.u64(..=pin)).for_each(|earlier| home.unpin(earlier, &mut table)),
+            6 => {
+                for earlier in 0..rng.u64(..=pin) {
+                    home.unpin(earlier, &mut table);
+                }
+            }
             7 => damage(&mut table, rng),
             8..16 => _ = home.recall_acked(pager, &mut table),
             16..20 => {

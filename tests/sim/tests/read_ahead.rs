@@ -116,7 +116,9 @@ struct Cost {
 impl Cluster {
     fn new() -> Cluster {
         let mut home = Home::default();
-        (0..2).for_each(|pager| home.connect(pager));
+        for pager in 0..2 {
+            home.connect(pager);
+        }
         Cluster {
             home,
             table: BlockTable::new(BLOCKS),

@@ -149,11 +149,9 @@ impl FakeServer {
     pub fn restart(&self) {
         self.state.incarnation.fetch_add(1, Ordering::Relaxed);
         self.state.sessions.lock().clear();
-        self.state
-            .streams
-            .lock()
-            .drain(..)
-            .for_each(|stream| stream.shutdown());
+        for stream in self.state.streams.lock().drain(..) {
+            stream.shutdown();
+        }
     }
 }
 
@@ -161,15 +159,13 @@ impl Drop for FakeServer {
     fn drop(&mut self) {
         self.state.listener.close();
         self.accept.take().unwrap().join().unwrap();
-        self.state
-            .streams
-            .lock()
-            .drain(..)
-            .for_each(|stream| stream.shutdown());
+        for stream in self.state.streams.lock().drain(..) {
+            stream.shutdown();
+        }
         let threads = std::mem::take(&mut *self.state.threads.lock());
-        threads
-            .into_iter()
-            .for_each(|thread| thread.join().unwrap());
+        for thread in threads {
+            thread.join().unwrap();
+        }
         // A script may hold this state in an `Arc`, which would keep both alive forever.
         let script = std::mem::replace(&mut *self.state.script.lock(), Box::new(|_| Act::Serve));
         drop(script);
@@ -295,9 +291,9 @@ impl FakeState {
         let request = Request::parse(header.kind, body).unwrap();
         if let (Act::RejectItems(status), Request::Batch(batch)) = (act, &request) {
             let mut items = Vec::new();
-            batch
-                .requests()
-                .for_each(|item| emit_reply_item(item.kind(), &mut items, |_| status));
+            for item in batch.requests() {
+                emit_reply_item(item.kind(), &mut items, |_| status);
+            }
             return Some(frame(header, &items));
         }
         let reply = known.unwrap_or_else(|| self.execute(&request));

@@ -116,7 +116,9 @@ pub(in crate::mapping) fn disturb(client: &Client, name: &str) {
         let cells = PLANES
             .into_iter()
             .flat_map(|plane| (plane as usize / 8..).take(CELLS).step_by(COLUMNS));
-        cells.for_each(|cell| own.set(cell % own.len(), stencil.get(cell)));
+        for cell in cells {
+            own.set(cell % own.len(), stencil.get(cell));
+        }
         std::thread::sleep(PAUSE);
     };
     copy();

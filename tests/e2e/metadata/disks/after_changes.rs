@@ -17,17 +17,25 @@ fn recover(cluster: &Cluster, more: &[&str]) {
 }
 
 fn lose_all_disks(cluster: &mut Cluster, servers: u32) {
-    (0..servers).for_each(|id| lose_disk(cluster, id));
-    (0..servers).for_each(|id| cluster.spawn_server(&[], id));
+    for id in 0..servers {
+        lose_disk(cluster, id);
+    }
+    for id in 0..servers {
+        cluster.spawn_server(&[], id);
+    }
 }
 
 #[test]
 fn a_majority_that_was_gone_returns_to_the_new_log() {
     let mut cluster = with_results(setup(3));
-    (0..2).for_each(|id| cluster.stop_server(id));
+    for id in 0..2 {
+        cluster.stop_server(id);
+    }
     recover(&cluster, &["--gone", "0", "--gone", "1"]);
     let first = cluster.ok(&["alloc", "100", "--server", "2"]);
-    (0..2).for_each(|id| cluster.start_server(id));
+    for id in 0..2 {
+        cluster.start_server(id);
+    }
     assert_ne!(cluster.ok(&["alloc", "100", "--server", "2"]), first);
     assert_works(&cluster);
 }
@@ -74,11 +82,15 @@ fn the_segments_tell_of_a_removal() {
         cluster.wait_until_ready();
         cluster.ok(&["member", "remove", "3", "--discard"]);
         cluster.await_end_of_server(3);
-        (0..3).for_each(|id| lose_disk(&mut cluster, id));
+        for id in 0..3 {
+            lose_disk(&mut cluster, id);
+        }
         if keeps_old_log {
             copy_log(&copy, &log);
         }
-        (0..3).for_each(|id| cluster.spawn_server(&[], id));
+        for id in 0..3 {
+            cluster.spawn_server(&[], id);
+        }
         recover(&cluster, &[]);
         wait_until("all servers are ready", || {
             cluster.run(&["health"]).status.success()
@@ -145,7 +157,9 @@ fn a_founder_that_no_server_knows_is_followed() {
     cluster.kill_server(1);
     lose_disk(&mut cluster, 0);
     fs::remove_file(cluster.segment_path(0)).expect("a segment");
-    [0, 2].into_iter().for_each(|id| cluster.start_server(id));
+    for id in [0, 2] {
+        cluster.start_server(id);
+    }
     let recover = [
         "member",
         "recover",
@@ -177,9 +191,13 @@ fn a_server_without_a_living_seed_gets_the_log_again() {
     drop(cluster.start_server_elsewhere(0, &first, &[]));
     assert_works(&cluster);
 
-    (0..3).for_each(|id| lose_disk(&mut cluster, id));
+    for id in 0..3 {
+        lose_disk(&mut cluster, id);
+    }
     drop(cluster.start_server_elsewhere(0, &first, &[]));
-    (1..3).for_each(|id| cluster.start_server(id));
+    for id in 1..3 {
+        cluster.start_server(id);
+    }
     recover(&cluster, &[]);
     cluster.wait_until_ready();
     assert_eq!(

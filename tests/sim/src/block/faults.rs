@@ -146,9 +146,9 @@ impl World {
             }
             3 => {
                 let mut suspected = ReplicaSet::default();
-                (0..self.replicas)
-                    .filter(|_| self.rng.bool())
-                    .for_each(|server| suspected.add(server));
+                for server in (0..self.replicas).filter(|_| self.rng.bool()) {
+                    suspected.add(server);
+                }
                 suspected.remove(me);
                 self.servers[usize::from(me)].coordinator.suspect(suspected);
             }

@@ -47,11 +47,11 @@ impl Cluster {
             ),
             9 => self.servers[at].disk_ms = self.rng.u64(0..120),
             10 => drop(self.freeze(at)),
-            _ => self
-                .links
-                .iter_mut()
-                .flatten()
-                .for_each(|link| link.weather = Weather::FAIR),
+            _ => {
+                for link in self.links.iter_mut().flatten() {
+                    link.weather = Weather::FAIR;
+                }
+            }
         }
     }
 
@@ -180,8 +180,8 @@ impl Cluster {
                 self.start(at);
             }
         }
-        self.clients
-            .iter_mut()
-            .for_each(|client| client.leaves = true);
+        for client in self.clients.iter_mut() {
+            client.leaves = true;
+        }
     }
 }

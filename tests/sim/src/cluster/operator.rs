@@ -136,16 +136,17 @@ impl Cluster {
             server, attempt, ..
         }) = self.list.moving
         {
-            return Some(match self.moves_by_join {
-                true => Command::Move {
+            return Some(if self.moves_by_join {
+                Command::Move {
                     server,
                     location: None,
-                },
-                false => Command::DecideMove {
+                }
+            } else {
+                Command::DecideMove {
                     server,
                     attempt,
                     switches: false,
-                },
+                }
             });
         }
         match self.rng.u32(..3) {

@@ -209,8 +209,9 @@ impl Choices {
                 event @ (Receive(_) | EndLease(_) | Miss(_) | Expel(_) | Pin(_)),
             ) = self.events[at]
             {
-                (1..=CRASH_STORES_MAX)
-                    .for_each(|stores| self.possible(true, Event::Crash(home, event, stores)));
+                for stores in 1..=CRASH_STORES_MAX {
+                    self.possible(true, Event::Crash(home, event, stores));
+                }
             }
         }
     }

@@ -151,7 +151,9 @@ impl Machine {
             ..Wire::default()
         };
         if self.overrun.is_stale() {
-            self.uplinks.iter_mut().for_each(Uplink::end);
+            for uplink in self.uplinks.iter_mut() {
+                Uplink::end(uplink);
+            }
         } else if pager_state.is_none() {
             self.uplinks[home].end();
         }
@@ -164,7 +166,9 @@ impl Machine {
     }
 
     pub(super) fn die(&mut self) {
-        self.uplinks.iter_mut().for_each(Uplink::end);
+        for uplink in self.uplinks.iter_mut() {
+            Uplink::end(uplink);
+        }
         (self.overrun, self.is_tainted) = Default::default();
     }
 
@@ -327,10 +331,9 @@ impl Uplink {
             ToPager::Grant(grant) => {
                 self.wire.needed &= !bit(self.cache.granted(&grant)?.needed);
                 if grant.has_bytes {
-                    self.pages
-                        .of(&grant.blocks)
-                        .iter_mut()
-                        .for_each(|page| page.0 = bytes.next().expect("a byte"));
+                    for page in self.pages.of(&grant.blocks).iter_mut() {
+                        page.0 = bytes.next().expect("a byte");
+                    }
                 }
                 self.show(grant.blocks);
             }
@@ -344,7 +347,9 @@ impl Uplink {
     }
 
     fn show(&mut self, blocks: Range<u64>) {
-        blocks.for_each(|block| self.pages.0[block as usize].1 = self.cache.access(block));
+        for block in blocks {
+            self.pages.0[block as usize].1 = self.cache.access(block);
+        }
     }
 }
 
@@ -367,9 +372,9 @@ impl Pages for PageTable {
     type Error = Infallible;
 
     fn protect(&mut self, blocks: &Range<u64>) {
-        self.of(blocks)
-            .iter_mut()
-            .for_each(|(_, mode)| *mode = Mode::Read.min(*mode));
+        for (_, mode) in self.of(blocks).iter_mut() {
+            *mode = Mode::Read.min(*mode);
+        }
     }
 
     fn read(&mut self, blocks: &Range<u64>, out: &mut Vec<u8>) -> Result<(), Infallible> {

@@ -75,7 +75,9 @@ impl Server {
     /// A server to which all pagers are attached.
     pub(super) fn new(blocks: usize, pagers: PagerId, mistake: Option<Mistake>) -> Server {
         let mut home = Home::default();
-        (0..pagers).for_each(|pager| home.connect(pager));
+        for pager in 0..pagers {
+            home.connect(pager);
+        }
         Server {
             home,
             segment: Segment::new(blocks, pagers.into()),
@@ -108,10 +110,9 @@ impl Server {
         (self.home, self.cut, self.slots) = Default::default();
         self.segment.fuse = Fuse::default();
         if self.mistake == Some(Mistake::ForgetHolders) {
-            self.segment
-                .blocks
-                .iter_mut()
-                .for_each(|block| block.holders = Holders::default());
+            for block in self.segment.blocks.iter_mut() {
+                block.holders = Holders::default();
+            }
         }
         for pager in self.segment.known_pagers() {
             if self.segment.pager_state(pager) == Some(PagerState::LeaseBroken) {
@@ -238,9 +239,9 @@ impl Server {
         for pager in self.segment.expired_pagers() {
             self.expel_unless(Mistake::RestoreKeepsToken, pager);
         }
-        self.segment
-            .all()
-            .for_each(|block| self.write(block, value));
+        for block in self.segment.all() {
+            self.write(block, value);
+        }
         self.is_restored = true;
     }
 
@@ -332,10 +333,9 @@ impl Server {
             }
             self.check_value(*block, "a request reads")?;
         }
-        needs
-            .iter()
-            .filter(|(_, need)| *need != Need::Read)
-            .for_each(|(block, _)| self.write(*block, value));
+        for (block, _) in needs.iter().filter(|(_, need)| *need != Need::Read) {
+            self.write(*block, value);
+        }
         Ok(())
     }
 

@@ -243,7 +243,9 @@ impl World {
 
     fn kill(&mut self, home: usize) {
         self.server(home).restart();
-        self.pagers().for_each(|pager| self.cut_off(pager, home));
+        for pager in self.pagers() {
+            self.cut_off(pager, home);
+        }
     }
 
     /// Ends a connection, with the exchange that is on its way.

@@ -193,7 +193,9 @@ fn all_learners_learn_at_once_of_a_new_membership_epoch() {
 fn lazy_learners_write_once_in_a_tick() {
     let mut story = Story::new(20);
     story.world.writes = 0;
-    (0..50).for_each(|_| story.execute(LEADER, allocate_on(19)));
+    for _ in 0..50 {
+        story.execute(LEADER, allocate_on(19));
+    }
     story.world.run(1, &story.world.all());
     assert_eq!(
         (story.informed().len(), story.world.writes),

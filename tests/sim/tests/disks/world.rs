@@ -72,9 +72,9 @@ impl World {
             listed: listed.clone(),
             ..World::default()
         };
-        (0..)
-            .zip(listed)
-            .for_each(|(server, location)| _ = world.add_machine(server, location));
+        for (server, location) in (0..).zip(listed) {
+            _ = world.add_machine(server, location);
+        }
         world
     }
 
@@ -221,7 +221,9 @@ impl World {
     /// The group runs and talks. All other machines are frozen.
     pub(super) fn run(&mut self, ticks: usize, group: &[usize]) {
         for _ in 0..ticks {
-            group.iter().for_each(|at| self.tick(*at, 1));
+            for at in group.iter() {
+                self.tick(*at, 1);
+            }
             self.settle(group);
         }
     }
@@ -230,7 +232,9 @@ impl World {
     pub(super) fn step(&mut self) {
         let all = self.all();
         if !self.deliver_any(&all) {
-            all.iter().for_each(|at| self.tick(*at, 1));
+            for at in all.iter() {
+                self.tick(*at, 1);
+            }
         }
         self.ask_leader();
     }

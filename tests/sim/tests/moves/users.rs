@@ -88,7 +88,9 @@ fn add_client(bug: Bug, state: &State, steps: &mut Steps) {
     let process = |at: u8| state.processes[usize::from(at)];
     match state.client {
         Client::Idle => {
-            (0..2).for_each(|at| steps.add("send", |state| state.client = Client::Sent(at)))
+            for at in 0..2 {
+                steps.add("send", |state| state.client = Client::Sent(at));
+            }
         }
         Client::Sent(at) if !process(at).is_executing => {
             steps.add("admit", |state| admit(bug, at, state))

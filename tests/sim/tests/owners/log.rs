@@ -122,9 +122,9 @@ impl Log {
             entries: (0..=FIRST).map(|_| Applied::default()).collect(),
             cells,
         };
-        steps
-            .iter()
-            .for_each(|(state, effects)| log.push(state, effects));
+        for (state, effects) in steps.iter() {
+            log.push(state, effects);
+        }
         log
     }
 

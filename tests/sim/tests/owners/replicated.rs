@@ -90,7 +90,9 @@ impl Model for Replicated {
                 stage,
             } => self.continue_call(state, call, coordinator, stage, steps),
         }
-        (0..COORDINATORS).for_each(|coordinator| change_table(state, coordinator, steps));
+        for coordinator in 0..COORDINATORS {
+            change_table(state, coordinator, steps);
+        }
         self.zero(state, steps);
     }
 }

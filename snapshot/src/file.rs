@@ -61,6 +61,7 @@ pub(crate) use chain::authenticate;
 pub use chain::{Chain, MAX_CHAIN_FILES};
 pub(crate) use copy::CopyObserver;
 pub use dir::Dir;
+pub(crate) use dir::PeerFolder;
 #[cfg(test)]
 pub(crate) use entry::arrange;
 pub use entry::{SnapshotEntry, SnapshotState};
@@ -71,9 +72,9 @@ pub use format::chunk::{Codec, Decoded, EncodedChunk, MAX_CHUNK_BYTES};
 pub use format::chunker::{BlockRange, Chunker, GAP_BLOCKS, MAX_CHUNK_BLOCKS, chunk_runs};
 pub use format::footer::ChunkEntry;
 pub use format::mac::{FileKeys, Mac, Unsigned};
-pub use format::meta::{MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRecord};
+pub use format::meta::{Lineage, MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRecord};
 pub use format::name::{MAX_CLUSTER_BYTES, SnapshotName};
-pub use format::order::Lineage;
+
 pub use format::poison::PoisonedBlocks;
 pub(crate) use random_access::ChunkCache;
 pub use reader::SnapshotFile;
@@ -81,7 +82,7 @@ pub(crate) use receipts::{RECEIPTS_FILE, Receipts};
 pub(crate) use retention::Retention;
 pub use retention::{PruneScope, newest_lost};
 pub use runs::{ChunkSlice, MemoryRun, RunContents, Runs};
-pub(crate) use source::PeerFolder;
+
 pub use writer::{FinishedSnapshot, SnapshotWriter};
 
 /// Bytes of a block, the unit of memory in a snapshot.

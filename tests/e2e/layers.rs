@@ -331,13 +331,13 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "snapshot",
         "file",
-        "error fault | calls format | dir source | allocation_table receipts temp | out reader | \
+        "error fault | calls format | dir | source | allocation_table receipts temp | out reader | \
          copy runs writer | chain | entry export random_access | retention | folder",
     ),
     (
         "snapshot",
         "file/format",
-        "chunker name | bytes meta order | chunk mac marks | footer header",
+        "chunker name | bytes meta | chunk mac order poison | footer header",
     ),
     (
         "run/preload",
@@ -357,8 +357,6 @@ const CIRCLES: &[(&str, &str, &[&str])] = &[
             "change", "export", "reader", "register", "segment", "shadow", "slot",
         ],
     ),
-    ("snapshot", "file", &["dir", "source"]),
-    ("snapshot", "file/format", &["meta", "order"]),
 ];
 
 #[test]

@@ -17,8 +17,19 @@ use rustix::fs::{CWD, FlockOperation, OFlags};
 use rustix::io::Errno;
 
 use super::error::io_error;
-use super::{FileError, FilePart, PeerFolder, calls};
+use super::{FileError, FilePart, calls};
 use crate::s3::{Location, is_in_object_store};
+
+/// Read-only access to the snapshot folder of another process.
+pub(crate) trait PeerFolder: std::fmt::Debug + Send + Sync {
+    /// Lists the names of the snapshot files in the folder.
+    fn names(&self) -> io::Result<Vec<String>>;
+
+    /// Fills the whole buffer from `offset` of a file, and returns the file's size. Fails with
+    /// `InvalidData` if the file is not a regular file, and with `UnexpectedEof` if it is too
+    /// short.
+    fn read(&self, name: &str, buffer: &mut [u8], offset: u64) -> io::Result<u64>;
+}
 
 /// An open folder. Clones share it.
 #[derive(Debug, Clone)]

@@ -1,7 +1,7 @@
 //! An open snapshot file. It reads at given offsets, and does not check the contents.
 
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -9,24 +9,13 @@ use mcomp_process::Descriptor;
 use rustix::fs::{CWD, OFlags};
 use rustix::io::Errno;
 
-use super::dir::{NO_FILE, not_a_file};
+use super::dir::{NO_FILE, PeerFolder, not_a_file};
 use super::error::{FilePart, FormatError, ensure, io_error};
 use super::format::bytes::HEADER_BYTES;
 use super::{Dir, FileError, calls};
 use crate::s3::{Location, Object, is_in_object_store};
 
 const NOT_REGULAR: &str = "it is not a regular file";
-
-/// The folder of another process, which can only be read.
-pub(crate) trait PeerFolder: std::fmt::Debug + Send + Sync {
-    /// The names of its snapshots.
-    fn names(&self) -> io::Result<Vec<String>>;
-
-    /// Fills the whole buffer from `offset` of a file, and returns the size of the file. The error
-    /// has the kind `InvalidData` if the file is no regular one, and `UnexpectedEof` if it is too
-    /// short.
-    fn read(&self, name: &str, buffer: &mut [u8], offset: u64) -> io::Result<u64>;
-}
 
 #[derive(Debug)]
 enum Contents {

@@ -4,12 +4,12 @@
 //! and [`Meta::check_parent`] together with a parent. Module `header` defines the bytes.
 
 use mcomp_wire::control::CLUSTER_ID_RANDOM_BITS;
-use mcomp_wire::lineage::MAX_ANCESTORS;
+use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
 use uuid::Uuid;
 
 use super::name::{MAX_CLUSTER_BYTES, SnapshotName, is_cluster};
 use crate::file::error::{FilePart, FormatError, ensure};
-use crate::file::{BLOCK_BYTES, FileError, Lineage};
+use crate::file::{BLOCK_BYTES, FileError};
 
 /// Maximum number of servers.
 pub const MAX_SERVERS: usize = 256;
@@ -59,6 +59,18 @@ pub struct Meta {
     pub is_scheduled: bool,
     /// Place in the history of the cluster.
     pub lineage: Lineage,
+}
+
+/// Place of a snapshot in the history of its cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Lineage {
+    /// Index of the metadata log at the cut; 0 if unknown.
+    pub log_index: u64,
+    /// The timeline of the cut: see [`Position::timeline`].
+    pub timeline: u64,
+    /// The restored snapshots from which the memory descends, the last one first. At most
+    /// [`MAX_ANCESTORS`].
+    pub ancestors: Vec<Position>,
 }
 
 /// The parent of an incremental snapshot.

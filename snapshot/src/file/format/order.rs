@@ -5,19 +5,7 @@
 
 use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
 
-use crate::file::Meta;
-
-/// Place of a snapshot in the history of its cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Lineage {
-    /// Index of the metadata log at the cut; 0 if unknown.
-    pub log_index: u64,
-    /// The timeline of the cut: see [`Position::timeline`].
-    pub timeline: u64,
-    /// The restored snapshots from which the memory descends, the last one first. At most
-    /// [`MAX_ANCESTORS`].
-    pub ancestors: Vec<Position>,
-}
+use super::meta::{Lineage, Meta};
 
 impl Meta {
     /// Position of the cut.

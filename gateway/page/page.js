@@ -62,9 +62,9 @@ function render() {
 function renderHead() {
   const { live, error, isPaused } = state
   const since = live ? ` The picture is from ${new Date(live.now_ms).toTimeString().slice(0, 8)}.` : ''
-  let [word, sentence] = [live?.health ?? '', live?.summary]
-  if (error?.status === 401) [word, sentence] = ['LOCKED', 'This gateway needs its token.']
-  else if (error) [word, sentence] = ['UNKNOWN', `${error.status ? capital(error.message) : 'The gateway does not reply'}.`]
+  let [word, summary] = [live?.health ?? '', live?.summary]
+  if (error?.status === 401) [word, summary] = ['LOCKED', 'This gateway needs its token.']
+  else if (error) [word, summary] = ['UNKNOWN', `${error.status ? capital(error.message) : 'The gateway does not reply'}.`]
   document.documentElement.style.colorScheme = theme()
   document.body.className = live ? (error ? 'old' : '') : 'empty'
   put(document.querySelector('title'), `${word === 'OK' ? '' : word} mcomp ${live?.cluster ?? ''}`)
@@ -74,7 +74,7 @@ function renderHead() {
   put($('theme'), theme() === 'dark' ? 'Light' : 'Dark')
   put($('cluster'), html`<b>mcomp</b> ${live?.cluster}`)
   put($('word'), word)
-  put($('sentence'), [sentence, (error || isPaused) && since])
+  put($('summary'), [summary, (error || isPaused) && since])
   put($('reasons'), live && !error && views.reasons(live))
 }
 

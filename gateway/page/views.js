@@ -93,16 +93,16 @@ function mappedOn({ servers }, ranges) {
 }
 
 function pagerLine({ machine, is_expired, quiet_ms, poisoned_blocks, oldest_store_ms }) {
-  const state = is_expired ? `silent for ${time(quiet_ms / 1000)}` : 'live'
-  const marks = poisoned_blocks > 0 && `, marked blocks: ${poisoned_blocks.toLocaleString('en')}`
+  const state = is_expired ? `expired, no contact for ${time(quiet_ms / 1000)}` : 'live'
+  const poisoned = poisoned_blocks > 0 && `, poisoned blocks: ${poisoned_blocks.toLocaleString('en')}`
   const age = oldest_store_ms !== null && `, oldest unsent store: ${time(oldest_store_ms / 1000)}`
-  return html`<p>${machine}, ${state}${marks}${age}</p>`
+  return html`<p>${machine}, ${state}${poisoned}${age}</p>`
 }
 
 function pagerNote({ expired_machines, oldest_store_ms }) {
   const age = oldest_store_ms !== null && `The oldest store that no server has is ${time(oldest_store_ms / 1000)} old.`
-  const silent = expired_machines.length > 0 && `Silent pagers: ${expired_machines.join(', ')}.`
-  return [age, silent].filter(Boolean).join(' ')
+  const expired = expired_machines.length > 0 && `Expired pagers: ${expired_machines.join(', ')}.`
+  return [age, expired].filter(Boolean).join(' ')
 }
 
 /** The servers of a range, in words. */
@@ -194,9 +194,9 @@ export function held({ held, held_total, revision }) {
 export function snapshots(live) {
   const row = snapshot => {
     const kind = snapshot.complete ? (snapshot.full ? 'full' : 'incremental') : 'broken'
-    const marks = snapshot.poisoned_blocks > 0 && html` <small>marked blocks: ${snapshot.poisoned_blocks.toLocaleString('en')}</small>`
-    const values = [`${time(ageOf(live, snapshot))} ago`, html`${kind}${marks}`, bytes(snapshot.file_bytes)]
-    return html`<tr title="${snapshot.name}" class="${(!snapshot.complete || marks) && 'trouble'}">${cells(values)}</tr>`
+    const poisoned = snapshot.poisoned_blocks > 0 && html` <small>poisoned blocks: ${snapshot.poisoned_blocks.toLocaleString('en')}</small>`
+    const values = [`${time(ageOf(live, snapshot))} ago`, html`${kind}${poisoned}`, bytes(snapshot.file_bytes)]
+    return html`<tr title="${snapshot.name}" class="${(!snapshot.complete || poisoned) && 'trouble'}">${cells(values)}</tr>`
   }
   const copy = live.backup?.verified_us
   const age = copy ? `${time(ageOf(live, { created_us: copy }))} ago` : 'none'

@@ -98,12 +98,12 @@ pub struct ClusterProblem {
     pub remedy: String,
     /// Set if a process has sent no status. Its remedy depends on the installation.
     #[serde(skip)]
-    silence: Option<Silence>,
+    missing_status: Option<MissingStatus>,
 }
 
 /// The reason why a process has sent no status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Silence {
+enum MissingStatus {
     /// The credentials of this process cannot be loaded, or were rejected.
     Credentials,
     /// The process does not reply.
@@ -142,7 +142,7 @@ impl ClusterHealth {
         let zone_problem = zone_warning.as_ref().and_then(ClusterProblem::of_zones);
         let zone_warning = zone_warning.filter(|_| zone_problem.is_none());
         problems.extend(zone_problem);
-        leave_out_effects(&mut problems);
+        remove_secondary_problems(&mut problems);
         let health = match unavailable(topology, servers, &[]).is_empty() {
             true if problems.is_empty() => Level::Ok,
             true => Level::Degraded,
@@ -166,9 +166,9 @@ impl ClusterHealth {
     /// Gives the remedies the commands of an installation. Call it once.
     pub fn adapt_remedies(&mut self, installation: &Installation) {
         for problem in &mut self.problems {
-            problem.remedy = match problem.silence {
-                Some(Silence::Credentials) => installation.remedy_for_credentials(),
-                Some(Silence::NoReply(process, cause)) => {
+            problem.remedy = match problem.missing_status {
+                Some(MissingStatus::Credentials) => installation.remedy_for_credentials(),
+                Some(MissingStatus::NoReply(process, cause)) => {
                     installation.remedy_for_unresponsive(process, cause)
                 }
                 None => installation.adapt(&problem.remedy, problem.server),
@@ -219,7 +219,7 @@ impl ClusterHealth {
                 kind: RESTORE_WAITS,
                 text,
                 remedy,
-                silence: None,
+                missing_status: None,
             };
             self.problems.extend(blockers.into_iter().map(problem));
         }
@@ -256,7 +256,7 @@ impl ClusterProblem {
             kind: kind.word(),
             text,
             remedy,
-            silence: None,
+            missing_status: None,
         }
     }
 
@@ -273,7 +273,7 @@ impl ClusterProblem {
             kind,
             text,
             remedy: remedy.to_string(),
-            silence: None,
+            missing_status: None,
         }
     }
 
@@ -285,19 +285,19 @@ impl ClusterProblem {
         };
         let problem =
             ClusterProblem::new(process.id(), kind, no_status.error.clone(), Remedy::Doctor);
-        let silence = match no_status.kind {
-            NoStatus::NOT_SENT | NoStatus::DENIED => Silence::Credentials,
-            _ => Silence::NoReply(process, no_status.cause),
+        let missing_status = match no_status.kind {
+            NoStatus::NOT_SENT | NoStatus::DENIED => MissingStatus::Credentials,
+            _ => MissingStatus::NoReply(process, no_status.cause),
         };
         ClusterProblem {
-            silence: Some(silence),
+            missing_status: Some(missing_status),
             ..problem
         }
     }
 
     /// Whether the problem is that a process has sent no status.
     pub fn is_unresponsive(&self) -> bool {
-        self.silence.is_some()
+        self.missing_status.is_some()
     }
 }
 
@@ -399,7 +399,7 @@ fn replies(
 
 /// Keeps one problem of those with the same text. Leaves out that other servers wait for one that
 /// has a problem itself, and that closed memory has no new snapshot.
-fn leave_out_effects(problems: &mut Vec<ClusterProblem>) {
+fn remove_secondary_problems(problems: &mut Vec<ClusterProblem>) {
     let has = |kind: &str| problems.iter().any(|problem| problem.kind == kind);
     let own: Vec<&str> = ProblemKind::ALL
         .iter()

@@ -25,7 +25,7 @@ use crate::sockets::{abstract_names, holder_of_tcp, is_frozen};
 use crate::units;
 
 /// Subcommands that act on the machine of a server, and as its user.
-const OF_THE_MACHINE: [&str; 7] = [
+const MACHINE_SUBCOMMANDS: [&str; 7] = [
     "server",
     "snapshotter",
     "up",
@@ -35,7 +35,7 @@ const OF_THE_MACHINE: [&str; 7] = [
     "doctor",
 ];
 /// Subcommands that need the key of an admin, or the files of a server.
-const OF_AN_ADMIN: [&str; 4] = ["restore", "snapshot", "member", "map accept-loss"];
+const ADMIN_SUBCOMMANDS: [&str; 4] = ["restore", "snapshot", "member", "map accept-loss"];
 
 const ROOT: u32 = 0;
 
@@ -95,7 +95,7 @@ impl Installation {
         } else {
             " on its machine"
         };
-        let may_be_new = self.is_of_operator() && cause == Cause::NoListener;
+        let may_be_new = self.has_operator_config() && cause == Cause::NoListener;
         let join = if may_be_new {
             "; a new host first needs \"mcomp join\" with its bundle"
         } else {
@@ -127,7 +127,7 @@ impl Installation {
     /// process.
     pub fn adapt(&self, text: &str, server: u32) -> String {
         let adapted = map_commands(text, |command| self.command(command, server));
-        let needs_admin = OF_AN_ADMIN
+        let needs_admin = ADMIN_SUBCOMMANDS
             .iter()
             .any(|subcommand| text.contains(&format!("`mcomp {subcommand}")));
         if needs_admin && !self.is_admin() && !self.is_here(server) {
@@ -154,7 +154,7 @@ impl Installation {
                 .any(|one| format!("{arguments} ").starts_with(&format!("{one} ")))
         };
         let is_for_servers =
-            is_one_of(&OF_THE_MACHINE) || is_one_of(&OF_AN_ADMIN) && !self.is_admin();
+            is_one_of(&MACHINE_SUBCOMMANDS) || is_one_of(&ADMIN_SUBCOMMANDS) && !self.is_admin();
         if !is_for_servers {
             return format!("{command} {}", self.flags());
         }
@@ -218,7 +218,7 @@ impl Installation {
                 .iter()
                 .all(|role| keyring.of(*role).next().is_some())
         };
-        !self.is_of_operator()
+        !self.has_operator_config()
             && self
                 .config
                 .secret_file()
@@ -226,7 +226,7 @@ impl Installation {
     }
 
     /// Whether mcomp.cfg is that of `mcomp init`, which has the certificate of clients.
-    fn is_of_operator(&self) -> bool {
+    fn has_operator_config(&self) -> bool {
         self.config
             .tls()
             .is_some_and(|files| files.cert.ends_with("certs/client/cert.pem"))

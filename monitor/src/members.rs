@@ -104,16 +104,16 @@ impl MemberSummary {
 
 /// Ascending ids, with long runs in the form "5 to 99".
 fn ranges(ids: &[u32]) -> String {
-    let run = |run: &[u32]| match run {
+    let range = |range: &[u32]| match range {
         [first, _, _, _, _, .., last] => format!("{first} to {last}"),
-        _ => run
+        _ => range
             .iter()
             .map(u32::to_string)
             .collect::<Vec<_>>()
             .join(", "),
     };
     ids.chunk_by(|id, next| id.checked_add(1) == Some(*next))
-        .map(run)
+        .map(range)
         .collect::<Vec<_>>()
         .join(", ")
 }
@@ -129,12 +129,12 @@ mod tests {
             voters,
             ..Topology::default()
         };
-        let silent = |id| ProcessStatus {
+        let unresponsive = |id| ProcessStatus {
             id,
             address: String::new(),
             status: Err(NoStatus::new("timeout", "")),
         };
-        let servers: Vec<_> = (0..topology.zones.len() as u32).map(silent).collect();
+        let servers: Vec<_> = (0..topology.zones.len() as u32).map(unresponsive).collect();
         MemberSummary::of(&topology, &servers).phrase()
     }
 

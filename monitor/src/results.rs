@@ -19,7 +19,7 @@ use crate::status::snapshotters;
 use crate::topology::Topology;
 
 /// Time after its last call for which a viewer counts as present.
-const VIEWER_STAYS: Duration = Duration::from_secs(5);
+const VIEWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of slices of the whole address space in which writes are shown.
 const SLICES: u32 = 25_600;
 
@@ -119,7 +119,7 @@ impl PollResults {
     }
 
     pub(crate) fn has_viewer(&self) -> bool {
-        self.viewed.is_some_and(|at| at.elapsed() < VIEWER_STAYS)
+        self.viewed.is_some_and(|at| at.elapsed() < VIEWER_TIMEOUT)
     }
 
     /// Whether a reply is due without which the picture may be wrong.

@@ -65,7 +65,7 @@ struct BackupState {
     is_stopped: bool,
     has_thread: bool,
     /// Whether this process has made a snapshot at all, and since the last round began.
-    has_made: bool,
+    has_created_snapshot: bool,
     has_work: bool,
     receipts: Receipts,
     /// The snapshots without a verified copy: the name of the copy, and the path of the original.
@@ -79,7 +79,7 @@ struct BackupState {
     /// copies.
     unreadable: Option<String>,
     /// Time of the last step of a copy.
-    stepped: Option<Instant>,
+    last_progress: Option<Instant>,
     /// Start of the present round, or the time of its last verified copy. None between rounds.
     busy_since: Option<Instant>,
     /// The snapshots for whose copy a request waits, with the result.
@@ -133,7 +133,7 @@ impl Backups {
                 .missing
                 .push((created.name.clone(), PathBuf::from(&created.path)));
         }
-        state.has_made = true;
+        state.has_created_snapshot = true;
         state.has_work = true;
         self.changed.notify_all();
     }
@@ -198,7 +198,7 @@ impl Backups {
             if is_stalled || began.elapsed() >= self.config.snapshot().time_limit || !is_wanted() {
                 return Err(self
                     .store
-                    .trouble()
+                    .ongoing_failure()
                     .or(error)
                     .unwrap_or_else(|| "the copy takes too long".to_owned()));
             }
@@ -226,7 +226,7 @@ impl Backups {
         }
         let error = self
             .store
-            .trouble()
+            .ongoing_failure()
             .or(error)
             .filter(|_| is_unusable || !missing.is_empty());
         let error = limits::cut_message(&error.unwrap_or_default()).to_owned();
@@ -277,8 +277,8 @@ impl BackupState {
 
     /// Time without a step of a copy, counted from `began` at the earliest.
     fn idle_since(&self, began: Instant) -> Duration {
-        self.stepped
-            .map_or(began, |stepped| stepped.max(began))
+        self.last_progress
+            .map_or(began, |last_progress| last_progress.max(began))
             .elapsed()
     }
 }
@@ -324,7 +324,7 @@ pub fn probe_backup(config: &Config, backup: &Path) -> Result<Result<(), FileErr
         .map_err(failed)?;
     receiver.recv_timeout(PROBE_TIMEOUT).unwrap_or_else(|_| {
         let why = store
-            .trouble()
+            .ongoing_failure()
             .unwrap_or_else(|| format!("it does not reply within {PROBE_TIMEOUT:?}"));
         store.stop();
         Err(failed(io::Error::new(io::ErrorKind::TimedOut, why)))

@@ -139,10 +139,10 @@ pub fn file_keys(config: &Config) -> Result<Option<FileKeys>, SnapshotError> {
     let Some(accepted) = keyring(config)? else {
         return Ok(None);
     };
-    let present = config
+    let current = config
         .secret_file()
         .and_then(|path| Keyring::load(path).ok());
-    let rotated = present.filter(|present| present.shares_key_with(&accepted, Role::Node));
+    let rotated = current.filter(|current| current.shares_key_with(&accepted, Role::Node));
     Ok(Some(FileKeys::of(&rotated.unwrap_or(accepted))))
 }
 

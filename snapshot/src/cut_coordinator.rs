@@ -382,7 +382,7 @@ impl CutCoordinator {
                 sent.push(server);
             }
         }
-        let mut given_up = None;
+        let mut out_of_memory = None;
         for error in replies_of::<()>(sent, self.timeout).filter_map(Result::err) {
             tracing::debug!(%error, "a server did not confirm the end of the cut");
             if matches!(
@@ -392,10 +392,10 @@ impl CutCoordinator {
                     ..
                 }
             ) {
-                given_up = Some(error);
+                out_of_memory = Some(error);
             }
         }
-        given_up
+        out_of_memory
     }
 
     /// Sends a request to all servers, then waits for all replies, at most `timeout` in total.

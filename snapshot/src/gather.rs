@@ -195,7 +195,7 @@ fn write_all(
     let mut write_next = move || -> Result<bool, SnapshotError> {
         match events.recv_timeout(POLL_INTERVAL) {
             Ok(GatherEvent::Chunk(chunk)) => writer.append(&chunk)?,
-            Ok(GatherEvent::PoisonedBlocks(runs)) => writer.mark(&runs),
+            Ok(GatherEvent::PoisonedBlocks(runs)) => writer.poison(&runs),
             Ok(GatherEvent::Progress {
                 server,
                 progress: latest,
@@ -247,13 +247,13 @@ fn count_poisoned(
     memory: Range<u64>,
     count: &mut u64,
 ) -> Result<(), CallError> {
-    for run in runs {
-        let blocks = run.end.saturating_sub(run.start) / BLOCK_BYTES;
+    for range in runs {
+        let blocks = range.end.saturating_sub(range.start) / BLOCK_BYTES;
         *count += blocks;
-        let is_inside = memory.start <= run.start && run.end <= memory.end;
+        let is_inside = memory.start <= range.start && range.end <= memory.end;
         if blocks == 0 || !is_inside || *count > (memory.end - memory.start) / BLOCK_BYTES {
             return Err(CallError::BadReply(format!(
-                "the marks {run:?} do not fit into the memory {memory:?}"
+                "the marks {range:?} do not fit into the memory {memory:?}"
             )));
         }
     }

@@ -16,7 +16,7 @@ use crate::file::{
     Chain, FileError, FileKeys, Folder, Meta, ProgressFn, SnapshotEntry, SnapshotFile, Unsigned,
     authenticate,
 };
-use crate::members::present;
+use crate::members::current_config;
 use crate::newest::{Choice, NoChoice, Place, RestoreTrigger, Survey};
 use crate::peer_folder::{folder_of_peer, own_folder};
 use crate::restore::{Restore, RestoreOptions, no_majority};
@@ -53,7 +53,7 @@ impl Latest {
         progress: ProgressFn<'_>,
     ) -> Result<Latest, SnapshotError> {
         use_object_store(config);
-        let config = &present(config);
+        let config = &current_config(config);
         let cluster = Cluster::with_options(Options {
             role: Role::Admin,
             ..Options::from_config(config)
@@ -73,7 +73,7 @@ impl Latest {
                 Err(reason) if is_file_gone(&reason) && searches < MAX_SEARCHES => searches += 1,
                 Err(reason) => return Err(search.explain(reason)),
                 Ok(Choice {
-                    doubt: Some(reason),
+                    uncertainty: Some(reason),
                     ..
                 }) => return Err(SnapshotError::NewestUnknown { reason }),
                 Ok(choice) => return search.prepare(choice),
@@ -199,17 +199,17 @@ impl<'a> Search<'a> {
         // An empty folder may be the mount point of a missing disk. That of a backup may have got
         // copies since.
         let may_omit = listing.is_empty() || matches!(location, Location::Backup(_));
-        let may_lie = matches!(location, Location::Backup(path) if is_in_object_store(path) || listing.is_empty());
-        let silence = listed.err().map(|error| error.to_string());
+        let may_hide_good_copy = matches!(location, Location::Backup(path) if is_in_object_store(path) || listing.is_empty());
+        let listing_error = listed.err().map(|error| error.to_string());
         self.folders.push(folder);
         self.survey.places.push(Place {
             name: location.name(),
             listing,
-            silence: silence.clone(),
+            listing_error: listing_error.clone(),
             may_omit,
-            may_lie,
+            may_hide_good_copy,
         });
-        silence
+        listing_error
     }
 
     /// Chooses among the listed snapshots, and verifies the chain.
@@ -234,8 +234,8 @@ impl<'a> Search<'a> {
     /// Prepares the restore of the chosen snapshot.
     pub(crate) fn prepare(&self, choice: Choice<SnapshotFile>) -> Result<Latest, SnapshotError> {
         let mut notes: Vec<String> = self
-            .silences()
-            .map(|silence| format!("skipped {silence}"))
+            .listing_errors()
+            .map(|listing_error| format!("skipped {listing_error}"))
             .collect();
         notes.extend(
             choice
@@ -271,8 +271,8 @@ impl<'a> Search<'a> {
     pub(crate) fn explain(&self, reason: NoChoice) -> SnapshotError {
         let describe = |entry: &SnapshotEntry| entry.path.display().to_string();
         match reason {
-            NoChoice::Silence => SnapshotError::NewestUnknown {
-                reason: self.silences().collect::<Vec<_>>().join("; "),
+            NoChoice::ListingFailed => SnapshotError::NewestUnknown {
+                reason: self.listing_errors().collect::<Vec<_>>().join("; "),
             },
             NoChoice::File(error @ FileError::Io { .. }) => SnapshotError::NewestUnknown {
                 reason: error.to_string(),
@@ -294,9 +294,10 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn silences(&self) -> impl Iterator<Item = String> {
-        let silence = |place: &Place| Some(format!("{}: {}", place.name, place.silence.as_ref()?));
-        self.survey.places.iter().filter_map(silence)
+    fn listing_errors(&self) -> impl Iterator<Item = String> {
+        let listing_error =
+            |place: &Place| Some(format!("{}: {}", place.name, place.listing_error.as_ref()?));
+        self.survey.places.iter().filter_map(listing_error)
     }
 }
 

@@ -81,8 +81,8 @@ impl Master {
     }
 
     /// mcomp.cfg with the present servers.
-    pub(crate) fn present(&self) -> Config {
-        self.members.present()
+    pub(crate) fn current_config(&self) -> Config {
+        self.members.current_config()
     }
 
     /// Aborts the snapshot in progress.
@@ -100,7 +100,7 @@ impl Master {
     ) -> Result<SnapshotCreated, SnapshotError> {
         let _guard = self.queue.take().ok_or_else(SnapshotError::queue_full)?;
         stats.began();
-        let created = self.outlast_restarts(request, progress);
+        let created = self.create_with_retries(request, progress);
         match &created {
             Ok(created) => {
                 stats.published(created);
@@ -150,7 +150,7 @@ impl Master {
 
     /// Repeats a snapshot that has met the restart of a server or a change of the list, for up to
     /// the timeout of a client.
-    fn outlast_restarts(
+    fn create_with_retries(
         &self,
         request: SnapshotRequest,
         progress: &mut (dyn FnMut(SnapshotProgress) + Send),
@@ -158,7 +158,7 @@ impl Master {
         let mut restart_began = None;
         loop {
             let attempt = SnapshotAttempt {
-                config: self.present(),
+                config: self.current_config(),
                 request,
                 stopping: &self.stopping,
             };
@@ -167,7 +167,7 @@ impl Master {
                 ended => return ended,
             };
             let is_leaving = matches!(error.status(), Status::Stopping | Status::Moved);
-            let has_changed = || self.present().servers() != attempt.config.servers();
+            let has_changed = || self.current_config().servers() != attempt.config.servers();
             let is_still_away = restart_began.is_some()
                 && matches!(error.status(), Status::Unavailable | Status::Busy);
             let is_passing = is_leaving || is_still_away || has_changed();
@@ -500,7 +500,9 @@ impl SnapshotAttempt<'_> {
         let chain = Chain::open(newest)?;
         let is_long = chain.files().len() > max_files
             || self.request == SnapshotRequest::Scheduled && !is_short(&chain);
-        let fits = self.is_parent(chain.meta(), cut) && !is_long && is_proved(&chain, keys);
+        let fits = self.is_parent(chain.meta(), cut)
+            && !is_long
+            && is_signed_with_current_key(&chain, keys);
         Ok(fits.then(|| chain.meta().clone()))
     }
 
@@ -605,7 +607,7 @@ fn record(metadata: &Cluster, meta: &Meta) {
 
 /// Whether an incremental snapshot on this chain can be restored without `--unsigned`, also after
 /// the old key is retired. If not, this logs the reason.
-fn is_proved(chain: &Chain, keys: Option<&FileKeys>) -> bool {
+fn is_signed_with_current_key(chain: &Chain, keys: Option<&FileKeys>) -> bool {
     let current = keys.map(FileKeys::current);
     let keys = current.as_ref();
     let unproved = chain

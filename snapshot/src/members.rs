@@ -40,7 +40,7 @@ impl Members {
     }
 
     /// mcomp.cfg with the present servers. Without a reply, they are the last known ones.
-    pub(crate) fn present(&self) -> Config {
+    pub(crate) fn current_config(&self) -> Config {
         let cluster = self
             .cluster
             .get_or_init(|| Cluster::with_options(self.options.clone()).ok());
@@ -56,9 +56,9 @@ impl Members {
     }
 }
 
-/// [`Members::present`] for one command of an admin.
-pub(crate) fn present(config: &Config) -> Config {
-    Members::new(config, Role::Admin, &Cancellation::default()).present()
+/// [`Members::current_config`] for one command of an admin.
+pub(crate) fn current_config(config: &Config) -> Config {
+    Members::new(config, Role::Admin, &Cancellation::default()).current_config()
 }
 
 /// Ids of the snapshot processes in the order in which they make snapshots: the master, then the
@@ -72,23 +72,27 @@ pub(crate) fn order(config: &Config) -> impl Iterator<Item = u32> {
 /// Status of the first process that responds, of those before the process of server `id`. Without
 /// one, this process makes the scheduled snapshots. It comes last if its server has left the
 /// address in `listed`.
-pub(crate) fn superior(listed: &Config, present: &Config, id: u32) -> Option<SnapshotterStatus> {
+pub(crate) fn higher_priority_status(
+    listed: &Config,
+    current: &Config,
+    id: u32,
+) -> Option<SnapshotterStatus> {
     let snapshot_address = |config: &Config| config.server(id).ok()?.snapshot.clone();
-    let has_left = snapshot_address(listed) != snapshot_address(present);
-    order(present)
+    let has_left = snapshot_address(listed) != snapshot_address(current);
+    order(current)
         .take_while(|other| *other != id || has_left)
-        .find_map(|other| request_status(present, other).ok())
+        .find_map(|other| request_status(current, other).ok())
 }
 
 /// Whether server `id` was removed or has moved away from its address in `listed`, and its process
 /// there has ended. A process that waits for an addition or a move is not in `present` either, but
 /// it listens.
-pub(crate) fn has_departed(listed: &Config, present: &Config, id: u32) -> bool {
+pub(crate) fn has_departed(listed: &Config, current: &Config, id: u32) -> bool {
     const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
     let Ok(own) = listed.server(id) else {
         return false;
     };
-    let is_present = present
+    let is_present = current
         .server(id)
         .is_ok_and(|entry| entry.address == own.address || entry.snapshot == own.snapshot);
     let is_refused = |address| {

@@ -6,7 +6,7 @@
 //!
 //! 1. The store does not reply. A place is [silent](Place::silence), so nothing is chosen.
 //! 2. The store lists only A. The metadata has recorded B, so A is chosen with a
-//!    [doubt](Choice::doubt), and [`Patience`] holds it back.
+//!    [doubt](Choice::doubt), and [`ConfirmationTimer`] holds it back.
 //! 3. The store lists B too. B is verified and chosen without a doubt.
 //!
 //! Rules:
@@ -27,7 +27,7 @@ use crate::file::{FileError, MAX_CHAIN_FILES, Meta, SnapshotEntry};
 
 /// Time for which all places must confirm a doubtful choice. A store that starts, or a disk that is
 /// being mounted, may show less than it has.
-pub(crate) const DOUBT_TIME: Duration = Duration::from_secs(60);
+pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(60);
 
 /// A folder or a backup, with its reply.
 #[derive(Clone, Debug)]
@@ -37,11 +37,11 @@ pub(crate) struct Place {
     /// Its files with the name of the cluster, as far as they could be read.
     pub(crate) listing: Vec<SnapshotEntry>,
     /// Reason why the listing is missing or incomplete.
-    pub(crate) silence: Option<String>,
+    pub(crate) listing_error: Option<String>,
     /// Whether it may omit a file for a moment, without an error.
     pub(crate) may_omit: bool,
     /// Whether it may still have a good copy of a file that is damaged in all places.
-    pub(crate) may_lie: bool,
+    pub(crate) may_hide_good_copy: bool,
 }
 
 /// The origin of a restore. It determines what a choice may leave aside.
@@ -77,14 +77,14 @@ pub(crate) struct Choice<F> {
     /// Names of the newer snapshots, which are damaged or missing.
     pub(crate) passed_over: Vec<String>,
     /// Reason why a newer snapshot may still exist.
-    pub(crate) doubt: Option<String>,
+    pub(crate) uncertainty: Option<String>,
 }
 
 /// Reason why no snapshot was chosen.
 #[derive(Debug)]
 pub(crate) enum NoChoice {
     /// A place has not replied.
-    Silence,
+    ListingFailed,
     /// A file that may be needed is not known to be damaged, and cannot be used.
     File(FileError),
     /// All snapshots are damaged, or there are none.
@@ -103,9 +103,12 @@ impl Survey {
         verify: impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>,
     ) -> Result<Choice<F>, NoChoice> {
         if self.trigger != RestoreTrigger::SkipUnavailable
-            && self.places.iter().any(|place| place.silence.is_some())
+            && self
+                .places
+                .iter()
+                .any(|place| place.listing_error.is_some())
         {
-            return Err(NoChoice::Silence);
+            return Err(NoChoice::ListingFailed);
         }
         let mut copies = Copies {
             survey: self,
@@ -122,7 +125,7 @@ impl Survey {
         }
         let mut choice = self.choose_of_predecessor(&mut copies)?;
         choice.passed_over.extend(own.passed_over);
-        choice.doubt = own.doubt.or(choice.doubt);
+        choice.uncertainty = own.uncertainty.or(choice.uncertainty);
         Ok(choice)
     }
 
@@ -203,18 +206,18 @@ impl Survey {
             passed_over.extend(missed.map(|missed| missed.name.clone()));
             passed_over.sort();
             passed_over.dedup();
-            let doubt = self.doubt(&passed_over, recorded.is_some());
+            let uncertainty = self.uncertainty(&passed_over, recorded.is_some());
             return Ok(Choice {
                 files,
                 meta: meta.clone(),
                 passed_over,
-                doubt,
+                uncertainty,
             });
         }
         Err(NoChoice::Nothing)
     }
 
-    fn doubt(&self, passed_over: &[String], has_record: bool) -> Option<String> {
+    fn uncertainty(&self, passed_over: &[String], has_record: bool) -> Option<String> {
         if self.trigger == RestoreTrigger::SkipUnavailable {
             return None;
         }
@@ -225,7 +228,7 @@ impl Survey {
                 "the newer snapshot {name} was made, but no place lists it"
             ));
         }
-        let place = self.places.iter().find(|place| place.may_lie)?;
+        let place = self.places.iter().find(|place| place.may_hide_good_copy)?;
         // Without a record, a file whose header is damaged may be the newest one.
         let unknown = place
             .listing
@@ -312,14 +315,14 @@ impl<F, V: FnMut(usize, &SnapshotEntry) -> Result<F, FileError>> Copies<'_, F, V
     }
 }
 
-/// Holds a doubtful choice back until it has stayed the same for [`DOUBT_TIME`].
+/// Holds a doubtful choice back until it has stayed the same for [`CONFIRMATION_TIME`].
 #[derive(Debug, Default)]
-pub(crate) struct Patience {
+pub(crate) struct ConfirmationTimer {
     /// The doubtful cut, and the time at which it was first chosen.
     since: Option<(Uuid, Duration)>,
 }
 
-impl Patience {
+impl ConfirmationTimer {
     /// Whether the result of [`Survey::choose`] may be restored. `now` is the time of a monotonic
     /// clock.
     pub(crate) fn accepts<F>(
@@ -329,12 +332,12 @@ impl Patience {
     ) -> bool {
         let before = self.since.take();
         let Ok(choice) = chosen else { return false };
-        if choice.doubt.is_none() {
+        if choice.uncertainty.is_none() {
             return true;
         }
         let same = before.filter(|(cut, _)| *cut == choice.meta.cut);
         let (_, since) = *self.since.insert(same.unwrap_or((choice.meta.cut, now)));
-        now - since >= DOUBT_TIME
+        now - since >= CONFIRMATION_TIME
     }
 }
 

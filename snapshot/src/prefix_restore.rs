@@ -156,7 +156,7 @@ impl<'a> PrefixRestore<'a> {
             label.clone(),
             (EPHEMERAL.0.to_owned(), EPHEMERAL.1.to_owned()),
         ];
-        let mut silent = BTreeSet::new();
+        let mut unresponsive = BTreeSet::new();
         let n = session.cluster().present_space()?.n();
         let allocate = |item: &Item<'_>| {
             let parts = self.placement(item.saved, n);
@@ -166,7 +166,7 @@ impl<'a> PrefixRestore<'a> {
                 parts,
                 ..Default::default()
             };
-            allocate_in_place(session, spec, &mut silent)
+            allocate_in_place(session, spec, &mut unresponsive)
         };
         self.items.iter().map(allocate).collect()
     }
@@ -278,16 +278,16 @@ fn check_target(source: &str, target: &str) -> Result<(), Error> {
 }
 
 /// Allocates the parts of `spec`, or anywhere if one of their servers is full or does not reply.
-/// `silent` collects the latter, so that the restore waits for each only once.
+/// `unresponsive` collects the latter, so that the restore waits for each only once.
 fn allocate_in_place(
     session: &Session,
     spec: AllocationSpec,
-    silent: &mut BTreeSet<u32>,
+    unresponsive: &mut BTreeSet<u32>,
 ) -> Result<Allocation, Error> {
     if spec
         .parts
         .iter()
-        .all(|(server, _)| !silent.contains(server))
+        .all(|(server, _)| !unresponsive.contains(server))
     {
         match session.allocate(spec.clone()) {
             Err(Error::Metadata {
@@ -295,14 +295,14 @@ fn allocate_in_place(
                 ..
             }) => {}
             Err(Error::Unavailable(error) | Error::Timeout(error)) => {
-                drop(silent.insert(error.server))
+                drop(unresponsive.insert(error.server))
             }
             result => return result,
         }
     }
     session.allocate(AllocationSpec {
         parts: Vec::new(),
-        avoid: silent.iter().copied().collect(),
+        avoid: unresponsive.iter().copied().collect(),
         ..spec
     })
 }
@@ -321,7 +321,7 @@ mod tests {
         let mut writer =
             SnapshotWriter::begin(&Dir::open(folder.path()).unwrap(), full(1, 8), None, table)
                 .unwrap();
-        writer.mark(&[0x1000..0x2000, 0x3000..0x4000]);
+        writer.poison(&[0x1000..0x2000, 0x3000..0x4000]);
         Dataset::of(Chain::open(writer.finish().unwrap().path).unwrap())
     }
 

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 
 use crate::SnapshotError;
 use crate::latest::{Latest, Location, Search};
-use crate::newest::{DOUBT_TIME, NoChoice, Patience, RestoreTrigger};
+use crate::newest::{CONFIRMATION_TIME, ConfirmationTimer, NoChoice, RestoreTrigger};
 use crate::restore::{RestoreOptions, RestorePlan, count_with};
 
 /// Time between two checks. A server learns the state of the others at least this often.
@@ -56,10 +56,10 @@ pub(crate) struct Recovery<'a> {
     /// Whether an automatic restore has begun and not ended, also in an earlier process.
     is_recovering: bool,
     /// The last reason of each silent place, by its name.
-    silent: BTreeMap<String, String>,
+    unavailable_places: BTreeMap<String, String>,
     /// A blocker other than silence.
     blocker: Option<RestoreBlocker>,
-    patience: Patience,
+    confirmation: ConfirmationTimer,
     began: Instant,
     retry_delay: Duration,
 }
@@ -71,9 +71,9 @@ impl<'a> Recovery<'a> {
             cluster: None,
             was_lost: false,
             is_recovering: false,
-            silent: BTreeMap::new(),
+            unavailable_places: BTreeMap::new(),
             blocker: None,
-            patience: Patience::default(),
+            confirmation: ConfirmationTimer::default(),
             began: Instant::now(),
             retry_delay: Duration::ZERO,
         }
@@ -87,9 +87,9 @@ impl<'a> Recovery<'a> {
             .map(|cluster| self.restore(config, &cluster))
         {
             None | Some(Ok(true)) => {
-                self.silent.clear();
+                self.unavailable_places.clear();
                 self.blocker = None;
-                self.patience = Patience::default();
+                self.confirmation = ConfirmationTimer::default();
                 CHECK_INTERVAL
             }
             Some(Ok(false)) => MAX_WAIT_DELAY,
@@ -263,10 +263,10 @@ impl<'a> Recovery<'a> {
             self.list(&mut search, location);
         }
         let chosen = search.choose(&mut |_, _| {});
-        let is_accepted = self.patience.accepts(&chosen, self.began.elapsed());
+        let is_accepted = self.confirmation.accepts(&chosen, self.began.elapsed());
         self.blocker = None;
         let choice = match chosen {
-            Err(NoChoice::Silence) => return Ok(None),
+            Err(NoChoice::ListingFailed) => return Ok(None),
             Err(NoChoice::Predecessor) => {
                 let text = "lost memory is not restored, because only an earlier cluster with \
                             this name has saved any";
@@ -275,9 +275,10 @@ impl<'a> Recovery<'a> {
             }
             chosen => chosen.map_err(|reason| search.explain(reason))?,
         };
-        if let Some(doubt) = choice.doubt.as_ref().filter(|_| !is_accepted) {
-            let text =
-                format!("the restore of lost memory waits for {DOUBT_TIME:?}, because {doubt}");
+        if let Some(uncertainty) = choice.uncertainty.as_ref().filter(|_| !is_accepted) {
+            let text = format!(
+                "the restore of lost memory waits for {CONFIRMATION_TIME:?}, because {uncertainty}"
+            );
             self.blocker = Some(blocker(&text, &Remedy::SkipUnavailable("wait")));
             return Ok(None);
         }
@@ -289,20 +290,20 @@ impl<'a> Recovery<'a> {
     /// replied.
     fn list(&mut self, search: &mut Search<'_>, location: Location<'_>) {
         let name = location.name();
-        let before = self.silent.get(&name).cloned();
+        let before = self.unavailable_places.get(&name).cloned();
         if matches!(location, Location::Backup(_)) && before.is_none() {
-            self.silent
+            self.unavailable_places
                 .insert(name.clone(), "it has not replied yet".to_owned());
         }
         self.publish();
         let Some(reason) = search.list(location) else {
-            self.silent.remove(&name);
+            self.unavailable_places.remove(&name);
             return self.publish();
         };
         if before.as_ref() != Some(&reason) {
             tracing::warn!(reason, "the restore of lost memory waits for {name}");
         }
-        self.silent.insert(name, reason);
+        self.unavailable_places.insert(name, reason);
     }
 
     fn publish(&self) {
@@ -317,7 +318,7 @@ impl<'a> Recovery<'a> {
             .blocker
             .clone()
             .into_iter()
-            .chain(self.silent.iter().map(waits));
+            .chain(self.unavailable_places.iter().map(waits));
         self.report.status.lock().blockers = blockers.take(MAX_BLOCKERS).collect();
     }
 }

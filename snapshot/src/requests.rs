@@ -41,8 +41,8 @@ pub fn create_cancellable(
     cancellation: &Cancellation,
     progress: &mut dyn FnMut(SnapshotProgress),
 ) -> Result<(String, SnapshotCreated), SnapshotError> {
-    let present = Members::new(config, Role::Admin, cancellation).present();
-    let (name, mut connection) = connect_master(&present, cancellation)?;
+    let current = Members::new(config, Role::Admin, cancellation).current_config();
+    let (name, mut connection) = connect_master(&current, cancellation)?;
     let failed = |error| SnapshotError::call(&name, error);
     // Another snapshot may be in progress first. Each ends by its own time limit.
     let timeout = config.snapshot().time_limit * 2;

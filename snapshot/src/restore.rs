@@ -32,7 +32,7 @@ use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::cut_coordinator::next_epoch;
 use crate::file::{Chain, FileError, Mac, MemoryRun, PoisonedBlocks, RunContents, Unsigned};
-use crate::members::present;
+use crate::members::current_config;
 
 /// Runs of memory that are read ahead of the one being sent. Each has at most 1 MiB.
 const AHEAD: usize = 2;
@@ -145,7 +145,7 @@ impl Restore {
         chain.authenticate(file_keys(config)?.as_ref(), options.unsigned)?;
         chain.verify(progress)?;
         // This is only advice, so a folder that cannot be listed is no error.
-        Restore::of_verified(&present(config), chain, options, |chain| {
+        Restore::of_verified(&current_config(config), chain, options, |chain| {
             chain.newest().newest_unpoisoned().ok().flatten()
         })
     }
@@ -292,7 +292,7 @@ impl Restore {
         };
         if is_lost && self.config.replicas() > 1 {
             target
-                .give_up_lost_replicas(self.config.snapshot().time_limit)
+                .accept_lost_replicas(self.config.snapshot().time_limit)
                 .map_err(failed_closed)?;
         }
         let segments = target.links.iter().map(|link| link.welcome().segment);
@@ -327,7 +327,7 @@ impl Restore {
             written => written.map_err(failed_closed)?,
         }
         target
-            .mark(&restore, self.chain.poison())
+            .poison(&restore, self.chain.poison())
             .map_err(|error| failed_closed(error.into()))?;
         begin_timeline(&cluster, &self.chain, rollback)
             .map_err(|error| failed_closed(error.into()))?;
@@ -461,7 +461,7 @@ impl RestoreTarget {
     }
 
     /// Makes all replicas vote again, with any contents. The restore cannot be undone afterwards.
-    fn give_up_lost_replicas(&mut self, time_limit: Duration) -> Result<(), SnapshotError> {
+    fn accept_lost_replicas(&mut self, time_limit: Duration) -> Result<(), SnapshotError> {
         let deadline = Instant::now() + time_limit;
         self.zero_until(0)?;
         self.links
@@ -515,7 +515,7 @@ impl RestoreTarget {
     }
 
     /// Makes the poisoned blocks lost. Their bytes are written already.
-    fn mark(&mut self, restore: &RestoreBegin, poison: &PoisonedBlocks) -> Result<(), Error> {
+    fn poison(&mut self, restore: &RestoreBegin, poison: &PoisonedBlocks) -> Result<(), Error> {
         for run in poison.runs() {
             for part in self
                 .space

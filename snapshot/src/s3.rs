@@ -33,7 +33,7 @@ use reply::{ListPage, ObjectPart, StoreError};
 pub use signature::has_store_credentials;
 pub use store::wait_for_object_store;
 pub(crate) use store::{Backoff, Store};
-use store::{Call, Patience};
+use store::{Call, RetryPolicy};
 
 const SCHEME: &str = "s3://";
 /// Limits for all pages of a listing together. A page has up to 1,000 names, and a name needs about
@@ -124,18 +124,18 @@ impl Location {
             query: &query,
             ..self.call(Method::GET)
         };
-        Ok(self.store.send(&call, Patience::FirstContact, |reply| {
+        Ok(self.store.send(&call, RetryPolicy::FailFast, |reply| {
             ListPage::parse(&reply, token)
         })?)
     }
 
     /// Removes the object. In a bucket with versions, as with Object Lock, this only hides it.
     pub(crate) fn remove(&self) -> io::Result<()> {
-        Ok(self
-            .store
-            .send(&self.call(Method::DELETE), Patience::FirstContact, |_| {
-                Ok(())
-            })?)
+        Ok(self.store.send(
+            &self.call(Method::DELETE),
+            RetryPolicy::FailFast,
+            |_| Ok(()),
+        )?)
     }
 
     /// Opens the object for reading, and returns its size too.
@@ -160,12 +160,12 @@ impl Location {
             range: Some(range.clone()),
             ..self.call(Method::GET)
         };
-        let patience = if size.is_some() {
-            Patience::Transfer
+        let policy = if size.is_some() {
+            RetryPolicy::Transfer
         } else {
-            Patience::FirstContact
+            RetryPolicy::FailFast
         };
-        self.store.send(&call, patience, |reply| {
+        self.store.send(&call, policy, |reply| {
             ObjectPart::parse(reply, &range, size)
         })
     }

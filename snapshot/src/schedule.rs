@@ -25,7 +25,7 @@ use crate::stats::SnapshotCounts;
 /// of its folder.
 const LIST_MAX_AGE: Duration = Duration::from_secs(10);
 /// Time in which two changes of a folder may get the same date.
-const FOLDER_DATE_STEP: Duration = Duration::from_millis(50);
+const MTIME_GRANULARITY: Duration = Duration::from_millis(50);
 /// Difference between the clocks of two machines that is no fault, in microseconds.
 const CLOCK_SKEW_US: i64 = 1_000_000;
 /// Bounds of the delay that a scheduled snapshot may have. Between them, it is one interval.
@@ -38,16 +38,16 @@ pub(crate) struct Schedule {
     config: Config,
     started: Instant,
     /// Taken alone, and never held while the folder is read.
-    known: Mutex<Known>,
+    state: Mutex<ScheduleState>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct ScheduleState {
     listing: Option<Listing>,
     /// The newest complete snapshot.
-    newest: Option<Date>,
+    newest: Option<ObservedTime>,
     /// The first start of the cluster.
-    birth: Option<Date>,
+    cluster_start: Option<ObservedTime>,
 }
 
 #[derive(Clone, Debug)]
@@ -62,7 +62,7 @@ struct Listing {
 
 /// A date, with the age that it had when it was first seen.
 #[derive(Clone, Copy, Debug)]
-struct Date {
+struct ObservedTime {
     unix_us: i64,
     seen_at: Instant,
     /// `None` for a date in the future.
@@ -79,7 +79,7 @@ pub(crate) struct Freshness {
     /// The time whose writes may be in no snapshot.
     pub(crate) unsaved: Duration,
     /// Whether a wrong clock hides a part of that time.
-    is_doubtful: bool,
+    has_future_timestamp: bool,
 }
 
 impl Schedule {
@@ -87,7 +87,7 @@ impl Schedule {
         Schedule {
             config,
             started: Instant::now(),
-            known: Mutex::default(),
+            state: Mutex::default(),
         }
     }
 
@@ -113,11 +113,11 @@ impl Schedule {
         let is_current = |listing: &Listing| {
             listing.changed == changed && listing.read_at.elapsed() < LIST_MAX_AGE
         };
-        if let Some(listing) = self.known.lock().listing.clone().filter(is_current) {
+        if let Some(listing) = self.state.lock().listing.clone().filter(is_current) {
             return Ok(listing);
         }
         let is_settled =
-            changed.is_none_or(|at| !at.elapsed().is_ok_and(|since| since < FOLDER_DATE_STEP));
+            changed.is_none_or(|at| !at.elapsed().is_ok_and(|since| since < MTIME_GRANULARITY));
         let (snapshots, unread) = newest_snapshots(&self.config)?;
         let unreadable = unread.map(|error| error.to_string());
         let listing = Listing {
@@ -126,31 +126,34 @@ impl Schedule {
             read_at: Instant::now(),
             changed,
         };
-        self.known.lock().listing = is_settled.then(|| listing.clone());
+        self.state.lock().listing = is_settled.then(|| listing.clone());
         Ok(listing)
     }
 
     /// Records the id of the cluster, as a server has named it.
     pub(crate) fn set_cluster_id(&self, cluster_id: u64) {
         let unix_us = (cluster_id >> CLUSTER_ID_RANDOM_BITS).cast_signed() * 1000;
-        let birth = &mut self.known.lock().birth;
-        *birth = Some(Date::of(unix_us, *birth));
+        let cluster_start = &mut self.state.lock().cluster_start;
+        *cluster_start = Some(ObservedTime::of(unix_us, *cluster_start));
     }
 
     /// The present state. A folder that cannot be read has no snapshot to rely on.
     pub(crate) fn freshness(&self) -> Freshness {
         let snapshots = self.snapshots().unwrap_or_default();
         let newest = snapshots.iter().find(|snapshot| snapshot.complete).cloned();
-        let mut known = self.known.lock();
-        known.newest = newest
+        let mut state = self.state.lock();
+        state.newest = newest
             .as_ref()
-            .map(|snapshot| Date::of(snapshot.created_us, known.newest));
-        let age = known.newest.and_then(Date::age);
-        let certain = age.into_iter().chain(known.birth.and_then(Date::age)).min();
-        let is_doubtful =
-            age.is_none() && known.newest.is_some() || certain.is_none() && known.birth.is_some();
+            .map(|snapshot| ObservedTime::of(snapshot.created_us, state.newest));
+        let age = state.newest.and_then(ObservedTime::age);
+        let certain = age
+            .into_iter()
+            .chain(state.cluster_start.and_then(ObservedTime::age))
+            .min();
+        let has_future_timestamp = age.is_none() && state.newest.is_some()
+            || certain.is_none() && state.cluster_start.is_some();
         let uptime = self.started.elapsed();
-        let unsaved = match known.newest {
+        let unsaved = match state.newest {
             Some(date) if age.is_none() => date.seen_at.elapsed(),
             _ => certain.unwrap_or(uptime),
         };
@@ -158,7 +161,7 @@ impl Schedule {
             newest,
             age,
             unsaved,
-            is_doubtful,
+            has_future_timestamp,
         }
     }
 
@@ -181,7 +184,7 @@ impl Schedule {
 impl Freshness {
     /// Time until the next snapshot is due.
     pub(crate) fn due_in(&self, every: Duration) -> Duration {
-        if self.is_doubtful {
+        if self.has_future_timestamp {
             Duration::ZERO
         } else {
             every.saturating_sub(self.unsaved)
@@ -189,16 +192,16 @@ impl Freshness {
     }
 }
 
-impl Date {
+impl ObservedTime {
     /// `known` if it has this time, and otherwise a date that is seen now.
-    fn of(unix_us: i64, known: Option<Date>) -> Date {
+    fn of(unix_us: i64, known: Option<ObservedTime>) -> ObservedTime {
         known
             .filter(|known| known.unix_us == unix_us)
             .unwrap_or_else(|| {
                 let age_us = Timestamp::now().as_microsecond().saturating_sub(unix_us);
                 let age_then = (age_us > -CLOCK_SKEW_US)
                     .then(|| Duration::from_micros(age_us.max(0).cast_unsigned()));
-                Date {
+                ObservedTime {
                     unix_us,
                     seen_at: Instant::now(),
                     age_then,
@@ -244,8 +247,11 @@ mod tests {
     #[test]
     fn a_date_in_the_future_has_no_age() {
         let now_us = Timestamp::now().as_microsecond();
-        assert_eq!(Date::of(now_us + HOUR.as_micros() as i64, None).age(), None);
-        assert!(Date::of(now_us - HOUR.as_micros() as i64, None).age() >= Some(HOUR));
+        assert_eq!(
+            ObservedTime::of(now_us + HOUR.as_micros() as i64, None).age(),
+            None
+        );
+        assert!(ObservedTime::of(now_us - HOUR.as_micros() as i64, None).age() >= Some(HOUR));
     }
 
     #[test]

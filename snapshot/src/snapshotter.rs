@@ -22,7 +22,7 @@ use crate::SnapshotError;
 use crate::backup::Backups;
 use crate::connect::{keyring, snapshot_address};
 use crate::master::{Master, SnapshotRequest};
-use crate::members::{cluster_id, has_departed, superior};
+use crate::members::{cluster_id, has_departed, higher_priority_status};
 use crate::metrics;
 use crate::recovery::{Recovery, RecoveryReport};
 use crate::schedule::Schedule;
@@ -36,7 +36,7 @@ pub const MAX_CONNECTIONS: usize = 64;
 ///
 /// The master makes at most two copies here at once, and at most nine operators wait for a
 /// snapshot.
-const MAX_OF_ONE: usize = MAX_CONNECTIONS / 2;
+const MAX_CONNECTIONS_PER_ORIGIN: usize = MAX_CONNECTIONS / 2;
 
 /// Time that a stopping process waits for its connection threads.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -142,7 +142,7 @@ impl Snapshotter {
                 recovery: RecoveryReport::default(),
             }),
             watchdog: Watchdog::start(watchdog_limits).map_err(SnapshotError::Thread)?,
-            connections: ConnectionLimiter::new(MAX_CONNECTIONS, MAX_OF_ONE),
+            connections: ConnectionLimiter::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ORIGIN),
             stopping: AtomicBool::new(false),
             pause: Mutex::default(),
             resume: Condvar::new(),
@@ -293,7 +293,7 @@ impl SnapshotterContext {
         self.pause(FIRST_DELAY.min(every));
         while !self.is_stopping() {
             knows_cluster = knows_cluster || learn_cluster();
-            if let Some(status) = superior(config, &master.present(), *id) {
+            if let Some(status) = higher_priority_status(config, &master.current_config(), *id) {
                 // No later snapshot of this process would replace it.
                 stats.forget_error();
                 let due_in = every.saturating_sub(Duration::from_millis(status.unsaved_ms));
@@ -344,7 +344,7 @@ impl SnapshotterContext {
     fn restore_on_loss(&self) {
         let mut recovery = Recovery::new(&self.service.recovery);
         while !self.is_stopping() {
-            self.pause(recovery.check(&self.service.master.present()));
+            self.pause(recovery.check(&self.service.master.current_config()));
         }
     }
 
@@ -357,7 +357,7 @@ impl SnapshotterContext {
         while !self.is_stopping() {
             if self.has_segment() {
                 had_segment = true;
-            } else if had_segment && has_departed(config, &master.present(), *id) {
+            } else if had_segment && has_departed(config, &master.current_config(), *id) {
                 return true;
             }
             self.pause(DEPARTURE_INTERVAL);

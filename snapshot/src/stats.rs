@@ -79,7 +79,7 @@ pub(crate) struct SnapshotQueue {
 /// out.
 #[derive(Debug, Default)]
 struct TicketQueue {
-    given: usize,
+    issued: usize,
     done: usize,
 }
 
@@ -91,11 +91,11 @@ impl SnapshotQueue {
     /// Waits until it is this caller's turn. None if [`MAX_WAITING`] others are waiting.
     pub(crate) fn take(&self) -> Option<QueueGuard<'_>> {
         let mut tickets = self.tickets.lock();
-        if tickets.given - tickets.done > MAX_WAITING {
+        if tickets.issued - tickets.done > MAX_WAITING {
             return None;
         }
-        let ticket = tickets.given;
-        tickets.given += 1;
+        let ticket = tickets.issued;
+        tickets.issued += 1;
         while tickets.done != ticket {
             self.released.wait(&mut tickets);
         }
@@ -105,7 +105,7 @@ impl SnapshotQueue {
     #[cfg(test)]
     pub(crate) fn waiting(&self) -> usize {
         let tickets = self.tickets.lock();
-        (tickets.given - tickets.done).saturating_sub(1)
+        (tickets.issued - tickets.done).saturating_sub(1)
     }
 }
 

@@ -123,7 +123,7 @@ fn allocations_are_found_by_mouse_and_by_keys() {
     );
     drop(gateway);
     browser.wait_for_text(
-        "#sentence",
+        "#summary",
         "The gateway does not reply. The picture is from",
     );
 }
@@ -179,7 +179,7 @@ fn buttons_kill_a_server_and_its_memory_lives_on() {
     let _up = Up::start(&cluster);
     let gateway = Gateway::start(&cluster, &["--allow", "snapshots,faults"]);
     browser.call("Page.navigate", json!({"url": gateway.url}));
-    browser.wait_for_text("#sentence", "has 3 copies");
+    browser.wait_for_text("#summary", "has 3 copies");
     assert_eq!(
         browser.eval("location.href"),
         url(&gateway),
@@ -206,7 +206,7 @@ fn buttons_kill_a_server_and_its_memory_lives_on() {
     browser.wait(&format!("{} === false", has_ink(0.5)));
 
     press(&mut browser, "freeze", 1, "no reply");
-    browser.wait_for_text("#sentence", "768 KiB of 768 KiB cannot be used");
+    browser.wait_for_text("#summary", "768 KiB of 768 KiB cannot be used");
     press(&mut browser, "thaw", 1, "serving");
     press(&mut browser, "start", 0, "serving");
     browser.wait_for_text("#word", "OK");

@@ -130,7 +130,7 @@ impl Copier {
         }
         let lock = Dir::open(&self.shared.config.snapshot().dir).and_then(Dir::try_lock);
         let is_alone = !matches!(lock, Ok(None));
-        if !is_alone && !self.with_state(|state| state.has_made) {
+        if !is_alone && !self.with_state(|state| state.has_created_snapshot) {
             return Ok(());
         }
         self.with_state(|state| state.busy_since = Some(Instant::now()));
@@ -208,9 +208,9 @@ impl Copier {
     /// Fails if the backup, which is now below the mount point `present`, was on a disk that is no
     /// longer mounted. New copies would fill the disk underneath, and would disappear at the next
     /// mount.
-    fn check_disk(&self, present: Option<&Path>) -> Result<(), FileError> {
+    fn check_disk(&self, current: Option<&Path>) -> Result<(), FileError> {
         let is_gone = |mount: &PathBuf| {
-            present.is_some_and(|present| mount != present && mount.starts_with(present))
+            current.is_some_and(|current| mount != current && mount.starts_with(current))
         };
         let Some(mount) = self
             .with_state(|state| state.receipts.mount.clone())
@@ -287,7 +287,7 @@ impl Copier {
                 Err(error) => {
                     *self.failures.entry(next.name.clone()).or_default() += 1;
                     self.report(&error, std::slice::from_ref(&next.name));
-                    if is_in_outage(&error) || self.go_on().is_err() {
+                    if is_in_outage(&error) || self.check_continue().is_err() {
                         return Err(error);
                     }
                     result = Err(error);
@@ -376,7 +376,7 @@ impl Copier {
         let was_denied = self
             .removal_denied
             .is_some_and(|at| at.elapsed() < DENIED_INTERVAL);
-        if was_denied || !self.with_state(|state| state.has_made) {
+        if was_denied || !self.with_state(|state| state.has_created_snapshot) {
             return;
         }
         let Err(error) = backup.prune_shared(newest, self.shared.config.snapshot().keep as usize)
@@ -406,7 +406,7 @@ impl Copier {
     fn abort_uploads(&self, backup: &Dir) {
         for (name, id) in self.with_state(|state| state.receipts.uploads.clone()) {
             match backup.abort_upload(&name, &id) {
-                Err(error) if is_in_outage(&error) || self.go_on().is_err() => return,
+                Err(error) if is_in_outage(&error) || self.check_continue().is_err() => return,
                 Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {}
                 Err(error) => {
                     tracing::warn!(%error, "the parts of an upload stay until the bucket removes them")
@@ -418,7 +418,7 @@ impl Copier {
     }
 
     /// Fails when the process stops.
-    fn go_on(&self) -> io::Result<()> {
+    fn check_continue(&self) -> io::Result<()> {
         match self.with_state(|state| state.is_stopped) {
             true => Err(io::Error::other("the snapshot process was stopped")),
             false => Ok(()),
@@ -518,14 +518,14 @@ struct ChainCopy<'a> {
 }
 
 impl CopyObserver for ChainCopy<'_> {
-    fn go_on(&self) -> io::Result<()> {
+    fn check_continue(&self) -> io::Result<()> {
         self.copier
-            .with_state(|state| state.stepped = Some(Instant::now()));
-        self.copier.go_on()
+            .with_state(|state| state.last_progress = Some(Instant::now()));
+        self.copier.check_continue()
     }
 
     /// The snapshots that build on the file lose their receipts too.
-    fn lacks(&self, name: &str) {
+    fn on_missing_copy(&self, name: &str) {
         let names = self
             .chain
             .files()
@@ -542,7 +542,7 @@ impl CopyObserver for ChainCopy<'_> {
         let _ = self.copier.scan();
     }
 
-    fn uploads(&self, name: &str, id: Option<&str>) {
+    fn on_upload(&self, name: &str, id: Option<&str>) {
         self.copier.update_receipts(|receipts| match id {
             Some(id) => drop(receipts.uploads.insert(name.to_owned(), id.to_owned())),
             None => drop(receipts.uploads.remove(name)),

@@ -23,14 +23,14 @@ const MAX_WRITES: usize = 2;
 /// The caller's part in a copy.
 pub(crate) trait CopyObserver {
     /// Called before each step. An error aborts the copy.
-    fn go_on(&self) -> io::Result<()>;
+    fn check_continue(&self) -> io::Result<()>;
 
     /// The folder has no valid copy with this name, so one will be written.
-    fn lacks(&self, name: &str);
+    fn on_missing_copy(&self, name: &str);
 
     /// The upload with this id has begun, or none is unfinished. After a failure, parts stay until
     /// [`Dir::abort_upload`].
-    fn uploads(&self, name: &str, id: Option<&str>);
+    fn on_upload(&self, name: &str, id: Option<&str>);
 }
 
 impl SnapshotFile {
@@ -38,15 +38,15 @@ impl SnapshotFile {
     pub(crate) fn copy_to(&self, dir: &Dir, observer: &dyn CopyObserver) -> Result<(), FileError> {
         let name = self.meta().name();
         let name = name.as_str();
-        if let Err(damage) = self.verify(&mut |_, _| drop(observer.go_on())) {
+        if let Err(damage) = self.verify(&mut |_, _| drop(observer.check_continue())) {
             // A damaged original must not replace a good copy.
             let verified = self
                 .open_copy(dir)?
-                .map(|copy| copy.verify(&mut |_, _| drop(observer.go_on())));
+                .map(|copy| copy.verify(&mut |_, _| drop(observer.check_continue())));
             if verified.map(unless_absent).transpose()?.flatten().is_some() {
                 return Ok(());
             }
-            observer.lacks(name);
+            observer.on_missing_copy(name);
             return Err(damage);
         }
         match self.equals(dir, name, observer) {
@@ -56,18 +56,18 @@ impl SnapshotFile {
             Err(error) if error.is_denied() && !dir.has(name)? => {}
             Err(error) => return Err(error),
         }
-        observer.lacks(name);
+        observer.on_missing_copy(name);
         for _ in 0..MAX_WRITES {
             let read = |buffer: &mut [u8], offset| {
-                observer.go_on()?;
+                observer.check_continue()?;
                 self.source
                     .read(FilePart::File, offset, buffer)
                     .map_err(io::Error::other)
             };
             dir.write(name, self.file_bytes(), read, |id| {
-                observer.uploads(name, Some(id))
+                observer.on_upload(name, Some(id))
             })?;
-            observer.uploads(name, None);
+            observer.on_upload(name, None);
             if self.equals(dir, name, observer)? {
                 return Ok(());
             }
@@ -104,7 +104,9 @@ impl SnapshotFile {
         let mut ours = Vec::new();
         let mut theirs = Vec::new();
         for (offset, len) in steps(self.file_bytes()) {
-            observer.go_on().map_err(io_error("read", &copy.path))?;
+            observer
+                .check_continue()
+                .map_err(io_error("read", &copy.path))?;
             ours.resize(len, 0);
             theirs.resize(len, 0);
             self.source.read(FilePart::File, offset, &mut ours)?;

@@ -161,7 +161,7 @@ impl FormatError {
     }
 
     /// Declares that the bytes, or their source data, came from the caller.
-    pub(super) fn given(self) -> FileError {
+    pub(super) fn into_rejection(self) -> FileError {
         FileError::Rejected {
             part: self.part,
             why: self.why,

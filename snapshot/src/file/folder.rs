@@ -258,9 +258,9 @@ impl Folder {
                 snapshot.verify(progress)
             }
         };
-        let spent = rules.choose_spent(&mut entries, verify)?;
+        let obsolete = rules.choose_obsolete(&mut entries, verify)?;
         entries.retain(|entry| !entry.is_complete());
-        let removed = remove_children_first(spent, |name| self.dir.remove(name))?;
+        let removed = remove_children_first(obsolete, |name| self.dir.remove(name))?;
         self.dir.sync()?;
         Ok(Pruned {
             removed,
@@ -396,13 +396,13 @@ impl SnapshotFile {
 /// denial ends nothing: that file stays with its ancestors, and the first denial is returned at the
 /// end.
 pub(super) fn remove_children_first(
-    spent: Vec<SnapshotEntry>,
+    obsolete: Vec<SnapshotEntry>,
     mut remove: impl FnMut(&str) -> Result<(), FileError>,
 ) -> Result<Vec<SnapshotEntry>, FileError> {
     let mut removed = Vec::new();
     let mut denial = None;
     let mut needed = HashSet::<Uuid>::new();
-    for entry in spent {
+    for entry in obsolete {
         let Some(meta) = &entry.meta else { continue };
         let parent = meta.parent.map(|parent| parent.cut);
         if needed.contains(&meta.cut) {

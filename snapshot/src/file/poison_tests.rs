@@ -21,7 +21,7 @@ fn try_write(dir: &Dir, meta: &Meta, runs: &[Range<u64>]) -> Result<FinishedSnap
     writer
         .append(&EncodedChunk::encode(meta.cut, 0, &[1; 4096], 1).unwrap())
         .unwrap();
-    writer.mark(runs);
+    writer.poison(runs);
     writer.finish()
 }
 

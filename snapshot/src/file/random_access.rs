@@ -72,7 +72,8 @@ impl Chain {
         let space_bytes = self.meta().space_bytes();
         let exceeds =
             || format!("{len} bytes at {address:#x} exceed its memory of {space_bytes} bytes");
-        ensure(end <= space_bytes, FilePart::File, exceeds).map_err(|fault| fault.given())?;
+        ensure(end <= space_bytes, FilePart::File, exceeds)
+            .map_err(|fault| fault.into_rejection())?;
         self.reject_poisoned_in(address..end, "a copy of these bytes")?;
         Ok(address..end)
     }
@@ -162,7 +163,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut writer =
             SnapshotWriter::create(&Dir::open(folder.path()).unwrap(), full(1, 8)).unwrap();
-        writer.mark(&[0x1000..0x4000, 0x8000..0x9000]);
+        writer.poison(&[0x1000..0x4000, 0x8000..0x9000]);
         let chain = Chain::open(writer.finish().unwrap().path).unwrap();
         let read = |address, len| read(&chain, address, len, &mut ChunkCache::default());
         assert!(read(0, 0x1000).is_ok() && read(0x4000, 0x4000).is_ok() && read(0x2001, 0).is_ok());

@@ -53,7 +53,7 @@ impl Retention {
     /// # Errors
     ///
     /// [`FileError::Io`] of `verify`.
-    pub(crate) fn choose_spent(
+    pub(crate) fn choose_obsolete(
         &self,
         entries: &mut [SnapshotEntry],
         mut verify: impl FnMut(&str) -> Result<(), FileError>,
@@ -65,11 +65,11 @@ impl Retention {
             };
             let metas = by_cut(entries);
             let kept = with_ancestors(self.tips(entries, head), &metas);
-            let is_spent = |entry: &&SnapshotEntry| {
+            let is_obsolete = |entry: &&SnapshotEntry| {
                 is_named_by_header(entry) && is_among(entry, &kept) == Some(false)
             };
-            let spent: Vec<SnapshotEntry> =
-                entries.iter().rev().filter(is_spent).cloned().collect();
+            let obsolete: Vec<SnapshotEntry> =
+                entries.iter().rev().filter(is_obsolete).cloned().collect();
             let needed = if self.verifies_all {
                 kept
             } else {
@@ -79,8 +79,8 @@ impl Retention {
                 is_among(entry, &needed) == Some(true) && !verified.contains(&entry.name)
             };
             let next = entries.iter_mut().rev().find(is_next);
-            let Some(next) = next.filter(|_| !spent.is_empty()) else {
-                return Ok(spent);
+            let Some(next) = next.filter(|_| !obsolete.is_empty()) else {
+                return Ok(obsolete);
             };
             match verify(&next.name) {
                 Ok(()) => {
@@ -145,8 +145,7 @@ fn tips(newest_first: &[&SnapshotEntry], keep: usize, scope: PruneScope) -> Vec<
             && (scope != PruneScope::Scheduled
                 || entry.meta.as_ref().is_some_and(|meta| meta.is_scheduled))
     };
-    let (managed, of_persons): (Vec<_>, Vec<_>) =
-        newest_first.iter().copied().partition(is_managed);
+    let (managed, manual): (Vec<_>, Vec<_>) = newest_first.iter().copied().partition(is_managed);
     let mut tips: Vec<Uuid> = Vec::new();
     for cut in cuts_of(&managed) {
         if !tips.contains(&cut) && tips.len() < keep {
@@ -165,7 +164,7 @@ fn tips(newest_first: &[&SnapshotEntry], keep: usize, scope: PruneScope) -> Vec<
         entry.is_unpoisoned() && entry.allocations.is_some()
     }));
     tips.extend(last_of_lost_memory(newest_first, keep));
-    tips.extend(cuts_of(&of_persons));
+    tips.extend(cuts_of(&manual));
     tips
 }
 

@@ -102,14 +102,16 @@ impl SnapshotWriter {
                 "it cannot be signed, because the secret has no node key: use the secret of the \
                  servers",
             )
-            .given()
+            .into_rejection()
         };
         let signer = keys
             .map(|keys| keys.signer(&meta).ok_or_else(no_key))
             .transpose()?;
         let allocations_bytes =
             allocations.map(|allocations| allocation_table::check(allocations, meta.space_bytes()));
-        let allocations_bytes = allocations_bytes.transpose().map_err(FormatError::given)?;
+        let allocations_bytes = allocations_bytes
+            .transpose()
+            .map_err(FormatError::into_rejection)?;
         let mut out = SnapshotOutput::create(dir)?;
         let mut hasher = blake3::Hasher::new();
         let mut put = |bytes: &[u8]| {
@@ -150,7 +152,7 @@ impl SnapshotWriter {
         let mut out = self.take_out()?;
         let address = chunk.address();
         footer::check_space(address, chunk.length(), self.meta.space_bytes())
-            .map_err(FormatError::given)?;
+            .map_err(FormatError::into_rejection)?;
         ensure(
             chunk.belongs_to(self.meta.cut),
             FilePart::Chunk(address),
@@ -162,7 +164,7 @@ impl SnapshotWriter {
                 )
             },
         )
-        .map_err(FormatError::given)?;
+        .map_err(FormatError::into_rejection)?;
         let length = chunk.length();
         let stored = chunk.stored();
         let codec = chunk.codec();
@@ -189,7 +191,7 @@ impl SnapshotWriter {
 
     /// Marks blocks as torn or lost. `runs` are addresses of whole blocks. They can come in any
     /// order, and are checked at the end.
-    pub fn mark(&mut self, runs: &[Range<u64>]) {
+    pub fn poison(&mut self, runs: &[Range<u64>]) {
         self.poisoned.extend_from_slice(runs);
     }
 
@@ -203,10 +205,10 @@ impl SnapshotWriter {
         let mut out = self.take_out()?;
         let entries = std::mem::take(&mut self.entries);
         let table = ChunkTable::from_unsorted(entries, self.meta.space_bytes())
-            .map_err(FormatError::given)?;
+            .map_err(FormatError::into_rejection)?;
         let poisoned = std::mem::take(&mut self.poisoned);
         let poison = PoisonedBlocks::from_unsorted(poisoned, self.meta.space_bytes())
-            .map_err(FormatError::given)?;
+            .map_err(FormatError::into_rejection)?;
         put_footer(
             &mut out,
             &mut self.hasher,
@@ -237,7 +239,7 @@ impl SnapshotWriter {
                 FilePart::File,
                 "an earlier error has ended its writer: start a new snapshot",
             )
-            .given()
+            .into_rejection()
         };
         self.out.take().ok_or_else(ended)
     }

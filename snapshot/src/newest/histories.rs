@@ -24,7 +24,7 @@ const STEPS: usize = 24;
 const CLUSTER_ID: u64 = 7;
 /// Places 0 to 2 are the folders of the snapshot processes.
 const STORE: usize = 3;
-/// Time between two attempts of a recovery. A lie is shorter than [`DOUBT_TIME`], and an outage may
+/// Time between two attempts of a recovery. A lie is shorter than [`CONFIRMATION_TIME`], and an outage may
 /// be longer.
 const POLL: Duration = Duration::from_secs(15);
 const MAX_LIE_POLLS: u32 = 4;
@@ -138,7 +138,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// A fault is followed by at least one poll without it, so no lie lasts for [`DOUBT_TIME`].
+    /// A fault is followed by at least one poll without it, so no lie lasts for [`CONFIRMATION_TIME`].
     fn change_faults(&mut self, may_begin: bool) {
         for place in 0..=STORE {
             let files = if self.random.bool() {
@@ -305,7 +305,7 @@ impl World<'_> {
             _ => self.verify(place, name).map(drop),
         };
         let spent = rules
-            .choose_spent(&mut self.list(place), verify)
+            .choose_obsolete(&mut self.list(place), verify)
             .unwrap_or_default();
         let spent: Vec<usize> = spent
             .iter()
@@ -362,14 +362,14 @@ impl World<'_> {
         self.restore_epoch = 1;
         self.previous = None;
         let newest = self.newest_complete();
-        let mut patience = Patience::default();
-        let doubt_polls = DOUBT_TIME.div_duration_f64(POLL) as u32;
+        let mut confirmation = ConfirmationTimer::default();
+        let doubt_polls = CONFIRMATION_TIME.div_duration_f64(POLL) as u32;
         for poll in 0..=FAULTY_POLLS + MAX_OUTAGE_POLLS + doubt_polls {
             self.change_faults(poll < FAULTY_POLLS);
             let chosen = self
                 .survey()
                 .choose(|place, entry| self.verify(place, &entry.name));
-            let is_accepted = patience.accepts(&chosen, POLL * poll);
+            let is_accepted = confirmation.accepts(&chosen, POLL * poll);
             let is_quiet = self.faults.iter().all(Option::is_none);
             match chosen {
                 Ok(choice) if is_accepted && Some(choice.files[0]) == newest => {
@@ -380,7 +380,10 @@ impl World<'_> {
                 Ok(choice) if is_accepted => {
                     return Err(format!("{} is restored, not {newest:?}", choice.files[0]));
                 }
-                Ok(Choice { doubt: Some(_), .. }) => self.tally.doubts += 1,
+                Ok(Choice {
+                    uncertainty: Some(_),
+                    ..
+                }) => self.tally.doubts += 1,
                 // The operator accepts the loss.
                 Err(NoChoice::Nothing) if newest.is_none() => return Ok(()),
                 Err(_) if !is_quiet => self.tally.waits += 1,
@@ -424,10 +427,10 @@ impl World<'_> {
                 } else {
                     self.list(place)
                 },
-                silence: (is_silent && self.mutant != Some(Mutant::SilenceIsEmptiness))
+                listing_error: (is_silent && self.mutant != Some(Mutant::SilenceIsEmptiness))
                     .then(|| "down".to_owned()),
                 may_omit: place == STORE,
-                may_lie: place == STORE && self.mutant != Some(Mutant::StoreNeverLies),
+                may_hide_good_copy: place == STORE && self.mutant != Some(Mutant::StoreNeverLies),
             }
         };
         let recorded = self

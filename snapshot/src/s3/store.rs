@@ -30,15 +30,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time limit for a reply after [`Store::stop`]. A restore from a store that works can still end.
 const STOPPED_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which any failure is only weather. A longer one is reported.
-const BRIEF: Duration = Duration::from_secs(5);
+const TRANSIENT_FAILURE_TIME: Duration = Duration::from_secs(5);
 /// Limit for a reply: a page of a listing, or a part of a snapshot.
 const MAX_REPLY_BYTES: u64 = 16 << 20;
 
 /// The store of this process. Taken alone, for a clone.
 static CURRENT: LazyLock<Mutex<Arc<Store>>> = LazyLock::new(|| Mutex::new(Store::new(None, None)));
 
-/// Whether each request of this process has the patience of a transfer.
-static IS_PATIENT: AtomicBool = AtomicBool::new(false);
+/// Whether each request of this process has the policy of a transfer.
+static WAITS_OUT_OUTAGES: AtomicBool = AtomicBool::new(false);
 
 /// The connections of this process.
 static AGENT: LazyLock<Agent> = LazyLock::new(|| {
@@ -68,8 +68,8 @@ pub(crate) struct Store {
 #[derive(Debug, Default)]
 struct RetryState {
     is_stopped: bool,
-    /// Error of a request that has been failing for more than [`BRIEF`], and is still repeated.
-    trouble: Option<String>,
+    /// Error of a request that has been failing for more than [`TRANSIENT_FAILURE_TIME`], and is still repeated.
+    ongoing_failure: Option<String>,
 }
 
 /// A request, before it is signed.
@@ -84,19 +84,19 @@ pub(super) struct Call<'a> {
 
 /// The work that is lost if a request fails. It decides for how long the request is repeated.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Patience {
+pub(super) enum RetryPolicy {
     /// None. The caller reports the failure soon, and can begin again.
-    FirstContact,
+    FailFast,
     /// An upload or a restore that is half done.
     Transfer,
 }
 
-impl Patience {
+impl RetryPolicy {
     fn limit(self, cause: Cause) -> Duration {
         match (self, cause) {
-            (Patience::Transfer, Cause::Throttled | Cause::Outage) => Duration::from_secs(180),
-            (Patience::FirstContact, Cause::Throttled) => Duration::from_secs(20),
-            (_, Cause::Outage | Cause::Garbled) => BRIEF,
+            (RetryPolicy::Transfer, Cause::Throttled | Cause::Outage) => Duration::from_secs(180),
+            (RetryPolicy::FailFast, Cause::Throttled) => Duration::from_secs(20),
+            (_, Cause::Outage | Cause::Garbled) => TRANSIENT_FAILURE_TIME,
             (_, Cause::Missing | Cause::Denied | Cause::Rejected) => Duration::ZERO,
         }
     }
@@ -105,7 +105,7 @@ impl Patience {
 /// Makes this process wait for minutes if the store is throttled or down, also at its first
 /// request.
 pub fn wait_for_object_store() {
-    IS_PATIENT.store(true, Ordering::Relaxed);
+    WAITS_OUT_OUTAGES.store(true, Ordering::Relaxed);
 }
 
 impl Store {
@@ -154,25 +154,25 @@ impl Store {
     }
 
     /// Error of a request that has been failing for some seconds, and is still repeated.
-    pub(crate) fn trouble(&self) -> Option<String> {
-        self.retries.lock().trouble.clone()
+    pub(crate) fn ongoing_failure(&self) -> Option<String> {
+        self.retries.lock().ongoing_failure.clone()
     }
 
     /// Sends a request until `parse` accepts its reply, or a repetition is useless.
     pub(super) fn send<T>(
         &self,
         call: &Call<'_>,
-        patience: Patience,
+        policy: RetryPolicy,
         parse: impl Fn(Reply) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let endpoint = self.endpoint.as_ref().map_err(|text| StoreError {
             cause: Cause::Rejected,
             text: text.clone(),
         })?;
-        let patience = if IS_PATIENT.load(Ordering::Relaxed) {
-            Patience::Transfer
+        let policy = if WAITS_OUT_OUTAGES.load(Ordering::Relaxed) {
+            RetryPolicy::Transfer
         } else {
-            patience
+            policy
         };
         let head = head_of(call, endpoint);
         let attempt = || {
@@ -186,7 +186,7 @@ impl Store {
         loop {
             let result = attempt();
             if let Err(error) = &result
-                && (BRIEF..patience.limit(error.cause)).contains(&began.elapsed())
+                && (TRANSIENT_FAILURE_TIME..policy.limit(error.cause)).contains(&began.elapsed())
                 && !std::mem::replace(&mut has_warned, true)
             {
                 tracing::warn!(%error, "waiting for the object store");
@@ -194,15 +194,16 @@ impl Store {
             let mut retries = self.retries.lock();
             match result {
                 Err(error)
-                    if began.elapsed() < patience.limit(error.cause) && !retries.is_stopped =>
+                    if began.elapsed() < policy.limit(error.cause) && !retries.is_stopped =>
                 {
-                    retries.trouble = (began.elapsed() >= BRIEF).then_some(error.text);
+                    retries.ongoing_failure =
+                        (began.elapsed() >= TRANSIENT_FAILURE_TIME).then_some(error.text);
                     let delay = backoff.next_delay(Backoff::OUTAGE);
                     self.stopped
                         .wait_while_for(&mut retries, |retries| !retries.is_stopped, delay);
                 }
                 result => {
-                    retries.trouble = None;
+                    retries.ongoing_failure = None;
                     return result;
                 }
             }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use ureq::http::Method;
 
 use super::reply::{Cause, MAX_TOKEN_BYTES, Reply, StoreError, header};
-use super::store::{Call, Patience};
+use super::store::{Call, RetryPolicy};
 use super::{Location, xml};
 
 /// Size of the parts of an upload, unless there would be too many.
@@ -39,7 +39,7 @@ impl Location {
             };
             Ok(self
                 .store
-                .send(&call, Patience::Transfer, |reply| etag(&reply))?)
+                .send(&call, RetryPolicy::Transfer, |reply| etag(&reply))?)
         };
         if size <= part_bytes {
             return put_part(0, &[]).map(drop);
@@ -66,7 +66,7 @@ impl Location {
             query: &[("uploadId", id)],
             ..self.call(Method::DELETE)
         };
-        Ok(self.store.send(&call, Patience::FirstContact, |_| Ok(()))?)
+        Ok(self.store.send(&call, RetryPolicy::FailFast, |_| Ok(()))?)
     }
 
     fn begin_upload(&self) -> Result<String, StoreError> {
@@ -77,7 +77,7 @@ impl Location {
             query: &[("uploads", "")],
             ..self.call(Method::POST)
         };
-        self.store.send(&call, Patience::Transfer, |reply| {
+        self.store.send(&call, RetryPolicy::Transfer, |reply| {
             let id =
                 xml::field(reply.body(), "InitiateMultipartUploadResult", "UploadId").filter(is_id);
             id.ok_or_else(|| StoreError::invalid_reply("it has no id for the upload"))
@@ -93,7 +93,7 @@ impl Location {
             body,
             ..self.call(Method::POST)
         };
-        let completed = self.store.send(&call, Patience::Transfer, |reply| {
+        let completed = self.store.send(&call, RetryPolicy::Transfer, |reply| {
             match xml::visit(reply.body(), |_, _| ()) {
                 Some("CompleteMultipartUploadResult") => Ok(()),
                 _ => Err(StoreError::invalid_reply(

@@ -107,7 +107,7 @@ fn check_written_again(snapshot: &SnapshotFile, bytes: &[u8], folder: &Path) {
             .append(&encoded.expect("a shape that was accepted"))
             .expect("a chunk that was accepted");
     }
-    writer.mark(snapshot.poison().runs());
+    writer.poison(snapshot.poison().runs());
     let finished = writer.finish().expect("a table that was accepted");
     assert!(
         fs::read(finished.path).expect("what was written") == bytes,
@@ -420,7 +420,7 @@ fn written_with_poison(meta: &Meta) -> Vec<u8> {
         false,
         None,
     );
-    writer.mark(&[0..4096, 8192..16384]);
+    writer.poison(&[0..4096, 8192..16384]);
     fs::read(writer.finish().expect("a snapshot").path).expect("what was written")
 }
 

@@ -65,9 +65,10 @@ impl EncodedChunk {
         level: i32,
     ) -> Result<EncodedChunk, FileError> {
         let length = u32::try_from(memory.len()).unwrap_or(u32::MAX);
-        check_range(address, length).map_err(FormatError::given)?;
+        check_range(address, length).map_err(FormatError::into_rejection)?;
         let (codec, stored) = shortest(memory, level).map_err(|error| {
-            FormatError::new(FilePart::Chunk(address), format!("zstd failed: {error}")).given()
+            FormatError::new(FilePart::Chunk(address), format!("zstd failed: {error}"))
+                .into_rejection()
         })?;
         let crc = checksum(cut, address, length, codec, &stored);
         Ok(EncodedChunk {
@@ -93,7 +94,7 @@ impl EncodedChunk {
         stored: Vec<u8>,
     ) -> Result<EncodedChunk, FileError> {
         let stored_bytes = u32::try_from(stored.len()).unwrap_or(u32::MAX);
-        check_shape(address, length, stored_bytes, codec).map_err(FormatError::given)?;
+        check_shape(address, length, stored_bytes, codec).map_err(FormatError::into_rejection)?;
         Ok(EncodedChunk {
             address,
             length,

@@ -171,7 +171,7 @@ impl Meta {
 
     /// Rejects invalid facts, with an error that names the value.
     pub fn check(&self) -> Result<(), FileError> {
-        self.validate().map_err(FormatError::given)
+        self.validate().map_err(FormatError::into_rejection)
     }
 
     /// Like [`Meta::check`], but the caller adds the origin of the facts to the error.

@@ -19,26 +19,26 @@ use crate::file::error::{FilePart, FormatError, ensure};
 /// - The runs are sorted, and at least one other block lies between two of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PoisonedBlocks {
-    runs: Vec<Range<u64>>,
+    ranges: Vec<Range<u64>>,
 }
 
 impl PoisonedBlocks {
     /// Addresses of the runs of poisoned blocks, in ascending order.
     pub fn runs(&self) -> &[Range<u64>] {
-        &self.runs
+        &self.ranges
     }
 
     /// Number of poisoned blocks.
     pub fn blocks(&self) -> u64 {
-        self.runs
+        self.ranges
             .iter()
-            .map(|run| (run.end - run.start) / BLOCK_BYTES)
+            .map(|range| (range.end - range.start) / BLOCK_BYTES)
             .sum()
     }
 
     /// Address after the last poisoned block, or 0.
     pub fn end(&self) -> u64 {
-        self.runs.last().map_or(0, |run| run.end)
+        self.ranges.last().map_or(0, |range| range.end)
     }
 
     /// The marks of the blocks that a range of addresses touches.
@@ -48,27 +48,29 @@ impl PoisonedBlocks {
         }
         let start = range.start - range.start % BLOCK_BYTES;
         let end = range.end.next_multiple_of(BLOCK_BYTES);
-        let first = self.runs.partition_point(|run| run.end <= start);
-        let touched = self.runs[first..].iter().take_while(|run| run.start < end);
+        let first = self.ranges.partition_point(|range| range.end <= start);
+        let touched = self.ranges[first..]
+            .iter()
+            .take_while(|range| range.start < end);
         PoisonedBlocks {
-            runs: touched
-                .map(|run| run.start.max(start)..run.end.min(end))
+            ranges: touched
+                .map(|range| range.start.max(start)..range.end.min(end))
                 .collect(),
         }
     }
 
     /// Joins runs that come in any order, and must not overlap.
     pub(crate) fn from_unsorted(
-        mut runs: Vec<Range<u64>>,
+        mut ranges: Vec<Range<u64>>,
         space_bytes: u64,
     ) -> Result<PoisonedBlocks, FormatError> {
-        runs.sort_unstable_by_key(|run| run.start);
+        ranges.sort_unstable_by_key(|range| range.start);
         let mut poison = PoisonedBlocks::default();
-        for run in runs {
-            check_run(&run, space_bytes)?;
-            match poison.runs.last_mut() {
-                Some(last) if last.end == run.start => last.end = run.end,
-                _ => poison.push(run)?,
+        for range in ranges {
+            check_range(&range, space_bytes)?;
+            match poison.ranges.last_mut() {
+                Some(last) if last.end == range.start => last.end = range.end,
+                _ => poison.push(range)?,
             }
         }
         Ok(poison)
@@ -78,18 +80,18 @@ impl PoisonedBlocks {
     pub(crate) fn parse_next(&mut self, bytes: &[u8], space_bytes: u64) -> Result<(), FormatError> {
         let entry = PoisonedRangeBytes::ref_from_bytes(bytes)
             .expect("the caller passes entries of the right size");
-        let run = entry.start.get()..entry.end.get();
-        check_run(&run, space_bytes)?;
-        self.push(run)
+        let range = entry.start.get()..entry.end.get();
+        check_range(&range, space_bytes)?;
+        self.push(range)
     }
 
     /// Encodes all entries.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        let entry = |run: &Range<u64>| PoisonedRangeBytes {
-            start: U64::new(run.start),
-            end: U64::new(run.end),
+        let entry = |range: &Range<u64>| PoisonedRangeBytes {
+            start: U64::new(range.start),
+            end: U64::new(range.end),
         };
-        self.runs
+        self.ranges
             .iter()
             .map(entry)
             .collect::<Vec<_>>()
@@ -97,27 +99,28 @@ impl PoisonedBlocks {
             .to_vec()
     }
 
-    fn push(&mut self, run: Range<u64>) -> Result<(), FormatError> {
+    fn push(&mut self, range: Range<u64>) -> Result<(), FormatError> {
         ensure(
-            self.runs.is_empty() || run.start > self.end(),
+            self.ranges.is_empty() || range.start > self.end(),
             FilePart::PoisonedBlocks,
             || {
                 format!(
-                    "the run {run:#x?} does not begin after the end of its predecessor, {:#x}",
+                    "the range {range:#x?} does not begin after the end of its predecessor, {:#x}",
                     self.end()
                 )
             },
         )?;
-        self.runs.push(run);
+        self.ranges.push(range);
         Ok(())
     }
 }
 
-fn check_run(run: &Range<u64>, space_bytes: u64) -> Result<(), FormatError> {
-    let is_aligned = run.start.is_multiple_of(BLOCK_BYTES) && run.end.is_multiple_of(BLOCK_BYTES);
+fn check_range(range: &Range<u64>, space_bytes: u64) -> Result<(), FormatError> {
+    let is_aligned =
+        range.start.is_multiple_of(BLOCK_BYTES) && range.end.is_multiple_of(BLOCK_BYTES);
     ensure(
-        is_aligned && !run.is_empty() && run.end <= space_bytes,
+        is_aligned && !range.is_empty() && range.end <= space_bytes,
         FilePart::PoisonedBlocks,
-        || format!("{run:#x?} is not a run of whole blocks in a memory of {space_bytes} bytes"),
+        || format!("{range:#x?} is not a range of whole blocks in a memory of {space_bytes} bytes"),
     )
 }

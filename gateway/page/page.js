@@ -62,9 +62,15 @@ function render() {
 function renderHead() {
   const { live, error, isPaused } = state
   const since = live ? ` The picture is from ${new Date(live.now_ms).toTimeString().slice(0, 8)}.` : ''
-  let [word, summary] = [live?.health ?? '', live?.summary]
-  if (error?.status === 401) [word, summary] = ['LOCKED', 'This gateway needs its token.']
-  else if (error) [word, summary] = ['UNKNOWN', `${error.status ? capital(error.message) : 'The gateway does not reply'}.`]
+  let word = live?.health ?? ''
+  let summary = live?.summary
+  if (error?.status === 401) {
+    word = 'LOCKED'
+    summary = 'This gateway needs its token.'
+  } else if (error) {
+    word = 'UNKNOWN'
+    summary = `${error.status ? capital(error.message) : 'The gateway does not reply'}.`
+  }
   document.documentElement.style.colorScheme = theme()
   document.body.className = live ? (error ? 'old' : '') : 'empty'
   put(document.querySelector('title'), `${word === 'OK' ? '' : word} mcomp ${live?.cluster ?? ''}`)

@@ -46,7 +46,10 @@ pub enum GatewayError {
         source: io::Error,
     },
     /// The token file does not contain a valid token.
-    #[error("{} contains no valid token: write one word of at least {TOKEN_LEN_MIN} characters", .path.display())]
+    #[error(
+        "{} contains no valid token: write one word of at least {TOKEN_LEN_MIN} characters",
+        .path.display()
+    )]
     InvalidToken {
         /// Path of the token file.
         path: PathBuf,

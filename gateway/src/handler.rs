@@ -74,7 +74,9 @@ impl RequestHandler {
     pub(crate) fn admit(&self, head: &RequestHead) -> Result<Route, Problem> {
         let route = route::find(&head.method, &head.path);
         // A browser sends no token for the page itself, and links of other sites may lead to it.
-        if !matches!(route, Ok(Route::PageFile(_))) || head.body_len.is_some_and(|len| len > 0) {
+        let is_page_file = matches!(route, Ok(Route::PageFile(_)));
+        let has_body = head.body_len.is_some_and(|len| len > 0);
+        if !is_page_file || has_body {
             self.check_access(head)?;
         }
         let route = route.map_err(|error| match error {

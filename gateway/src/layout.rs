@@ -219,7 +219,10 @@ impl<'a> Block<'a> {
             .map(|word| &word[..WORD - CONTENT]);
         let turn = turns.next()?;
         let is_valid = turn[0] % 2 == 1 && turns.all(|other| other == turn);
-        String::from_utf8(text.to_vec()).ok().filter(|_| is_valid)
+        if !is_valid {
+            return None;
+        }
+        String::from_utf8(text.to_vec()).ok()
     }
 }
 
@@ -230,7 +233,7 @@ impl BlockHead {
     }
 
     fn word(self) -> u128 {
-        u128::from(self.tag) | u128::from(self.turn) << 64 | MAGIC << (64 + TURN_BITS)
+        u128::from(self.tag) | (u128::from(self.turn) << 64) | (MAGIC << (64 + TURN_BITS))
     }
 
     fn of(word: u128) -> Option<BlockHead> {

@@ -177,10 +177,11 @@ impl Gateway {
             let _ = acceptor.join();
         }
         self.context.watchdog.finish_reading_all();
-        self.context.limiter.wait_until_none(STOP_TIMEOUT) || {
-            self.context.watchdog.shutdown_all();
-            self.context.limiter.wait_until_none(STOP_TIMEOUT)
+        if self.context.limiter.wait_until_none(STOP_TIMEOUT) {
+            return true;
         }
+        self.context.watchdog.shutdown_all();
+        self.context.limiter.wait_until_none(STOP_TIMEOUT)
     }
 }
 
@@ -246,26 +247,21 @@ fn serve_or_reject(stream: Stream, context: &Arc<GatewayContext>, rejected: &mut
     // The origin is missing if the client has left already.
     let Ok(origin) = stream.origin() else { return };
     let socket = stream.handle();
-    let served = match context.limiter.take_or_evict(origin, &context.watchdog) {
-        Err(_) => Err(format!(
-            "all {} connections of this gateway are in use: try again",
-            context.limiter.max()
-        )),
-        Ok(permit) => {
-            let watch = context.watchdog.watch(&stream, origin, Phase::Handshake);
-            let context = Arc::clone(context);
-            let serve = move || {
-                let result = connection::run(stream, watch, &context);
-                tracing::debug!(?result, "a connection has ended");
-                drop(permit);
-            };
-            let spawned = thread::Builder::new().name("http".into()).spawn(serve);
-            spawned
-                .map(drop)
-                .map_err(|error| format!("this gateway cannot start a thread: {error}: try again"))
-        }
+    let Ok(permit) = context.limiter.take_or_evict(origin, &context.watchdog) else {
+        let max = context.limiter.max();
+        let detail = format!("all {max} connections of this gateway are in use: try again");
+        reject(socket, detail, rejected);
+        return;
     };
-    if let Err(detail) = served {
+    let watch = context.watchdog.watch(&stream, origin, Phase::Handshake);
+    let context = Arc::clone(context);
+    let serve = move || {
+        let result = connection::run(stream, watch, &context);
+        tracing::debug!(?result, "a connection has ended");
+        drop(permit);
+    };
+    if let Err(error) = thread::Builder::new().name("http".into()).spawn(serve) {
+        let detail = format!("this gateway cannot start a thread: {error}: try again");
         reject(socket, detail, rejected);
     }
 }

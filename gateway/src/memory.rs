@@ -37,13 +37,14 @@ fn open(cluster: &Cluster, place: &str, head: &RequestHead) -> Result<OpenPlace,
     let Some(field) = head.field(GENERATION) else {
         return Ok(target);
     };
-    let (Ok(wanted), Some(found)) = (field.parse::<u64>(), generation_of(&target)) else {
-        let detail = format!(
+    let invalid = || {
+        Problem::usage(format!(
             "Mcomp-Generation {field:?} is invalid for {place}: send a decimal number, and only \
              for a name"
-        );
-        return Err(Problem::usage(detail));
+        ))
     };
+    let wanted: u64 = field.parse().map_err(|_| invalid())?;
+    let found = generation_of(&target).ok_or_else(invalid)?;
     if wanted != found {
         let detail =
             format!("{place} has generation {found}, not {wanted}: start the transfer again");
@@ -95,7 +96,7 @@ pub(crate) fn get(
     // HEAD ignores ranges. With `If-Range`, the whole target is returned, because its version is
     // unknown.
     let has_range = head.method == "GET" && head.field("if-range").is_none();
-    let field = head.field("range").filter(|_| has_range);
+    let field = if has_range { head.field("range") } else { None };
     let (first, len, status) = match range::parse_range(field, target.len) {
         RequestedRange::Part(first, len) => (first, len, 206),
         RequestedRange::Whole if generation_of(&target).is_some() => (0, target.len, 200),

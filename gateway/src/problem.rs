@@ -57,12 +57,13 @@ impl Problem {
 
     /// An error of the cluster. `is_unknown` tells whether the request may have had an effect.
     pub(crate) fn of_kind(kind: &'static str, is_unknown: bool, detail: String) -> Problem {
-        match is_unknown {
-            true => Problem {
+        if is_unknown {
+            Problem {
                 outcome: Outcome::Unknown,
                 ..Problem::new(504, kind, detail)
-            },
-            false => Problem::new(status_of(kind), kind, detail),
+            }
+        } else {
+            Problem::new(status_of(kind), kind, detail)
         }
     }
 
@@ -112,12 +113,11 @@ impl Problem {
             },
             kind: self.kind,
         };
-        let response = HttpResponse::new(self.status, CONTENT_TYPE, json_line(&body));
-        self.fields
-            .iter()
-            .fold(response, |response, (name, value)| {
-                response.with(name, value.clone())
-            })
+        let mut response = HttpResponse::new(self.status, CONTENT_TYPE, json_line(&body));
+        for (name, value) in &self.fields {
+            response = response.with(name, value.clone());
+        }
+        response
     }
 }
 

@@ -17,19 +17,19 @@ pub enum RequestedRange {
 /// Parses a `Range` field for a representation of `size` bytes. As in RFC 9110, the range is cut
 /// off at the end of the representation.
 pub fn parse_range(field: Option<&str>, size: u64) -> RequestedRange {
-    let Some((unit, set)) = field.and_then(|field| field.split_once('=')) else {
-        return if field.is_some() {
-            RequestedRange::Unsatisfiable
-        } else {
-            RequestedRange::Whole
-        };
+    let Some(field) = field else {
+        return RequestedRange::Whole;
+    };
+    let Some((unit, set)) = field.split_once('=') else {
+        return RequestedRange::Unsatisfiable;
     };
     if !unit.trim().eq_ignore_ascii_case("bytes") {
         return RequestedRange::Whole;
     }
-    part(set.trim(), size).map_or(RequestedRange::Unsatisfiable, |(first, len)| {
-        RequestedRange::Part(first, len)
-    })
+    match part(set.trim(), size) {
+        Some((first, len)) => RequestedRange::Part(first, len),
+        None => RequestedRange::Unsatisfiable,
+    }
 }
 
 /// First byte and length of `a-b`, `a-` or `-n`.
@@ -81,8 +81,10 @@ pub fn has_tag_weakly(list: &str, tag: &str) -> bool {
 
 /// Parses digits only, without a sign.
 fn number(text: &str) -> Option<u64> {
-    let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    text.parse().ok().filter(|_| is_number)
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok()
 }
 
 #[cfg(test)]

@@ -113,15 +113,13 @@ fn addr_of(cluster: &Cluster, number: u64) -> Result<u64, Problem> {
         cluster.present_size()?
     };
     let count = size / block;
-    match number < count {
-        true => Ok(number * block),
-        false => {
-            let detail = format!(
-                "there is no register {number}: the memory has {count} registers, numbered from 0"
-            );
-            Err(Problem::new(400, "out_of_range", detail))
-        }
+    if number >= count {
+        let detail = format!(
+            "there is no register {number}: the memory has {count} registers, numbered from 0"
+        );
+        return Err(Problem::new(400, "out_of_range", detail));
     }
+    Ok(number * block)
 }
 
 fn not_a_register(number: u64) -> Problem {

@@ -147,9 +147,11 @@ fn known_fields(headers: &[(&str, &[u8])]) -> Result<Vec<(&'static str, String)>
 
 /// Parses digits only: other parsers could read a sign or a blank differently.
 fn parse_length(text: &str) -> Result<u64, BadRequest> {
-    let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let length = text.parse().ok().filter(|_| is_number);
-    length.ok_or(BadRequest::Malformed("Content-Length is not a number"))
+    let has_only_digits = text.bytes().all(|byte| byte.is_ascii_digit());
+    match text.parse() {
+        Ok(length) if has_only_digits => Ok(length),
+        _ => Err(BadRequest::Malformed("Content-Length is not a number")),
+    }
 }
 
 #[cfg(test)]

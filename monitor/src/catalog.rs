@@ -99,7 +99,7 @@ impl Catalog {
             (addr, size, first, name, self.owner(*owner), lease.is_some()).hash(&mut hasher);
         }
         // Numbers of JavaScript have 53 bits.
-        hasher.finish() >> 11 | 1
+        (hasher.finish() >> 11) | 1
     }
 
     /// The allocations and extents that have bytes in a range.
@@ -126,14 +126,8 @@ impl Catalog {
     /// Seconds until the lease of an allocation ends, if it has one.
     pub fn lease_left_s(&self, allocation: &Allocation) -> Option<u64> {
         let passed_ms = self.fetched?.elapsed().as_millis() as u64;
-        Some(
-            allocation
-                .lease
-                .as_ref()?
-                .remaining_ms
-                .saturating_sub(passed_ms)
-                / 1000,
-        )
+        let lease = allocation.lease.as_ref()?;
+        Some(lease.remaining_ms.saturating_sub(passed_ms) / 1000)
     }
 }
 

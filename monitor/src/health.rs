@@ -138,15 +138,18 @@ impl ClusterHealth {
         problems.extend(overdue_snapshot(snapshotters));
         problems.extend(replies(snapshotters).filter_map(unreadable_snapshot));
         problems.extend(backup::failures(snapshotters).map(backup_problem));
-        let zone_warning = topology.zone_warning();
-        let zone_problem = zone_warning.as_ref().and_then(ClusterProblem::of_zones);
-        let zone_warning = zone_warning.filter(|_| zone_problem.is_none());
-        problems.extend(zone_problem);
+        let mut zone_warning = topology.zone_warning();
+        if let Some(problem) = zone_warning.as_ref().and_then(ClusterProblem::of_zones) {
+            problems.push(problem);
+            zone_warning = None;
+        }
         remove_secondary_problems(&mut problems);
-        let health = match unavailable(topology, servers, &[]).is_empty() {
-            true if problems.is_empty() => Level::Ok,
-            true => Level::Degraded,
-            false => Level::Down,
+        let health = if !unavailable(topology, servers, &[]).is_empty() {
+            Level::Down
+        } else if problems.is_empty() {
+            Level::Ok
+        } else {
+            Level::Degraded
         };
         let snapshot_age_ms = replies(snapshotters)
             .filter_map(|status| status.age_ms)
@@ -332,7 +335,9 @@ fn snapshot_problems(
                     let text = format!("the last snapshot failed: {}", status.last_error);
                     problems.push(problem(process.id, text, Remedy::CreateSnapshot));
                 }
-                masters.extend(status.master.then(|| process.id.to_string()));
+                if status.master {
+                    masters.push(process.id.to_string());
+                }
             }
         }
     }
@@ -367,12 +372,19 @@ fn poisoned_snapshot(server: u32, blocks: u64) -> ClusterProblem {
 }
 
 fn unreadable_snapshot(status: &SnapshotterStatus) -> Option<ClusterProblem> {
+    if status.unreadable.is_empty() {
+        return None;
+    }
     let text = format!("old snapshots cannot be removed: {}", status.unreadable);
     let remedy = Remedy::Plain(
         "make that file readable for the snapshot process, or move it to another folder",
     );
-    (!status.unreadable.is_empty())
-        .then(|| ClusterProblem::new(status.id, UNREADABLE_SNAPSHOT, text, remedy))
+    Some(ClusterProblem::new(
+        status.id,
+        UNREADABLE_SNAPSHOT,
+        text,
+        remedy,
+    ))
 }
 
 /// A schedule for which no process has a recent snapshot. Without the master, the newest one is
@@ -412,9 +424,9 @@ fn remove_secondary_problems(problems: &mut Vec<ClusterProblem>) {
     let new_snapshot = Remedy::CreateSnapshot.to_string();
     let mut seen: Vec<(&str, String)> = Vec::new();
     problems.retain(|problem| {
-        let is_effect = problem.kind == ProblemKind::PeerGone.word() && is_gone_known
-            || problem.kind == ProblemKind::PeerIncomplete.word() && is_incomplete_known
-            || problem.remedy == new_snapshot && is_closed;
+        let is_effect = (is_gone_known && problem.kind == ProblemKind::PeerGone.word())
+            || (is_incomplete_known && problem.kind == ProblemKind::PeerIncomplete.word())
+            || (is_closed && problem.remedy == new_snapshot);
         let is_new = !seen
             .iter()
             .any(|(kind, text)| *kind == problem.kind && *text == problem.text);
@@ -495,7 +507,7 @@ pub fn unavailable(
             reasons.push(match replicas {
                 1 => format!("the memory of server {home} has no other copy"),
                 _ => format!(
-                    "the memory of server {home} has {whole} of {replicas} copies, which is no \
+                    "the memory of server {home} has {whole} of {replicas} copies, which is not a \
                      majority"
                 ),
             });
@@ -510,7 +522,7 @@ pub fn unavailable(
     let fit = voters.iter().copied().filter(runs).filter(is_fit).count();
     if fit <= voters.len() / 2 {
         reasons.push(format!(
-            "the metadata have {fit} of {} voters, which is no majority",
+            "the metadata have {fit} of {} voters, which is not a majority",
             voters.len()
         ));
     }
@@ -623,7 +635,7 @@ mod tests {
             |stopped: &[u32]| unavailable(&topology, &servers(&[Some(&[][..]); 12]), stopped);
         assert_eq!(
             reasons(&[0, 3, 6]),
-            ["the metadata have 2 of 5 voters, which is no majority"]
+            ["the metadata have 2 of 5 voters, which is not a majority"]
         );
         assert_eq!(reasons(&[1, 4, 7, 10]), [""; 0]);
     }

@@ -102,13 +102,13 @@ mod tests {
     #[test]
     fn an_hour_of_averages_and_longest_times_is_kept() {
         let mut history = History::default();
-        (0..7200).for_each(|second| {
+        for second in 0..7200 {
             history.add_sample(Rates {
                 read: 2 * second,
                 p99_us: second,
                 ..Rates::default()
-            })
-        });
+            });
+        }
         assert_eq!(history.points.len(), 360);
         assert_eq!(
             history.points[0],

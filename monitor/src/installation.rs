@@ -154,17 +154,18 @@ impl Installation {
                 .any(|one| format!("{arguments} ").starts_with(&format!("{one} ")))
         };
         let is_for_servers =
-            is_one_of(&MACHINE_SUBCOMMANDS) || is_one_of(&ADMIN_SUBCOMMANDS) && !self.is_admin();
+            is_one_of(&MACHINE_SUBCOMMANDS) || (is_one_of(&ADMIN_SUBCOMMANDS) && !self.is_admin());
         if !is_for_servers {
             return format!("{command} {}", self.flags());
         }
-        let user = self.other_user().filter(|_| self.is_here(server));
-        let flags = self
-            .flags_of_servers(server)
-            .map(|flags| format!(" {flags}"))
-            .unwrap_or_default();
-        let command = format!("{command}{flags}");
-        user.map(|user| as_user(user, &command)).unwrap_or(command)
+        let command = match self.flags_of_servers(server) {
+            Some(flags) => format!("{command} {flags}"),
+            None => command.to_owned(),
+        };
+        match self.other_user() {
+            Some(user) if self.is_here(server) => as_user(user, &command),
+            _ => command,
+        }
     }
 
     /// The program that starts a process.
@@ -174,11 +175,16 @@ impl Installation {
             launch.and_then(|(id, launch)| units::named_like(launch.unit.as_ref()?, *id, process))
         };
         let installed = || units::installed(process, &self.file_of_servers(process.id()));
-        let unit = match self.is_here(process.id()) {
-            true if self.has_up() => return Supervision::Up,
-            false if launch.is_some() => like_others(),
-            _ if units::has_systemd() => installed().or_else(like_others),
-            _ => None,
+        let is_here = self.is_here(process.id());
+        if is_here && self.has_up() {
+            return Supervision::Up;
+        }
+        let unit = if !is_here && launch.is_some() {
+            like_others()
+        } else if units::has_systemd() {
+            installed().or_else(like_others)
+        } else {
+            None
         };
         unit.map_or(Supervision::None, Supervision::Systemd)
     }
@@ -246,8 +252,10 @@ impl Installation {
     }
 
     fn file_of_servers(&self, server: u32) -> String {
+        if self.has_all_keys() {
+            return self.config.location().0.to_string_lossy().into_owned();
+        }
         match self.launch_like(server) {
-            _ if self.has_all_keys() => self.config.location().0.to_string_lossy().into_owned(),
             Some((_, launch)) => launch.config.clone(),
             None => units::SYSTEM_CONFIG.to_owned(),
         }

@@ -166,9 +166,9 @@ impl LiveServer {
             .iter()
             .filter_map(|copy| servers[*copy as usize].heat.get(&id))
         {
-            heat.iter_mut()
-                .zip(of_copy)
-                .for_each(|(heat, other)| *heat = *other.max(heat));
+            for (heat, other) in heat.iter_mut().zip(of_copy) {
+                *heat = (*heat).max(*other);
+            }
         }
         let status = server.process.status.as_ref().ok();
         LiveServer {
@@ -242,24 +242,27 @@ fn summary(config: &Config, health: &ClusterHealth, servers: &[LiveServer]) -> S
         .iter()
         .filter(|server| server.whole_copies < replicas)
         .count();
-    let is_torn = health.has(ProblemKind::TornBlocks);
-    match health.health {
-        _ if unusable > 0 => format!(
+    if unusable > 0 {
+        format!(
             "{} of {} cannot be used now.",
             size(unusable),
             size(servers.len())
-        ),
-        Level::Down => "Allocations, leases and locks cannot be used now.".to_owned(),
-        _ if is_torn => "Some blocks cannot be read.".to_owned(),
-        _ if health.has(ProblemKind::ExpiredPager) => {
-            "Some blocks wait for a silent machine.".to_owned()
-        }
-        _ if short > 0 => format!(
+        )
+    } else if health.health == Level::Down {
+        "Allocations, leases and locks cannot be used now.".to_owned()
+    } else if health.has(ProblemKind::TornBlocks) {
+        "Some blocks cannot be read.".to_owned()
+    } else if health.has(ProblemKind::ExpiredPager) {
+        "Some blocks are waiting for an expired pager.".to_owned()
+    } else if short > 0 {
+        format!(
             "Every byte can be used. {} have fewer than {replicas} copies.",
             size(short)
-        ),
-        Level::Ok if replicas > 1 => format!("Every byte can be used and has {replicas} copies."),
-        _ => "Every byte can be used.".to_owned(),
+        )
+    } else if health.health == Level::Ok && replicas > 1 {
+        format!("Every byte can be used and has {replicas} copies.")
+    } else {
+        "Every byte can be used.".to_owned()
     }
 }
 

@@ -65,11 +65,10 @@ impl Monitor {
     pub fn start(config: Config) -> Result<Monitor, Error> {
         let present = PresentServers::listed(&config, POLL_TIMEOUT)?;
         let results = Mutex::new(PollResults::new(present, Cluster::connect(&config)?));
-        let (polled, viewer_arrived) = Default::default();
         let context = Arc::new(MonitorContext {
             results,
-            polled,
-            viewer_arrived,
+            polled: Condvar::new(),
+            viewer_arrived: Condvar::new(),
         });
         let started = context.start_threads();
         started.map_err(|source| Error::Io {
@@ -142,11 +141,10 @@ impl Monitor {
         let bytes = cluster
             .open_allocation(allocation)
             .and_then(|memory| memory.read_vec(0, max.min(allocation.size)));
-        bytes.inspect_err(|error| {
-            if matches!(error, Error::StaleEpoch(_)) {
-                cluster.reconnect();
-            }
-        })
+        if matches!(bytes, Err(Error::StaleEpoch(_))) {
+            cluster.reconnect();
+        }
+        bytes
     }
 }
 
@@ -342,11 +340,8 @@ impl MonitorContext {
                 listed = Some((Instant::now(), progress));
                 if let Ok(list) = mcomp_snapshot::list(present.config(), id) {
                     self.store(|results| {
-                        results
-                            .snapshots
-                            .insert(id, list.clone())
-                            .unwrap_or_default()
-                            != list
+                        let before = results.snapshots.insert(id, list.clone());
+                        before.unwrap_or_default() != list
                     });
                 }
             }
@@ -367,7 +362,7 @@ impl MonitorContext {
                 .max();
             if applied.is_none() || applied != fetched_at {
                 let fetched = Catalog::fetch(&self.cluster()).ok();
-                fetched_at = applied.filter(|_| fetched.is_some());
+                fetched_at = if fetched.is_some() { applied } else { None };
                 let count = fetched
                     .as_ref()
                     .map_or(0, |catalog| catalog.allocations.len());

@@ -70,7 +70,10 @@ impl WatchedServer {
                 self.rates = rates(&before, now, seconds);
                 self.add_heat(&before, now, seconds);
             }
-            _ => (self.rates, self.heat) = Default::default(),
+            _ => {
+                self.rates = Rates::default();
+                self.heat.clear();
+            }
         }
         self.reply = reply.ok();
     }
@@ -183,11 +186,13 @@ fn rates(before: &Activity, now: &Activity, seconds: f64) -> Rates {
 fn p99_us(buckets: &[u64]) -> u64 {
     let total = buckets.iter().copied().fold(0, u64::saturating_add);
     let mut slower = 0u64;
-    let bucket = buckets.iter().rposition(|count| {
+    for (bucket, count) in buckets.iter().enumerate().rev() {
         slower = slower.saturating_add(*count);
-        slower > total / 100
-    });
-    bucket.map_or(0, |bucket| 2u64.saturating_pow(bucket as u32))
+        if slower > total / 100 {
+            return 2u64.saturating_pow(bucket as u32);
+        }
+    }
+    0
 }
 
 #[cfg(test)]

@@ -138,7 +138,10 @@ fn parse_unix(text: &str) -> HashMap<String, u64> {
         // Connections have the name of their listener too, and each type of socket has names of its
         // own.
         let is_holder = (fields.nth(4)?, fields.next()?) == (STREAM, UNCONNECTED);
-        let inode = fields.next().filter(|_| is_holder)?.parse().ok()?;
+        if !is_holder {
+            return None;
+        }
+        let inode = fields.next()?.parse().ok()?;
         Some((fields.next()?.strip_prefix('@')?.to_owned(), inode))
     });
     named.collect()

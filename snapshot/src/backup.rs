@@ -83,7 +83,22 @@ struct BackupState {
     /// Start of the present round, or the time of its last verified copy. None between rounds.
     busy_since: Option<Instant>,
     /// The snapshots for whose copy a request waits, with the result.
-    requests: HashMap<String, Option<Result<(), String>>>,
+    requests: HashMap<String, Option<Result<(), CopyError>>>,
+}
+
+/// Why a request did not get the backup copy that it waited for.
+#[derive(Clone, Debug, thiserror::Error)]
+enum CopyError {
+    #[error("the snapshot process was stopped")]
+    Stopped,
+    #[error("the snapshot was removed or damaged before its copy")]
+    OriginalGone,
+    #[error("the copy takes too long")]
+    TooSlow,
+    /// The last attempt failed. We keep only the message, because several requests can share one
+    /// failure and an I/O error cannot be cloned.
+    #[error("{message}")]
+    Failed { message: String },
 }
 
 impl Backups {
@@ -178,7 +193,7 @@ impl Backups {
         name: &str,
         timeout: Duration,
         is_wanted: &mut dyn FnMut() -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), CopyError> {
         let began = Instant::now();
         loop {
             let mut state = self.state.lock();
@@ -190,17 +205,16 @@ impl Backups {
                 return result;
             }
             if state.is_stopped {
-                return Err("the snapshot process was stopped".to_owned());
+                return Err(CopyError::Stopped);
             }
             let is_stalled = state.idle_since(began) >= timeout;
             let error = state.error.clone();
             drop(state);
             if is_stalled || began.elapsed() >= self.config.snapshot().time_limit || !is_wanted() {
-                return Err(self
-                    .store
-                    .ongoing_failure()
-                    .or(error)
-                    .unwrap_or_else(|| "the copy takes too long".to_owned()));
+                return Err(match self.store.ongoing_failure().or(error) {
+                    Some(message) => CopyError::Failed { message },
+                    None => CopyError::TooSlow,
+                });
             }
         }
     }
@@ -224,11 +238,11 @@ impl Backups {
             missing.retain(|(name, path)| !saved.verified.contains_key(name) && path.exists());
             verified_us = verified_us.max(newest(&saved));
         }
-        let error = self
-            .store
-            .ongoing_failure()
-            .or(error)
-            .filter(|_| is_unusable || !missing.is_empty());
+        let error = if is_unusable || !missing.is_empty() {
+            self.store.ongoing_failure().or(error)
+        } else {
+            None
+        };
         let error = limits::cut_message(&error.unwrap_or_default()).to_owned();
         Some(BackupStatus {
             verified_us,
@@ -252,11 +266,8 @@ impl Backups {
             Some(path) if is_in_object_store(path) => {
                 format!("{} {}", path.display(), self.store.url())
             }
-            path => path
-                .as_deref()
-                .unwrap_or(Path::new(""))
-                .display()
-                .to_string(),
+            Some(path) => path.display().to_string(),
+            None => String::new(),
         }
     }
 }

@@ -119,14 +119,16 @@ impl Collection {
         let blocks = space.k() / BLOCK_BYTES;
         // With replicated memory, a segment contains the blocks of its own server, and those of the
         // servers before it.
-        let is_valid = request.home < space.n() && server < space.n();
-        let replica = is_valid.then(|| (server + space.n() - request.home) % space.n());
-        let part = replica
-            .and_then(|replica| reader.part_of_replica(replica, (reader.blocks() / blocks) as u32));
-        let first = part.ok_or(CollectError::NoCopy {
+        let no_copy = CollectError::NoCopy {
             server,
             home: request.home,
-        })? * blocks;
+        };
+        if request.home >= space.n() || server >= space.n() {
+            return Err(no_copy);
+        }
+        let replica = (server + space.n() - request.home) % space.n();
+        let replicas = (reader.blocks() / blocks) as u32;
+        let first = reader.part_of_replica(replica, replicas).ok_or(no_copy)? * blocks;
         let progress = Arc::new(CollectProgress {
             done: AtomicU64::new(0),
             blocks,
@@ -169,11 +171,8 @@ impl Collection {
             Err(RecvTimeoutError::Disconnected) => {
                 // A thread that panics drops its sender like one that has finished, but its last
                 // blocks are missing.
-                match self
-                    .progress
-                    .blocks
-                    .saturating_sub(self.progress.done.load(Ordering::Relaxed))
-                {
+                let done = self.progress.done.load(Ordering::Relaxed);
+                match self.progress.blocks.saturating_sub(done) {
                     0 => CollectedItem::Done,
                     left => CollectedItem::Failed(CollectError::Incomplete { left }),
                 }
@@ -251,12 +250,12 @@ impl CollectWork {
         if !poison.is_empty() && parts.send(CollectedItem::PoisonedBlocks(poison)).is_err() {
             return Ok(false);
         }
-        let copy = if self.request.since == 0 {
-            CollectWork::copy_non_zero
+        let is_receiver_alive = if self.request.since == 0 {
+            self.copy_non_zero(&blocks, copied, parts)?
         } else {
-            CollectWork::copy_changed
+            self.copy_changed(&blocks, copied, parts)?
         };
-        if !copy(self, &blocks, copied, parts)? {
+        if !is_receiver_alive {
             return Ok(false);
         }
         self.progress
@@ -267,12 +266,15 @@ impl CollectWork {
 
     /// Addresses of the runs of torn blocks.
     fn poison(&self, blocks: &[(u64, BlockMeta)]) -> Vec<Range<u64>> {
-        let runs = blocks.chunk_by(|(_, one), (_, next)| one.is_torn == next.is_torn);
-        let addresses = |run: &[(u64, BlockMeta)]| {
-            let start = self.base + run[0].0 * BLOCK_BYTES;
-            start..start + run.len() as u64 * BLOCK_BYTES
-        };
-        runs.filter(|run| run[0].1.is_torn).map(addresses).collect()
+        let mut ranges = Vec::new();
+        for group in blocks.chunk_by(|(_, one), (_, next)| one.is_torn == next.is_torn) {
+            let (first, meta) = group[0];
+            if meta.is_torn {
+                let start = self.base + first * BLOCK_BYTES;
+                ranges.push(start..start + group.len() as u64 * BLOCK_BYTES);
+            }
+        }
+        ranges
     }
 
     /// Copies the blocks that have changed since the parent's cut. False if the receiver has gone.
@@ -290,8 +292,9 @@ impl CollectWork {
         ranges.extend(chunker.finish());
         for range in ranges {
             copied.keep_from(None);
-            (range.first..range.first + range.blocks)
-                .try_for_each(|block| self.copy_block(block, copied).map(drop))?;
+            for block in range.first..range.first + range.blocks {
+                self.copy_block(block, copied)?;
+            }
             if parts.send(self.encode(range, copied)?).is_err() {
                 return Ok(false);
             }
@@ -434,7 +437,7 @@ impl CopiedBlocks {
                 self.bytes
                     .copy_within(removed * BLOCK..self.blocks * BLOCK, 0);
                 self.first = block;
-                self.blocks = self.blocks - removed;
+                self.blocks -= removed;
             }
             Some(_) => {}
         }

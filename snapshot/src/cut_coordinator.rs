@@ -182,7 +182,8 @@ impl CutCoordinator {
             self.call_all(Kind::CutRelease, &CutRelease { cut: id }, timeout)?;
         let longest = released.iter().map(|released| released.held_us).max();
         self.hold = Duration::from_micros(longest.unwrap_or(0));
-        tracing::debug!(cut = %id, epoch = self.epoch, held = ?self.hold, took = ?start.elapsed(), "cut");
+        let took = start.elapsed();
+        tracing::debug!(cut = %id, epoch = self.epoch, held = ?self.hold, ?took, "cut");
         let applied = released
             .iter()
             .map(|released| released.log.ready.max(released.log.first));
@@ -200,9 +201,9 @@ impl CutCoordinator {
     fn drain(&mut self, config: &Config, limit: &Deadline<'_>) -> Result<(), SnapshotError> {
         let body = control::encode(&CutPrepare { cut: self.id });
         loop {
-            self.servers
-                .iter_mut()
-                .try_for_each(|server| server.start_drain(&body))?;
+            for server in &mut self.servers {
+                server.start_drain(&body)?;
+            }
             let deadline = Instant::now() + DRAIN_INTERVAL;
             let replies: Vec<_> = self
                 .servers
@@ -210,16 +211,13 @@ impl CutCoordinator {
                 .map(|server| server.await_drain(deadline))
                 .collect();
             replies.into_iter().collect::<Result<(), _>>()?;
-            let mut draining = self
-                .servers
-                .iter()
-                .filter(|server| server.is_draining)
-                .peekable();
-            if draining.peek().is_none() {
+            if !self.servers.iter().any(|server| server.is_draining) {
                 return Ok(());
             }
             limit.check()?;
-            draining.try_for_each(|server| server.check_alive(config))?;
+            for server in self.servers.iter().filter(|server| server.is_draining) {
+                server.check_alive(config)?;
+            }
         }
     }
 
@@ -233,9 +231,11 @@ impl CutCoordinator {
         timeout: Duration,
     ) -> Result<LogWindow, SnapshotError> {
         let mut ready = vec![0; config.n() as usize];
-        for home in (0..config.n()).filter(|_| config.replicas() > 1) {
-            if self.await_memory(config, home, index, timeout)? {
-                ready[home as usize] = index;
+        if config.replicas() > 1 {
+            for home in 0..config.n() {
+                if self.await_memory(config, home, index, timeout)? {
+                    ready[home as usize] = index;
+                }
             }
         }
         Ok(LogWindow {
@@ -487,7 +487,7 @@ fn log_index(metadata: &Cluster) -> Option<u64> {
 
 /// Logs that the metadata is unavailable. The memory is saved nevertheless.
 pub(crate) fn warn_without_allocations(error: &mcomp_client::Error) {
-    tracing::warn!(%error, "a snapshot without the allocations: no server returned them");
+    tracing::warn!(%error, "saving a snapshot without the allocations: no server returned them");
 }
 
 fn unavailable(home: u32, reason: &str) -> SnapshotError {
@@ -499,7 +499,8 @@ fn unavailable(home: u32, reason: &str) -> SnapshotError {
 
 impl CutServer {
     fn start_drain(&mut self, body: &[u8]) -> Result<(), SnapshotError> {
-        if !std::mem::replace(&mut self.is_draining, true) {
+        if !self.is_draining {
+            self.is_draining = true;
             self.connection
                 .start(Kind::CutDrain, body)
                 .map_err(|error| SnapshotError::call(&self.name, error))?;
@@ -618,18 +619,20 @@ fn connect_all(config: &Config) -> Result<Vec<CutServer>, SnapshotError> {
     // With replicated memory, other replicas replace servers that cannot be reached. Whether they
     // suffice is checked later. Errors about the wrong cluster are kept, because they mean that
     // mcomp.cfg does not match the server.
-    let is_wrong = |error: &SnapshotError| {
-        matches!(
-            error,
-            SnapshotError::Rejected {
-                status: Status::WrongCluster,
-                ..
-            }
-        )
-    };
-    opened
-        .filter(|opened| opened.as_ref().map_or_else(is_wrong, |_| true))
-        .collect()
+    let mut servers = Vec::new();
+    for result in opened {
+        match result {
+            Ok(server) => servers.push(server),
+            Err(
+                error @ SnapshotError::Rejected {
+                    status: Status::WrongCluster,
+                    ..
+                },
+            ) => return Err(error),
+            Err(_) => {}
+        }
+    }
+    Ok(servers)
 }
 
 #[cfg(test)]

@@ -160,9 +160,10 @@ impl Dataset {
 
     /// Fails if an allocation has a poisoned block.
     pub(crate) fn check_unpoisoned(&self, allocation: &Allocation) -> Result<(), FileError> {
-        allocation
-            .ranges()
-            .try_for_each(|(addr, size)| self.chain.check_readable(addr, size).map(drop))
+        for (addr, size) in allocation.ranges() {
+            self.chain.check_readable(addr, size)?;
+        }
+        Ok(())
     }
 
     fn with_cache<T>(&self, read: impl FnOnce(&mut ChunkCache) -> T) -> T {

@@ -155,13 +155,13 @@ pub enum SnapshotError {
         name: String,
     },
     /// A restore of some names has no reply to its last command.
-    #[error("the restore has replaced all of its names or none, so repeat it: {0}")]
+    #[error("the restore has replaced either all of its names or none, so run it again: {0}")]
     Undecided(mcomp_client::Error),
     /// The restore has failed, and could not open the memory again. The memory stays closed until a
     /// restore succeeds.
     #[error(
         "the restore has failed: {reason}; the memory stays closed until a restore succeeds: \
-         repeat it"
+         run it again"
     )]
     CutOff {
         /// Description of the error.

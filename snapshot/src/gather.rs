@@ -55,7 +55,10 @@ impl CopyStream {
     pub(crate) fn connect_all(config: &Config) -> Result<Vec<Option<CopyStream>>, SnapshotError> {
         let connect = |id| match CopyStream::connect(config, id) {
             Err(error) if config.replicas() > 1 => {
-                tracing::warn!(%error, "a snapshot process cannot be reached: other replicas are copied instead");
+                tracing::warn!(
+                    %error,
+                    "a snapshot process cannot be reached: other replicas are copied instead"
+                );
                 Ok(None)
             }
             connected => connected.map(Some),
@@ -74,7 +77,10 @@ impl CopyStream {
             let idle = connected
                 .get_mut(source.server as usize)
                 .and_then(Option::take);
-            let copier = idle.map_or_else(|| CopyStream::connect(config, source.server), Ok)?;
+            let copier = match idle {
+                Some(copier) => copier,
+                None => CopyStream::connect(config, source.server)?,
+            };
             Ok(CopyStream {
                 server: home,
                 ..copier
@@ -177,7 +183,9 @@ pub(crate) fn write_snapshot(
         };
         let written = start();
         // After an error, the other threads must not continue to wait for their peers.
-        handles.iter().for_each(Stream::shutdown);
+        for handle in &handles {
+            handle.shutdown();
+        }
         written
     })
 }
@@ -230,14 +238,20 @@ fn sum(by_server: &[SnapshotProgress]) -> SnapshotProgress {
 /// Checks the numbers of chunks and marks. A restore would set the memory of a missing chunk to
 /// zero, and serve the stale bytes of a missing mark.
 fn check_counts(received: &SnapshotCollected, sent: &SnapshotCollected) -> Result<(), CallError> {
-    let check = |received: u64, sent: u64, what: &str| match received == sent {
-        true => Ok(()),
-        false => Err(CallError::BadReply(format!(
+    let check = |received: u64, sent: u64, what: &str| {
+        if received == sent {
+            return Ok(());
+        }
+        Err(CallError::BadReply(format!(
             "{received} {what} arrived, but {sent} were sent"
-        ))),
+        )))
     };
     check(received.chunks, sent.chunks, "chunks")?;
-    check(received.poisoned_blocks, sent.poisoned_blocks, "marks")
+    check(
+        received.poisoned_blocks,
+        sent.poisoned_blocks,
+        "poisoned blocks",
+    )
 }
 
 /// Adds the blocks of `runs` to `count`. They must lie in `memory`, and all of them must fit into
@@ -253,7 +267,7 @@ fn count_poisoned(
         let is_inside = memory.start <= range.start && range.end <= memory.end;
         if blocks == 0 || !is_inside || *count > (memory.end - memory.start) / BLOCK_BYTES {
             return Err(CallError::BadReply(format!(
-                "the marks {range:?} do not fit into the memory {memory:?}"
+                "the poisoned range {range:?} does not fit into the memory {memory:?}"
             )));
         }
     }
@@ -386,10 +400,10 @@ mod tests {
     }
 
     #[test]
-    fn the_marks_of_a_peer_are_not_believed() {
+    fn the_poisoned_ranges_of_a_peer_are_validated() {
         let count = |runs: &[(u64, u64)]| {
-            let (runs, mut count): (Vec<_>, _) =
-                (runs.iter().map(|(start, end)| *start..*end).collect(), 0);
+            let runs: Vec<_> = runs.iter().map(|(start, end)| *start..*end).collect();
+            let mut count = 0;
             count_poisoned(&runs, 0x4000..0x8000, &mut count)
                 .ok()
                 .map(|()| count)
@@ -406,7 +420,7 @@ mod tests {
         assert_eq!(
             count(&[(0x4000, 0x5000); 5]),
             None,
-            "more marks than blocks"
+            "more poisoned blocks than blocks"
         );
         let collected = |poisoned_blocks| SnapshotCollected {
             chunks: 0,

@@ -179,15 +179,22 @@ impl<'a> Search<'a> {
     pub(crate) fn list(&mut self, location: Location<'_>) -> Option<String> {
         let mut folder = None;
         let mut listing = Vec::new();
-        let listed = location.open(self.config).and_then(|opened| {
-            folder = opened;
-            let Some((entries, unread)) = folder.as_ref().map(Folder::scan).transpose()? else {
-                return Ok(());
-            };
-            listing = entries;
-            unread.map_or(Ok(()), Err)
-        });
-        if matches!(location, Location::Own) && listed.is_err() {
+        let error = match location.open(self.config) {
+            Err(error) => Some(error),
+            Ok(None) => None,
+            Ok(Some(opened)) => {
+                let scanned = opened.scan();
+                folder = Some(opened);
+                match scanned {
+                    Ok((entries, unread)) => {
+                        listing = entries;
+                        unread
+                    }
+                    Err(error) => Some(error),
+                }
+            }
+        };
+        if matches!(location, Location::Own) && error.is_some() {
             return None;
         }
         listing.retain(|entry| {
@@ -199,8 +206,11 @@ impl<'a> Search<'a> {
         // An empty folder may be the mount point of a missing disk. That of a backup may have got
         // copies since.
         let may_omit = listing.is_empty() || matches!(location, Location::Backup(_));
-        let may_hide_good_copy = matches!(location, Location::Backup(path) if is_in_object_store(path) || listing.is_empty());
-        let listing_error = listed.err().map(|error| error.to_string());
+        let may_hide_good_copy = match location {
+            Location::Backup(path) => is_in_object_store(path) || listing.is_empty(),
+            Location::Own | Location::Process(_) => false,
+        };
+        let listing_error = error.map(|error| error.to_string());
         self.folders.push(folder);
         self.survey.places.push(Place {
             name: location.name(),
@@ -302,7 +312,10 @@ impl<'a> Search<'a> {
 }
 
 fn is_file_gone(reason: &NoChoice) -> bool {
-    matches!(reason, NoChoice::File(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound)
+    matches!(
+        reason,
+        NoChoice::File(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound
+    )
 }
 
 fn verify(

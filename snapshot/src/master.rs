@@ -110,29 +110,18 @@ impl Master {
                     took_us = created.took_us,
                     "snapshot"
                 );
-                if let SnapshotCreated {
-                    name,
-                    missing_count: count @ 1..,
-                    missing,
-                    ..
-                } = created
-                {
+                if created.missing_count > 0 {
                     tracing::warn!(
-                        name,
-                        count,
-                        ?missing,
+                        name = created.name,
+                        count = created.missing_count,
+                        missing = ?created.missing,
                         "allocations changed during the cut, and are missing"
                     );
                 }
-                if let SnapshotCreated {
-                    name,
-                    poisoned_blocks: poisoned_blocks @ 1..,
-                    ..
-                } = created
-                {
+                if created.poisoned_blocks > 0 {
                     tracing::warn!(
-                        name,
-                        poisoned_blocks,
+                        name = created.name,
+                        poisoned_blocks = created.poisoned_blocks,
                         "blocks were torn or lost at the cut, and are poisoned"
                     );
                 }
@@ -170,11 +159,12 @@ impl Master {
             let has_changed = || self.current_config().servers() != attempt.config.servers();
             let is_still_away = restart_began.is_some()
                 && matches!(error.status(), Status::Unavailable | Status::Busy);
-            let is_passing = is_leaving || is_still_away || has_changed();
-            if !is_passing
-                || restart_began.get_or_insert_with(Instant::now).elapsed()
-                    >= attempt.config.client().timeout
-            {
+            let is_transient = is_leaving || is_still_away || has_changed();
+            if !is_transient {
+                return Err(error);
+            }
+            let began = restart_began.get_or_insert_with(Instant::now);
+            if began.elapsed() >= attempt.config.client().timeout {
                 return Err(error);
             }
             std::thread::sleep(RESTART_DELAY);
@@ -187,11 +177,10 @@ impl Master {
 pub(crate) fn newest_snapshots(
     config: &Config,
 ) -> Result<(Vec<ListedSnapshot>, Option<FileError>), SnapshotError> {
-    let (entries, unread) = own_folder(config)?
-        .as_ref()
-        .map(Folder::scan)
-        .transpose()?
-        .unwrap_or_default();
+    let Some(folder) = own_folder(config)? else {
+        return Ok((Vec::new(), None));
+    };
+    let (entries, unread) = folder.scan()?;
     let listed = |entry: SnapshotEntry| {
         let meta = entry.meta.filter(|meta| meta.cluster == config.name())?;
         Some(ListedSnapshot {
@@ -203,15 +192,8 @@ pub(crate) fn newest_snapshots(
             poisoned_blocks: entry.poisoned_blocks.unwrap_or(0),
         })
     };
-    Ok((
-        entries
-            .into_iter()
-            .rev()
-            .filter_map(listed)
-            .take(MAX_LISTED)
-            .collect(),
-        unread,
-    ))
+    let newest_first = entries.into_iter().rev().filter_map(listed);
+    Ok((newest_first.take(MAX_LISTED).collect(), unread))
 }
 
 /// One snapshot of the servers that the cluster has now.
@@ -239,14 +221,10 @@ impl SnapshotAttempt<'_> {
                 ..Options::from_config(&self.config)
             };
             let metadata = Cluster::with_options(options)?;
-            Ok((
-                self.cut_with_allocations(&limit, &copiers, &metadata)?,
-                copiers,
-                folder,
-                metadata,
-            ))
+            let (cut, table) = self.cut_with_allocations(&limit, &copiers, &metadata)?;
+            Ok((cut, table, copiers, folder, metadata))
         };
-        let ((cut, table), copiers, folder, metadata) =
+        let (cut, table, copiers, folder, metadata) =
             begin().inspect_err(|error| report_failure(&self.config, error))?;
         let records = cut.window().and_then(|_| metadata.snapshot_records().ok());
         let cut_id = cut.id();
@@ -313,7 +291,7 @@ impl SnapshotAttempt<'_> {
                     continue;
                 }
                 Ok(None) => {
-                    tracing::warn!("a snapshot without the allocations: {TOO_MANY_CHANGES}")
+                    tracing::warn!("saving a snapshot without the allocations: {TOO_MANY_CHANGES}");
                 }
                 Err(error) => warn_without_allocations(&error),
             }
@@ -355,12 +333,8 @@ impl SnapshotAttempt<'_> {
     ) -> Result<(FinishedSnapshot, Meta), SnapshotError> {
         let entries = folder.list()?;
         let complete = |entry: &SnapshotEntry| {
-            let meta = entry
-                .meta
-                .clone()
-                .filter(|meta| meta.cluster == self.config.name());
-            meta.filter(|_| entry.state == SnapshotState::Complete)
-                .map(|meta| (entry.path.clone(), meta))
+            let meta = entry.complete_meta()?;
+            (meta.cluster == self.config.name()).then(|| (entry.path.clone(), meta.clone()))
         };
         let mut newest_first = entries.iter().rev().filter_map(complete).peekable();
         let newest = newest_first.peek().cloned();
@@ -377,9 +351,11 @@ impl SnapshotAttempt<'_> {
         let was_away = records
             .and_then(|records| records.newest.as_ref())
             .is_some_and(is_elsewhere);
-        let parent = newest_first
-            .find(is_parent)
-            .filter(|_| self.request != SnapshotRequest::Scheduled || !was_away);
+        let parent = if was_away && self.request == SnapshotRequest::Scheduled {
+            None
+        } else {
+            newest_first.find(is_parent)
+        };
         let parent = self.parent(
             cut,
             parent.as_ref().map(|(path, _)| path.as_path()),
@@ -406,7 +382,11 @@ impl SnapshotAttempt<'_> {
             && let Some(lost) = newest_lost(&entries, &meta)
         {
             let path = lost.path.display();
-            tracing::warn!(%path, "memory was lost since this snapshot: a restore of it would discard all later writes");
+            tracing::warn!(
+                %path,
+                "memory was lost since this snapshot: a restore of it would discard all later \
+                 writes"
+            );
         }
         let level = self.config.snapshot().level;
         let collect = |(home, server): (u32, &ServerRecord)| SnapshotCollect {
@@ -433,10 +413,11 @@ impl SnapshotAttempt<'_> {
         if parent.is_none() {
             // A restore is fastest from the page cache, so the newest files stay there. A full
             // snapshot needs none of the earlier files.
-            newest
-                .and_then(|(path, _)| Chain::open(path).ok())
-                .iter()
-                .for_each(Chain::leave_cache);
+            if let Some((path, _)) = newest
+                && let Ok(previous) = Chain::open(path)
+            {
+                previous.leave_cache();
+            }
         }
         Ok((finished, meta))
     }
@@ -494,16 +475,19 @@ impl SnapshotAttempt<'_> {
                 (self.config.snapshot().full_every as usize - 1).min(MAX_CHAIN_FILES - 1)
             }
         };
-        let Some(newest) = newest.filter(|_| max_files > 0) else {
+        let Some(newest) = newest else {
             return Ok(None);
         };
+        if max_files == 0 {
+            return Ok(None);
+        }
         let chain = Chain::open(newest)?;
-        let is_long = chain.files().len() > max_files
-            || self.request == SnapshotRequest::Scheduled && !is_short(&chain);
-        let fits = self.is_parent(chain.meta(), cut)
-            && !is_long
-            && is_signed_with_current_key(&chain, keys);
-        Ok(fits.then(|| chain.meta().clone()))
+        let has_too_many_files = chain.files().len() > max_files;
+        let is_too_large = self.request == SnapshotRequest::Scheduled && !is_short(&chain);
+        if has_too_many_files || is_too_large || !self.is_parent(chain.meta(), cut) {
+            return Ok(None);
+        }
+        Ok(is_signed_with_current_key(&chain, keys).then(|| chain.meta().clone()))
     }
 
     /// Whether every block that has changed since the cut of `meta` has a change epoch that shows
@@ -616,7 +600,11 @@ fn is_signed_with_current_key(chain: &Chain, keys: Option<&FileKeys>) -> bool {
         .find(|file| keys.is_some() && file.mac(keys) != Mac::Fits);
     if let Some(file) = unproved {
         let path = file.path().display();
-        tracing::warn!(%path, "a full snapshot instead of an incremental one: the present key has not signed its parent");
+        tracing::warn!(
+            %path,
+            "making a full snapshot instead of an incremental one: the parent is not signed with \
+             the current key"
+        );
     }
     unproved.is_none()
 }

@@ -335,8 +335,11 @@ impl ConfirmationTimer {
         if choice.uncertainty.is_none() {
             return true;
         }
-        let same = before.filter(|(cut, _)| *cut == choice.meta.cut);
-        let (_, since) = *self.since.insert(same.unwrap_or((choice.meta.cut, now)));
+        let since = match before {
+            Some((cut, since)) if cut == choice.meta.cut => since,
+            _ => now,
+        };
+        self.since = Some((choice.meta.cut, since));
         now - since >= CONFIRMATION_TIME
     }
 }

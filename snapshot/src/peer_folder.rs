@@ -115,7 +115,10 @@ impl Peer {
         loop {
             let used = self.idle.lock().pop();
             let is_used = used.is_some();
-            let mut connection = used.map_or_else(|| self.connect(), Ok)?;
+            let mut connection = match used {
+                Some(connection) => connection,
+                None => self.connect()?,
+            };
             match connection
                 .call_raw(kind, body)
                 .map(|(_, reply)| reply.to_vec())

@@ -142,9 +142,10 @@ impl<'a> PrefixRestore<'a> {
             })) => attempt(),
             result => result,
         };
-        result
-            .inspect_err(|_| session.discard(label))
-            .map_err(without_effect)
+        if result.is_err() {
+            session.discard(label);
+        }
+        result.map_err(without_effect)
     }
 
     fn allocate(
@@ -295,7 +296,7 @@ fn allocate_in_place(
                 ..
             }) => {}
             Err(Error::Unavailable(error) | Error::Timeout(error)) => {
-                drop(unresponsive.insert(error.server))
+                unresponsive.insert(error.server);
             }
             result => return result,
         }

@@ -82,10 +82,10 @@ impl<'a> Recovery<'a> {
     /// Checks the servers of `config`, and restores if that is due. Returns the time until the next
     /// check.
     pub(crate) fn check(&mut self, config: &Config) -> Duration {
-        let max_delay = match self
+        let restored = self
             .lost_cluster(config)
-            .map(|cluster| self.restore(config, &cluster))
-        {
+            .map(|cluster| self.restore(config, &cluster));
+        let max_delay = match restored {
             None | Some(Ok(true)) => {
                 self.unavailable_places.clear();
                 self.blocker = None;
@@ -151,13 +151,13 @@ impl<'a> Recovery<'a> {
         known: Option<Cluster>,
     ) -> Result<(Cluster, Vec<ServerStatus>), mcomp_client::Error> {
         let is_new = known.is_none();
-        let connect = || {
-            Cluster::with_options(Options {
+        let cluster = match known {
+            Some(cluster) => cluster,
+            None => Cluster::with_options(Options {
                 role: Role::Admin,
                 ..Options::from_config(config)
-            })
+            })?,
         };
-        let cluster = known.map_or_else(connect, Ok)?;
         let statuses = cluster.statuses().into_iter().collect::<Result<_, _>>()?;
         if is_new {
             let records = cluster.snapshot_records()?;
@@ -173,8 +173,11 @@ impl<'a> Recovery<'a> {
     }
 
     fn is_lost(&self, config: &Config, statuses: &[ServerStatus]) -> bool {
-        count_with(statuses, ProblemKind::MemoryLost) >= config.replicas() as usize
-            || self.is_recovering && count_with(statuses, ProblemKind::Restoring) > 0
+        let is_reported =
+            count_with(statuses, ProblemKind::MemoryLost) >= config.replicas() as usize;
+        let was_interrupted =
+            self.is_recovering && count_with(statuses, ProblemKind::Restoring) > 0;
+        is_reported || was_interrupted
     }
 
     /// Ensures that a later restore of an operator does not look like an interrupted automatic one.
@@ -222,11 +225,8 @@ impl<'a> Recovery<'a> {
         };
         let restored = restore.run_if(begin, Some(rollback), &mut |_, _| {})?;
         self.report.status.lock().rollback = Some(rollback);
-        if self
-            .end_recovery(cluster)
-            .inspect_err(log_no_check)
-            .is_err()
-        {
+        if let Err(error) = self.end_recovery(cluster) {
+            log_no_check(&error);
             self.cluster = None;
         }
         tracing::warn!(
@@ -234,8 +234,8 @@ impl<'a> Recovery<'a> {
             restore_epoch = restored.restore_epoch,
             ?missing,
             ?notes,
-            "memory was lost, and is restored as of {time:.0} ({age_seconds} s ago): all later writes to all servers are \
-             lost, and all leases and locks have ended",
+            "memory was lost, and is restored as of {time:.0} ({age_seconds} s ago): all later \
+             writes to all servers are lost, and all leases and locks have ended",
         );
         if poisoned_blocks > 0 {
             tracing::warn!(
@@ -275,7 +275,7 @@ impl<'a> Recovery<'a> {
             }
             chosen => chosen.map_err(|reason| search.explain(reason))?,
         };
-        if let Some(uncertainty) = choice.uncertainty.as_ref().filter(|_| !is_accepted) {
+        if !is_accepted && let Some(uncertainty) = &choice.uncertainty {
             let text = format!(
                 "the restore of lost memory waits for {CONFIRMATION_TIME:?}, because {uncertainty}"
             );
@@ -298,7 +298,8 @@ impl<'a> Recovery<'a> {
         self.publish();
         let Some(reason) = search.list(location) else {
             self.unavailable_places.remove(&name);
-            return self.publish();
+            self.publish();
+            return;
         };
         if before.as_ref() != Some(&reason) {
             tracing::warn!(reason, "the restore of lost memory waits for {name}");

@@ -165,7 +165,8 @@ impl Restore {
         if config.replicas() > 1 {
             chain.reject_poisoned("replicated memory")?;
         }
-        let (meta, poisoned_blocks) = (chain.meta(), chain.poison().blocks());
+        let meta = chain.meta();
+        let poisoned_blocks = chain.poison().blocks();
         let newest_unpoisoned = if poisoned_blocks > 0 {
             find_unpoisoned(&chain)
         } else {
@@ -337,8 +338,8 @@ impl Restore {
         // The servers may have lost their epoch with their memory, while clients still have it. The
         // index is at least as high as every earlier epoch, because each restore adds entries to
         // the log.
-        let may_have_lost_epoch =
-            is_lost || count_with(&statuses, ProblemKind::Restoring) > 0 && !is_same_memory;
+        let was_restoring = count_with(&statuses, ProblemKind::Restoring) > 0;
+        let may_have_lost_epoch = is_lost || (was_restoring && !is_same_memory);
         let restore_epoch = target
             .end(&restore, if may_have_lost_epoch { index } else { 0 })
             .map_err(|error| failed_closed(error.into()))?;
@@ -464,9 +465,9 @@ impl RestoreTarget {
     fn accept_lost_replicas(&mut self, time_limit: Duration) -> Result<(), SnapshotError> {
         let deadline = Instant::now() + time_limit;
         self.zero_until(0)?;
-        self.links
-            .iter_mut()
-            .try_for_each(|link| link.call::<_, ()>(Kind::AcceptLoss, &()))?;
+        for link in &mut self.links {
+            link.call::<_, ()>(Kind::AcceptLoss, &())?;
+        }
         while Instant::now() < deadline {
             let statuses = self.statuses()?;
             let incomplete = [
@@ -516,17 +517,11 @@ impl RestoreTarget {
 
     /// Makes the poisoned blocks lost. Their bytes are written already.
     fn poison(&mut self, restore: &RestoreBegin, poison: &PoisonedBlocks) -> Result<(), Error> {
-        for run in poison.runs() {
-            for part in self
-                .space
-                .check(run.start, run.end - run.start)?
-                .pieces(self.space.k())
-            {
-                for piece in self
-                    .space
-                    .check(part.addr, part.len)?
-                    .pieces(limits::MAX_SPAN)
-                {
+        for range in poison.runs() {
+            let range = self.space.check(range.start, range.end - range.start)?;
+            for part in range.pieces(self.space.k()) {
+                let on_server = self.space.check(part.addr, part.len)?;
+                for piece in on_server.pieces(limits::MAX_SPAN) {
                     let request = RestorePoison {
                         restore: restore.restore,
                         addr: piece.addr,
@@ -536,9 +531,7 @@ impl RestoreTarget {
                 }
             }
         }
-        self.links
-            .iter_mut()
-            .try_for_each(DedicatedConnection::finish)
+        self.finish_all()
     }
 
     /// Opens the memory of the first `closed` servers unchanged, because of `error`. A server that
@@ -578,7 +571,13 @@ impl RestoreTarget {
         };
         std::thread::scope(|scope| {
             let (ready, read) = sync_channel(AHEAD);
-            let ahead = move || runs().try_for_each(|run| ready.send(run));
+            let ahead = move || {
+                for run in runs() {
+                    if ready.send(run).is_err() {
+                        break;
+                    }
+                }
+            };
             match std::thread::Builder::new()
                 .name("restore-read".into())
                 .spawn_scoped(scope, ahead)
@@ -609,9 +608,7 @@ impl RestoreTarget {
             progress(self.done, total);
         }
         self.zero_until(total)?;
-        for link in &mut self.links {
-            link.finish()?;
-        }
+        self.finish_all()?;
         progress(total, total);
         Ok(())
     }
@@ -623,18 +620,21 @@ impl RestoreTarget {
         for link in &mut self.links {
             link.change_nothing()?;
         }
-        self.links
-            .iter_mut()
-            .try_for_each(DedicatedConnection::finish)
+        self.finish_all()
+    }
+
+    /// Waits for the replies to all pipelined requests.
+    fn finish_all(&mut self) -> Result<(), Error> {
+        for link in &mut self.links {
+            link.finish()?;
+        }
+        Ok(())
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
         let start = self.done;
-        for piece in self
-            .space
-            .check(start, bytes.len() as u64)?
-            .pieces(self.space.k())
-        {
+        let range = self.space.check(start, bytes.len() as u64)?;
+        for piece in range.pieces(self.space.k()) {
             let from = (piece.addr - start) as usize;
             self.links[piece.server as usize]
                 .write(piece.addr, &bytes[from..from + piece.len as usize])?;

@@ -199,15 +199,7 @@ impl Object {
         if offset.saturating_add(len as u64) > self.size {
             return Err(ErrorKind::UnexpectedEof.into());
         }
-        let mut copy_from = |(start, bytes): &(u64, Vec<u8>)| {
-            buffer.copy_from_slice(
-                bytes
-                    .get(offset.checked_sub(*start)? as usize..)?
-                    .get(..len)?,
-            );
-            Some(())
-        };
-        if len == 0 || copy_from(&self.ahead.lock()).is_some() {
+        if len == 0 || self.read_buffered(buffer, offset) {
             return Ok(());
         }
         let part = self
@@ -218,5 +210,19 @@ impl Object {
             *self.ahead.lock() = (offset, part.bytes);
         }
         Ok(())
+    }
+
+    /// Fills `buffer` from the read-ahead bytes. Returns false if they do not cover the range.
+    fn read_buffered(&self, buffer: &mut [u8], offset: u64) -> bool {
+        let (start, bytes) = &*self.ahead.lock();
+        let Some(skip) = offset.checked_sub(*start) else {
+            return false;
+        };
+        let rest = bytes.get(skip as usize..).unwrap_or_default();
+        let Some(wanted) = rest.get(..buffer.len()) else {
+            return false;
+        };
+        buffer.copy_from_slice(wanted);
+        true
     }
 }

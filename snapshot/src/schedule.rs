@@ -116,8 +116,8 @@ impl Schedule {
         if let Some(listing) = self.state.lock().listing.clone().filter(is_current) {
             return Ok(listing);
         }
-        let is_settled =
-            changed.is_none_or(|at| !at.elapsed().is_ok_and(|since| since < MTIME_GRANULARITY));
+        let has_just_changed =
+            changed.is_some_and(|at| at.elapsed().is_ok_and(|since| since < MTIME_GRANULARITY));
         let (snapshots, unread) = newest_snapshots(&self.config)?;
         let unreadable = unread.map(|error| error.to_string());
         let listing = Listing {
@@ -126,7 +126,7 @@ impl Schedule {
             read_at: Instant::now(),
             changed,
         };
-        self.state.lock().listing = is_settled.then(|| listing.clone());
+        self.state.lock().listing = (!has_just_changed).then(|| listing.clone());
         Ok(listing)
     }
 
@@ -150,8 +150,9 @@ impl Schedule {
             .into_iter()
             .chain(state.cluster_start.and_then(ObservedTime::age))
             .min();
-        let has_future_timestamp = age.is_none() && state.newest.is_some()
-            || certain.is_none() && state.cluster_start.is_some();
+        let is_snapshot_in_future = age.is_none() && state.newest.is_some();
+        let is_start_in_future = certain.is_none() && state.cluster_start.is_some();
+        let has_future_timestamp = is_snapshot_in_future || is_start_in_future;
         let uptime = self.started.elapsed();
         let unsaved = match state.newest {
             Some(date) if age.is_none() => date.seen_at.elapsed(),
@@ -195,18 +196,19 @@ impl Freshness {
 impl ObservedTime {
     /// `known` if it has this time, and otherwise a date that is seen now.
     fn of(unix_us: i64, known: Option<ObservedTime>) -> ObservedTime {
-        known
-            .filter(|known| known.unix_us == unix_us)
-            .unwrap_or_else(|| {
-                let age_us = Timestamp::now().as_microsecond().saturating_sub(unix_us);
-                let age_then = (age_us > -CLOCK_SKEW_US)
-                    .then(|| Duration::from_micros(age_us.max(0).cast_unsigned()));
-                ObservedTime {
-                    unix_us,
-                    seen_at: Instant::now(),
-                    age_then,
-                }
-            })
+        if let Some(known) = known
+            && known.unix_us == unix_us
+        {
+            return known;
+        }
+        let age_us = Timestamp::now().as_microsecond().saturating_sub(unix_us);
+        let age_then =
+            (age_us > -CLOCK_SKEW_US).then(|| Duration::from_micros(age_us.max(0).cast_unsigned()));
+        ObservedTime {
+            unix_us,
+            seen_at: Instant::now(),
+            age_then,
+        }
     }
 
     fn age(self) -> Option<Duration> {

@@ -181,7 +181,8 @@ impl PeerConnection {
                     return Err(io::Error::new(io::ErrorKind::InvalidData, error));
                 }
             }
-            if self.input.is_mid_frame() && !std::mem::replace(&mut is_timed, true) {
+            if self.input.is_mid_frame() && !is_timed {
+                is_timed = true;
                 self.watch.enter(Phase::Frame);
             }
             match self.input.fill(&mut self.stream)? {
@@ -403,9 +404,10 @@ impl PeerConnection {
     /// Writes within the time limit of the current phase.
     fn write_in_phase(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.unproven_bytes.sent(bytes.len());
-        bytes
-            .chunks(STEP_BYTES)
-            .try_for_each(|step| self.stream.write_all(step))
+        for step in bytes.chunks(STEP_BYTES) {
+            self.stream.write_all(step)?;
+        }
+        Ok(())
     }
 
     fn decode_for<T: DeserializeOwned>(

@@ -213,9 +213,10 @@ impl Snapshotter {
             ..
         } = &*self.shared.service;
         if self.restores_on_loss() && config.replicas() == 1 {
-            let created = master.create(SnapshotRequest::Scheduled, stats, &mut |_| {});
-            let _ =
-                created.and_then(|created| backups.copy(&created, LAST_COPY_TIMEOUT, &mut || true));
+            let Ok(created) = master.create(SnapshotRequest::Scheduled, stats, &mut |_| {}) else {
+                return;
+            };
+            let _ = backups.copy(&created, LAST_COPY_TIMEOUT, &mut || true);
         }
     }
 
@@ -285,14 +286,18 @@ impl SnapshotterContext {
         // Start of the last snapshot of this schedule.
         let mut last: Option<Instant> = None;
         let learn_cluster = || {
-            cluster_id(config, *id)
-                .map(|cluster_id| schedule.set_cluster_id(cluster_id))
-                .is_some()
+            let Some(cluster_id) = cluster_id(config, *id) else {
+                return false;
+            };
+            schedule.set_cluster_id(cluster_id);
+            true
         };
         let mut knows_cluster = learn_cluster();
         self.pause(FIRST_DELAY.min(every));
         while !self.is_stopping() {
-            knows_cluster = knows_cluster || learn_cluster();
+            if !knows_cluster {
+                knows_cluster = learn_cluster();
+            }
             if let Some(status) = higher_priority_status(config, &master.current_config(), *id) {
                 // No later snapshot of this process would replace it.
                 stats.forget_error();
@@ -307,11 +312,12 @@ impl SnapshotterContext {
                 .min(by_last.unwrap_or(every));
             if !due_in.is_zero() {
                 // The id of the cluster may make the snapshot due earlier.
-                self.pause(due_in.min(if knows_cluster {
+                let max_delay = if knows_cluster {
                     MAX_DELAY
                 } else {
                     FIRST_DELAY
-                }));
+                };
+                self.pause(due_in.min(max_delay));
                 continue;
             }
             let began = Instant::now();
@@ -334,10 +340,11 @@ impl SnapshotterContext {
             backups,
             ..
         } = &*self.service;
-        let created = master.create(SnapshotRequest::Scheduled, stats, &mut |_| {});
-        created
-            .map(|created| backups.copy_in_background(&created))
-            .is_ok()
+        let Ok(created) = master.create(SnapshotRequest::Scheduled, stats, &mut |_| {}) else {
+            return false;
+        };
+        backups.copy_in_background(&created);
+        true
     }
 
     /// Checks for lost memory until the process stops. A stop waits for a restore in progress.

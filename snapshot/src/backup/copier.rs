@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{BackupState, Backups};
+use super::{BackupState, Backups, CopyError};
 use crate::file::{
     Chain, CopyObserver, Dir, FileError, Folder, Meta, RECEIPTS_FILE, Receipts, SnapshotState,
 };
@@ -62,20 +62,21 @@ struct Original {
 impl Copier {
     /// Finds the missing copies, so that the first status of the process reports them.
     pub(super) fn new(shared: Arc<Backups>, backup: PathBuf, is_master: bool) -> Copier {
-        let (is_unsaved, compared, failures) = Default::default();
         let copier = Copier {
             shared,
             backup,
             is_master,
-            is_unsaved,
-            compared,
-            failures,
+            is_unsaved: Cell::new(false),
+            compared: RefCell::default(),
+            failures: HashMap::new(),
             removal_denied: None,
         };
         // The first round reports a folder that cannot be read.
         let _ = copier.scan();
         copier.with_state(|state| {
-            state.error = state.missing.first().map(|_| CATCHING_UP.to_owned())
+            if !state.missing.is_empty() {
+                state.error = Some(CATCHING_UP.to_owned());
+            }
         });
         copier
     }
@@ -93,11 +94,8 @@ impl Copier {
                     backoff = Backoff::default();
                     CHECK_INTERVAL
                 }
-                Err(error) => backoff.next_delay(if is_in_outage(&error) {
-                    Backoff::OUTAGE
-                } else {
-                    MAX_RETRY_DELAY
-                }),
+                Err(error) if is_in_outage(&error) => backoff.next_delay(Backoff::OUTAGE),
+                Err(_) => backoff.next_delay(MAX_RETRY_DELAY),
             };
             let mut state = self.shared.state.lock();
             state.busy_since = None;
@@ -123,8 +121,9 @@ impl Copier {
             .inspect_err(|error| self.report(error, &requested))?;
         let has_missing = self.with_state(|state| !state.missing.is_empty());
         let has_unreadable = self.with_state(|state| state.unreadable.is_some());
-        if !has_unreadable && (originals.is_empty() || !(has_work || has_missing || self.is_master))
-        {
+        let should_check_copies = has_work || has_missing || self.is_master;
+        let has_nothing_to_copy = originals.is_empty() || !should_check_copies;
+        if has_nothing_to_copy && !has_unreadable {
             self.report_success(&requested);
             return Ok(());
         }
@@ -133,12 +132,16 @@ impl Copier {
         if !is_alone && !self.with_state(|state| state.has_created_snapshot) {
             return Ok(());
         }
-        self.with_state(|state| state.busy_since = Some(Instant::now()));
-        let folder = self.open_backup(&originals).inspect_err(|error| {
-            self.with_state(|state| state.is_unusable = self.is_master);
-            self.report(error, &requested);
-        })?;
-        self.with_state(|state| state.is_unusable = false);
+        self.shared.state.lock().busy_since = Some(Instant::now());
+        let folder = match self.open_backup(&originals) {
+            Ok(folder) => folder,
+            Err(error) => {
+                self.shared.state.lock().is_unusable = self.is_master;
+                self.report(&error, &requested);
+                return Err(error);
+            }
+        };
+        self.shared.state.lock().is_unusable = false;
         if has_unreadable {
             self.find_unreadable(&folder);
         }
@@ -149,7 +152,9 @@ impl Copier {
         if is_alone && copied.as_ref().is_err_and(|error| !is_in_outage(error)) {
             self.abort_uploads(folder.dir());
         }
-        copied.inspect(|()| self.report_success(&requested))
+        copied?;
+        self.report_success(&requested);
+        Ok(())
     }
 
     /// The complete snapshots of the cluster in the folder, the oldest first. Records the ones
@@ -162,16 +167,17 @@ impl Copier {
             opened => opened?.list()?,
         };
         let mut originals = Vec::new();
-        for entry in entries
-            .into_iter()
-            .filter(|entry| entry.state == SnapshotState::Complete)
-        {
-            let meta = entry.meta.filter(|meta| meta.cluster == config.name());
-            originals.extend(meta.map(|meta| Original {
-                name: meta.name().to_string(),
-                path: entry.path,
-                meta,
-            }));
+        for entry in entries {
+            if entry.state == SnapshotState::Complete
+                && let Some(meta) = entry.meta
+                && meta.cluster == config.name()
+            {
+                originals.push(Original {
+                    name: meta.name().to_string(),
+                    path: entry.path,
+                    meta,
+                });
+            }
         }
         self.reload_receipts();
         self.with_state(|state| {
@@ -274,11 +280,10 @@ impl Copier {
                 Ok(is_new) => {
                     self.failures.remove(&next.name);
                     self.report_copy(&next.name);
-                    if is_new
-                        && originals
-                            .last()
-                            .is_some_and(|newest| newest.name == next.name)
-                    {
+                    let is_newest = originals
+                        .last()
+                        .is_some_and(|newest| newest.name == next.name);
+                    if is_new && is_newest {
                         self.prune(backup, &next.meta);
                     }
                 }
@@ -324,14 +329,15 @@ impl Copier {
                 .filter(|(_, one)| is_wanted(state, &one.name))
                 .min_by_key(rank)
         });
-        let is_listed = |newest: &&Original| backup.has(&newest.name).unwrap_or(false);
-        let to_check = || {
-            originals
-                .last()
-                .filter(|_| self.is_master && tried.is_empty())
-                .filter(is_listed)
-        };
-        wanted.map(|(_, original)| original).or_else(to_check)
+        if let Some((_, original)) = wanted {
+            return Some(original);
+        }
+        if !self.is_master || !tried.is_empty() {
+            return None;
+        }
+        originals
+            .last()
+            .filter(|newest| backup.has(&newest.name).unwrap_or(false))
     }
 
     /// Verifies or makes the copies of a snapshot and its ancestors. Parents come first, so that
@@ -409,36 +415,39 @@ impl Copier {
                 Err(error) if is_in_outage(&error) || self.check_continue().is_err() => return,
                 Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {}
                 Err(error) => {
-                    tracing::warn!(%error, "the parts of an upload stay until the bucket removes them")
+                    tracing::warn!(
+                        %error,
+                        "cannot abort an upload: its parts stay until the bucket removes them"
+                    );
                 }
                 Ok(()) => {}
             }
-            self.update_receipts(|receipts| drop(receipts.uploads.remove(&name)));
+            self.update_receipts(|receipts| {
+                receipts.uploads.remove(&name);
+            });
         }
     }
 
     /// Fails when the process stops.
     fn check_continue(&self) -> io::Result<()> {
-        match self.with_state(|state| state.is_stopped) {
-            true => Err(io::Error::other("the snapshot process was stopped")),
-            false => Ok(()),
+        if self.with_state(|state| state.is_stopped) {
+            return Err(io::Error::other("the snapshot process was stopped"));
         }
+        Ok(())
     }
 
     /// Records a failure. Unless it is an outage, it ends the requests for these snapshots.
     fn report(&self, error: &FileError, names: &[String]) {
-        let text = error.to_string();
-        if self.with_state(|state| {
-            state
-                .error
-                .replace(text.clone())
-                .is_none_or(|last| last != text)
-                && !state.is_stopped
-        }) {
-            tracing::warn!(%error, "a copy to the backup has failed, and will be repeated");
+        let message = error.to_string();
+        let should_log = self.with_state(|state| {
+            let previous = state.error.replace(message.clone());
+            previous.as_ref() != Some(&message) && !state.is_stopped
+        });
+        if should_log {
+            tracing::warn!(%error, "a copy to the backup has failed, and will be retried");
         }
         if !is_in_outage(error) {
-            self.reply(names, &Err(text));
+            self.reply(names, &Err(CopyError::Failed { message }));
         }
     }
 
@@ -460,21 +469,19 @@ impl Copier {
     /// Ends a round without a failure. A request from before it that is still open has lost its
     /// snapshot.
     fn report_success(&self, requested: &[String]) {
-        self.with_state(|state| (state.error, state.is_unusable) = (None, false));
-        self.reply(
-            requested,
-            &Err("the snapshot was removed or damaged before its copy".to_owned()),
-        );
+        self.with_state(|state| {
+            state.error = None;
+            state.is_unusable = false;
+        });
+        self.reply(requested, &Err(CopyError::OriginalGone));
     }
 
-    fn reply(&self, names: &[String], result: &Result<(), String>) {
+    fn reply(&self, names: &[String], result: &Result<(), CopyError>) {
         self.with_state(|state| {
-            for (_, open) in state
-                .requests
-                .iter_mut()
-                .filter(|(name, _)| names.contains(name))
-            {
-                open.get_or_insert_with(|| result.clone());
+            for (name, outcome) in &mut state.requests {
+                if names.contains(name) && outcome.is_none() {
+                    *outcome = Some(result.clone());
+                }
             }
         });
         self.shared.changed.notify_all();
@@ -486,7 +493,7 @@ impl Copier {
         if !self.is_unsaved.get()
             && let Ok(receipts) = self.shared.load_receipts()
         {
-            self.with_state(|state| state.receipts = receipts);
+            self.shared.state.lock().receipts = receipts;
         }
     }
 
@@ -497,11 +504,11 @@ impl Copier {
         if self.is_unsaved.get() || self.with_state(|state| state.receipts != receipts) {
             let dir = Dir::open(&self.shared.config.snapshot().dir);
             let saved = dir.and_then(|dir| receipts.save(&dir, &self.shared.place()));
-            let saved = saved.inspect_err(
-                |error| tracing::warn!(%error, "the record of the copies cannot be saved"),
-            );
+            if let Err(error) = &saved {
+                tracing::warn!(%error, "the record of the copies cannot be saved");
+            }
             self.is_unsaved.set(saved.is_err());
-            self.with_state(|state| state.receipts = receipts);
+            self.shared.state.lock().receipts = receipts;
         }
     }
 
@@ -519,8 +526,7 @@ struct ChainCopy<'a> {
 
 impl CopyObserver for ChainCopy<'_> {
     fn check_continue(&self) -> io::Result<()> {
-        self.copier
-            .with_state(|state| state.last_progress = Some(Instant::now()));
+        self.copier.shared.state.lock().last_progress = Some(Instant::now());
         self.copier.check_continue()
     }
 
@@ -543,9 +549,11 @@ impl CopyObserver for ChainCopy<'_> {
     }
 
     fn on_upload(&self, name: &str, id: Option<&str>) {
-        self.copier.update_receipts(|receipts| match id {
-            Some(id) => drop(receipts.uploads.insert(name.to_owned(), id.to_owned())),
-            None => drop(receipts.uploads.remove(name)),
+        self.copier.update_receipts(|receipts| {
+            match id {
+                Some(id) => receipts.uploads.insert(name.to_owned(), id.to_owned()),
+                None => receipts.uploads.remove(name),
+            };
         });
     }
 }
@@ -568,7 +576,7 @@ fn reconcile(receipts: &mut Receipts, originals: &[Original], listed: &HashSet<S
     let local: HashSet<&String> = originals.iter().map(|original| &original.name).collect();
     receipts
         .verified
-        .retain(|name, _| listed.contains(name) || is_intact && local.contains(name));
+        .retain(|name, _| listed.contains(name) || (is_intact && local.contains(name)));
 }
 
 /// Mount point of the file system on which a folder is, or would be created. None in an object

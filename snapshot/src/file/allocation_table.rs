@@ -324,41 +324,35 @@ impl TableCheck {
             extents,
             ..
         } = allocation;
-        let is = |holds: bool, what: &str| {
+        let require = |holds: bool, what: &str| {
             ensure(holds, FilePart::Allocations, || {
                 format!("the allocation of {size} bytes at {addr} {what}")
             })
         };
-        is(
+        require(
             (1..=*capacity).contains(size),
             "has the size 0, or more than its capacity",
         )?;
-        is(*addr >= self.end, "begins before its predecessor ends")?;
-        is(
+        require(*addr >= self.end, "begins before its predecessor ends")?;
+        require(
             are_extents(extents, *addr, *size, *capacity),
             "has invalid extents",
         )?;
         let first = self.ranges.len();
         for (start, len) in reserved_ranges(*addr, *capacity, extents) {
-            is(
-                start
-                    .checked_add(len)
-                    .is_some_and(|end| end <= self.space_bytes),
-                "exceeds the memory",
-            )?;
+            let fits = start
+                .checked_add(len)
+                .is_some_and(|end| end <= self.space_bytes);
+            require(fits, "exceeds the memory")?;
             self.ranges.push((start, start + len));
         }
-        (_, self.end) = self.ranges[first];
-        is(
-            name.as_ref().is_none_or(|name| is_name(name)),
-            "has an invalid name",
-        )?;
-        is(
-            name.as_ref()
-                .is_none_or(|name| self.names.insert(name.clone())),
-            "has the same name as another one",
-        )?;
-        is(limits::are_labels(&allocation.labels), "has invalid labels")
+        self.end = self.ranges[first].1;
+        if let Some(name) = name {
+            require(is_name(name), "has an invalid name")?;
+            let is_unique = self.names.insert(name.clone());
+            require(is_unique, "has the same name as another one")?;
+        }
+        require(limits::are_labels(&allocation.labels), "has invalid labels")
     }
 
     /// Rejects extents that overlap. Returns the address after the last allocated byte.
@@ -427,7 +421,10 @@ impl SavedAllocation {
             labels.push((key, string(text(u16::from_le_bytes([v0, v1]).into())?)?));
         }
         let extents = <[[U64; 2]]>::ref_from_bytes(rest).ok()?;
-        (head.is_orphan <= 1).then(|| SavedAllocation {
+        if head.is_orphan > 1 {
+            return None;
+        }
+        Some(SavedAllocation {
             addr: head.addr.get(),
             size: head.size.get(),
             capacity: head.capacity.get(),

@@ -84,9 +84,9 @@ impl Chain {
         );
         for (child, parent) in files.iter().zip(&files[1..]) {
             let checked = child.meta().check_parent(parent.meta());
-            checked.map_err(|why| FileError::Chain {
+            checked.map_err(|mismatch| FileError::Chain {
                 path: child.path().to_owned(),
-                why,
+                why: mismatch.to_string(),
             })?;
         }
         Ok(Chain {
@@ -167,7 +167,9 @@ impl Chain {
 
     /// Removes all files from the page cache, because a newer snapshot needs none of them.
     pub fn leave_cache(&self) {
-        self.files.iter().for_each(SnapshotFile::leave_cache);
+        for file in &self.files {
+            file.leave_cache();
+        }
     }
 
     /// Checks the MAC of every file, and returns the results, the newest file first. Without
@@ -281,7 +283,7 @@ impl FolderIndex {
         child
             .meta()
             .check_parent(snapshot.meta())
-            .map_err(chain_error)?;
+            .map_err(|mismatch| chain_error(mismatch.to_string()))?;
         Ok(Some(snapshot))
     }
 

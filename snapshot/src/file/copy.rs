@@ -40,11 +40,11 @@ impl SnapshotFile {
         let name = name.as_str();
         if let Err(damage) = self.verify(&mut |_, _| drop(observer.check_continue())) {
             // A damaged original must not replace a good copy.
-            let verified = self
-                .open_copy(dir)?
-                .map(|copy| copy.verify(&mut |_, _| drop(observer.check_continue())));
-            if verified.map(unless_absent).transpose()?.flatten().is_some() {
-                return Ok(());
+            if let Some(copy) = self.open_copy(dir)? {
+                let verified = copy.verify(&mut |_, _| drop(observer.check_continue()));
+                if unless_absent(verified)?.is_some() {
+                    return Ok(());
+                }
             }
             observer.on_missing_copy(name);
             return Err(damage);

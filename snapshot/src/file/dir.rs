@@ -137,10 +137,10 @@ impl Dir {
 
     /// Makes created, renamed and removed names survive a power failure.
     pub(super) fn sync(&self) -> Result<(), FileError> {
-        self.fd
-            .iter()
-            .try_for_each(calls::sync)
-            .map_err(io_error("sync the folder", &self.path))
+        let Some(fd) = &self.fd else {
+            return Ok(());
+        };
+        calls::sync(fd).map_err(io_error("sync the folder", &self.path))
     }
 
     /// The names in the folder, sorted. Names that are not UTF-8 do not belong to mcomp, and are

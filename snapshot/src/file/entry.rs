@@ -60,14 +60,12 @@ impl SnapshotEntry {
 /// so it is ordered by cluster and position.
 pub(crate) fn arrange(entries: &mut [SnapshotEntry], is_backup: bool) {
     let order = |meta: &Meta| {
-        (
-            if is_backup {
-                meta.cluster_id
-            } else {
-                meta.number
-            },
-            meta.order(),
-        )
+        let primary = if is_backup {
+            meta.cluster_id
+        } else {
+            meta.number
+        };
+        (primary, meta.order())
     };
     entries.sort_by_cached_key(|entry| (entry.meta.as_ref().map(order), entry.name.clone()));
     mark_without_ancestors(entries);
@@ -77,7 +75,9 @@ pub(crate) fn arrange(entries: &mut [SnapshotEntry], is_backup: bool) {
         entry.has_memory |= meta
             .parent
             .is_some_and(|parent| with_memory.contains(&parent.cut));
-        with_memory.extend(entry.has_memory.then_some(meta.cut));
+        if entry.has_memory {
+            with_memory.insert(meta.cut);
+        }
     }
 }
 
@@ -113,8 +113,8 @@ fn missing_ancestor(meta: &Meta, valid: &HashMap<Uuid, Meta>) -> Option<String> 
                 parent.cut
             ));
         };
-        if let Err(why) = child.check_parent(found) {
-            return Some(why);
+        if let Err(mismatch) = child.check_parent(found) {
+            return Some(mismatch.to_string());
         }
         child = found;
     }

@@ -58,8 +58,8 @@ pub enum FileError {
     /// Nothing was written.
     #[error(
         "{path} has poisoned blocks, which were torn or lost ({blocks}, the first at {first:#x}), \
-         and {target} cannot mark them: use a snapshot without marks (`mcomp snapshot ls`), or \
-         accept their older bytes with --accept-loss"
+         and {target} cannot mark them as poisoned: use a snapshot without poisoned blocks \
+         (`mcomp snapshot ls`), or accept their older bytes with --accept-loss"
     )]
     Poisoned {
         /// The file.
@@ -92,7 +92,10 @@ pub enum FileError {
 impl FileError {
     /// Whether the user or the credentials lack a permission.
     pub(crate) fn is_denied(&self) -> bool {
-        matches!(self, FileError::Io { source, .. } if source.kind() == io::ErrorKind::PermissionDenied)
+        matches!(
+            self,
+            FileError::Io { source, .. } if source.kind() == io::ErrorKind::PermissionDenied
+        )
     }
 }
 
@@ -129,7 +132,7 @@ impl fmt::Display for FilePart {
             FilePart::Allocations => f.write_str("allocation table"),
             FilePart::Chunk(address) => write!(f, "chunk at address {address:#x}"),
             FilePart::Table => f.write_str("chunk table"),
-            FilePart::PoisonedBlocks => f.write_str("marks"),
+            FilePart::PoisonedBlocks => f.write_str("list of poisoned blocks"),
             FilePart::Footer => f.write_str("footer"),
             FilePart::Name => f.write_str("name"),
         }

@@ -123,11 +123,8 @@ impl Chain {
 /// Writes the blocks that are not zero.
 fn write_non_zero(file: &File, address: u64, bytes: &[u8]) -> io::Result<()> {
     let mut at = 0;
-    for blocks in bytes
-        .chunks(BLOCK_BYTES as usize)
-        .collect::<Vec<_>>()
-        .chunk_by(|a, b| is_zero(a) == is_zero(b))
-    {
+    let all_blocks: Vec<_> = bytes.chunks(BLOCK_BYTES as usize).collect();
+    for blocks in all_blocks.chunk_by(|a, b| is_zero(a) == is_zero(b)) {
         let end = at + blocks.iter().map(|block| block.len()).sum::<usize>();
         if !is_zero(blocks[0]) {
             calls::write_all_at(file, &bytes[at..end], address + at as u64)?;

@@ -146,12 +146,10 @@ impl Folder {
     pub fn resolve(&self, name_or_path: &str) -> Result<PathBuf, FileError> {
         if !name_or_path.contains('/') && is_snapshot_name(name_or_path) {
             let in_folder = self.dir.path_of(name_or_path);
+            if self.dir.is_remote() && self.dir.has(name_or_path)? {
+                return Ok(in_folder);
+            }
             match in_folder.symlink_metadata() {
-                _ if self.dir.is_remote()
-                    && self.dir.names()?.iter().any(|name| name == name_or_path) =>
-                {
-                    return Ok(in_folder);
-                }
                 Ok(facts) if facts.is_symlink() => return Err(not_a_file(&in_folder, A_LINK)),
                 Ok(_) => return Ok(in_folder),
                 Err(_) => {}
@@ -240,7 +238,9 @@ impl Folder {
         progress: ProgressFn<'_>,
     ) -> Result<Pruned, FileError> {
         let (mut entries, unread) = self.scan()?;
-        unread.map_or(Ok(()), Err)?;
+        if let Some(error) = unread {
+            return Err(error);
+        }
         entries.retain(|entry| {
             entry
                 .meta
@@ -321,9 +321,9 @@ impl Folder {
                 }
                 listed.insert(name.clone());
                 entries.push(self.entry(name, &opened));
-                unread = unread.or(opened
-                    .err()
-                    .filter(|error| matches!(error, FileError::Io { .. })));
+                if let Err(error @ FileError::Io { .. }) = opened {
+                    unread.get_or_insert(error);
+                }
             }
             if gone.len() == gone_before {
                 break;

@@ -305,10 +305,9 @@ fn the_last_snapshot_of_lost_memory_stays_until_a_restore() {
         for number in numbers {
             let mut meta = full(number, 8);
             meta.restore_epoch = restore_epoch;
-            meta.servers
-                .iter_mut()
-                .zip(segments)
-                .for_each(|(server, id)| server.segment = cut(id));
+            for (server, id) in meta.servers.iter_mut().zip(segments) {
+                server.segment = cut(id);
+            }
             self::put(&folder, meta);
         }
         folder.prune("demo", 2).unwrap();
@@ -346,22 +345,25 @@ fn empty_snapshots_do_not_replace_lost_memory() {
         let put = |number: u8, has_memory: bool| {
             let mut meta = full(number, 8);
             meta.restore_epoch = 1;
-            meta.servers
-                .iter_mut()
-                .for_each(|server| server.segment = cut(number));
-            match has_memory {
-                true => drop(self::put(&folder, meta)),
-                false => drop(
-                    SnapshotWriter::create(folder.dir(), meta)
-                        .unwrap()
-                        .finish()
-                        .unwrap(),
-                ),
+            for server in &mut meta.servers {
+                server.segment = cut(number);
+            }
+            if has_memory {
+                self::put(&folder, meta);
+            } else {
+                SnapshotWriter::create(folder.dir(), meta)
+                    .unwrap()
+                    .finish()
+                    .unwrap();
             }
             folder.prune("demo", keep).unwrap();
         };
-        (1..=3).for_each(|number| put(number, true));
-        (4..=9).for_each(|number| put(number, false));
+        for number in 1..=3 {
+            put(number, true);
+        }
+        for number in 4..=9 {
+            put(number, false);
+        }
         let expected: &[u8] = if keep == 1 { &[3, 9] } else { &[1, 3, 8, 9] };
         assert_eq!(remaining(&folder), expected);
         let (entries, mut next) = (folder.list().unwrap(), full(10, 8));
@@ -471,9 +473,10 @@ fn verified_pruning_keeps_the_last_chain_without_damage() {
         2,
         "the damaged one and what builds on it"
     );
-    assert!(
-        matches!(&pruned.broken[0].state, SnapshotState::Broken(why) if why.contains(fourth.name().as_str()))
-    );
+    assert!(matches!(
+        &pruned.broken[0].state,
+        SnapshotState::Broken(why) if why.contains(fourth.name().as_str())
+    ));
 
     // The previous snapshot is damaged too, but not its parent.
     damage(&path(&folder, &third));
@@ -557,7 +560,9 @@ fn a_snapshot_of_a_person_stays_until_a_person_removes_it() {
             ..incremental(2, &first)
         },
     );
-    (3..=6).for_each(|number| drop(put(&folder, full(number, 8))));
+    for number in 3..=6 {
+        put(&folder, full(number, 8));
+    }
     folder.prune("demo", 1).unwrap();
     assert_eq!(
         remaining(&folder),
@@ -578,9 +583,9 @@ fn lost_memory_is_replaced_after_a_week() {
         let mut meta = full(number, 8);
         meta.created_us += day * DAY_US;
         meta.restore_epoch = 1;
-        meta.servers
-            .iter_mut()
-            .for_each(|server| server.segment = cut(segment));
+        for server in &mut meta.servers {
+            server.segment = cut(segment);
+        }
         self::put(&folder, meta);
         folder.prune("demo", 2).unwrap();
         remaining(&folder)
@@ -607,9 +612,9 @@ fn in_timeline(number: u8, timeline: u64, restored: Option<&Meta>) -> Meta {
         restore_epoch: timeline + 1,
         ..full(number, 8)
     };
-    meta.servers
-        .iter_mut()
-        .for_each(|server| server.segment = cut(0xa0 + timeline as u8));
+    for server in &mut meta.servers {
+        server.segment = cut(0xa0 + timeline as u8);
+    }
     let ancestors = restored
         .map(Meta::ancestors_after_restore)
         .unwrap_or_default();
@@ -651,7 +656,9 @@ fn a_wrong_clock_does_not_change_the_order_of_a_backup() {
 fn snapshots_that_a_rollback_has_passed_over_stay() {
     let (_scratch, folder) = scratch();
     let [_, restored, _, _] = [1, 2, 3, 4].map(|number| put(&folder, in_timeline(number, 0, None)));
-    (5..=8).for_each(|number| drop(put(&folder, in_timeline(number, 5, Some(&restored)))));
+    for number in 5..=8 {
+        put(&folder, in_timeline(number, 5, Some(&restored)));
+    }
     folder.prune("demo", 2).unwrap();
     assert_eq!(remaining(&folder), [3, 4, 7, 8]);
     folder
@@ -718,7 +725,9 @@ fn a_denied_removal_keeps_only_its_chain() {
 #[test]
 fn a_listing_without_the_new_copy_removes_nothing() {
     let (_scratch, folder) = scratch();
-    (1..=2).for_each(|number| drop(put(&folder, full(number, 8))));
+    for number in 1..=2 {
+        put(&folder, full(number, 8));
+    }
     assert_eq!(folder.prune_shared(&full(3, 8), 1).unwrap().removed, []);
 }
 

@@ -150,10 +150,9 @@ fn a_chunk_replaced_after_the_mac_check_is_rejected() {
     // Change the bytes without changing their CRC. A CRC is linear, so a multiple of its polynomial
     // can be added.
     let polynomial: [u8; 5] = [0x41, 0x06, 0x71, 0xdb, 0x01];
-    bytes[data.start..data.start + 5]
-        .iter_mut()
-        .zip(polynomial)
-        .for_each(|(byte, bits)| *byte ^= bits);
+    for (byte, bits) in bytes[data.start..data.start + 5].iter_mut().zip(polynomial) {
+        *byte ^= bits;
+    }
     std::fs::write(&path, &bytes).unwrap();
     let error = snapshot
         .read_chunk(i, &mut Decoded::default())

@@ -103,7 +103,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn a_chain_contains_the_memory_of_its_newest_cut(versions in proptest::collection::vec(edits(), 1..6)) {
+    fn a_chain_contains_the_memory_of_its_newest_cut(
+        versions in proptest::collection::vec(edits(), 1..6)
+    ) {
         let folder = tempfile::tempdir().unwrap();
         let dir = Dir::open(folder.path()).unwrap();
         let mut memory = vec![0; (SPACE_BLOCKS * BLOCK_BYTES) as usize];
@@ -118,8 +120,10 @@ proptest! {
                 Some(parent) => incremental(number, parent),
             };
             let is_full = meta.is_full();
-            let block = |b: u64| &memory[(b * BLOCK_BYTES) as usize..((b + 1) * BLOCK_BYTES) as usize];
-            let wanted = |b| if is_full { block(b).iter().any(|byte| *byte != 0) } else { changed.contains(&b) };
+            let block = |b: u64| &memory[(b * BLOCK_BYTES) as usize..][..BLOCK_BYTES as usize];
+            let wanted = |b| {
+                if is_full { block(b).iter().any(|byte| *byte != 0) } else { changed.contains(&b) }
+            };
             let finished = write(&dir, &meta, &memory, wanted);
             check(&finished.path, &memory, &folder.path().join("image"));
             parent = Some(meta);

@@ -105,9 +105,10 @@ impl SnapshotOutput {
 
 impl BackgroundSync {
     fn end(&mut self) -> io::Result<()> {
-        self.0.take().map_or(Ok(()), |thread| {
-            thread.join().expect("syncing does not panic")
-        })
+        match self.0.take() {
+            Some(thread) => thread.join().expect("syncing does not panic"),
+            None => Ok(()),
+        }
     }
 }
 

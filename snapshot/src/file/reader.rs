@@ -197,7 +197,7 @@ impl SnapshotFile {
         }
         let memory = memory.get_or_insert_default();
         decode(entry.codec, stored, entry.length, memory)
-            .map_err(|why| FormatError::new(part, why).read_from(self.path()))
+            .map_err(|error| FormatError::new(part, error.to_string()).read_from(self.path()))
     }
 
     /// Reads and checks every chunk with a few threads. Progress is in bytes of the file.
@@ -455,8 +455,9 @@ impl FooterReader<'_> {
             bytes.resize(entries as usize * entry_bytes, 0);
             self.source.read(part, self.offset, &mut bytes)?;
             self.hasher.update(&bytes);
-            let taken = bytes.chunks_exact(entry_bytes).try_for_each(&mut take);
-            taken.map_err(|fault| fault.read_from(&self.source.path))?;
+            for entry in bytes.chunks_exact(entry_bytes) {
+                take(entry).map_err(|fault| fault.read_from(&self.source.path))?;
+            }
             self.offset += bytes.len() as u64;
             count -= entries;
         }

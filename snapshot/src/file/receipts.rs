@@ -75,8 +75,12 @@ impl Receipts {
             let (name, value) = rest.split_once(' ')?;
             let name = name.parse::<SnapshotName>().ok()?.to_string();
             match kind {
-                "verified" => drop(receipts.verified.insert(name, value.parse().ok()?)),
-                "upload" => drop(receipts.uploads.insert(name, value.to_owned())),
+                "verified" => {
+                    receipts.verified.insert(name, value.parse().ok()?);
+                }
+                "upload" => {
+                    receipts.uploads.insert(name, value.to_owned());
+                }
                 _ => return None,
             }
         }

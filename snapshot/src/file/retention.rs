@@ -70,6 +70,9 @@ impl Retention {
             };
             let obsolete: Vec<SnapshotEntry> =
                 entries.iter().rev().filter(is_obsolete).cloned().collect();
+            if obsolete.is_empty() {
+                return Ok(obsolete);
+            }
             let needed = if self.verifies_all {
                 kept
             } else {
@@ -78,8 +81,7 @@ impl Retention {
             let is_next = |entry: &&mut SnapshotEntry| {
                 is_among(entry, &needed) == Some(true) && !verified.contains(&entry.name)
             };
-            let next = entries.iter_mut().rev().find(is_next);
-            let Some(next) = next.filter(|_| !obsolete.is_empty()) else {
+            let Some(next) = entries.iter_mut().rev().find(is_next) else {
                 return Ok(obsolete);
             };
             match verify(&next.name) {
@@ -172,9 +174,9 @@ fn with_ancestors(tips: Vec<Uuid>, metas: &HashMap<Uuid, Meta>) -> HashSet<Uuid>
     let mut cuts = HashSet::new();
     for tip in tips {
         let mut next = Some(tip);
-        while let Some(meta) = next
-            .filter(|cut| cuts.insert(*cut))
-            .and_then(|cut| metas.get(&cut))
+        while let Some(cut) = next
+            && cuts.insert(cut)
+            && let Some(meta) = metas.get(&cut)
         {
             next = meta.parent.map(|parent| parent.cut);
         }
@@ -236,10 +238,8 @@ fn last_of_each_memory<'a>(
         let mut later = now
             .into_iter()
             .chain(last.iter().filter_map(|later| later.meta.as_ref()));
-        if entry
-            .meta
-            .as_ref()
-            .is_some_and(|meta| !later.any(|later| later.replaces(meta)))
+        if let Some(meta) = &entry.meta
+            && !later.any(|later| later.replaces(meta))
         {
             last.push(entry);
         }

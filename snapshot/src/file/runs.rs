@@ -114,11 +114,11 @@ impl<'a> Runs<'a> {
         let chunk = match known {
             Some((number, chunk)) if number == part.chunk => chunk,
             known => {
-                self.spare.extend(
-                    known
-                        .map(|(_, chunk)| chunk)
-                        .filter(|_| self.spare.len() < MAX_SPARE),
-                );
+                if let Some((_, previous)) = known
+                    && self.spare.len() < MAX_SPARE
+                {
+                    self.spare.push(previous);
+                }
                 let mut chunk = self.free_chunk();
                 let decoded = Arc::get_mut(&mut chunk).expect("the chunk is unused");
                 self.files[part.file].read_chunk(part.chunk, decoded)?;

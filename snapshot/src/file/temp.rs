@@ -123,10 +123,13 @@ pub(super) fn sweep(dir: &Dir) -> Result<Vec<String>, FileError> {
     let unlocked_files = unlocked_files(dir, FlockOperation::NonBlockingLockExclusive)?;
     // If the writer has published the file meanwhile, the temporary name is gone, and nothing is
     // removed.
-    Ok(unlocked_files
-        .filter(|(name, _locked)| dir.remove(name).is_ok())
-        .map(|(name, _)| name)
-        .collect())
+    let mut removed = Vec::new();
+    for (name, _locked) in unlocked_files {
+        if dir.remove(&name).is_ok() {
+            removed.push(name);
+        }
+    }
+    Ok(removed)
 }
 
 /// Removes the temporary files of all writers in this process.
@@ -136,7 +139,9 @@ pub(super) fn abandon(dir: &Dir) -> Result<(), FileError> {
         .names()?
         .into_iter()
         .filter(|name| name.starts_with(&own) && is_temporary(name));
-    names.for_each(|name| drop(dir.remove(&name)));
+    for name in names {
+        let _ = dir.remove(&name);
+    }
     Ok(())
 }
 

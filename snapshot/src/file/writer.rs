@@ -123,9 +123,9 @@ impl SnapshotWriter {
             signer.as_ref().map(Signer::id),
             allocations_bytes,
         ))?;
-        allocations.map_or(Ok(()), |allocations| {
-            allocation_table::write(allocations, put)
-        })?;
+        if let Some(allocations) = allocations {
+            allocation_table::write(allocations, put)?;
+        }
         Ok(SnapshotWriter {
             meta,
             dir: dir.clone(),
@@ -191,8 +191,8 @@ impl SnapshotWriter {
 
     /// Marks blocks as torn or lost. `runs` are addresses of whole blocks. They can come in any
     /// order, and are checked at the end.
-    pub fn poison(&mut self, runs: &[Range<u64>]) {
-        self.poisoned.extend_from_slice(runs);
+    pub fn poison(&mut self, ranges: &[Range<u64>]) {
+        self.poisoned.extend_from_slice(ranges);
     }
 
     /// Writes the footer, syncs the file, gives it its final name, and syncs the folder.

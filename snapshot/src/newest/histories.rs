@@ -1,10 +1,10 @@
 //! Random histories of power losses, absent masters, outages and lies of the store, lost disks and
 //! wrong clocks.
 //!
-//! The choice, the patience, the records and the retention are those of the product. Files are
+//! The choice, its confirmation, the records and the retention are the product code. Files are
 //! entries in lists. The oracle knows the true order of all snapshots, and checks after each step:
 //! - the memory comes back from the newest complete snapshot that exists anywhere;
-//! - it stays closed only with a reason, and no longer than the faults and the doubt last;
+//! - it stays closed only with a reason, and no longer than the faults and the confirmation last;
 //! - pruning never takes that snapshot, and removes only true ancestors of a valid file in the same
 //!   place.
 
@@ -24,8 +24,8 @@ const STEPS: usize = 24;
 const CLUSTER_ID: u64 = 7;
 /// Places 0 to 2 are the folders of the snapshot processes.
 const STORE: usize = 3;
-/// Time between two attempts of a recovery. A lie is shorter than [`CONFIRMATION_TIME`], and an outage may
-/// be longer.
+/// Time between two attempts of a recovery. A lie is shorter than [`CONFIRMATION_TIME`], and an
+/// outage may be longer.
 const POLL: Duration = Duration::from_secs(15);
 const MAX_LIE_POLLS: u32 = 4;
 const MAX_OUTAGE_POLLS: u32 = 8;
@@ -97,6 +97,8 @@ struct World<'a> {
     previous: Option<usize>,
 }
 
+// The oracle is an invariant check, whose message only a failing test prints.
+// ast-grep-ignore: string-error
 type Verdict = Result<(), String>;
 
 fn run(seed: u64, mutant: Option<Mutant>, tally: &mut Tally) -> Verdict {
@@ -138,7 +140,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// A fault is followed by at least one poll without it, so no lie lasts for [`CONFIRMATION_TIME`].
+    /// A fault is followed by at least one poll without it, so no lie lasts for
+    /// [`CONFIRMATION_TIME`].
     fn change_faults(&mut self, may_begin: bool) {
         for place in 0..=STORE {
             let files = if self.random.bool() {
@@ -338,12 +341,9 @@ impl World<'_> {
     fn damage_a_file(&mut self) {
         let files = &mut self.places[self.random.usize(0..=STORE)];
         let age = self.random.usize(0..2);
-        files
-            .iter_mut()
-            .rev()
-            .skip(age)
-            .take(1)
-            .for_each(|file| file.is_damaged = true);
+        if let Some(file) = files.iter_mut().rev().nth(age) {
+            file.is_damaged = true;
+        }
     }
 
     fn roll_back_by_hand(&mut self) {
@@ -453,8 +453,8 @@ impl World<'_> {
         let entry = |file: &File| {
             let entry = self.snapshots[file.serial].entry.clone();
             match self.fault(place) {
-                Some(Fault::Omits(files)) if files >> file.serial & 1 == 1 => None,
-                Some(Fault::GarblesHeaders(files)) if files >> file.serial & 1 == 1 => {
+                Some(Fault::Omits(files)) if (files >> file.serial) & 1 == 1 => None,
+                Some(Fault::GarblesHeaders(files)) if (files >> file.serial) & 1 == 1 => {
                     Some(SnapshotEntry {
                         meta: None,
                         state: SnapshotState::Broken(String::new()),
@@ -482,7 +482,7 @@ impl World<'_> {
                 path: name.into(),
                 source: io::ErrorKind::TimedOut.into(),
             }),
-            Some(Fault::Garbles(files)) if files >> serial & 1 == 1 => Err(bad()),
+            Some(Fault::Garbles(files)) if (files >> serial) & 1 == 1 => Err(bad()),
             _ => self
                 .has_valid(place, serial)
                 .then_some(serial)

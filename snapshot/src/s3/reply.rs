@@ -146,7 +146,7 @@ impl ListPage {
             _ => {}
         });
         if root != Some("ListBucketResult") || keys.len() != objects {
-            return Err(StoreError::invalid_reply("it is no complete listing"));
+            return Err(StoreError::invalid_reply("it is not a complete listing"));
         }
         let can_continue = match next_token.as_deref() {
             Some(next) => next.len() <= MAX_TOKEN_BYTES && Some(next) != token,
@@ -182,14 +182,12 @@ impl ObjectPart {
     ) -> Result<ObjectPart, StoreError> {
         let invalid = || StoreError::invalid_reply("it does not have the requested bytes");
         let (start, object_bytes) = match reply.status() {
-            StatusCode::RANGE_NOT_SATISFIABLE if range.start == 0 => {
-                return size
-                    .is_none()
-                    .then_some(ObjectPart {
-                        bytes: Vec::new(),
-                        object_bytes: 0,
-                    })
-                    .ok_or_else(invalid);
+            // Only an empty object has no byte at offset 0.
+            StatusCode::RANGE_NOT_SATISFIABLE if range.start == 0 && size.is_none() => {
+                return Ok(ObjectPart {
+                    bytes: Vec::new(),
+                    object_bytes: 0,
+                });
             }
             StatusCode::PARTIAL_CONTENT => content_range(&reply).ok_or_else(invalid)?,
             StatusCode::OK if is_whole_object(&reply) => (0, reply.body().len() as u64),

@@ -6,6 +6,7 @@
 
 use std::io::ErrorKind;
 use std::ops::Range;
+use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Arc, LazyLock};
@@ -58,7 +59,7 @@ static AGENT: LazyLock<Agent> = LazyLock::new(|| {
 #[derive(Debug)]
 pub(crate) struct Store {
     /// The error is that of `$AWS_ENDPOINT_URL`.
-    endpoint: Result<StoreEndpoint, String>,
+    endpoint: Result<StoreEndpoint, <StoreEndpoint as FromStr>::Err>,
     region: String,
     /// Taken alone, for a string copy.
     retries: Mutex<RetryState>,
@@ -68,7 +69,8 @@ pub(crate) struct Store {
 #[derive(Debug, Default)]
 struct RetryState {
     is_stopped: bool,
-    /// Error of a request that has been failing for more than [`TRANSIENT_FAILURE_TIME`], and is still repeated.
+    /// The latest error of a request that has been failing for longer than
+    /// [`TRANSIENT_FAILURE_TIME`] and is still being retried.
     ongoing_failure: Option<String>,
 }
 
@@ -124,13 +126,12 @@ impl Store {
         let region = region
             .or_else(|| variable("AWS_REGION"))
             .unwrap_or_else(|| "us-east-1".to_owned());
-        let of_variables = || {
-            let url = variable("AWS_ENDPOINT_URL")
-                .unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-            url.parse()
-                .map_err(|error| format!("$AWS_ENDPOINT_URL {error}"))
+        let endpoint = match endpoint {
+            Some(endpoint) => Ok(endpoint),
+            None => variable("AWS_ENDPOINT_URL")
+                .unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"))
+                .parse(),
         };
-        let endpoint = endpoint.map_or_else(of_variables, Ok);
         Arc::new(Store {
             endpoint,
             region,
@@ -165,9 +166,9 @@ impl Store {
         policy: RetryPolicy,
         parse: impl Fn(Reply) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let endpoint = self.endpoint.as_ref().map_err(|text| StoreError {
+        let endpoint = self.endpoint.as_ref().map_err(|error| StoreError {
             cause: Cause::Rejected,
-            text: text.clone(),
+            text: format!("$AWS_ENDPOINT_URL {error}"),
         })?;
         let policy = if WAITS_OUT_OUTAGES.load(Ordering::Relaxed) {
             RetryPolicy::Transfer
@@ -187,8 +188,9 @@ impl Store {
             let result = attempt();
             if let Err(error) = &result
                 && (TRANSIENT_FAILURE_TIME..policy.limit(error.cause)).contains(&began.elapsed())
-                && !std::mem::replace(&mut has_warned, true)
+                && !has_warned
             {
+                has_warned = true;
                 tracing::warn!(%error, "waiting for the object store");
             }
             let mut retries = self.retries.lock();
@@ -242,7 +244,7 @@ impl Store {
                 Err(_) => {
                     return Err(no_reply(
                         Cause::Rejected,
-                        "the request was given up".to_owned(),
+                        "the request was abandoned".to_owned(),
                     ));
                 }
             }

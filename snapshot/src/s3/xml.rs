@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn a_field_is_unescaped() {
-        let body = b"\n <?xml version='1.0'?>\n<a xmlns='n'><c><b>no</b></c><b>x&amp;&#34;<![CDATA[<]]></b><d/></a>\n";
+        let body = b"\n <?xml version='1.0'?>\n<a xmlns='n'><c><b>no</b></c>\
+                     <b>x&amp;&#34;<![CDATA[<]]></b><d/></a>\n";
         assert_eq!(field(body, "a", "b").as_deref(), Some("x&\"<"));
         assert_eq!(field(body, "other", "b"), None);
     }

@@ -223,13 +223,22 @@ impl Decoded {
     }
 }
 
+/// Why the stored bytes of a chunk do not decode to its memory.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DecodeError {
+    #[error("zstd does not decode it into {length} bytes: {source}")]
+    Zstd { length: u32, source: std::io::Error },
+    #[error("it decodes to {decoded} bytes instead of {length}")]
+    WrongLength { decoded: usize, length: u32 },
+}
+
 /// Decodes `stored` into `memory`, which gets `length` bytes. The lengths were checked before.
 pub(crate) fn decode(
     codec: Codec,
     stored: &[u8],
     length: u32,
     memory: &mut Vec<u8>,
-) -> Result<(), String> {
+) -> Result<(), DecodeError> {
     match codec {
         Codec::Raw => stored.clone_into(memory),
         Codec::Zero => {
@@ -239,17 +248,17 @@ pub(crate) fn decode(
         Codec::Zstd => {
             memory.resize(length as usize, 0);
             let decoded = zstd::bulk::decompress_to_buffer(stored, memory.as_mut_slice())
-                .map_err(|error| format!("zstd does not decode it into {length} bytes: {error}"))?;
+                .map_err(|source| DecodeError::Zstd { length, source })?;
             memory.truncate(decoded);
         }
     }
     if memory.len() == length as usize {
         return Ok(());
     }
-    Err(format!(
-        "it decodes to {} bytes instead of {length}",
-        memory.len()
-    ))
+    Err(DecodeError::WrongLength {
+        decoded: memory.len(),
+        length,
+    })
 }
 
 fn check_range(address: u64, length: u32) -> Result<(), FormatError> {

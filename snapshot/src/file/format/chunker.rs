@@ -169,7 +169,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn chunks_contain_all_wanted_blocks(flags in proptest::collection::vec(prop::bool::weighted(0.15), 0..2000)) {
+        fn chunks_contain_all_wanted_blocks(
+            flags in proptest::collection::vec(prop::bool::weighted(0.15), 0..2000)
+        ) {
             let mut chunker = Chunker::new();
             let mut found = Vec::new();
             for (block, wanted) in flags.iter().enumerate() {
@@ -180,7 +182,8 @@ mod tests {
             }
             found.extend(chunker.finish());
 
-            let wanted: Vec<u64> = (0..flags.len()).filter(|b| flags[*b]).map(|b| b as u64).collect();
+            let wanted: Vec<u64> =
+                (0..flags.len()).filter(|b| flags[*b]).map(|b| b as u64).collect();
             prop_assert_eq!(&found, &chunk_runs(wanted.iter().copied()).collect::<Vec<_>>());
             for range in &found {
                 let end = range.first + range.blocks;

@@ -75,17 +75,16 @@ impl ChunkEntry {
             .ok()
             .map(blake3::Hash::from_bytes);
         let address = raw.address.get();
-        let codec = Codec::from_number(raw.codec)
-            .filter(|_| raw.reserved == [0; 3])
-            .ok_or_else(|| {
-                FormatError::new(
-                    FilePart::Table,
-                    format!(
-                        "codec {} {:?} at {address:#x} is unknown",
-                        raw.codec, raw.reserved
-                    ),
-                )
-            })?;
+        let codec = match Codec::from_number(raw.codec) {
+            Some(codec) if raw.reserved == [0; 3] => codec,
+            _ => {
+                let why = format!(
+                    "codec {} {:?} at {address:#x} is unknown",
+                    raw.codec, raw.reserved
+                );
+                return Err(FormatError::new(FilePart::Table, why));
+            }
+        };
         let length = raw.length.get();
         let stored = raw.stored.get();
         check_shape(address, length, stored, codec)?;
@@ -129,9 +128,9 @@ impl ChunkTable {
             entries: Vec::with_capacity(entries.len()),
             space_bytes,
         };
-        entries
-            .into_iter()
-            .try_for_each(|entry| table.push(entry))?;
+        for entry in entries {
+            table.push(entry)?;
+        }
         Ok(table)
     }
 

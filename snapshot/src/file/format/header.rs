@@ -150,18 +150,17 @@ fn encode_header(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>
     let mut header = HeaderBytes::new_zeroed();
     header.magic = MAGIC;
     header.version = U32::new(VERSION);
-    let flags = [
-        (key.is_some(), FLAG_SIGNED),
-        (allocations_bytes.is_some(), FLAG_ALLOCATIONS),
-        (meta.is_scheduled, FLAG_SCHEDULED),
-    ];
-    header.flags = U32::new(
-        flags
-            .iter()
-            .filter(|(is_set, _)| *is_set)
-            .map(|(_, flag)| flag)
-            .sum(),
-    );
+    let mut flags = 0;
+    if key.is_some() {
+        flags |= FLAG_SIGNED;
+    }
+    if allocations_bytes.is_some() {
+        flags |= FLAG_ALLOCATIONS;
+    }
+    if meta.is_scheduled {
+        flags |= FLAG_SCHEDULED;
+    }
+    header.flags = U32::new(flags);
     header.key = key.unwrap_or_default();
     header.allocations_bytes = U64::new(allocations_bytes.unwrap_or(0));
     header.header_bytes = U32::new(HEADER_BYTES as u32);

@@ -124,12 +124,11 @@ impl Mac {
         meta: &Meta,
         keys: Option<&FileKeys>,
     ) -> Mac {
-        let (Some(signature), Some(keys)) = (signature, keys) else {
-            return if signature.is_some() {
-                Mac::NotChecked
-            } else {
-                Mac::None
-            };
+        let Some(signature) = signature else {
+            return Mac::None;
+        };
+        let Some(keys) = keys else {
+            return Mac::NotChecked;
         };
         match keys.named(&signature.key, meta) {
             None => Mac::UnknownKey,

@@ -93,6 +93,39 @@ pub struct ServerRecord {
     pub cut_epoch: u64,
 }
 
+/// Why a snapshot cannot be the parent of an incremental snapshot.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ParentMismatch {
+    #[error("its parent is {claimed:?}, not cut {cut} of epoch {epoch}")]
+    Cut {
+        claimed: Option<(Uuid, u64)>,
+        cut: Uuid,
+        epoch: u64,
+    },
+    #[error("it is of cluster {child:?}, its parent of {parent:?}")]
+    Cluster { child: String, parent: String },
+    #[error("it has {n} servers of {k} bytes, its parent {parent_n} of {parent_k}")]
+    Size {
+        n: usize,
+        k: u64,
+        parent_n: usize,
+        parent_k: u64,
+    },
+    #[error("server {server} has segment {child}, in the parent {parent}")]
+    Segment {
+        server: usize,
+        child: Uuid,
+        parent: Uuid,
+    },
+    #[error("server {server} has the changes of epochs {from} to {to}, its parent's cut is {cut}")]
+    Epochs {
+        server: usize,
+        from: u64,
+        to: u64,
+        cut: u64,
+    },
+}
+
 /// Restore epoch of memory that was never restored.
 const FIRST_RESTORE_EPOCH: u64 = 1;
 
@@ -187,38 +220,40 @@ impl Meta {
             format!("it has {ancestors} ancestors")
         })?;
         self.check_cut()?;
-        self.servers
-            .iter()
-            .enumerate()
-            .try_for_each(|(id, server)| self.check_server(id, server))
+        for (id, server) in self.servers.iter().enumerate() {
+            self.check_server(id, server)?;
+        }
+        Ok(())
     }
 
     /// Fails with the reason if `parent` cannot be the parent of this snapshot.
-    pub(crate) fn check_parent(&self, parent: &Meta) -> Result<(), String> {
+    pub(crate) fn check_parent(&self, parent: &Meta) -> Result<(), ParentMismatch> {
         let claimed = self.parent.map(|p| (p.cut, p.epoch));
         if claimed != Some((parent.cut, parent.cut_epoch)) {
-            return Err(format!(
-                "its parent is {claimed:?}, not cut {} of epoch {}",
-                parent.cut, parent.cut_epoch
-            ));
+            return Err(ParentMismatch::Cut {
+                claimed,
+                cut: parent.cut,
+                epoch: parent.cut_epoch,
+            });
         }
         if self.cluster != parent.cluster {
-            return Err(format!(
-                "it is of cluster {:?}, its parent of {:?}",
-                self.cluster, parent.cluster
-            ));
+            return Err(ParentMismatch::Cluster {
+                child: self.cluster.clone(),
+                parent: parent.cluster.clone(),
+            });
         }
         if (self.n(), self.k_bytes) != (parent.n(), parent.k_bytes) {
-            return Err(format!(
-                "it has {} servers of {} bytes, its parent {} of {}",
-                self.n(),
-                self.k_bytes,
-                parent.n(),
-                parent.k_bytes
-            ));
+            return Err(ParentMismatch::Size {
+                n: self.n(),
+                k: self.k_bytes,
+                parent_n: parent.n(),
+                parent_k: parent.k_bytes,
+            });
         }
-        let mut pairs = self.servers.iter().zip(&parent.servers).enumerate();
-        pairs.try_for_each(|(id, (mine, theirs))| check_server_parent(id, mine, theirs))
+        for (id, (mine, theirs)) in self.servers.iter().zip(&parent.servers).enumerate() {
+            check_server_parent(id, mine, theirs)?;
+        }
+        Ok(())
     }
 
     fn checked_space_bytes(&self) -> Option<u64> {
@@ -307,18 +342,21 @@ fn check_server_parent(
     id: usize,
     child: &ServerRecord,
     parent: &ServerRecord,
-) -> Result<(), String> {
+) -> Result<(), ParentMismatch> {
     if child.segment != parent.segment {
-        return Err(format!(
-            "server {id} has segment {}, in the parent {}",
-            child.segment, parent.segment
-        ));
+        return Err(ParentMismatch::Segment {
+            server: id,
+            child: child.segment,
+            parent: parent.segment,
+        });
     }
     if child.change_from_epoch > parent.cut_epoch || child.cut_epoch < parent.cut_epoch {
-        return Err(format!(
-            "server {id} has the changes of epochs {} to {}, its parent's cut is {}",
-            child.change_from_epoch, child.cut_epoch, parent.cut_epoch
-        ));
+        return Err(ParentMismatch::Epochs {
+            server: id,
+            from: child.change_from_epoch,
+            to: child.cut_epoch,
+            cut: parent.cut_epoch,
+        });
     }
     Ok(())
 }

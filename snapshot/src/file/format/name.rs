@@ -82,10 +82,8 @@ fn is_name(text: &str) -> bool {
     let Some(stem) = text.strip_suffix(SUFFIX) else {
         return false;
     };
-    let mut parts = stem.rsplitn(4, '-');
-    let (Some(cut), Some(kind), Some(time), Some(cluster)) =
-        (parts.next(), parts.next(), parts.next(), parts.next())
-    else {
+    let parts: Vec<&str> = stem.rsplitn(4, '-').collect();
+    let [cut, kind, time, cluster] = parts[..] else {
         return false;
     };
     is_cut(cut) && matches!(kind, "full" | "incr") && is_time(time) && is_cluster(cluster)

@@ -1,26 +1,27 @@
-//! The allocation table of a cut. A name in it has the bytes that it had at the cut. Every other
-//! name of that instant is reported as missing.
+//! Reconstructs the allocation table as it was at a snapshot's cut. Every named allocation in the
+//! resulting table has the bytes it held at the cut; any other name that existed then is reported
+//! as missing.
 //!
-//! A cut does not wait for the metadata, and commands continue while the table is read. So the
-//! servers note their positions in the log during the cut, and keep the recent changes of
-//! allocations. The master reads the table, and undoes the changes since the cut. For example:
+//! The cut doesn't pause the metadata's Raft log, and commands continue while we read the table. So
+//! the servers note their log positions during the cut and retain recent allocation changes. The
+//! master reads the current table and undoes the changes made since the cut. For example:
 //!
-//! | entry | command | the snapshot has |
+//! | entry | command | the snapshot contains |
 //! |---|---|---|
 //! | 7 | publish `a` | `a` |
-//! | 8 | allocate `b` on a server that has zeroed up to entry 7 | `b` missing: its memory has the bytes of an earlier owner |
-//! | | *the last server switches, and has applied entry 8* | |
-//! | 9 | replace `c` | `c` missing: a write in the snapshot may have come before or after this entry |
-//! | | *the last server releases, and has applied entry 9* | |
+//! | 8 | allocate `b` on a server that has zeroed memory up to entry 7 | `b` is missing, because its memory still holds a previous owner's bytes |
+//! | | *the last server switches epochs, having applied entry 8* | |
+//! | 9 | replace `c` | `c` is missing, because a write in the snapshot could have come before or after this entry |
+//! | | *the last server releases its replies, having applied entry 9* | |
 //! | 10 | replace `a`, whose new bytes were half written at the cut | `a` as of entry 7 |
 //! | 11 | allocate `d` in the old memory of `a` | no `d` |
 //!
-//! The entries 8 to 9 are the *window* of this cut: the table of the cut is the one after some
-//! entry of the window. An allocation is saved if it is the same in the whole window, and its
-//! memory was zeroed before the switch.
+//! Entries 8 to 9 are the *window* of this cut: we know that the cut happened right after one of
+//! them, but not which. We therefore save an allocation only if it is unchanged throughout the
+//! window and its memory was zeroed before the switch.
 //!
-//! Leaves out: a window of one entry for every cut. That needs another round of messages while
-//! writers wait.
+//! Narrowing every window to a single entry would take another round of messages while writers are
+//! blocked, so we don't.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,21 +30,24 @@ use mcomp_wire::meta::{Allocation, AllocationChange, Owner};
 
 use crate::file::{MissingAllocation, SavedTable};
 
-/// Position of a cut in the log of the metadata.
+/// The range of metadata log entries within which a snapshot's cut happened.
 #[derive(Clone, Debug)]
 pub(crate) struct LogWindow {
-    /// An entry that was committed before the cut ended.
+    /// The index of an entry that was committed before the cut completed.
     pub(crate) first: u64,
-    /// No later entry had a reply, or an effect on the memory, before the cut.
+    /// An upper bound: no entry after this index was acknowledged or affected memory before the
+    /// cut.
     pub(crate) last: u64,
-    /// For each home server: an entry up to which its memory was zeroed before the cut.
+    /// For each server, the log index up to which it had zeroed the memory of new allocations
+    /// before the cut.
     pub(crate) ready: Vec<u64>,
-    /// Bytes of each server.
+    /// Size of each server's share of the address space, in bytes.
     pub(crate) k: u64,
 }
 
 impl LogWindow {
-    /// The table of the cut, from the history since the first entry.
+    /// Reconstructs the allocation table at the cut. `history` holds the current table and all
+    /// changes since the start of the window, which we undo from newest to oldest.
     pub(crate) fn table(&self, history: AllocationHistory) -> SavedTable {
         let by_address = history
             .allocations
@@ -80,6 +84,7 @@ impl LogWindow {
         }
     }
 
+    /// Whether every server that holds part of the allocation had zeroed that part before the cut.
     fn is_ready(&self, allocation: &Allocation) -> bool {
         let is_zeroed = |home: u32| {
             self.ready
@@ -90,8 +95,8 @@ impl LogWindow {
     }
 }
 
-/// The fields that decide which bytes a name has, and what they mean. A change of the owner leaves
-/// them alone.
+/// The fields that determine an allocation's contents and their meaning. The owner is left out,
+/// because a change of ownership doesn't affect the saved bytes.
 fn identity(allocation: &Allocation) -> (u64, u64, Option<&str>, &[(String, String)]) {
     (
         allocation.generation,
@@ -101,8 +106,8 @@ fn identity(allocation: &Allocation) -> (u64, u64, Option<&str>, &[(String, Stri
     )
 }
 
-/// The entry of a missing allocation in the table. An orphan without a name is of no use after a
-/// restore.
+/// Describes an allocation that the snapshot had to leave out. Returns `None` for an unnamed
+/// allocation that would have no owner after a restore, since nobody would miss it.
 fn as_missing(allocation: Allocation) -> Option<MissingAllocation> {
     let is_orphan = allocation.owner_after_restore() == Owner::Orphaned;
     match allocation.name {

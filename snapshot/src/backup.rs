@@ -1,18 +1,18 @@
-//! Copies of snapshots in `snapshot.backup`.
+//! Copies snapshots to the backup, the second folder or object store named by `snapshot.backup`.
 //!
-//! The goal is a state: each complete snapshot in the folder of this machine has a verified copy.
-//! One thread works towards it (`backup/copier.rs`), whichever process made the snapshot, and
-//! however long ago. This file has the state that the thread shares with the others.
+//! This works as a reconciliation loop. The desired state is that every complete snapshot in the
+//! local folder has a verified copy, no matter which process made it or when. A single thread works
+//! towards that state (`backup/copier.rs`), and this file holds the state it shares with other
+//! threads.
 //!
-//! Promises:
-//! - A slow or failing backup never delays a snapshot, and delays a stop by at most
+//! - A slow or failing backup never delays a snapshot, and delays shutdown by at most
 //!   [`STOP_TIMEOUT`].
-//! - A copy counts when it was read back (`file/copy.rs`). The record of that survives restarts
-//!   (`file/receipts.rs`).
-//! - A missing copy is reported until it exists, or its snapshot is removed.
+//! - A copy counts only once it has been read back and compared (`file/copy.rs`). We record this in
+//!   a *receipt*, which survives restarts (`file/receipts.rs`).
+//! - A missing copy is reported until the copy exists or the original is removed.
 //!
-//! Leaves out: reading old copies again, apart from the chain of a new manual snapshot, and that of
-//! the newest one after a start and once a day.
+//! We don't scrub old copies. The only copies that get read again are the chain of a new manual
+//! snapshot, and the chain of the newest snapshot at startup and once a day.
 
 mod copier;
 
@@ -35,28 +35,31 @@ use crate::s3::{Store, is_in_object_store};
 use crate::stats::MAX_WAITING;
 use copier::Copier;
 
-/// Time without progress for which a request waits for its copy during an outage.
+/// How long a snapshot request keeps waiting for its backup copy when the copy makes no progress.
 pub(crate) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(180);
-/// Time in which a stopped copy can remove its unfinished file.
+/// How long shutdown waits for the copier thread to remove its unfinished file and exit.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Interval at which a waiting request is asked whether it still waits.
+/// How often we check whether the client that is waiting for a copy is still there.
 const WAIT_INTERVAL: Duration = Duration::from_secs(1);
-/// Time without a step after which a copy is reported.
+/// A copy that makes no progress for this long is reported as stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of missing copies that are counted while the thread hangs.
+/// Caps the list of missing copies, which would otherwise grow with every new snapshot while the
+/// copier thread is stuck.
 const MAX_MISSING: usize = 1000;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
-/// A date that is this far ahead comes from a wrong clock.
+/// We attribute a timestamp to a wrong clock if it is more than this many microseconds in the
+/// future.
 const FUTURE_US: i64 = 600 * 1_000_000;
 
-/// The copies that one snapshot process makes.
+/// Manages the backup copies of one snapshot process.
 #[derive(Debug)]
 pub(crate) struct Backups {
     config: Config,
     store: Arc<Store>,
-    /// Taken alone, for a copy of names.
+    /// Held only briefly, and never together with another lock.
     state: Mutex<BackupState>,
-    /// Signalled when there is new work, a result for a request, or a stop.
+    /// Signalled when there is new work, a waiting request has its result, or the process is
+    /// stopping.
     changed: Condvar,
 }
 
@@ -64,25 +67,27 @@ pub(crate) struct Backups {
 struct BackupState {
     is_stopped: bool,
     has_thread: bool,
-    /// Whether this process has made a snapshot at all, and since the last round began.
+    /// Whether this process has created any snapshot since it started.
     has_created_snapshot: bool,
+    /// Whether a snapshot was created since the copier thread began its last round.
     has_work: bool,
     receipts: Receipts,
-    /// The snapshots without a verified copy: the name of the copy, and the path of the original.
+    /// The snapshots that lack a verified copy, as (name in the backup, local path).
     missing: Vec<(String, PathBuf)>,
-    /// Reason why a copy is missing or the backup cannot be used. None while the first attempts are
-    /// in progress.
+    /// Why a copy is missing or the backup is unusable. `None` while the first attempt is still
+    /// running.
     error: Option<String>,
-    /// Whether the error is one of the backup as a whole.
+    /// Whether `error` affects the whole backup rather than a single copy.
     is_unusable: bool,
-    /// Error of a file in the backup that cannot be read, and has stopped the removal of old
-    /// copies.
+    /// The error from an unreadable file in the backup. Such a file prevents pruning of old copies.
     unreadable: Option<String>,
-    /// Time of the last step of a copy.
+    /// When a copy last made progress.
     last_progress: Option<Instant>,
-    /// Start of the present round, or the time of its last verified copy. None between rounds.
+    /// When the copier thread began its current round of copying, or last verified a copy in that
+    /// round. `None` while it is idle.
     busy_since: Option<Instant>,
-    /// The snapshots for whose copy a request waits, with the result.
+    /// The names of the snapshots whose copy a client is waiting for. The copier thread fills in
+    /// the result.
     requests: HashMap<String, Option<Result<(), CopyError>>>,
 }
 
@@ -102,8 +107,8 @@ enum CopyError {
 }
 
 impl Backups {
-    /// Makes the store of mcomp.cfg that of this process, and starts the thread if there is a
-    /// backup.
+    /// Installs the configured object store for the whole process, and starts the copier thread if
+    /// a backup is configured.
     pub(crate) fn start(config: Config, id: u32) -> io::Result<Arc<Backups>> {
         let store = Store::install(config.snapshot());
         let backups = Arc::new(Backups {
@@ -126,8 +131,8 @@ impl Backups {
         Ok(backups)
     }
 
-    /// Aborts the copy in progress, and all waits for the object store. A thread that hangs in a
-    /// file server is left behind.
+    /// Aborts the copy in progress and all retries against the object store. If the copier thread
+    /// is stuck, for example on an unresponsive file server, we abandon it after a timeout.
     pub(crate) fn stop(&self) {
         self.store.stop();
         let mut state = self.state.lock();
@@ -137,10 +142,11 @@ impl Backups {
             .wait_while_for(&mut state, |state| state.has_thread, STOP_TIMEOUT);
     }
 
-    /// Tells the thread that this process has made a snapshot.
+    /// Tells the copier thread about a new snapshot, without waiting for the copy.
     pub(crate) fn copy_in_background(&self, created: &SnapshotCreated) {
         let mut state = self.state.lock();
-        // The thread may hang, so the copy counts as missing from now on.
+        // Report the copy as missing right away, because the copier thread might be stuck and never
+        // notice the new file.
         if state.has_thread && state.missing.iter().all(|(name, _)| *name != created.name) {
             let excess = state.missing.len().saturating_sub(MAX_MISSING);
             state.missing.drain(..excess);
@@ -153,9 +159,11 @@ impl Backups {
         self.changed.notify_all();
     }
 
-    /// Waits for the copy of a new snapshot, if there is a backup. The wait ends with a failure
-    /// that is no outage, after `timeout` without progress, or when `is_wanted` returns false. The
-    /// thread continues in any case.
+    /// Copies a new snapshot to the backup, if one is configured, and waits for the result.
+    ///
+    /// We stop waiting if the copy fails for a reason other than an object store outage, makes no
+    /// progress for `timeout`, or exceeds the snapshot time limit, or if `is_wanted` returns false.
+    /// The copier thread keeps trying in any case.
     pub(crate) fn copy(
         &self,
         created: &SnapshotCreated,
@@ -171,7 +179,8 @@ impl Backups {
             requests.len()
         };
         self.copy_in_background(created);
-        // Each waiting request holds a connection.
+        // Each waiting request ties up one of our few connections, so give up early if too many are
+        // waiting.
         let timeout = if waiting > MAX_WAITING {
             Duration::ZERO
         } else {
@@ -219,7 +228,7 @@ impl Backups {
         }
     }
 
-    /// State of the copies. None without a backup.
+    /// Returns the backup status, or `None` if no backup is configured.
     pub(crate) fn status(&self) -> Option<BackupStatus> {
         self.config.snapshot().backup.as_ref()?;
         let state = self.state.lock();
@@ -232,8 +241,8 @@ impl Backups {
             .or_else(|| state.slowness(self.config.snapshot().time_limit));
         drop(state);
         if !missing.is_empty() {
-            // Another process with the same folder may have made the copies, and a person may have
-            // removed snapshots.
+            // Our list may be out of date: another process that shares the folder may have made the
+            // copies, or an operator may have removed the snapshots.
             let saved = self.load_receipts().unwrap_or_default();
             missing.retain(|(name, path)| !saved.verified.contains_key(name) && path.exists());
             verified_us = verified_us.max(newest(&saved));
@@ -251,7 +260,7 @@ impl Backups {
         })
     }
 
-    /// Error of a file in the backup that stops the removal of old copies.
+    /// Returns the error from an unreadable file in the backup, if one is preventing pruning.
     pub(crate) fn unreadable(&self) -> Option<String> {
         self.state.lock().unreadable.clone()
     }
@@ -260,7 +269,8 @@ impl Backups {
         Receipts::load(&Dir::open(&self.config.snapshot().dir)?, &self.place())
     }
 
-    /// Name of the backup in the receipts.
+    /// Identifies the backup location in the receipts file, so that we ignore receipts that were
+    /// written for a different backup.
     fn place(&self) -> String {
         match &self.config.snapshot().backup {
             Some(path) if is_in_object_store(path) => {
@@ -273,7 +283,8 @@ impl Backups {
 }
 
 impl BackupState {
-    /// Description of a copy that hangs, or takes longer than a snapshot may.
+    /// Returns an error message if the current copy has stalled or is taking longer than
+    /// `time_limit`.
     fn slowness(&self, time_limit: Duration) -> Option<String> {
         let since = self.busy_since?;
         if self.idle_since(since) > STALL_TIMEOUT {
@@ -286,7 +297,7 @@ impl BackupState {
             .then(|| format!("a copy takes longer than {}", format_duration(time_limit)))
     }
 
-    /// Time without a step of a copy, counted from `began` at the earliest.
+    /// Returns the time since a copy last made progress, or since `began` if that is more recent.
     fn idle_since(&self, began: Instant) -> Duration {
         self.last_progress
             .map_or(began, |last_progress| last_progress.max(began))
@@ -294,8 +305,8 @@ impl BackupState {
     }
 }
 
-/// Time of the newest snapshot with a verified copy. Dates in the future count only if there is no
-/// other.
+/// Returns the creation time of the newest snapshot with a verified copy. Timestamps far in the
+/// future come from a wrong clock, so we use them only if there are no others.
 fn newest(receipts: &Receipts) -> Option<i64> {
     let latest_us = Timestamp::now().as_microsecond() + FUTURE_US;
     receipts
@@ -305,20 +316,23 @@ fn newest(receipts: &Receipts) -> Option<i64> {
         .max_by_key(|created_us| (*created_us <= latest_us, *created_us))
 }
 
-/// Whether this machine has a record of verified copies in the folder `backup`. If so, no process
-/// creates that folder again.
+/// Whether this machine has recorded any verified copies in the folder `backup`. If so, snapshot
+/// processes won't recreate that folder when it goes missing, since its disk may just be unmounted.
 pub fn had_copies(config: &Config, backup: &Path) -> bool {
     let place = backup.display().to_string();
     let receipts = Dir::open(&config.snapshot().dir).and_then(|dir| Receipts::load(&dir, &place));
     receipts.is_ok_and(|receipts| !receipts.verified.is_empty())
 }
 
-/// Tries a backup that exists: lists it, and writes, reads and removes a small file. Returns within
-/// 15 s. The inner result is that of the removal, without which only old copies stay.
+/// Tests an existing backup by listing it and then writing, reading and removing a small file.
+/// Returns within 15 s.
+///
+/// The inner result is the outcome of the removal. A backup that denies removals still works, but
+/// its old copies are never pruned.
 ///
 /// # Errors
 ///
-/// [`FileError::Io`] with the step that has failed.
+/// [`FileError::Io`], naming the step that failed.
 pub fn probe_backup(config: &Config, backup: &Path) -> Result<Result<(), FileError>, FileError> {
     let store = Store::install(config.snapshot());
     let failed = |source| FileError::Io {

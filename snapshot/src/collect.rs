@@ -1,12 +1,12 @@
-//! Copies one segment as it was at a cut, into compressed chunks.
+//! Copies one server's segment, as it was at a snapshot's cut, into compressed chunks.
 //!
-//! A few threads share the blocks in stripes. Each thread reads its stripe, skips blocks that need
-//! not be in the file, and compresses the others in chunks. A full snapshot skips blocks that are
-//! zero. An incremental one finds the changed blocks in the block table, and reads no others. Both
-//! report all blocks that were torn or lost at the cut.
+//! A few worker threads divide the blocks among themselves in stripes. Each worker skips the blocks
+//! that the file doesn't need and compresses the rest. A full snapshot skips all-zero blocks. An
+//! incremental snapshot finds the changed blocks in the segment's block table, and reads only those
+//! and the short gaps between them. Both kinds report every poisoned (torn or lost) block.
 //!
-//! Servers never wait for a copy: it reads a read-only mapping. If the cut ends before the copy,
-//! the copy fails.
+//! The copy reads through a read-only mapping, so it never blocks the server. If the server aborts
+//! the cut before we are done, the copy fails.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -23,20 +23,21 @@ use crate::file::{BLOCK_BYTES, BlockRange, Chunker, EncodedChunk, FileError, MAX
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
-/// Maximum number of chunks that wait for the network.
+/// Maximum number of compressed chunks queued for sending.
 const QUEUE: usize = 8;
 
 /// Maximum number of threads that copy and compress.
 const MAX_WORKERS: usize = 4;
 
-/// Blocks of one stripe, as many as in the longest chunk. Stripes are short, because a thread in
-/// the background checks after each one whether it must yield.
+/// Number of blocks that a worker claims at a time, which equals the maximum chunk length. Stripes
+/// are short because a low-priority worker can check whether it is being starved only between
+/// stripes.
 const STRIPE_BLOCKS: u64 = MAX_CHUNK_BLOCKS;
 
-/// Time after which a half-written block means that its server is frozen or dead.
+/// If a block stays half written for this long, we assume that its server is frozen or dead.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reason why a segment cannot be copied.
+/// Why a segment could not be copied.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CollectError {
     /// The segment cannot be mapped.
@@ -45,7 +46,7 @@ pub(crate) enum CollectError {
          on the machine of the server, as the same user"
     )]
     Segment { server: u32, source: ShmError },
-    /// The segment is not the one that was cut.
+    /// The local segment is not the one that the server reported when the snapshot was cut.
     #[error(
         "the segment on this machine is {found}, but the cut has segment {wanted}: the server has \
          new memory, or runs elsewhere"
@@ -54,13 +55,13 @@ pub(crate) enum CollectError {
     /// The segment does not contain the requested blocks.
     #[error("server {server} has no replica of the memory of server {home}")]
     NoCopy { server: u32, home: u32 },
-    /// The cut has ended, or a block cannot be read.
+    /// The server has ended the snapshot cut, or a block cannot be read.
     #[error(transparent)]
     Cut(#[from] CutError),
     /// A chunk cannot be compressed.
     #[error(transparent)]
     Encode(#[from] FileError),
-    /// A copying thread has ended without an error message, so it has probably panicked.
+    /// A worker thread exited without reporting an error, so it probably panicked.
     #[error(
         "a copying thread has stopped: {left} blocks are missing; see the messages of the \
          snapshot process"
@@ -71,36 +72,38 @@ pub(crate) enum CollectError {
     Thread(#[from] std::io::Error),
 }
 
-/// A copy in progress. Its chunks come in any order.
+/// A running copy of one server's memory. It yields chunks in no particular order.
 pub(crate) struct Collection {
     parts: Receiver<CollectedItem>,
     progress: Arc<CollectProgress>,
 }
 
-/// Progress of a copy.
+/// How many of the blocks to copy have been processed.
 #[derive(Debug, Default)]
 pub(crate) struct CollectProgress {
-    /// Blocks of the stripes whose chunks have all been sent. Relaxed: during the copy it is only
-    /// displayed. The final read comes after the last sender was dropped, which orders it.
+    /// Number of blocks in fully processed stripes. Relaxed ordering suffices: during the copy the
+    /// value is only displayed, and the final read happens after the channel has disconnected,
+    /// which synchronizes with all workers.
     done: AtomicU64,
     blocks: u64,
 }
 
-/// Data that all threads of a copy share.
+/// State shared by the worker threads of a copy.
 struct CollectWork {
     reader: SegmentReader,
     request: SnapshotCollect,
-    /// First address of the copied memory.
+    /// The cluster address at which the memory being copied starts.
     base: u64,
-    /// Index of its first block in the segment.
+    /// The index of the block in the local segment at which that memory starts.
     first: u64,
-    /// First block that no thread has taken. Relaxed: each value is handed out once.
+    /// The first block that no worker has claimed yet. Relaxed ordering suffices, because
+    /// `fetch_add` returns each value only once.
     next: AtomicU64,
     progress: Arc<CollectProgress>,
 }
 
 impl Collection {
-    /// Maps the segment of `server`, and starts to copy it.
+    /// Maps the segment of `server` and starts the worker threads that copy it.
     pub(crate) fn start(
         cluster: &str,
         server: u32,
@@ -117,8 +120,8 @@ impl Collection {
             });
         }
         let blocks = space.k() / BLOCK_BYTES;
-        // With replicated memory, a segment contains the blocks of its own server, and those of the
-        // servers before it.
+        // With replication, a segment holds its own server's blocks plus replicas of the preceding
+        // servers' blocks. Find the part that belongs to server `request.home`.
         let no_copy = CollectError::NoCopy {
             server,
             home: request.home,
@@ -169,8 +172,8 @@ impl Collection {
             Ok(item) => item,
             Err(RecvTimeoutError::Timeout) => CollectedItem::Nothing,
             Err(RecvTimeoutError::Disconnected) => {
-                // A thread that panics drops its sender like one that has finished, but its last
-                // blocks are missing.
+                // The channel also disconnects if a worker panics, so check that every block was
+                // really processed.
                 let done = self.progress.done.load(Ordering::Relaxed);
                 match self.progress.blocks.saturating_sub(done) {
                     0 => CollectedItem::Done,
@@ -180,7 +183,7 @@ impl Collection {
         }
     }
 
-    /// Bytes of memory processed so far, and in total.
+    /// Returns the number of bytes processed so far, and the total.
     pub(crate) fn progress(&self) -> (u64, u64) {
         let done = self.progress.done.load(Ordering::Relaxed);
         (done * BLOCK_BYTES, self.progress.blocks * BLOCK_BYTES)
@@ -189,11 +192,11 @@ impl Collection {
 
 /// Result of [`Collection::next`].
 pub(crate) enum CollectedItem {
-    /// A chunk.
+    /// A compressed chunk of memory.
     Chunk(EncodedChunk),
-    /// Addresses of blocks that were torn or lost at the cut.
+    /// Address ranges of blocks that were torn or lost when the snapshot was cut.
     PoisonedBlocks(Vec<Range<u64>>),
-    /// No chunk within the timeout.
+    /// Nothing arrived within the timeout.
     Nothing,
     /// The copy is complete.
     Done,
@@ -208,7 +211,8 @@ fn workers() -> usize {
 }
 
 impl CollectWork {
-    /// Copies the next stripe. Ends if there is none left, or if the receiver has gone.
+    /// Claims and copies the next stripe of blocks. Breaks when no stripes are left, the copy
+    /// fails, or the receiver has been dropped.
     fn copy_next(
         &self,
         copied: &mut CopiedBlocks,
@@ -236,7 +240,8 @@ impl CollectWork {
         (first < end).then_some(first..end)
     }
 
-    /// Sends the marks and the chunks of a stripe. False if the receiver has gone.
+    /// Sends a stripe's poisoned ranges and then its chunks. Returns false if the receiver has been
+    /// dropped.
     fn copy_stripe(
         &self,
         stripe: Range<u64>,
@@ -264,7 +269,7 @@ impl CollectWork {
         Ok(true)
     }
 
-    /// Addresses of the runs of torn blocks.
+    /// Returns the address ranges of the poisoned blocks among `blocks`, merging adjacent ones.
     fn poison(&self, blocks: &[(u64, BlockMeta)]) -> Vec<Range<u64>> {
         let mut ranges = Vec::new();
         for group in blocks.chunk_by(|(_, one), (_, next)| one.is_torn == next.is_torn) {
@@ -277,7 +282,8 @@ impl CollectWork {
         ranges
     }
 
-    /// Copies the blocks that have changed since the parent's cut. False if the receiver has gone.
+    /// Copies the blocks that have changed since the parent snapshot. Returns false if the receiver
+    /// has been dropped.
     fn copy_changed(
         &self,
         blocks: &[(u64, BlockMeta)],
@@ -302,7 +308,8 @@ impl CollectWork {
         Ok(true)
     }
 
-    /// Copies the blocks that are not zero. False if the receiver has gone.
+    /// Copies the non-zero blocks, for a full snapshot. Returns false if the receiver has been
+    /// dropped.
     fn copy_non_zero(
         &self,
         blocks: &[(u64, BlockMeta)],
@@ -326,8 +333,9 @@ impl CollectWork {
         }
     }
 
-    /// Whether the block must be in a full snapshot. It is copied if so, or if an open chunk may
-    /// include it in a gap.
+    /// Returns whether a block is non-zero, and so belongs in a full snapshot. Non-zero blocks are
+    /// appended to `copied`. So are zero blocks while a chunk is being built, because a chunk can
+    /// span short gaps.
     fn take_block(
         &self,
         block: u64,
@@ -385,8 +393,8 @@ impl CollectWork {
     }
 }
 
-/// Copies of consecutive blocks, from block `first` on. There is space for one chunk and one more
-/// block, which is the maximum.
+/// A buffer of consecutive blocks, starting at block index `first`. It has room for the largest
+/// chunk plus one block, which is the most we ever need.
 struct CopiedBlocks {
     first: u64,
     blocks: usize,
@@ -402,7 +410,8 @@ impl CopiedBlocks {
         }
     }
 
-    /// Returns space for `block`, which must follow the last one unless there are no blocks.
+    /// Appends a slot for `block` and returns it. Unless the buffer is empty, `block` must directly
+    /// follow the last buffered block.
     fn space_for(&mut self, block: u64) -> &mut [u8; BLOCK] {
         if self.blocks == 0 {
             self.first = block;
@@ -428,7 +437,7 @@ impl CopiedBlocks {
         &self.bytes[at..at + range.blocks as usize * BLOCK]
     }
 
-    /// Removes the blocks before `block`, or all blocks.
+    /// Discards the buffered blocks before `block`, or all of them if it is `None`.
     fn keep_from(&mut self, block: Option<u64>) {
         match block {
             None => self.blocks = 0,

@@ -1,4 +1,5 @@
-//! Connections to servers and snapshot processes, with the secret and certificates of mcomp.cfg.
+//! Opens connections to servers and snapshot processes, using the secret and the certificates
+//! configured in mcomp.cfg.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -16,11 +17,11 @@ use mcomp_wire::{Role, Status};
 use crate::SnapshotError;
 use crate::file::FileKeys;
 
-/// First and longest delay after a snapshot process had no room for a connection.
+/// Initial and maximum backoff when a snapshot process has reached its connection limit.
 const MIN_BUSY_DELAY: Duration = Duration::from_millis(5);
 const MAX_BUSY_DELAY: Duration = Duration::from_millis(200);
 
-/// Connects to a server or snapshot process. `name` names it in errors.
+/// Connects to a server or snapshot process. `name` identifies the peer in error messages.
 pub(crate) fn connect(
     config: &Config,
     address: String,
@@ -39,7 +40,8 @@ pub(crate) fn connect(
         &cancellation,
         to_error,
     ) {
-        // A server has no limit for the connections of nodes. So it is busy only while it stops.
+        // Servers don't limit connections with the node role, so `Busy` can only mean that the
+        // server is shutting down.
         Err(SnapshotError::Rejected {
             name,
             status: Status::Busy,
@@ -53,7 +55,7 @@ pub(crate) fn connect(
     }
 }
 
-/// Connects to server `id`, which may know another number of servers.
+/// Connects to server `id` without requiring it to agree with us on the number of servers.
 pub(crate) fn connect_any_size(config: &Config, id: u32) -> Result<Connection, SnapshotError> {
     let address = config.servers()[id as usize].address.to_string();
     connect_with(
@@ -67,7 +69,7 @@ pub(crate) fn connect_any_size(config: &Config, id: u32) -> Result<Connection, S
     )
 }
 
-/// Like [`connect_any_size`], with another timeout for the connection and for each request.
+/// Like [`connect_any_size`], but uses `timeout` for connecting and for each request.
 pub(crate) fn connect_within(
     config: &Config,
     id: u32,
@@ -124,17 +126,20 @@ fn connect_with(
     dialer.open(&PeerAddress::new(address)).map_err(to_error)
 }
 
-/// The secret in effect, if the cluster has one.
+/// Returns the keys that this process currently uses, or `None` if the cluster has no secret.
 pub(crate) fn keyring(config: &Config) -> Result<Option<Keyring>, SnapshotError> {
     Ok(config.secret_file().map(in_effect::keyring).transpose()?)
 }
 
-/// Loads the keys that sign snapshot files, if the cluster has a secret. A rotated secret counts
-/// even before a reload, because a snapshot must stay valid when the old key is retired.
+/// Loads the keys for signing and verifying snapshot files, or returns `None` if the cluster has no
+/// secret.
+///
+/// If the secret file has been rotated, we use the new keys even before the process reloads its
+/// configuration. Otherwise new snapshots would be signed with a key that is about to be retired.
 ///
 /// # Errors
 ///
-/// [`SnapshotError::Secret`] when the secret that mcomp.cfg names cannot be loaded.
+/// [`SnapshotError::Secret`] if the secret file named in mcomp.cfg cannot be loaded.
 pub fn file_keys(config: &Config) -> Result<Option<FileKeys>, SnapshotError> {
     let Some(accepted) = keyring(config)? else {
         return Ok(None);
@@ -146,7 +151,8 @@ pub fn file_keys(config: &Config) -> Result<Option<FileKeys>, SnapshotError> {
     Ok(Some(FileKeys::of(&rotated.unwrap_or(accepted))))
 }
 
-/// The certificates in effect, if mcomp.cfg names some.
+/// Returns the TLS certificates that this process currently uses, or `None` if TLS is not
+/// configured.
 fn tls(config: &Config) -> Result<Option<Tls>, SnapshotError> {
     Ok(config
         .tls()
@@ -162,7 +168,7 @@ fn timeouts(config: &Config) -> Timeouts {
     }
 }
 
-/// Address of the snapshot process of server `id`.
+/// Returns the address of server `id`'s snapshot process.
 pub(crate) fn snapshot_address(config: &Config, id: u32) -> Result<String, SnapshotError> {
     let entry = config
         .server(id)
@@ -176,8 +182,9 @@ pub(crate) fn snapshot_address(config: &Config, id: u32) -> Result<String, Snaps
     }
 }
 
-/// Connects to the snapshot process of server `id`, and returns its name for errors as well. The
-/// process has few connections, so this waits for a free one, up to the timeout of a request.
+/// Connects to server `id`'s snapshot process, and returns the process's name (for error messages)
+/// along with the connection. Snapshot processes accept only a few connections, so we retry while
+/// it is busy, up to the request timeout.
 pub(crate) fn connect_snapshot_process(
     config: &Config,
     id: u32,
@@ -186,7 +193,7 @@ pub(crate) fn connect_snapshot_process(
     connect_cancellable(config, id, role, &Cancellation::default())
 }
 
-/// Like [`connect_snapshot_process`], for a connection whose waits the program can end.
+/// Like [`connect_snapshot_process`], but `cancellation` can interrupt waits on the connection.
 pub(crate) fn connect_cancellable(
     config: &Config,
     id: u32,

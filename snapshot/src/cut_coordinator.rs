@@ -1,36 +1,40 @@
-//! The master's side of a cut: the instant at which all servers switch to a new snapshot epoch.
+//! The master's side of a *cut*: the logical instant that a snapshot captures, at which all servers
+//! switch to a new snapshot epoch.
 //!
-//! 0. **Drain**, without replicas: each server fetches most stores of its pagers. Only pagers with
-//!    many of them wait.
-//! 1. **Prepare**: each server reports its epoch and its segment.
-//! 2. **Switch**: each server begins the new epoch. From then on, it withholds its replies to data
+//! 0. **Drain** (only without replication). Each server fetches most of the dirty blocks from its
+//!    pagers, the processes that cache its memory on other machines. Only pagers with many dirty
+//!    blocks have to pause.
+//! 1. **Prepare.** Each server reports its current epoch and its segment ID.
+//! 2. **Switch.** Each server starts the new epoch, and from then on withholds its replies to data
 //!    requests.
-//! 3. **Release**, when all servers have switched: each server sends the withheld replies.
-//! 4. **End**, when the memory is copied or the snapshot has failed: each server frees its shadow
-//!    pages.
+//! 3. **Release.** Once all servers have switched, each server sends the withheld replies.
+//! 4. **End.** Once the memory is copied or the snapshot has failed, each server frees its shadow
+//!    pages, the saved pre-cut contents of blocks that were written since.
 //!
-//! The cut is exact because no operation outside the snapshot has a reply until all servers have
-//! switched. So an operation that begins after such a reply is outside the snapshot too.
+//! The cut is consistent because no operation that the snapshot excludes is acknowledged until all
+//! servers have switched. Any operation that causally depends on an excluded one is therefore
+//! excluded too.
 //!
-//! With replicated memory, servers withhold operations instead of replies. After the switch, a
-//! server starts no new operations, and those in progress end. Then the servers that will be copied
-//! update their blocks, and the new epoch begins with the release. docs/replication.md explains why
-//! this cut is exact.
+//! With replication, servers hold back operations instead of replies. After the switch, a server
+//! starts no new operations and lets the running ones finish. The servers that will be copied then
+//! bring their replicas up to date, and the new epoch begins at the release. docs/replication.md
+//! explains why this is consistent.
 //!
-//! Rules:
-//! - Each step goes to all servers before the master waits for the first reply. Clients wait
-//!   between switch and release, so the master only exchanges messages then.
-//! - Each server aborts the cut by itself if the release does not arrive within `hold_max` after
-//!   the switch, or the copy does not end within `time_limit`. It also does so if the master's
-//!   connection closes, another cut begins, or the server stops. Later messages of this cut are
-//!   rejected with CUT_ABORTED.
-//! - The metadata is asked only before step 1 and after the release. Without it, the cut has no
-//!   [`LogWindow`].
+//! # Rules
+//!
+//! - We send each step to all servers before waiting for the first reply. Clients are blocked
+//!   between switch and release, so in that interval the master does nothing but exchange messages.
+//! - A server aborts the cut on its own if the release doesn't arrive within `hold_max` of the
+//!   switch, or the copy doesn't finish within `time_limit`. It also aborts if the master's
+//!   connection closes, another cut begins, or the server shuts down. It rejects later messages for
+//!   that cut with CUT_ABORTED.
+//! - We query the metadata only before step 1 and after the release. If it is unavailable, the cut
+//!   has no [`LogWindow`], and the snapshot has no allocation table.
 //! - The switch fails if a restore has begun since step 1.
-//! - A coordinator that is dropped without [`CutCoordinator::end`] aborts the cut on all servers
-//!   that it can reach.
+//! - Dropping a coordinator without calling [`CutCoordinator::end`] aborts the cut on every
+//!   reachable server.
 //!
-//! docs/protocol.md describes the messages. The server's side is in crate `server`.
+//! docs/protocol.md describes the messages. The server's side is in the `server` crate.
 
 use std::time::{Duration, Instant};
 
@@ -52,54 +56,58 @@ use crate::allocation_table::LogWindow;
 use crate::connect::{connect, connect_within};
 use crate::deadline::Deadline;
 
-/// Time for a server to update replicated blocks.
+/// How long a server may take to prepare for a cut, which includes updating its replicated blocks.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time between two signs of life during a drain. A server resumes its pagers after 10 s without
-/// one.
+/// How often we renew the drain request while servers are fetching dirty blocks from their pagers.
+/// A server lets its pagers resume if it hears nothing from us for 10 s.
 const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time for a server to accept the report of a failure. Short, because that server may be the
-/// reason.
+/// Timeout for reporting a failed snapshot to a server. It is short because that server may well be
+/// the cause of the failure.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A cut in progress.
+/// Drives one snapshot cut on all servers, from the epoch switch until the memory has been copied.
 #[derive(Debug)]
 pub(crate) struct CutCoordinator {
     id: Uuid,
     epoch: u64,
     servers: Vec<CutServer>,
-    /// The sources from which the blocks of each server are copied, in order of the servers.
+    /// Where to copy each server's share of the memory from, indexed by server ID.
     sources: Vec<CopySource>,
     hold: Duration,
     window: Option<LogWindow>,
-    /// The last entry of the metadata log that a server had applied at the cut.
+    /// The highest metadata log index known to have been reached at the cut.
     log_index: u64,
+    /// Whether we still have to tell the servers that the cut has ended.
     open: bool,
-    /// Timeout for the replies of all servers together, except in steps 0 and 1.
+    /// Total time allowed for all servers to reply to one step. The drain and prepare steps have
+    /// their own limits.
     timeout: Duration,
 }
 
-/// The server whose segment is copied for the blocks of one server, and its reply to CUT_PREPARE.
+/// The server from which we copy one share of the memory, along with its reply to CUT_PREPARE. With
+/// replication, this can be any up-to-date replica of that share.
 #[derive(Clone, Debug)]
 pub(crate) struct CopySource {
     pub(crate) server: u32,
     pub(crate) prepared: CutPrepared,
 }
 
-/// Connection to one server.
+/// The master's connection to one server that takes part in the cut.
 #[derive(Debug)]
 struct CutServer {
     id: u32,
     name: String,
     connection: Connection,
-    /// Whether its reply to CUT_DRAIN is outstanding.
+    /// Whether we are still waiting for the server's reply to CUT_DRAIN.
     is_draining: bool,
 }
 
 impl CutCoordinator {
-    /// Makes all servers switch and release. With replicated memory, servers that cannot be reached
-    /// are left out. `can_copy` tells whether a server's blocks can be copied.
+    /// Performs a cut: all servers switch to a new snapshot epoch and then resume replying to
+    /// clients. With replication, unreachable servers are left out. `can_copy` says whether a
+    /// server's snapshot process is available to copy its segment.
     pub(crate) fn make(
         config: &Config,
         id: Uuid,
@@ -149,8 +157,9 @@ impl CutCoordinator {
         let id = self.id;
         let timeout = self.timeout;
         let prepare_timeout = config.snapshot().time_limit.min(PREPARE_TIMEOUT);
-        // A server that has restarted may not know yet which entries are committed. A later restart
-        // ends its connection.
+        // A recently restarted server may not know yet which log entries are committed, so get a
+        // lower bound from the metadata service. If a server restarts after this point, we notice
+        // because its connection breaks.
         let committed = log_index(metadata);
         let window = committed
             .map(|index| self.begin_window(config, index, prepare_timeout))
@@ -192,12 +201,13 @@ impl CutCoordinator {
         Ok(())
     }
 
-    /// Waits until all servers have drained their pagers. Only the time limit of the snapshot
-    /// bounds that, because a large working set may cross a slow link.
+    /// Waits until all servers have fetched the dirty blocks from their pagers. Only the snapshot's
+    /// overall time limit bounds this wait, because a large working set may have to cross a slow
+    /// link.
     ///
-    /// Meanwhile a server that has finished gets the request again, so its pagers stay drained. One
-    /// that has not finished must accept a connection, so a dead one does not pause the pagers of
-    /// all others for long.
+    /// Meanwhile we keep resending the request to servers that have finished, so that their pagers
+    /// stay drained. We also probe the unfinished servers with a new connection, so that a dead
+    /// server doesn't keep everyone else's pagers paused for long.
     fn drain(&mut self, config: &Config, limit: &Deadline<'_>) -> Result<(), SnapshotError> {
         let body = control::encode(&CutPrepare { cut: self.id });
         loop {
@@ -221,9 +231,12 @@ impl CutCoordinator {
         }
     }
 
-    /// The window at an entry that is committed before the cut. Replicated memory is made ready up
-    /// to that entry, because the position of a late or dead home server omits the zeroing that
-    /// other replicas did in its place.
+    /// Starts the range of log entries that brackets the cut at `index`, an entry that was
+    /// committed before the cut.
+    ///
+    /// With replication, we also wait until newly allocated memory has been zeroed up to that
+    /// entry. We can't rely on the position that the memory's home server reports later: if that
+    /// server is lagging or dead, other replicas do the zeroing in its place.
     fn begin_window(
         &mut self,
         config: &Config,
@@ -246,8 +259,8 @@ impl CutCoordinator {
         })
     }
 
-    /// Asks the replicas of `home` in turn to make its memory ready up to an entry. Returns whether
-    /// one has done so.
+    /// Asks each replica of server `home`'s memory in turn to finish zeroing new allocations up to
+    /// log entry `index`. Returns whether any replica succeeded.
     fn await_memory(
         &mut self,
         config: &Config,
@@ -275,7 +288,9 @@ impl CutCoordinator {
         Ok(false)
     }
 
-    /// Moves the window to the positions that the servers have noted.
+    /// Updates the range of log entries that brackets the cut with the log positions that the
+    /// servers noted during it. Returns `None` if we also need the metadata service and it is
+    /// unavailable.
     fn end_window(
         &self,
         mut window: LogWindow,
@@ -289,16 +304,17 @@ impl CutCoordinator {
             *ready = log.ready.max(*ready);
         }
         if self.servers.len() < window.ready.len() {
-            // A server outside of the cut may have applied later entries.
+            // A server that didn't take part in the cut may have applied later entries.
             window.last = window.last.max(log_index(metadata)?);
         } else if self.servers.len() == 1 {
-            // The switch of the only server is the cut.
+            // With a single server, the cut is exactly that server's epoch switch, so we know its
+            // log position precisely.
             window.last = window.first;
         }
         Some(window)
     }
 
-    /// Makes each source update the replicated blocks that will be copied from it.
+    /// Asks each server that we will copy from to bring the relevant replicas up to date.
     fn sync_blocks(&mut self, timeout: Duration) -> Result<(), SnapshotError> {
         let cut = self.id;
         let mut sent = Vec::new();
@@ -316,52 +332,57 @@ impl CutCoordinator {
                 sent.push(server);
             }
         }
-        // All replies are received, so that the connections can be used to end the cut.
+        // Receive all replies even after an error, so that we can still use the connections to end
+        // the cut.
         let replies: Vec<Result<(), SnapshotError>> = replies_of::<()>(sent, timeout).collect();
         replies.into_iter().collect()
     }
 
-    /// Ids of the cluster, as the servers name them.
+    /// Returns the cluster ID that each server reported in its handshake, skipping servers that
+    /// reported none.
     pub(crate) fn cluster_ids(&self) -> impl Iterator<Item = u64> {
         self.servers
             .iter()
             .filter_map(|server| server.connection.handshake().welcome.cluster_id())
     }
 
-    /// Id of the cut.
     pub(crate) fn id(&self) -> Uuid {
         self.id
     }
 
-    /// The epoch that began with the cut. The snapshot contains exactly the writes of earlier
-    /// epochs.
+    /// The snapshot epoch that began with this cut. The snapshot contains exactly the writes from
+    /// earlier epochs.
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// Index of the metadata log at the cut. The servers know it also without a Raft leader.
+    /// The index of the metadata log at the cut. This is available even when there is no Raft
+    /// leader, because the servers report it themselves.
     pub(crate) fn log_index(&self) -> u64 {
         self.log_index
     }
 
-    /// The longest hold of a server.
+    /// The longest time for which any server withheld its replies to clients.
     pub(crate) fn hold(&self) -> Duration {
         self.hold
     }
 
-    /// Position of the cut in the log; `None` if the metadata was unavailable.
+    /// The range of metadata log entries that brackets the cut, or `None` if the metadata was
+    /// unavailable.
     pub(crate) fn window(&self) -> Option<&LogWindow> {
         self.window.as_ref()
     }
 
-    /// The sources of the blocks of each server, in order of the servers.
+    /// Where to copy each server's share of the memory from, indexed by server ID.
     pub(crate) fn sources(&self) -> &[CopySource] {
         &self.sources
     }
 
-    /// Ends the cut, so that the servers free their shadow pages. `failure` is the reason if the
-    /// snapshot has failed. Returns the error of a server that had given the cut up before, because
-    /// its memory was full.
+    /// Ends the cut, so that the servers can free the old block contents they saved for it. If the
+    /// snapshot failed, `failure` tells them why.
+    ///
+    /// Returns an error if a server had already aborted the cut because it ran out of memory. That
+    /// is the real cause of a failed copy.
     pub(crate) fn end(mut self, failure: Option<&str>) -> Option<SnapshotError> {
         self.end_all(failure)
     }
@@ -376,8 +397,8 @@ impl CutCoordinator {
         });
         let mut sent = Vec::new();
         for server in &mut self.servers {
-            // A server that is not reached ends the cut when the connection closes, or when it
-            // starts again.
+            // It's fine to skip a server here: it ends the cut by itself when our connection
+            // closes, or when it restarts.
             if !server.is_draining && server.connection.start(Kind::CutEnd, &body).is_ok() {
                 sent.push(server);
             }
@@ -398,9 +419,9 @@ impl CutCoordinator {
         out_of_memory
     }
 
-    /// Sends a request to all servers, then waits for all replies, at most `timeout` in total.
-    /// Returns the first error, but receives all replies, so that the connections can be used to
-    /// end the cut.
+    /// Sends a request to all servers, then waits up to `timeout` in total for their replies.
+    /// Returns the first error, but only after receiving all replies, so that we can still use the
+    /// connections to end the cut.
     fn call_all<Q: Serialize, A: DeserializeOwned>(
         &mut self,
         kind: Kind,
@@ -440,11 +461,11 @@ impl CopySource {
     }
 }
 
-/// Chooses the sources for the blocks of each server: the first of its replicas that is complete
-/// and can be copied.
+/// Chooses where to copy each server's share of the memory from: the first replica that is complete
+/// and has a reachable snapshot process.
 ///
-/// A majority of the replicas of each block must take part in the cut. Otherwise the other replicas
-/// could accept writes meanwhile.
+/// Fails unless a majority of each share's replicas take part in the cut. Otherwise the remaining
+/// replicas could form a quorum and accept writes during the cut.
 fn sources(
     config: &Config,
     candidates: &[CopySource],
@@ -485,7 +506,8 @@ fn log_index(metadata: &Cluster) -> Option<u64> {
         .ok()
 }
 
-/// Logs that the metadata is unavailable. The memory is saved nevertheless.
+/// Warns that the metadata is unavailable. The snapshot still saves the memory, but without an
+/// allocation table.
 pub(crate) fn warn_without_allocations(error: &mcomp_client::Error) {
     tracing::warn!(%error, "saving a snapshot without the allocations: no server returned them");
 }
@@ -508,7 +530,8 @@ impl CutServer {
         Ok(())
     }
 
-    /// Receives the reply to CUT_DRAIN, if it arrives in time.
+    /// Waits until `deadline` for the reply to CUT_DRAIN. A timeout is not an error, and leaves
+    /// `is_draining` set.
     fn await_drain(&mut self, deadline: Instant) -> Result<(), SnapshotError> {
         match self.receive_reply(deadline) {
             Err(CallError::TimedOut(_)) => Ok(()),
@@ -519,7 +542,8 @@ impl CutServer {
         }
     }
 
-    /// Fails if a new connection gets no reply. A rejection is a reply.
+    /// Checks that the server is alive by opening a new connection to it. Even a rejection counts
+    /// as a sign of life.
     fn check_alive(&self, config: &Config) -> Result<(), SnapshotError> {
         let address = config.servers()[self.id as usize].address.to_string();
         match connect(config, address, self.id, Role::Node, &self.name) {
@@ -536,8 +560,8 @@ impl CutServer {
     }
 }
 
-/// Receives one reply from each server, with one deadline for all. So two frozen servers take no
-/// longer than one.
+/// Receives one reply from each server. All servers share one deadline, so two frozen servers delay
+/// us no longer than one.
 fn replies_of<A: DeserializeOwned>(
     servers: Vec<&mut CutServer>,
     timeout: Duration,
@@ -545,7 +569,7 @@ fn replies_of<A: DeserializeOwned>(
     let deadline = Instant::now() + timeout;
     servers.into_iter().map(move |server| {
         server.receive_reply(deadline).map_err(|error| match error {
-            // The error names the whole timeout, not the part that was left for this server.
+            // Report the full timeout, rather than whatever was left of it for this server.
             CallError::TimedOut(_) => {
                 SnapshotError::call(&server.name, CallError::TimedOut(timeout))
             }
@@ -560,8 +584,8 @@ impl Drop for CutCoordinator {
     }
 }
 
-/// Tells all servers that reply why a snapshot has failed outside its cut, so that their health
-/// shows it.
+/// Tells all reachable servers about a snapshot that failed while no cut was open, so that the
+/// failure shows up in their health reports.
 pub(crate) fn report_failure(config: &Config, error: &SnapshotError) {
     let failure = Some(limits::cut_message(&error.to_string()).to_owned());
     let body = control::encode(&CutEnd {
@@ -575,7 +599,8 @@ pub(crate) fn report_failure(config: &Config, error: &SnapshotError) {
     };
     std::thread::scope(|scope| {
         for id in 0..config.n() {
-            // A server that is not told notices that its last snapshot gets too old.
+            // Best effort: a server that we fail to tell will still notice that its last snapshot
+            // is getting old.
             let _ = std::thread::Builder::new()
                 .name("report".to_owned())
                 .spawn_scoped(scope, move || report(id));
@@ -583,13 +608,14 @@ pub(crate) fn report_failure(config: &Config, error: &SnapshotError) {
     });
 }
 
-/// The epoch after the latest one of all servers. After the last possible epoch it stays the same,
-/// and the servers reject it.
+/// Returns the epoch after the highest of `epochs`. At `u64::MAX` it saturates, and the servers
+/// will then reject the unchanged epoch.
 pub(crate) fn next_epoch(epochs: impl Iterator<Item = u64>) -> u64 {
     epochs.max().unwrap_or(0).saturating_add(1)
 }
 
-/// Whether another cut may succeed at once, because the servers were only too slow.
+/// Whether an immediate retry might succeed, because a server merely aborted the cut, typically on
+/// a timeout.
 pub(crate) fn is_worth_retrying(error: &SnapshotError) -> bool {
     matches!(
         error,
@@ -616,9 +642,9 @@ fn connect_all(config: &Config) -> Result<Vec<CutServer>, SnapshotError> {
     if config.replicas() == 1 {
         return opened.collect();
     }
-    // With replicated memory, other replicas replace servers that cannot be reached. Whether they
-    // suffice is checked later. Errors about the wrong cluster are kept, because they mean that
-    // mcomp.cfg does not match the server.
+    // With replication, we skip unreachable servers and check later whether enough replicas remain.
+    // A `WrongCluster` rejection is still fatal, because it means that mcomp.cfg doesn't match the
+    // server.
     let mut servers = Vec::new();
     for result in opened {
         match result {

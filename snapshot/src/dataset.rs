@@ -1,11 +1,10 @@
-//! A snapshot as a dataset: its names, and the bytes of each one. This needs no cluster.
+//! Reads named allocations directly from a snapshot, without a running cluster.
 //!
-//! Promises:
-//! - A name has the bytes that it had at the cut, or its lookup or read fails.
-//! - The files stay open, so reads continue after the schedule has pruned them.
-//! - Threads and forked processes read at the same time, and none waits for another one.
+//! - Reading a name either returns the bytes it held when the snapshot was cut, or fails.
+//! - The files stay open, so reads keep working after the snapshot has been pruned.
+//! - Threads and forked processes can read concurrently without blocking each other.
 //!
-//! Leaves out: the meaning of labels, and allocations without a name.
+//! This module doesn't interpret labels, and ignores unnamed allocations.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -19,28 +18,29 @@ use parking_lot::Mutex;
 use crate::SnapshotError;
 use crate::file::{Chain, ChunkCache, FileError};
 
-/// Time between two checks for a cancellation during a read.
+/// How often a long read checks for cancellation.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The named allocations of a snapshot.
+/// Read-only access to the named allocations in a snapshot.
 #[derive(Debug)]
 pub struct Dataset {
     chain: Chain,
-    /// A name has no allocation if it changed during the cut.
+    /// Allocations by name. The value is `None` if the allocation changed while the snapshot was
+    /// being cut, so that its contents are unknown.
     names: BTreeMap<String, Option<Allocation>>,
-    /// Chunks of earlier reads. No thread waits for this lock, because a fork may have inherited
-    /// it.
+    /// Recently decoded chunks. We only ever use `try_lock` on this, because a forked child can
+    /// inherit the mutex in its locked state.
     cache: Mutex<ChunkCache>,
 }
 
 impl Dataset {
-    /// Reads the names of a chain. The caller decides whether to trust it, with
-    /// [`Chain::authenticate`].
+    /// Loads the allocation names from a snapshot. This doesn't check signatures; callers that need
+    /// to should call [`Chain::authenticate`] first.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::NoTable`], or [`SnapshotError::File`] when the allocation table cannot be
-    /// read.
+    /// [`SnapshotError::NoTable`] if the snapshot has no allocation table, or
+    /// [`SnapshotError::File`] if the table cannot be read.
     pub fn of(chain: Chain) -> Result<Dataset, SnapshotError> {
         let newest = chain.newest();
         let no_table = || SnapshotError::NoTable {
@@ -62,18 +62,18 @@ impl Dataset {
         })
     }
 
-    /// Its files.
+    /// Returns the snapshot's files.
     pub fn chain(&self) -> &Chain {
         &self.chain
     }
 
-    /// Path of the newest file.
+    /// Returns the path of the snapshot's own file, as opposed to the older files it builds on.
     pub fn path(&self) -> &Path {
         self.chain.newest().path()
     }
 
-    /// The names that begin with `prefix`, in ascending order. They include those that changed
-    /// during the cut.
+    /// Returns the names that start with `prefix`, in ascending order. This includes names that
+    /// can't be read because they changed while the snapshot was being cut.
     pub fn names<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a str> {
         let from_prefix = self
             .names
@@ -83,12 +83,13 @@ impl Dataset {
             .take_while(move |name| name.starts_with(prefix))
     }
 
-    /// The allocation that had a name at the cut. Its addresses are those of the snapshot.
+    /// Looks up an allocation by name. The returned addresses refer to the snapshot's address
+    /// space.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::NotSaved`], or [`SnapshotError::Changed`] when the name changed during the
-    /// cut.
+    /// [`SnapshotError::NotSaved`] if there is no such name, or [`SnapshotError::Changed`] if the
+    /// allocation changed while the snapshot was being cut.
     pub fn find(&self, name: &str) -> Result<&Allocation, SnapshotError> {
         match self.names.get(name) {
             Some(Some(allocation)) => Ok(allocation),
@@ -103,24 +104,26 @@ impl Dataset {
         }
     }
 
-    /// Fills `into` with the bytes at `offset` of a name. After an error, its content is undefined.
+    /// Fills `into` with the bytes at `offset` in the named allocation. After an error, the
+    /// contents of `into` are unspecified.
     ///
     /// # Errors
     ///
-    /// [`Error::OutOfRange`] when the bytes exceed the allocation. Otherwise those of
-    /// [`Dataset::find`] and of [`Chain::read_at`].
+    /// [`Error::OutOfRange`] if the range extends past the end of the allocation, and any error
+    /// from [`Dataset::find`] or [`Chain::read_at`].
     pub fn read_at(&self, name: &str, offset: u64, into: &mut [u8]) -> Result<(), SnapshotError> {
         let allocation = self.find(name)?;
         self.with_cache(|cache| self.read_run(allocation, offset, into, cache))
     }
 
-    /// Reads a run of `len` bytes at each offset into `into`, one run after the other. Runs in one
-    /// chunk decode it once.
+    /// Reads `len` bytes from each of `offsets` in the named allocation, and stores them back to
+    /// back in `into`. We read in offset order, so a compressed chunk that serves several offsets
+    /// is decoded only once.
     ///
     /// # Errors
     ///
-    /// [`Error::Usage`] when the runs do not fill `into`, and [`Error::Cancelled`]. Otherwise those
-    /// of [`Dataset::read_at`].
+    /// [`Error::Usage`] if `into` isn't exactly `offsets.len() * len` bytes long,
+    /// [`Error::Cancelled`] on cancellation, and any error from [`Dataset::read_at`].
     pub fn gather(
         &self,
         name: &str,
@@ -158,7 +161,8 @@ impl Dataset {
         })
     }
 
-    /// Fails if an allocation has a poisoned block.
+    /// Fails if the allocation contains a poisoned block, whose contents the snapshot could not
+    /// capture.
     pub(crate) fn check_unpoisoned(&self, allocation: &Allocation) -> Result<(), FileError> {
         for (addr, size) in allocation.ranges() {
             self.chain.check_readable(addr, size)?;
@@ -197,14 +201,15 @@ impl Dataset {
     }
 }
 
-/// Fails if the program has cancelled the call.
+/// Fails if the caller has cancelled the operation.
 pub(crate) fn check_cancellation(cancellation: &Cancellation) -> Result<(), Error> {
     cancellation
         .check()
         .map_err(|_| Error::Cancelled(Outcome::Fail))
 }
 
-/// Address and length of each contiguous part of some offsets in an allocation.
+/// Translates a range of offsets within an allocation into (address, length) pairs. There can be
+/// several, because an allocation can be split across servers.
 fn addresses(allocation: &Allocation, offsets: Range<u64>) -> impl Iterator<Item = (u64, u64)> {
     let mut next = 0;
     allocation.ranges().filter_map(move |(addr, size)| {

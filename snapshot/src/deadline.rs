@@ -1,25 +1,26 @@
-//! Time limit of a snapshot in the master.
+//! The master's time limit for one snapshot.
 //!
-//! The master aborts a snapshot when its process stops, or when the time is over. The time is for
-//! servers and snapshot processes that are alive but never finish. The servers have a limit of
-//! their own, for a master that is dead.
+//! The master aborts a snapshot when its process shuts down or the time limit expires. The limit
+//! guards against servers and snapshot processes that are alive but never finish. The servers
+//! enforce their own limit in case the master dies.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::SnapshotError;
 
-/// Reasons to abort a snapshot: a stop, or the time.
+/// Decides when to abort a snapshot: on shutdown, or when its time limit expires.
 #[derive(Debug)]
 pub(crate) struct Deadline<'a> {
-    /// Relaxed: a flag that is read again soon.
+    /// Set when the process shuts down. Relaxed ordering suffices, because we poll the flag and it
+    /// guards no other data.
     stopping: &'a AtomicBool,
     began: Instant,
     time_limit: Duration,
 }
 
 impl Deadline<'_> {
-    /// Starts the time limit of a snapshot.
+    /// Starts the clock for a snapshot.
     pub(crate) fn new(stopping: &AtomicBool, time_limit: Duration) -> Deadline<'_> {
         Deadline {
             stopping,
@@ -28,12 +29,12 @@ impl Deadline<'_> {
         }
     }
 
-    /// Time since the start.
+    /// Time since the snapshot started.
     pub(crate) fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// Fails when the snapshot must be aborted.
+    /// Fails if the process is shutting down or the time limit has expired.
     pub(crate) fn check(&self) -> Result<(), SnapshotError> {
         if self.stopping.load(Ordering::Relaxed) {
             return Err(SnapshotError::stopped());

@@ -1,4 +1,5 @@
-//! Errors of snapshots and restores, sorted by what the caller does next.
+//! Errors from snapshots and restores. The variants are distinguished by what the caller should do
+//! next.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,14 +13,14 @@ use mcomp_wire::Status;
 use crate::file::FileError;
 use crate::stats::MAX_WAITING;
 
-/// Name of this process in errors that it causes itself.
+/// How error messages refer to this process when the error originates here rather than at a peer.
 const THIS_PROCESS: &str = "the master's snapshot process";
 
-/// Error of a snapshot or a restore.
+/// An error from creating, reading or restoring a snapshot.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotError {
-    /// mcomp.cfg does not permit the request.
+    /// The request is impossible with the settings in mcomp.cfg.
     #[error("{0}")]
     Config(String),
     /// The secret cannot be loaded.
@@ -34,11 +35,11 @@ pub enum SnapshotError {
         mcomp_net::listen_advice(source)
     )]
     Listen {
-        /// Id of its server.
+        /// The ID of the server that the snapshot process belongs to.
         id: u32,
-        /// The address.
+        /// The address it tried to listen on.
         address: String,
-        /// Error of the operating system.
+        /// The operating system's error.
         source: io::Error,
     },
     /// A thread cannot be started.
@@ -47,29 +48,29 @@ pub enum SnapshotError {
     /// A server or snapshot process does not respond. Nothing was changed.
     #[error("{name} is not available: {reason}")]
     Unavailable {
-        /// Its name, with id and address.
+        /// The unavailable component, usually with its ID and address.
         name: String,
-        /// Description of the error.
+        /// Why it is unavailable.
         reason: String,
     },
-    /// No process listens on the address of a snapshot process. Nothing was changed.
+    /// Nothing is listening on a snapshot process's address. Nothing was changed.
     #[error("snapshot process {id} ({address}) is not available: {reason}")]
     NotRunning {
-        /// Id of its server.
+        /// The ID of the server that the snapshot process belongs to.
         id: u32,
-        /// The address.
+        /// The address we tried to connect to.
         address: String,
-        /// Description of the error.
+        /// The connection error.
         reason: String,
     },
     /// A server, a snapshot process or the master has rejected the request. Nothing was changed.
     #[error("{name} refused: {message}")]
     Rejected {
-        /// Its name, with id and address.
+        /// The process that rejected the request, with its ID and address.
         name: String,
-        /// Reason as a status.
+        /// The status code of the rejection.
         status: Status,
-        /// Reason as a sentence.
+        /// The human-readable reason.
         message: String,
     },
     /// The peer has violated the protocol.
@@ -78,100 +79,107 @@ pub enum SnapshotError {
          mcomp"
     )]
     Protocol {
-        /// Its name, with id and address.
+        /// The peer, with its ID and address.
         name: String,
-        /// Description of the error.
+        /// What was wrong with the reply.
         reason: String,
     },
-    /// Error of a snapshot file.
+    /// A snapshot file could not be read or written, or is invalid.
     #[error(transparent)]
     File(#[from] FileError),
-    /// Error of the cluster. Nothing was changed.
+    /// A request to the cluster failed. Nothing was changed.
     #[error(transparent)]
     Cluster(#[from] mcomp_client::Error),
-    /// The memory of the snapshot does not fit into this cluster. Nothing was changed.
+    /// The snapshot contains data beyond the end of this cluster's address space. Nothing was
+    /// changed.
     #[error(
         "the snapshot has data up to byte {end}, but this cluster has only {space} bytes: \
          increase k or the number of servers"
     )]
     DoesNotFit {
-        /// Address after the last byte that is not zero, or is poisoned.
+        /// The address just past the snapshot's last non-zero or poisoned byte.
         end: u64,
-        /// Bytes of the cluster.
+        /// The size of the cluster's address space in bytes.
         space: u64,
     },
-    /// An allocation of the snapshot does not fit into this cluster. Nothing was changed.
+    /// An allocation in the snapshot extends beyond this cluster's address space. Nothing was
+    /// changed.
     #[error(
         "the snapshot has an allocation up to byte {end}, but this cluster has only {space} \
          bytes: increase k or the number of servers"
     )]
     NoRoom {
-        /// Address after the last allocated byte.
+        /// The address just past the last allocated byte.
         end: u64,
-        /// Bytes of the cluster.
+        /// The size of the cluster's address space in bytes.
         space: u64,
     },
-    /// A place may have a newer snapshot than those that were found. Nothing was changed.
+    /// We can't be sure which snapshot is the newest, because a snapshot folder or the backup might
+    /// hold a newer one than we found. Nothing was changed.
     #[error(
         "the newest snapshot is not known: {reason}; try again when all places reply, or restore \
          the newest one that is available with --skip-unavailable"
     )]
     NewestUnknown {
-        /// The places, with their errors.
+        /// Which folders or files could not be checked, and why.
         reason: String,
     },
-    /// No snapshot can be called the newest one. Nothing was changed.
+    /// There is no valid snapshot to restore, or the candidates come from several different
+    /// clusters. Nothing was changed.
     #[error("{reason}")]
     NoLatest {
-        /// Description of the error, with the solution.
+        /// What went wrong and what to do about it.
         reason: String,
     },
-    /// The snapshot has no names. Nothing was changed.
+    /// The snapshot has no allocation table, so allocations can't be looked up by name. Nothing was
+    /// changed.
     #[error(
         "{path} has no names, because the metadata was unavailable at its cut: use another \
          snapshot"
     )]
     NoTable {
-        /// The file.
+        /// The snapshot file.
         path: PathBuf,
     },
-    /// The snapshot lacks a name. Nothing was changed.
+    /// The snapshot contains no allocation with the requested name or prefix. Nothing was changed.
     #[error("{path} has no {wanted}: `mcomp snapshot show` lists its names")]
     NotSaved {
-        /// The file.
+        /// The snapshot file.
         path: PathBuf,
-        /// Description of the name: `name "grid"`.
+        /// What we looked for, such as `name "grid"`.
         wanted: String,
     },
-    /// A name has no value in the snapshot. Nothing was changed.
+    /// The allocation was created, replaced or freed while the snapshot was being cut, so its
+    /// contents are unknown. Nothing was changed.
     #[error(
         "{name:?} was made, replaced or freed during the cut of {path}, so its bytes are unknown: \
          use another snapshot"
     )]
     Changed {
-        /// The file.
+        /// The snapshot file.
         path: PathBuf,
-        /// The name.
+        /// The allocation's name.
         name: String,
     },
-    /// A restore of some names has no reply to its last command.
+    /// A prefix restore got no reply to its final, atomic command, so it replaced either all of its
+    /// named allocations or none.
     #[error("the restore has replaced either all of its names or none, so run it again: {0}")]
     Undecided(mcomp_client::Error),
-    /// The restore has failed, and could not open the memory again. The memory stays closed until a
+    /// The restore failed partway and could not reopen the memory. Clients stay locked out until a
     /// restore succeeds.
     #[error(
         "the restore has failed: {reason}; the memory stays closed until a restore succeeds: \
          run it again"
     )]
     CutOff {
-        /// Description of the error.
+        /// Why the restore failed.
         reason: String,
     },
 }
 
 impl SnapshotError {
-    /// A snapshot process would listen on an address that other machines can reach, without a
-    /// secret.
+    /// The error for a snapshot process that has no secret but would listen on an address reachable
+    /// from other machines.
     pub(crate) fn exposed(id: u32, address: &str) -> SnapshotError {
         SnapshotError::Config(format!(
             "snapshot process {id} cannot listen on {address} without a secret, because other \
@@ -201,7 +209,7 @@ impl SnapshotError {
         }
     }
 
-    /// The process of the master stops.
+    /// The error for a snapshot that was aborted because this process is shutting down.
     pub(crate) fn stopped() -> SnapshotError {
         let name = THIS_PROCESS.to_owned();
         SnapshotError::Unavailable {
@@ -210,7 +218,8 @@ impl SnapshotError {
         }
     }
 
-    /// The time limit of the master is over. The error looks like that of a server.
+    /// The error for a snapshot that exceeded the master's time limit. It uses the same status as a
+    /// server that times out, so callers see no difference.
     pub(crate) fn time_limit_reached(time_limit: Duration) -> SnapshotError {
         let message = format!(
             "the snapshot took longer than {time_limit:?}: increase snapshot.time_limit in \
@@ -223,7 +232,7 @@ impl SnapshotError {
         }
     }
 
-    /// Too many snapshots are waiting.
+    /// The error for a request that arrives while too many snapshots are already queued.
     pub(crate) fn queue_full() -> SnapshotError {
         let message = format!("{MAX_WAITING} snapshots are waiting already: try again later");
         SnapshotError::Rejected {
@@ -252,7 +261,7 @@ impl SnapshotError {
         }
     }
 
-    /// Stable word for the kind of error.
+    /// Returns a stable, machine-readable name for the kind of error.
     pub fn kind(&self) -> &'static str {
         match self {
             SnapshotError::Config(_) => "config",
@@ -280,7 +289,7 @@ impl SnapshotError {
         }
     }
 
-    /// Whether memory may have been changed.
+    /// Whether the failed operation may have changed the cluster's memory.
     pub fn outcome_unknown(&self) -> bool {
         matches!(
             self,
@@ -288,7 +297,7 @@ impl SnapshotError {
         )
     }
 
-    /// Exit code of a command that ends with this error.
+    /// Returns the exit code for a command that fails with this error.
     pub fn exit_code(&self) -> u8 {
         match self {
             SnapshotError::Config(_) => 78,
@@ -317,7 +326,7 @@ impl SnapshotError {
         }
     }
 
-    /// Status that carries the error over the network.
+    /// Returns the status code with which we report this error to a peer.
     pub(crate) fn status(&self) -> Status {
         match self {
             SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => {
@@ -327,7 +336,7 @@ impl SnapshotError {
             SnapshotError::File(FileError::Io { .. }) => Status::LocalIo,
             SnapshotError::File(_) => Status::BadData,
             SnapshotError::Thread(_) => Status::Busy,
-            // A server without a snapshot process.
+            // This happens when a server has no snapshot process configured.
             SnapshotError::Config(_) => Status::Unavailable,
             _ => Status::Internal,
         }

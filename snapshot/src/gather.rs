@@ -1,8 +1,9 @@
-//! Receives the chunks of all snapshot processes, and writes them into one file.
+//! The master's side of copying memory: receives chunks from all snapshot processes and writes them
+//! into one file.
 //!
-//! One thread per snapshot process receives, and one thread writes. A short queue between them
-//! limits the memory of the master. So a slow disk slows the copies down, but never the servers.
-//! All these threads run in the background.
+//! There is one receiving thread per connection, and a single writer. The short queue between them
+//! bounds the master's memory use and provides backpressure, so a slow disk slows down the snapshot
+//! processes but never the servers. All these threads run at low priority.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
@@ -23,22 +24,22 @@ use crate::cut_coordinator::CopySource;
 use crate::deadline::Deadline;
 use crate::file::{BLOCK_BYTES, Codec, EncodedChunk, SnapshotWriter};
 
-/// Maximum number of chunks that wait for the disk, from all servers together.
+/// Maximum number of chunks, from all servers together, that are queued for the writer.
 const QUEUE: usize = 16;
 
-/// Interval at which an idle writer checks whether it must stop.
+/// How often an idle writer checks for shutdown and for the snapshot's time limit.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A connection to a snapshot process, which copies the memory of one server.
+/// A connection over which a snapshot process sends us one server's share of the memory.
 #[derive(Debug)]
 pub(crate) struct CopyStream {
     name: String,
-    /// The server whose memory is copied.
+    /// The ID of the server whose share of the memory is being copied.
     server: usize,
     connection: Connection,
 }
 
-/// Message of a receiving thread to the writer.
+/// A message from a receiving thread to the writer.
 enum GatherEvent {
     Chunk(EncodedChunk),
     PoisonedBlocks(Vec<Range<u64>>),
@@ -50,8 +51,9 @@ enum GatherEvent {
 }
 
 impl CopyStream {
-    /// Connects to all snapshot processes, so that missing ones are known before the cut. With
-    /// replicated memory, missing ones are left out, because other servers have the same blocks.
+    /// Connects to all snapshot processes, so that we learn of missing ones before pausing the
+    /// servers for the cut. With replication, an unreachable process yields `None` instead of an
+    /// error, because other replicas hold the same blocks.
     pub(crate) fn connect_all(config: &Config) -> Result<Vec<Option<CopyStream>>, SnapshotError> {
         let connect = |id| match CopyStream::connect(config, id) {
             Err(error) if config.replicas() > 1 => {
@@ -66,8 +68,9 @@ impl CopyStream {
         (0..config.n()).map(connect).collect()
     }
 
-    /// Assigns one connection to the memory of each server, in order. A process that copies the
-    /// memory of several servers gets further connections.
+    /// Returns one connection for each server's share of the memory, in server order. We reuse the
+    /// connections in `connected`, and open extra ones to a snapshot process that has to copy
+    /// several shares.
     pub(crate) fn for_sources(
         config: &Config,
         mut connected: Vec<Option<CopyStream>>,
@@ -102,10 +105,11 @@ impl CopyStream {
         self.connection.stream().handle()
     }
 
-    /// Receives all chunks. Ends early when the writer has stopped.
+    /// Requests the copy and forwards everything we receive to the writer. Returns early if the
+    /// writer has stopped.
     fn receive(mut self, k: u64, request: &SnapshotCollect, events: &SyncSender<GatherEvent>) {
         if let Err(error) = self.receive_all(k, request, events) {
-            // The writer has stopped only if there was an earlier error.
+            // The send can only fail if the writer has already stopped with an earlier error.
             let _ = events.send(GatherEvent::Failed(SnapshotError::call(&self.name, error)));
         }
     }
@@ -124,7 +128,7 @@ impl CopyStream {
             poisoned_blocks: 0,
         };
         let first = u64::from(request.home) * k;
-        // Receives the next frame. Returns whether another one is expected.
+        // Receives and forwards one frame. Returns whether to keep going.
         let mut receive_next = || -> Result<bool, CallError> {
             let server = self.server;
             let (header, body) = self.connection.next_reply()?;
@@ -156,7 +160,7 @@ impl CopyStream {
     }
 }
 
-/// Requests a copy from each process, and writes the chunks that arrive.
+/// Sends each snapshot process its copy request, and appends the chunks that come back to `writer`.
 pub(crate) fn write_snapshot(
     copiers: Vec<CopyStream>,
     k: u64,
@@ -182,7 +186,8 @@ pub(crate) fn write_snapshot(
             write_all(events, k, requests.len(), writer, limit, progress)
         };
         let written = start();
-        // After an error, the other threads must not continue to wait for their peers.
+        // Unblock any receiving threads that are still waiting for their peers after an error, so
+        // that the scope can join them.
         for handle in &handles {
             handle.shutdown();
         }
@@ -199,7 +204,7 @@ fn write_all(
     progress: &mut (dyn FnMut(SnapshotProgress) + Send),
 ) -> Result<(), SnapshotError> {
     let mut by_server = vec![SnapshotProgress { done: 0, total: 0 }; servers];
-    // Handles the next message. Returns whether there can be more.
+    // Handles one message from the receiving threads. Returns false once they have all finished.
     let mut write_next = move || -> Result<bool, SnapshotError> {
         match events.recv_timeout(POLL_INTERVAL) {
             Ok(GatherEvent::Chunk(chunk)) => writer.append(&chunk)?,
@@ -224,7 +229,7 @@ fn write_all(
     })
 }
 
-/// Progress of all servers together. The numbers come from peers, so the sum must not overflow.
+/// Sums the progress of all servers. The addition saturates because the numbers come from peers.
 fn sum(by_server: &[SnapshotProgress]) -> SnapshotProgress {
     let sum = |part: fn(&SnapshotProgress) -> u64| {
         by_server.iter().map(part).fold(0, u64::saturating_add)
@@ -235,8 +240,9 @@ fn sum(by_server: &[SnapshotProgress]) -> SnapshotProgress {
     }
 }
 
-/// Checks the numbers of chunks and marks. A restore would set the memory of a missing chunk to
-/// zero, and serve the stale bytes of a missing mark.
+/// Checks that we received as many chunks and poisoned blocks as the peer says it sent. A missing
+/// chunk would silently be restored as zeros, and a block that lost its poison would be restored
+/// with stale bytes that look valid.
 fn check_counts(received: &SnapshotCollected, sent: &SnapshotCollected) -> Result<(), CallError> {
     let check = |received: u64, sent: u64, what: &str| {
         if received == sent {
@@ -254,8 +260,9 @@ fn check_counts(received: &SnapshotCollected, sent: &SnapshotCollected) -> Resul
     )
 }
 
-/// Adds the blocks of `runs` to `count`. They must lie in `memory`, and all of them must fit into
-/// it. So a peer cannot make the master store more runs than there are blocks.
+/// Validates poisoned ranges from a peer and adds their number of blocks to `count`. Each range
+/// must be non-empty and lie within `memory`, and the total can't exceed the number of blocks
+/// there. This bounds how many ranges a faulty peer can make us store.
 fn count_poisoned(
     runs: &[Range<u64>],
     memory: Range<u64>,

@@ -1,7 +1,7 @@
-//! The search for the newest snapshot, for `mcomp restore latest` and for the automatic restore.
+//! Searches for the newest snapshot, for `mcomp restore latest` and for the automatic restore.
 //!
-//! It lists the folder of this machine, those of all snapshot processes and the backup, and
-//! verifies files. Module `newest` makes all decisions.
+//! This module does the I/O: it lists the local folder, the folders of all snapshot processes and
+//! the backup, and verifies files. The `newest` module makes all the decisions.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -22,30 +22,37 @@ use crate::peer_folder::{folder_of_peer, own_folder};
 use crate::restore::{Restore, RestoreOptions, no_majority};
 use crate::s3::{is_in_object_store, use_object_store};
 
-/// Maximum number of searches of a command. The schedule may replace a file after it was listed.
+/// Maximum number of times a command runs the search. We start over if a file disappears after
+/// being listed, since pruning may have removed it in favor of a newer snapshot.
 const MAX_SEARCHES: u32 = 4;
 
-/// The newest snapshot of all places, ready to be restored.
+/// The newest snapshot across all snapshot folders and the backup, verified and ready to be
+/// restored.
 #[derive(Debug)]
 pub struct Latest {
-    /// Its restore.
+    /// The prepared restore.
     pub restore: Restore,
-    /// Path of its file. In the folder of another process, it begins with `snapshotter-ID:`.
+    /// The path of the snapshot file. It starts with `snapshotter-ID:` if the file is read through
+    /// a snapshot process.
     pub path: PathBuf,
-    /// Sentences about what was left aside: places, newer snapshots, and other clusters.
+    /// Messages for the operator about what the search skipped: unavailable locations, newer but
+    /// damaged snapshots, and other clusters' snapshots.
     pub notes: Vec<String>,
 }
 
 impl Latest {
-    /// Finds the newest complete snapshot, and prepares it as [`Restore::prepare_with`] does. This
-    /// needs a majority of the servers. With `skips_unavailable`, places and files that cannot be
-    /// read are left aside. `progress` gets the bytes of one file after another.
+    /// Finds the newest complete snapshot and prepares it like [`Restore::prepare_with`]. A
+    /// majority of the servers must be reachable.
+    ///
+    /// With `skips_unavailable`, unreadable locations and files are skipped instead of failing the
+    /// search. `progress` is called with the bytes verified and the total, separately for each
+    /// file.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::NewestUnknown`] when a newer snapshot may exist.
-    /// [`SnapshotError::NoLatest`] when there is no valid snapshot, or several clusters have one.
-    /// Otherwise the errors of [`Restore::prepare`].
+    /// [`SnapshotError::NewestUnknown`] if a newer snapshot might exist,
+    /// [`SnapshotError::NoLatest`] if there is no valid snapshot or the candidates come from
+    /// several earlier clusters, and any error from [`Restore::prepare`].
     pub fn find(
         config: &Config,
         options: RestoreOptions,
@@ -82,18 +89,18 @@ impl Latest {
     }
 }
 
-/// A place that may have snapshots.
+/// A location that may contain snapshots.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Location<'a> {
-    /// The snapshot folder of this machine.
+    /// The snapshot folder on this machine.
     Own,
-    /// The folder of the snapshot process with this id.
+    /// The folder of the snapshot process with this ID, read over the network.
     Process(u32),
     Backup(&'a Path),
 }
 
 impl<'a> Location<'a> {
-    /// All places of a cluster, the nearest first.
+    /// Returns all of a cluster's snapshot locations, nearest first.
     pub(crate) fn all(config: &'a Config) -> Vec<Location<'a>> {
         let with_process = (0..)
             .zip(config.servers())
@@ -107,7 +114,7 @@ impl<'a> Location<'a> {
             .collect()
     }
 
-    /// Name for messages.
+    /// Returns the name to use in messages.
     pub(crate) fn name(self) -> String {
         match self {
             Location::Own => "the folder of this machine".to_owned(),
@@ -118,30 +125,32 @@ impl<'a> Location<'a> {
 
     fn open(self, config: &Config) -> Result<Option<Folder>, FileError> {
         match self {
-            // The user of a command may lack the right to read it. Its process is asked in any
-            // case.
+            // Ignore errors, because the user running the command may not be allowed to read the
+            // local folder. We also list it through the local snapshot process anyway.
             Location::Own => Ok(own_folder(config).ok().flatten()),
             Location::Process(id) => Ok(Some(folder_of_peer(config, id))),
-            // A missing folder is an error, because its disk may not be mounted.
+            // A missing backup folder is an error rather than an empty one, because its disk may
+            // just be unmounted.
             Location::Backup(path) => Ok(Some(Folder::open(path)?.into_backup())),
         }
     }
 }
 
-/// A search in progress.
+/// The state of one search for the newest snapshot.
 #[derive(Debug)]
 pub(crate) struct Search<'a> {
     config: &'a Config,
     options: RestoreOptions,
     keys: Option<FileKeys>,
     survey: Survey,
-    /// The folder of each place of the survey, if it could be opened.
+    /// The open folder for each entry of `survey.places`, or `None` if it couldn't be opened.
     folders: Vec<Option<Folder>>,
 }
 
 impl<'a> Search<'a> {
-    /// Reads the records of the metadata. They come first, so that the listings are at least as
-    /// new.
+    /// Starts a search by reading what the cluster's metadata has recorded about snapshots. We do
+    /// this before listing any folder, so that the recorded snapshot already existed when the
+    /// listings were made.
     pub(crate) fn begin(
         config: &'a Config,
         cluster: &Cluster,
@@ -175,7 +184,8 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Lists a place. Returns the reason if its listing is missing or incomplete.
+    /// Lists a location and adds it to the search. Returns the error message if the listing failed
+    /// or is incomplete.
     pub(crate) fn list(&mut self, location: Location<'_>) -> Option<String> {
         let mut folder = None;
         let mut listing = Vec::new();
@@ -203,8 +213,9 @@ impl<'a> Search<'a> {
                 .as_ref()
                 .is_none_or(|meta| meta.cluster == self.config.name())
         });
-        // An empty folder may be the mount point of a missing disk. That of a backup may have got
-        // copies since.
+        // A listing can omit files without any error. An empty folder may be the mount point of a
+        // disk that isn't mounted yet, and a backup folder in that state may even have received new
+        // copies.
         let may_omit = listing.is_empty() || matches!(location, Location::Backup(_));
         let may_hide_good_copy = match location {
             Location::Backup(path) => is_in_object_store(path) || listing.is_empty(),
@@ -222,7 +233,8 @@ impl<'a> Search<'a> {
         listing_error
     }
 
-    /// Chooses among the listed snapshots, and verifies the chain.
+    /// Chooses the newest of the listed snapshots whose files, including its ancestors, pass
+    /// verification.
     pub(crate) fn choose(
         &self,
         progress: ProgressFn<'_>,
@@ -277,7 +289,7 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// The error for a failed choice.
+    /// Converts the reason why no snapshot was chosen into an error for the user.
     pub(crate) fn explain(&self, reason: NoChoice) -> SnapshotError {
         let describe = |entry: &SnapshotEntry| entry.path.display().to_string();
         match reason {
@@ -318,6 +330,8 @@ fn is_file_gone(reason: &NoChoice) -> bool {
     )
 }
 
+/// Opens a listed file, checks that it is still the same snapshot, and verifies its signature and
+/// every chunk.
 fn verify(
     folder: &Folder,
     entry: &SnapshotEntry,

@@ -1,57 +1,91 @@
-//! Exact snapshots of an mcomp cluster, and restore.
+//! Consistent snapshots of a running mcomp cluster, and restoring from them.
 //!
-//! A snapshot process runs beside each server ([`Snapshotter`]). One of them is the master, as
-//! mcomp.cfg says. A snapshot passes through these files:
+//! A snapshot process ([`Snapshotter`]) runs next to each server and maps the server's segment (its
+//! shared memory file) read-only. mcomp.cfg designates one of these processes as the *master*,
+//! which coordinates each snapshot and writes a single file for the whole cluster. If the master
+//! doesn't respond, the next process in ID order stands in for it (`members.rs`).
 //!
-//! 1. **Request** (`requests.rs`, `snapshotter.rs`): a client or the schedule asks the master for a
+//! # The path of a snapshot
+//!
+//! 1. **Request** (`requests.rs`, `snapshotter.rs`). A client or the schedule asks the master for a
 //!    snapshot.
-//! 2. **Cut** (`master.rs`, `cut_coordinator.rs`): the master makes all servers switch to a new
-//!    snapshot epoch at one instant. From then on, the servers save the old contents of each block
-//!    before they change it. The master then finds the allocations of that instant
-//!    (`allocation_table.rs`).
-//! 3. **Copy** (`collect.rs`): each snapshot process reads its server's segment as it was at the
+//! 2. **Cut** (`master.rs`, `cut_coordinator.rs`). The master makes all servers switch to a new
+//!    snapshot epoch at one logical instant, the *cut*. Until all have switched, they withhold
+//!    their replies (the *hold*), so no client can learn of a write after the cut and then cause a
+//!    write before it. From then on, memory is copy-on-write: the first writer of a block saves its
+//!    old contents in a *shadow page*. The master then works out which allocations existed at the
+//!    cut (`allocation_table.rs`).
+//! 3. **Copy** (`collect.rs`). Each snapshot process reads its server's segment as it was at the
 //!    cut, and compresses it into chunks.
-//! 4. **Send** (`service.rs`, `gather.rs`): the snapshot processes send the chunks to the master.
-//! 5. **Write** (`file/writer.rs`): the master writes one file, gives it its final name, and
-//!    removes old ones (`file/retention.rs`). It copies the file to a second folder or an object
-//!    store (`backup.rs`, `s3.rs`).
-//! 6. **Restore** (`restore.rs`): an operator writes the memory of a file back into a cluster, over
-//!    the network. The master can do so by itself when memory is lost (`recovery.rs`). It looks for
-//!    the newest snapshot in all places (`latest.rs`, `peer_folder.rs`), by the rules of
-//!    `newest.rs`.
+//! 4. **Send** (`service.rs`, `gather.rs`). The snapshot processes stream the chunks to the master.
+//! 5. **Write** (`file/writer.rs`). The master writes the file, renames it into place, and prunes
+//!    old snapshots (`file/retention.rs`). A background thread copies the file to the *backup*,
+//!    which is a second folder or an object store (`backup.rs`, `s3.rs`).
+//! 6. **Restore** (`restore.rs`). An operator writes a snapshot back into a cluster over the
+//!    network. The master can also do this automatically when memory is lost (`recovery.rs`). It
+//!    then searches every folder and the backup (`latest.rs`, `peer_folder.rs`) for the newest
+//!    snapshot (`newest.rs`).
 //!
-//! A program can also read the names of a file (`dataset.rs`), and restore some of them while the
-//! cluster continues (`prefix_restore.rs`).
+//! A program can also read named allocations straight from a file, without a cluster
+//! (`dataset.rs`), or restore some of them while the cluster keeps running (`prefix_restore.rs`).
 //!
-//! Promises:
-//! - Writers never wait for a snapshot process. It maps the segment read-only, and can be killed or
-//!   frozen at any moment.
-//! - A snapshot is exact and complete, or it fails. A failure is logged and counted with its
-//!   reason, and leaves no file. Blocks that were torn or lost at the cut have no value, so they
-//!   get a mark.
+//! # Guarantees
 //!
-//! If the master does not respond, the next snapshot process makes the scheduled snapshots
-//! (`members.rs`).
+//! - Writers never wait for memory to be copied, and a snapshot process can be killed or frozen at
+//!   any moment. A server aborts the cut on its own if the hold exceeds `hold_max`, if the master
+//!   disconnects or is too slow, or if there isn't enough memory for shadow pages.
+//! - A snapshot either captures the memory exactly as it was at the cut, or fails. A failure is
+//!   logged and counted, and leaves no file behind.
+//! - The exception is *poisoned* blocks, whose true contents were unknown at the cut: they were
+//!   torn by a crash, lost, or possibly modified by a pager whose lease had expired. Each file
+//!   lists all poisoned blocks of its cut.
+//! - A named allocation in a snapshot contains the bytes it held at the cut, or is reported as
+//!   missing.
+//! - Reading from a file verifies every chunk that the read uses, and fails on a poisoned block.
+//! - A backup copy counts only after it has been read back and compared with the original. Each
+//!   snapshot process keeps retrying the missing copies of its own folder.
+//! - Once a full restore has started writing, the memory stays closed to clients until it is
+//!   completely restored on all servers, even across restarts. A prefix restore closes nothing, and
+//!   replaces all its names atomically.
+//! - Snapshots are ordered by their index in the metadata's Raft log, not by wall-clock time. We
+//!   choose the newest snapshot only after every folder and the backup have been listed.
+//! - Pruning removes a snapshot only if a newer, verified snapshot descends from it.
 //!
-//! Leaves out: when to make snapshots, apart from a fixed schedule.
+//! # Design
+//!
+//! Before the servers switch epochs, they fetch dirty blocks from the page caches of other
+//! machines, much like live migration of a virtual machine. The hold therefore needs no messages to
+//! pagers, and snapshot processes only ever read segments. In return, writers on other machines
+//! have to wait while the last dirty blocks are transferred.
+//!
+//! # Terms
+//!
+//! - A *chain* is a full snapshot together with the incremental snapshots that build on it.
+//! - A *receipt* is the persistent record that a backup copy was verified.
+//! - A *timeline* is the sequence of snapshots between two restores. It branches off from the
+//!   restored snapshot, which is its first *ancestor*.
+//! - A *rollback* is a restore, seen as the undoing of all later writes. It *passes over* the
+//!   snapshots that were made after the restored one.
+//! - The *restore epoch* grows with each restore. Servers reject requests from earlier epochs.
 //!
 //! # Locks
 //!
-//! | lock | guards | held across |
+//! | lock | guards | held during |
 //! |---|---|---|
-//! | `SnapshotQueue::tickets` | the order of waiting snapshots | nothing |
-//! | `SnapshotStats::counts` | counts and the last result | a string copy |
-//! | `Backups::state` | missing and verified copies, and the requests that wait for one | a copy of names |
-//! | `CURRENT`, `Store::retries` | the object store of the process; its stop and its last trouble | a string copy |
-//! | `RecoveryReport::status` | the blockers of the automatic restore, and the last one | a copy |
-//! | `Peer::idle` | connections to the folder of another process | a push or a pop |
-//! | `Object::ahead` | bytes that were read ahead from an object store | a copy of at most 64 KiB |
-//! | `Dataset::cache` | decoded chunks | one read of a file; no thread waits for it |
-//! | `ConnectionLimiter::open` (crate `net`) | the number of connections by origin | a map operation |
-//! | `SnapshotterContext::pause` | nothing: threads wait on it for a time or for the stop | nothing |
+//! | `SnapshotQueue::tickets` | the order of waiting snapshots | a counter update |
+//! | `SnapshotStats::counts` | counters and the last result | a string copy |
+//! | `Schedule::state` | the cached folder listing and timestamps | a copy |
+//! | `Backups::state` | missing and verified copies, and the requests waiting for them | a copy of file names |
+//! | `CURRENT`, `Store::retries` | the process's object store; its stop flag and ongoing failure | a string copy |
+//! | `RecoveryReport::status` | what blocks the automatic restore, and the last rollback | a copy |
+//! | `Peer::idle` | idle connections to another snapshot process | a push or a pop |
+//! | `Object::ahead` | bytes read ahead from an object store | a copy of at most 64 KiB |
+//! | `Dataset::cache` | decoded chunks | a file read, but it is only ever acquired with `try_lock` |
+//! | `ConnectionLimiter::open` (crate `net`) | connection counts by origin | a map operation |
+//! | `SnapshotterContext::pause` | nothing; it pairs with a condition variable for interruptible sleeps | nothing |
 //!
-//! None of them is taken while another one is held, and no thread waits for one during socket or
-//! file IO.
+//! We never acquire one of these locks while holding another, and no thread waits for a lock that
+//! is held across socket or file I/O.
 
 mod allocation_table;
 mod backup;

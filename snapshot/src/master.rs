@@ -1,9 +1,9 @@
-//! The master: makes snapshots one at a time, and removes old ones.
+//! The master, which creates snapshots one at a time and prunes old ones.
 //!
-//! If servers were too slow to release a cut in time, the master tries another cut at once, a few
-//! times. It also repeats a snapshot that has met the restart or the move of a server. Any other
-//! error aborts the snapshot: its file is removed, the servers are informed, and the next snapshot
-//! starts from the beginning.
+//! If the servers abort a cut because it took too long, the master immediately tries again, up to a
+//! few times. It also retries a snapshot that was interrupted by a server restarting or moving. Any
+//! other error aborts the snapshot: we remove its file and tell the servers, and the next snapshot
+//! starts from scratch.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,35 +34,38 @@ use crate::members::Members;
 use crate::peer_folder::own_folder;
 use crate::stats::{SnapshotQueue, SnapshotStats};
 
-/// Maximum number of cuts for one snapshot, if servers are too slow or too many allocations change.
+/// How often we attempt the cut (the cluster-wide epoch switch) for one snapshot. We retry if the
+/// servers time out, or if too many allocations change while we read their table.
 const MAX_CUTS: u32 = 4;
 
-/// Delay before a snapshot is repeated because a server restarts.
+/// Delay before retrying a snapshot that was interrupted by a server restart.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
 
-/// Size of the incremental files of a chain that never needs a new full file.
+/// As long as a chain's incremental files total less than this, their size never forces a new full
+/// snapshot.
 const MIN_CHAIN_BYTES: u64 = 16 << 20;
 
-/// Maximum number of snapshots in a list for a peer.
+/// Maximum number of snapshots in a listing that we send to a peer.
 const MAX_LISTED: usize = 100;
 
-/// Maximum number of missing names in a reply, which must fit into a control body. The file has all
-/// of them.
+/// Maximum number of missing allocations that we name in a reply, which has to fit in a control
+/// message. The snapshot file lists all of them.
 const MAX_MISSING: usize = 64;
 
-/// Requested content of a snapshot.
+/// The kind of snapshot to create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SnapshotRequest {
-    /// All blocks.
+    /// Save all blocks.
     Full,
-    /// The blocks that have changed since the newest snapshot. It is a full one if there is none to
-    /// build on.
+    /// Save only the blocks that have changed since the newest snapshot. Falls back to a full
+    /// snapshot if there is no suitable parent.
     Incremental,
-    /// As incremental, but rarely full, and removed by the schedule.
+    /// A periodic snapshot. It is incremental, except for an occasional full one that keeps chains
+    /// short, and is subject to automatic pruning.
     Scheduled,
 }
 
-/// Master of the snapshots of a cluster.
+/// Creates a cluster's snapshots, one at a time.
 #[derive(Debug)]
 pub(crate) struct Master {
     members: Members,
@@ -80,18 +83,19 @@ impl Master {
         }
     }
 
-    /// mcomp.cfg with the present servers.
+    /// Returns the configuration, updated with the cluster's current server list.
     pub(crate) fn current_config(&self) -> Config {
         self.members.current_config()
     }
 
-    /// Aborts the snapshot in progress.
+    /// Aborts the snapshot in progress and any later ones, because the process is shutting down.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Makes a snapshot when the earlier ones have ended, and counts it. If the queue is full, the
-    /// request is rejected and not counted, because nothing was tried.
+    /// Waits for earlier requests to finish, creates a snapshot, and records the result in `stats`.
+    /// If the queue is full, the request is rejected without counting as a failed snapshot, since
+    /// nothing was attempted.
     pub(crate) fn create(
         &self,
         request: SnapshotRequest,
@@ -137,8 +141,8 @@ impl Master {
         created
     }
 
-    /// Repeats a snapshot that has met the restart of a server or a change of the list, for up to
-    /// the timeout of a client.
+    /// Creates a snapshot, retrying for up to the client timeout if a server restarts or the server
+    /// list changes.
     fn create_with_retries(
         &self,
         request: SnapshotRequest,
@@ -172,8 +176,8 @@ impl Master {
     }
 }
 
-/// The newest snapshots of the cluster in the folder of this machine, the newest first, and the
-/// error of a file that cannot be read.
+/// Lists this cluster's most recent snapshots in the local folder, newest first. If a file couldn't
+/// be read, its error is returned alongside the list.
 pub(crate) fn newest_snapshots(
     config: &Config,
 ) -> Result<(Vec<ListedSnapshot>, Option<FileError>), SnapshotError> {
@@ -196,9 +200,9 @@ pub(crate) fn newest_snapshots(
     Ok((newest_first.take(MAX_LISTED).collect(), unread))
 }
 
-/// One snapshot of the servers that the cluster has now.
+/// One attempt to create a snapshot, with a fixed list of servers.
 struct SnapshotAttempt<'a> {
-    /// mcomp.cfg with the present servers.
+    /// The configuration, with the server list as of the start of the attempt.
     config: Config,
     request: SnapshotRequest,
     stopping: &'a AtomicBool,
@@ -265,8 +269,11 @@ impl SnapshotAttempt<'_> {
         }
     }
 
-    /// Cuts all servers, and finds the allocation table of the cut. If the servers have dropped
-    /// changes since the cut, this makes another one. The memory is saved even without a table.
+    /// Performs the cut on all servers and reconstructs the allocation table at that instant.
+    ///
+    /// Servers retain only a limited history of allocation changes. If it no longer reaches back to
+    /// the cut, we try a new cut. If we can't get the table at all, we return `None` for it, so
+    /// that at least the memory is saved.
     fn cut_with_allocations(
         &self,
         limit: &Deadline<'_>,
@@ -299,8 +306,9 @@ impl SnapshotAttempt<'_> {
         }
     }
 
-    /// Cuts all servers, and tries again if they were too slow, because that costs only another
-    /// hold. A failed copy is not repeated, because it would probably fail again.
+    /// Performs the cut on all servers. We retry if they time out, because that only costs clients
+    /// another brief pause. By contrast, a failed copy is never retried, since it would probably
+    /// fail again.
     fn cut(
         &self,
         limit: &Deadline<'_>,
@@ -318,7 +326,8 @@ impl SnapshotAttempt<'_> {
         }
     }
 
-    /// Copies the memory, and writes the file. After `Ok` it is published.
+    /// Copies the memory from the snapshot processes into a new file. On success, the file is
+    /// durable under its final name.
     fn save(
         &self,
         (cut, table, records): (
@@ -339,13 +348,14 @@ impl SnapshotAttempt<'_> {
         let mut newest_first = entries.iter().rev().filter_map(complete).peekable();
         let newest = newest_first.peek().cloned();
         let keys = file_keys(&self.config)?;
-        // A person may remove the other snapshots at any time, so the schedule builds only on its
-        // own.
+        // Scheduled snapshots build only on other scheduled snapshots, because an operator may
+        // remove manual ones at any time.
         let is_parent = |(_, meta): &(PathBuf, Meta)| {
             self.request != SnapshotRequest::Scheduled || meta.is_scheduled
         };
-        // After another process was in charge, the backup may be about to lose the old chain of
-        // this one.
+        // If the cluster's newest snapshot isn't in our folder, another process has been standing
+        // in for us. The backup may be about to prune our old chain, so a scheduled snapshot must
+        // not build on it.
         let is_elsewhere =
             |made: &MadeSnapshot| entries.iter().all(|entry| entry.name != made.name);
         let was_away = records
@@ -367,15 +377,16 @@ impl SnapshotAttempt<'_> {
             + 1;
         let lineage = lineage(cut, records, newest.as_ref().map(|(_, meta)| meta));
         let meta = self.meta(cut, number, parent.as_ref(), lineage);
-        // Replicas pass their memory on, so after a rolling reboot all segments are new and nothing
-        // is lost.
+        // With replication, new segments don't imply data loss. After a rolling reboot every
+        // segment is new, but each was rebuilt from the other replicas.
         let is_rebuilt =
             |before: &Meta| meta.shares_memory(before) || meta.cluster_id == before.cluster_id;
         let is_lost = |before: &Meta| {
             !meta.is_rest_of(before) && (self.config.replicas() == 1 || !is_rebuilt(before))
         };
-        // This is logged once, because the next snapshot has the same memory as this one. Memory
-        // that was lost earlier may be more valuable.
+        // Warn if memory was lost since the previous snapshot. This fires only once, because the
+        // next snapshot will have the same segments as this one. We name the newest snapshot of
+        // lost memory that isn't empty, which can be older than the previous one.
         if let Some((_, before)) = &newest
             && !meta.replaces(before)
             && is_lost(before)
@@ -411,8 +422,8 @@ impl SnapshotAttempt<'_> {
         )?;
         let finished = writer.finish()?;
         if parent.is_none() {
-            // A restore is fastest from the page cache, so the newest files stay there. A full
-            // snapshot needs none of the earlier files.
+            // We leave the newest files in the page cache to speed up a restore. A full snapshot
+            // doesn't depend on the previous chain, so that chain can now be evicted.
             if let Some((path, _)) = newest
                 && let Ok(previous) = Chain::open(path)
             {
@@ -458,10 +469,12 @@ impl SnapshotAttempt<'_> {
         }
     }
 
-    /// Chooses the parent of an incremental snapshot, if that is requested and possible. It is the
-    /// newest complete snapshot of the same segments. Its chain must have space for another file,
-    /// and must be signed if there is a secret. The schedule also limits the sizes, see
-    /// [`is_short`].
+    /// Decides whether the new snapshot can be an increment on top of `newest`, and if so returns
+    /// the parent's metadata.
+    ///
+    /// The parent must come from the same segments, its chain must have room for another file, and
+    /// if the cluster has a secret, the chain must be signed with the current key. Scheduled
+    /// snapshots also limit the chain's size; see [`is_short`].
     fn parent(
         &self,
         cut: &CutCoordinator,
@@ -490,8 +503,8 @@ impl SnapshotAttempt<'_> {
         Ok(is_signed_with_current_key(&chain, keys).then(|| chain.meta().clone()))
     }
 
-    /// Whether every block that has changed since the cut of `meta` has a change epoch that shows
-    /// this.
+    /// Whether the blocks' change epochs can tell us what was modified since the snapshot `meta`.
+    /// That requires the same segments, because epochs of different segments aren't comparable.
     fn is_parent(&self, meta: &Meta, cut: &CutCoordinator) -> bool {
         let segments = cut.sources().iter().map(|source| source.prepared.segment);
         let parent_segments = meta.servers.iter().map(|server| server.segment);
@@ -500,8 +513,8 @@ impl SnapshotAttempt<'_> {
             && segments.eq(parent_segments)
     }
 
-    /// Ends the cut and removes old snapshots at the same time, because each takes a tenth of a
-    /// second per GiB.
+    /// Ends the cut and prunes old snapshots. We do both concurrently, because each takes about 0.1
+    /// s per GiB.
     fn end_and_prune(&self, cut: CutCoordinator, folder: &Folder) {
         std::thread::scope(|scope| {
             let prune = || self.prune(folder);
@@ -516,7 +529,7 @@ impl SnapshotAttempt<'_> {
     }
 
     fn prune(&self, folder: &Folder) {
-        // The snapshot is published, so an error here is only logged.
+        // The new snapshot is already saved, so a pruning error is only logged.
         match folder.prune(self.config.name(), self.config.snapshot().keep as usize) {
             Ok(pruned) => {
                 for SnapshotEntry { name, state, .. } in pruned.broken {
@@ -532,20 +545,22 @@ impl SnapshotAttempt<'_> {
     }
 }
 
-/// Place of a cut in the history of its cluster. `newest` is the last snapshot of this folder.
+/// Determines a new snapshot's position in the cluster's history: its log index, and the restored
+/// snapshots it descends from. `newest` is the previous snapshot in the local folder.
 fn lineage(
     cut: &CutCoordinator,
     records: Option<&SnapshotRecords>,
     newest: Option<&Meta>,
 ) -> Lineage {
-    // An index has no meaning without the id of its log.
+    // A log index is meaningless unless we know which cluster's log it refers to.
     let Some(cluster_id) = cut.cluster_ids().next() else {
         return Lineage::default();
     };
-    // The records were read after the cut, so they may be those of a later restore.
+    // The records were read after the cut, so ignore them if they describe a restore that happened
+    // since.
     let records = records.filter(|records| records.timeline <= cut.log_index());
-    // The log may be behind, if the files of all servers were put back. The cut must still follow
-    // all known ones.
+    // The log index can go backwards if all servers' log files were replaced by older copies. Raise
+    // it as needed, so that the new snapshot still sorts after every snapshot we know of.
     let recorded = records.and_then(|records| Some(records.newest.as_ref()?.position));
     let made = newest.map(Meta::position).into_iter().chain(recorded);
     let restored = records.and_then(|records| records.ancestors.first().copied());
@@ -569,7 +584,8 @@ fn lineage(
             timeline: records.timeline,
             ancestors: records.ancestors.clone(),
         },
-        // A cut of unknown descent begins a timeline of its own.
+        // We don't know which snapshots this one descends from, so start a new timeline (a branch
+        // of the history) without ancestors.
         None => Lineage {
             log_index,
             timeline: log_index,
@@ -578,7 +594,8 @@ fn lineage(
     }
 }
 
-/// Records a published snapshot, so that a recovery notices when no place shows it.
+/// Records a new snapshot in the cluster's metadata, so that a later restore can notice if the
+/// snapshot is missing from every listing.
 fn record(metadata: &Cluster, meta: &Meta) {
     let made = MadeSnapshot {
         name: meta.name().to_string(),
@@ -589,8 +606,9 @@ fn record(metadata: &Cluster, meta: &Meta) {
     }
 }
 
-/// Whether an incremental snapshot on this chain can be restored without `--unsigned`, also after
-/// the old key is retired. If not, this logs the reason.
+/// Whether every file in the chain is signed with the current key, or the cluster has no secret.
+/// Otherwise we log a warning, because an incremental snapshot on this chain would need
+/// `--unsigned` to be restored, at the latest once the old key is retired.
 fn is_signed_with_current_key(chain: &Chain, keys: Option<&FileKeys>) -> bool {
     let current = keys.map(FileKeys::current);
     let keys = current.as_ref();
@@ -609,9 +627,9 @@ fn is_signed_with_current_key(chain: &Chain, keys: Option<&FileKeys>) -> bool {
     unproved.is_none()
 }
 
-/// Whether the incremental files of a chain are together smaller than its full file. So a restore
-/// reads at most twice as much as from a full snapshot. Below [`MIN_CHAIN_BYTES`] the size does not
-/// matter.
+/// Whether a chain's incremental files together are smaller than its full file. This keeps a
+/// restore from reading more than about twice the size of a full snapshot. Increments totalling
+/// less than [`MIN_CHAIN_BYTES`] always pass.
 fn is_short(chain: &Chain) -> bool {
     let full_bytes = chain.files().last().map_or(0, SnapshotFile::file_bytes);
     chain.file_bytes() - full_bytes < full_bytes.max(MIN_CHAIN_BYTES)

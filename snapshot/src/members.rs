@@ -1,5 +1,5 @@
-//! The present servers and snapshot processes, from the records of the cluster, and the process
-//! that is in charge.
+//! Tracks the cluster's current servers and snapshot processes, and decides which process is
+//! responsible for scheduled snapshots.
 
 use std::io::ErrorKind;
 use std::net::TcpStream;
@@ -15,13 +15,14 @@ use mcomp_wire::{Kind, Role};
 use crate::SnapshotError;
 use crate::connect::{connect_any_size, connect_snapshot_process};
 
-/// Source of mcomp.cfg with the present servers. It remembers them, so it outlasts the moves of all
-/// servers of the file.
+/// Keeps the server list from mcomp.cfg up to date by asking the cluster. It remembers the latest
+/// list, so it keeps working even after every server has moved away from its address in the file.
 #[derive(Debug)]
 pub(crate) struct Members {
     listed: Config,
     options: Options,
-    /// `None` if the keys cannot be read. The next connection reports that.
+    /// Created on first use. It is `None` if the keys couldn't be loaded; the next connection
+    /// attempt will report that error.
     cluster: OnceLock<Option<Cluster>>,
 }
 
@@ -39,7 +40,8 @@ impl Members {
         }
     }
 
-    /// mcomp.cfg with the present servers. Without a reply, they are the last known ones.
+    /// Returns the configuration, updated with the cluster's current server list. If no server
+    /// replies, it uses the last known list.
     pub(crate) fn current_config(&self) -> Config {
         let cluster = self
             .cluster
@@ -49,29 +51,32 @@ impl Members {
         };
         if let Err(error) = cluster.renew_servers() {
             tracing::debug!(%error, "no list of servers");
-            // A new cluster may have replaced the old one.
+            // The cluster may have been replaced by a new one at the same addresses, so start
+            // afresh next time.
             cluster.reconnect();
         }
         cluster.config_with_servers(&self.listed)
     }
 }
 
-/// [`Members::current_config`] for one command of an admin.
+/// A one-off [`Members::current_config`] for admin commands.
 pub(crate) fn current_config(config: &Config) -> Config {
     Members::new(config, Role::Admin, &Cancellation::default()).current_config()
 }
 
-/// Ids of the snapshot processes in the order in which they make snapshots: the master, then the
-/// others.
+/// Returns the snapshot process IDs in failover order: first the master, then the following IDs,
+/// wrapping around.
 pub(crate) fn order(config: &Config) -> impl Iterator<Item = u32> {
     let n = config.n();
     let master = config.snapshot().master;
     (0..n).map(move |next| (master + next) % n)
 }
 
-/// Status of the first process that responds, of those before the process of server `id`. Without
-/// one, this process makes the scheduled snapshots. It comes last if its server has left the
-/// address in `listed`.
+/// Returns the status of the first responding snapshot process that precedes process `id` in
+/// failover order. If there is none, process `id` is responsible for scheduled snapshots.
+///
+/// If the cluster now lists a different address for `id` than mcomp.cfg (`listed`) does, we have
+/// been replaced, and every other process takes precedence.
 pub(crate) fn higher_priority_status(
     listed: &Config,
     current: &Config,
@@ -84,9 +89,11 @@ pub(crate) fn higher_priority_status(
         .find_map(|other| request_status(current, other).ok())
 }
 
-/// Whether server `id` was removed or has moved away from its address in `listed`, and its process
-/// there has ended. A process that waits for an addition or a move is not in `present` either, but
-/// it listens.
+/// Whether server `id` has left this machine for good: the cluster no longer lists it at its
+/// address in mcomp.cfg (`listed`), and nothing is listening there.
+///
+/// The second check is needed because a server that is waiting to be added or to take over in a
+/// move isn't in the `current` list either.
 pub(crate) fn has_departed(listed: &Config, current: &Config, id: u32) -> bool {
     const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
     let Ok(own) = listed.server(id) else {
@@ -106,7 +113,8 @@ pub(crate) fn has_departed(listed: &Config, current: &Config, id: u32) -> bool {
             .is_ok_and(|addresses| addresses.into_iter().all(is_refused))
 }
 
-/// Id of the cluster, as server `id` names it.
+/// Asks server `id` for the cluster's ID. Returns `None` if the server is unreachable or doesn't
+/// know it yet.
 pub(crate) fn cluster_id(config: &Config, id: u32) -> Option<u64> {
     connect_any_size(config, id)
         .ok()?

@@ -1,5 +1,5 @@
-//! HTTP endpoint of a snapshot process: `/metrics` and `/healthz`. docs/metrics.md lists the
-//! metrics.
+//! The snapshot process's HTTP endpoint, which serves `/metrics` and `/healthz`. docs/metrics.md
+//! lists the metrics.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use mcomp_net::{KeptListeners, ListenError, ListenScope};
 use crate::SnapshotError;
 use crate::service::Service;
 
-/// Starts the endpoint, if mcomp.cfg has an address for it.
+/// Starts the HTTP endpoint, or returns `None` if mcomp.cfg configures no address for it.
 pub(crate) fn serve(
     service: &Arc<Service>,
     kept: &KeptListeners,

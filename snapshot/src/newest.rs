@@ -1,21 +1,25 @@
-//! The choice of the newest snapshot among all places that may have one. It does no IO and reads no
-//! clock.
+//! Chooses the newest snapshot, given the listings of all snapshot folders and the backup. This is
+//! pure logic: it does no I/O and reads no clock.
 //!
-//! An example: the master has made A, and a deputy B while the master was away. Both are in the
-//! backup. After a power failure, the disk of the deputy is gone, and the store is still starting:
+//! For example, suppose the master made snapshot A, and a standby process made B while the master
+//! was down. Both were copied to the backup. After a power failure, the standby's disk is gone and
+//! the object store is still starting up:
 //!
-//! 1. The store does not reply. A place is [silent](Place::silence), so nothing is chosen.
-//! 2. The store lists only A. The metadata has recorded B, so A is chosen with a
-//!    [doubt](Choice::doubt), and [`ConfirmationTimer`] holds it back.
-//! 3. The store lists B too. B is verified and chosen without a doubt.
+//! 1. The store doesn't reply. Its [listing has failed](Place::listing_error), so we choose
+//!    nothing.
+//! 2. The store lists only A. The cluster's metadata has a record of B, so we choose A but flag the
+//!    choice as [uncertain](Choice::uncertainty), and [`ConfirmationTimer`] holds it back.
+//! 3. The store lists B too. We verify B and choose it with certainty.
 //!
-//! Rules:
-//! - Snapshots are ordered by their position in the log of their cluster.
-//! - A snapshot is complete if each file of its chain has a valid copy in some place. Marks do not
-//!   matter.
-//! - Only a damaged snapshot is passed over. Any other error ends the choice.
-//! - The snapshots of an earlier cluster count if those of this cluster are all empty. An operator
-//!   must restore them the first time.
+//! # Rules
+//!
+//! - Snapshots are ordered by their position in their cluster's metadata log.
+//! - A snapshot is usable if it and each of its ancestors has an intact copy somewhere. Poisoned
+//!   blocks don't disqualify it.
+//! - We fall back to an older snapshot only if the newer one is damaged or missing. Any other error
+//!   fails the choice, unless the operator has asked us to skip unavailable files.
+//! - If all of this cluster's snapshots are empty, we consider those of an earlier cluster with the
+//!   same name. The first such restore must be started by an operator.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -25,45 +29,48 @@ use uuid::Uuid;
 
 use crate::file::{FileError, MAX_CHAIN_FILES, Meta, SnapshotEntry};
 
-/// Time for which all places must confirm a doubtful choice. A store that starts, or a disk that is
-/// being mounted, may show less than it has.
+/// How long we must keep choosing the same snapshot before we restore it, if a newer one might
+/// exist. An object store that is starting up, or a disk that is being mounted, can briefly hide
+/// files without reporting an error.
 pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(60);
 
-/// A folder or a backup, with its reply.
+/// The result of listing one snapshot folder or the backup.
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
-    /// Name for messages.
+    /// The name to use in messages.
     pub(crate) name: String,
-    /// Its files with the name of the cluster, as far as they could be read.
+    /// The snapshot files found there, except those whose header names a different cluster.
     pub(crate) listing: Vec<SnapshotEntry>,
-    /// Reason why the listing is missing or incomplete.
+    /// The error message, if the listing failed or is incomplete.
     pub(crate) listing_error: Option<String>,
-    /// Whether it may omit a file for a moment, without an error.
+    /// Whether the listing might temporarily omit files without reporting an error.
     pub(crate) may_omit: bool,
-    /// Whether it may still have a good copy of a file that is damaged in all places.
+    /// Whether this location might hold an intact copy of a file that currently appears damaged
+    /// everywhere.
     pub(crate) may_hide_good_copy: bool,
 }
 
-/// The origin of a restore. It determines what a choice may leave aside.
+/// Who requested a restore. This determines how cautious we are in choosing the snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RestoreTrigger {
-    /// The master, after a loss.
+    /// The master, after detecting lost memory.
     Automatic,
-    /// An operator, so the snapshot may be of an earlier cluster.
+    /// An operator. We may pick a snapshot from an earlier cluster with the same name.
     Operator,
-    /// An operator. Places and files that cannot be read are left aside.
+    /// An operator who also allowed us to skip unreadable locations and files.
     SkipUnavailable,
 }
 
-/// All that is known about the snapshots of a cluster.
+/// Everything we know about a cluster's snapshots, as input for choosing the newest one.
 #[derive(Clone, Debug)]
 pub(crate) struct Survey {
     pub(crate) cluster_id: u64,
-    /// The newest snapshot that the metadata has recorded.
+    /// The newest snapshot according to the cluster's metadata.
     pub(crate) recorded: Option<MadeSnapshot>,
-    /// The snapshot that was restored last.
+    /// The position of the most recently restored snapshot.
     pub(crate) restored: Option<Position>,
-    /// A file is read from the first place that has a valid copy.
+    /// The listings, in order of preference. Each file is read from the first location that has a
+    /// valid copy.
     pub(crate) places: Vec<Place>,
     pub(crate) trigger: RestoreTrigger,
 }
@@ -71,33 +78,36 @@ pub(crate) struct Survey {
 /// The chosen snapshot.
 #[derive(Debug)]
 pub(crate) struct Choice<F> {
-    /// The verified files of its chain, the newest first.
+    /// The verified files of the snapshot and its ancestors, newest first.
     pub(crate) files: Vec<F>,
     pub(crate) meta: Meta,
-    /// Names of the newer snapshots, which are damaged or missing.
+    /// The names of newer snapshots that we skipped because they are damaged or missing.
     pub(crate) passed_over: Vec<String>,
-    /// Reason why a newer snapshot may still exist.
+    /// If set, explains why a newer usable snapshot might still exist.
     pub(crate) uncertainty: Option<String>,
 }
 
-/// Reason why no snapshot was chosen.
+/// Why no snapshot was chosen.
 #[derive(Debug)]
 pub(crate) enum NoChoice {
-    /// A place has not replied.
+    /// A snapshot folder or the backup could not be listed completely.
     ListingFailed,
-    /// A file that may be needed is not known to be damaged, and cannot be used.
+    /// A file that we may need can't be used, for example because of an I/O error. We can't skip
+    /// it, since it isn't known to be damaged.
     File(FileError),
     /// All snapshots are damaged, or there are none.
     Nothing,
-    /// Only an earlier cluster has saved memory, and no operator has restored its newest snapshot.
+    /// Only an earlier cluster with the same name has non-empty snapshots. We won't restore those
+    /// automatically until an operator has restored the newest of them once.
     Predecessor,
-    /// Several earlier clusters have snapshots. These are the newest of each.
+    /// Several unrelated earlier clusters have snapshots under this name. Holds the newest snapshot
+    /// of each.
     Ambiguous(Vec<SnapshotEntry>),
 }
 
 impl Survey {
-    /// Chooses the newest complete snapshot. `verify` opens a file of the place with this index,
-    /// and checks every byte.
+    /// Chooses the newest snapshot whose files are all intact. `verify` receives an index into
+    /// `places` and an entry listed there, and must open that file and check every byte.
     pub(crate) fn choose<F>(
         &self,
         verify: impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>,
@@ -129,7 +139,7 @@ impl Survey {
         Ok(choice)
     }
 
-    /// The newest complete snapshot without marks, of the cluster with this id.
+    /// Returns the given cluster's newest complete snapshot that has no poisoned blocks.
     pub(crate) fn newest_unpoisoned(&self, cluster_id: u64) -> Option<&SnapshotEntry> {
         let mut snapshots = self
             .newest_first(|meta| meta.belongs_to(cluster_id))
@@ -137,13 +147,14 @@ impl Survey {
         snapshots.find_map(|(entry, _)| entry.is_unpoisoned().then_some(entry))
     }
 
-    /// Whether another cluster of this name has a snapshot that is not empty.
+    /// Whether a different cluster with the same name has a non-empty snapshot.
     pub(crate) fn has_other_cluster(&self) -> bool {
         self.snapshots()
             .any(|(entry, meta)| entry.has_memory && !meta.belongs_to(self.cluster_id))
     }
 
-    /// Whether only other clusters have saved any memory, as on new machines after a disaster.
+    /// Whether all non-empty snapshots belong to other clusters with the same name. That is typical
+    /// after rebuilding a cluster on new machines following a disaster.
     fn is_successor(&self) -> bool {
         let has_memory = self
             .snapshots()
@@ -151,7 +162,9 @@ impl Survey {
         !has_memory && self.has_other_cluster()
     }
 
-    /// Id of the only other cluster with memory that no further one continues.
+    /// Finds the ID of the earlier cluster that this one replaces. The candidates are other
+    /// clusters with non-empty snapshots, except those whose data was restored into another
+    /// candidate. Fails unless exactly one remains.
     fn predecessor(&self) -> Result<u64, NoChoice> {
         let mut newest = BTreeMap::new();
         for (entry, meta) in self.newest_first(|meta| !meta.belongs_to(self.cluster_id)) {
@@ -190,6 +203,8 @@ impl Survey {
         self.choose_among(&snapshots, None, copies)
     }
 
+    /// Chooses the first snapshot in `newest_first` whose files are all intact. `recorded` is the
+    /// newest snapshot according to the cluster's metadata.
     fn choose_among<F>(
         &self,
         newest_first: &[(&SnapshotEntry, &Meta)],
@@ -217,6 +232,8 @@ impl Survey {
         Err(NoChoice::Nothing)
     }
 
+    /// Explains why one of the newer snapshots that we skipped might turn out to be usable after
+    /// all. Returns `None` if our choice is final.
     fn uncertainty(&self, passed_over: &[String], has_record: bool) -> Option<String> {
         if self.trigger == RestoreTrigger::SkipUnavailable {
             return None;
@@ -229,7 +246,8 @@ impl Survey {
             ));
         }
         let place = self.places.iter().find(|place| place.may_hide_good_copy)?;
-        // Without a record, a file whose header is damaged may be the newest one.
+        // If the metadata doesn't tell us which snapshot is the newest, it could be a file whose
+        // header is unreadable.
         let unknown = place
             .listing
             .iter()
@@ -255,23 +273,26 @@ impl Survey {
             .filter_map(|(_, entry)| Some((entry, entry.meta.as_ref()?)))
     }
 
-    /// All entries, each with the index of its place.
+    /// Returns all listed files, each with its location's index in `places`.
     fn entries(&self) -> impl Iterator<Item = (usize, &SnapshotEntry)> {
         let places = self.places.iter().enumerate();
         places.flat_map(|(index, place)| place.listing.iter().map(move |entry| (index, entry)))
     }
 }
 
-/// The search for valid copies of files. Each cut is searched once.
+/// Finds an intact copy of each snapshot file, caching the results so that shared ancestors are
+/// verified only once.
 struct Copies<'a, F, V> {
     survey: &'a Survey,
     verify: V,
-    /// By cut: the valid file and the cut of its parent, or None if all copies are damaged.
+    /// The results by cut ID, which identifies a snapshot: the verified file and its parent's cut
+    /// ID, or `None` if no intact copy exists.
     valid: HashMap<Uuid, Option<(F, Option<Uuid>)>>,
 }
 
 impl<F, V: FnMut(usize, &SnapshotEntry) -> Result<F, FileError>> Copies<'_, F, V> {
-    /// The files of the chain of a cut. None if one of them has no valid copy.
+    /// Returns the verified files of the snapshot with this cut ID and of its ancestors, newest
+    /// first. Returns `None` if any of them has no intact copy.
     fn chain_of(&mut self, cut: Uuid) -> Result<Option<Vec<F>>, FileError> {
         let mut cuts = Vec::new();
         let mut next = Some(cut);
@@ -315,16 +336,17 @@ impl<F, V: FnMut(usize, &SnapshotEntry) -> Result<F, FileError>> Copies<'_, F, V
     }
 }
 
-/// Holds a doubtful choice back until it has stayed the same for [`CONFIRMATION_TIME`].
+/// Delays the restore of a snapshot that might not be the newest one, until we have kept choosing
+/// it for [`CONFIRMATION_TIME`].
 #[derive(Debug, Default)]
 pub(crate) struct ConfirmationTimer {
-    /// The doubtful cut, and the time at which it was first chosen.
+    /// The cut ID of the snapshot awaiting confirmation, and when it was first chosen.
     since: Option<(Uuid, Duration)>,
 }
 
 impl ConfirmationTimer {
-    /// Whether the result of [`Survey::choose`] may be restored. `now` is the time of a monotonic
-    /// clock.
+    /// Records the latest result of [`Survey::choose`] and returns whether it can be restored now.
+    /// `now` must come from a monotonic clock.
     pub(crate) fn accepts<F>(
         &mut self,
         chosen: &Result<Choice<F>, NoChoice>,

@@ -1,8 +1,8 @@
-//! Reading the folder of another snapshot process, so that a snapshot can be restored from any
+//! Remote access to another snapshot process's folder, so that a snapshot can be restored from any
 //! machine.
 //!
-//! The process sends names and raw bytes. The reader checks them as it checks any file, so it
-//! trusts the process in nothing but the completeness of its list.
+//! The peer sends only file names and raw bytes. We verify them like any local file, so the only
+//! thing we have to trust is that its listing is complete.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use parking_lot::Mutex;
 use crate::connect::connect_snapshot_process;
 use crate::file::{Dir, FileError, Folder, PeerFolder};
 
-/// The folder of the snapshot process of server `id`. This sends no request yet.
+/// Returns a handle to the folder of server `id`'s snapshot process. It connects only when first
+/// used.
 pub(crate) fn folder_of_peer(config: &Config, id: u32) -> Folder {
     let peer = Peer {
         config: config.clone(),
@@ -29,8 +30,8 @@ pub(crate) fn folder_of_peer(config: &Config, id: u32) -> Folder {
     ))
 }
 
-/// The snapshot folder of this machine. None if it does not exist, because the first snapshot
-/// creates it.
+/// Opens the local snapshot folder. Returns `None` if it doesn't exist, which is normal before the
+/// first snapshot.
 pub(crate) fn own_folder(config: &Config) -> Result<Option<Folder>, FileError> {
     match Folder::open(&config.snapshot().dir) {
         Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
@@ -38,7 +39,7 @@ pub(crate) fn own_folder(config: &Config) -> Result<Option<Folder>, FileError> {
     }
 }
 
-/// Body of the reply to SNAPSHOT_NAMES.
+/// Handles a SNAPSHOT_NAMES request by encoding the names of the local snapshot files.
 pub(crate) fn names_reply(config: &Config) -> Result<Vec<u8>, Rejection> {
     let names =
         own_folder(config).and_then(|folder| folder.as_ref().map_or(Ok(Vec::new()), Folder::names));
@@ -52,7 +53,8 @@ pub(crate) fn names_reply(config: &Config) -> Result<Vec<u8>, Rejection> {
     Ok(body)
 }
 
-/// Body of the reply to SNAPSHOT_READ.
+/// Handles a SNAPSHOT_READ request. The reply body is the file's size followed by the requested
+/// bytes.
 pub(crate) fn read_reply(config: &Config, request: &SnapshotRead) -> Result<Vec<u8>, Rejection> {
     let SnapshotRead { name, offset, len } = request;
     if *len as usize > limits::MAX_PAYLOAD {
@@ -81,7 +83,7 @@ fn rejection(error: FileError) -> Rejection {
 struct Peer {
     config: Config,
     id: u32,
-    /// Connections between two requests. Taken alone, to push or pop one.
+    /// Idle connections for reuse. The lock is held only to push or pop one.
     idle: Mutex<Vec<Connection>>,
 }
 
@@ -110,7 +112,8 @@ impl PeerFolder for Peer {
 }
 
 impl Peer {
-    /// The process closes idle connections, so a request that fails on a used one is repeated.
+    /// Sends a request and returns the reply body. The peer closes idle connections, so if the
+    /// request fails on a pooled connection, we retry it on another.
     fn call(&self, kind: Kind, body: &[u8]) -> io::Result<Vec<u8>> {
         loop {
             let used = self.idle.lock().pop();

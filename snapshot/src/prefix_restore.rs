@@ -1,16 +1,18 @@
-//! Restores the names with a prefix, while the cluster continues. This is the work of an ordinary
-//! client.
+//! Restores the named allocations with a given prefix while the cluster keeps running. This needs
+//! no special support from the servers; we act as an ordinary client.
 //!
-//! 1. Check that each name has a value, and that all fit into one command.
-//! 2. Allocate a *draft* for each name: memory without a name, which ends with the session.
-//! 3. Copy the bytes into the drafts. Each chunk is checked as it is read.
-//! 4. Publish all drafts with one command. It frees the allocations that had their names.
+//! 1. Check that the snapshot has the contents of every name, and that all names fit into one
+//!    metadata command.
+//! 2. Allocate a *draft* for each name: an unnamed allocation that is freed if our session ends.
+//! 3. Copy the bytes into the drafts, verifying each chunk as we read it.
+//! 4. Publish all drafts under their names with a single command, which also frees the allocations
+//!    they replace.
 //!
-//! Only the last step has an effect on other programs. So they find all old allocations or all new
-//! ones, however the restore ends. The cluster needs room for both until then.
+//! Only the last step is visible to other programs, so they see either all the old allocations or
+//! all the new ones, even if we fail. Until then, the cluster needs room for both.
 //!
-//! Leaves out: names that the snapshot lacks, which stay. Also leases and lifetimes: a restored
-//! name stays until it is freed.
+//! Names that the snapshot doesn't contain are left alone. Leases and lifetimes aren't restored, so
+//! a restored allocation lives until it is explicitly freed.
 
 use std::collections::BTreeSet;
 
@@ -23,37 +25,40 @@ use crate::SnapshotError;
 use crate::dataset::{Dataset, check_cancellation};
 use crate::file::{ProgressFn, is_zero};
 
-/// Bytes that are read and written at a time.
+/// Number of bytes copied at a time.
 const PART_BYTES: u64 = 4 << 20;
 
-/// Names of a snapshot that can be restored together.
+/// A set of named allocations from a snapshot, ready to be restored atomically.
 #[derive(Debug)]
 pub struct PrefixRestore<'a> {
     dataset: &'a Dataset,
-    /// At least one, in the order of their addresses. In another order, a small draft could divide
-    /// the free memory that a large one needs. The reads of the file ascend too.
+    /// The allocations to restore; never empty. They are sorted by their address in the snapshot,
+    /// because in another order a small allocation could fragment the free space that a large one
+    /// needs. This also makes our reads sequential.
     items: Vec<Item<'a>>,
 }
 
-/// One name of a restore.
+/// One allocation to restore.
 #[derive(Debug)]
 struct Item<'a> {
-    /// Its name in the snapshot.
+    /// The allocation's name in the snapshot.
     source: &'a str,
-    /// Its name after the restore.
+    /// The name it will have in the cluster.
     target: String,
     saved: &'a Allocation,
 }
 
 impl<'a> PrefixRestore<'a> {
-    /// Selects the names that begin with `prefix`. In the cluster, they begin with `to` in its
-    /// place.
+    /// Selects the allocations whose names start with `prefix`. In the restored names, `to`
+    /// replaces that prefix.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::NotSaved`] when no name has the prefix. [`SnapshotError::Changed`] or
-    /// [`SnapshotError::File`] when a name changed during the cut, or has a poisoned block.
-    /// [`Error::Usage`] when a new name is invalid, or the names exceed one command.
+    /// - [`SnapshotError::NotSaved`] if no name has the prefix.
+    /// - [`SnapshotError::Changed`] if an allocation changed while the snapshot was being cut.
+    /// - [`SnapshotError::File`] if an allocation contains a poisoned block.
+    /// - [`Error::Usage`] if a new name is invalid, or the names don't fit into one metadata
+    ///   command.
     pub fn prepare(
         dataset: &'a Dataset,
         prefix: &'a str,
@@ -87,7 +92,7 @@ impl<'a> PrefixRestore<'a> {
         Ok(PrefixRestore { dataset, items })
     }
 
-    /// The names after the restore, in ascending order.
+    /// Returns the names that the restored allocations will have, in ascending order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.items
             .iter()
@@ -96,28 +101,28 @@ impl<'a> PrefixRestore<'a> {
             .into_iter()
     }
 
-    /// Bytes of all names together.
+    /// Returns the total size of the selected allocations in bytes.
     pub fn bytes(&self) -> u64 {
         self.items.iter().map(|item| item.saved.size).sum()
     }
 
-    /// Reads and checks all bytes of the names, without a cluster. `progress` gets the bytes read
-    /// so far, and in total.
+    /// Reads and verifies all selected allocations without contacting a cluster. `progress`
+    /// receives the number of bytes read so far and the total.
     ///
     /// # Errors
     ///
-    /// The errors of [`Dataset::read_at`].
+    /// Any error from [`Dataset::read_at`].
     pub fn verify(&self, progress: ProgressFn<'_>) -> Result<(), SnapshotError> {
         self.for_each_part(progress, |_, _, _| Ok(()))
     }
 
-    /// Runs the restore. The writes use `cluster`, which may have a fencing token. `progress` gets
-    /// the bytes copied so far, and in total.
+    /// Runs the restore. Data is written through `cluster`, so its fencing token applies if it
+    /// carries one. `progress` receives the number of bytes copied so far and the total.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::Undecided`] when all names or none were restored. After any other error,
-    /// all names are unchanged.
+    /// [`SnapshotError::Undecided`] if we don't know whether the final atomic command took effect.
+    /// After any other error, the cluster's named allocations are unchanged.
     pub fn run(
         &self,
         cluster: &Cluster,
@@ -134,8 +139,8 @@ impl<'a> PrefixRestore<'a> {
             self.publish(&session, &drafts)
         };
         let result = match attempt() {
-            // The session may have ended long before, for example with a restore of the whole
-            // memory.
+            // Retry once with a new session. The old one may have expired long ago, for example
+            // because the whole cluster was restored.
             Err(SnapshotError::Cluster(Error::Metadata {
                 status: Status::NoSession,
                 ..
@@ -172,8 +177,9 @@ impl<'a> PrefixRestore<'a> {
         self.items.iter().map(allocate).collect()
     }
 
-    /// Server and bytes of each extent in a cluster of `n` servers. A smaller cluster gets several
-    /// extents on one server.
+    /// Returns the (server ID, size) of each extent of a saved allocation, so that it is restored
+    /// onto the servers it came from. If the cluster now has fewer servers (`n`), the IDs wrap
+    /// around.
     fn placement(&self, saved: &Allocation, n: u32) -> Vec<(u32, u64)> {
         let k = self.dataset.chain().meta().k_bytes;
         saved
@@ -195,7 +201,8 @@ impl<'a> PrefixRestore<'a> {
             .collect::<Result<_, _>>()?;
         self.for_each_part(progress, |item, offset, bytes| {
             check_cancellation(cancellation)?;
-            // A draft has zeros already. Its first write also checks the fencing token.
+            // New allocations are already zeroed, so we can skip zeros. We always write the first
+            // part, though, because that write checks the fencing token.
             if offset > 0 && is_zero(bytes) {
                 return Ok(());
             }
@@ -203,7 +210,8 @@ impl<'a> PrefixRestore<'a> {
         })
     }
 
-    /// Passes all bytes to `take` in parts, each with the index of its item and its offset.
+    /// Reads all selected allocations piece by piece, calling `take` with the index into `items`,
+    /// the offset within the allocation, and the bytes.
     fn for_each_part(
         &self,
         progress: ProgressFn<'_>,
@@ -257,8 +265,8 @@ impl Item<'_> {
     }
 }
 
-/// The error of a restore whose drafts may have changed. Its names have not, so its outcome is
-/// known.
+/// Turns an error with an unknown outcome into a definite failure. The request in question can only
+/// have affected our unpublished allocations, so nothing visible has changed.
 fn without_effect(error: SnapshotError) -> SnapshotError {
     match error {
         SnapshotError::Cluster(Error::Unknown(error)) => Error::Unavailable(error).into(),

@@ -1,12 +1,14 @@
-//! `snapshot.restore_on_loss`: the master restores the newest snapshot when the servers report lost
-//! memory.
+//! Implements `snapshot.restore_on_loss`: the master automatically restores the newest snapshot
+//! when the servers report lost memory.
 //!
-//! A restore takes back acknowledged writes, so it needs certainty. All servers must reply, and all
-//! replicas of the memory must report the loss. They must still do so after a pause, and again when
-//! the restore begins. A dead server, or one that the others can rebuild, never causes a restore.
+//! A restore discards acknowledged writes, so we need to be certain. All servers must reply, and at
+//! least as many as there are replicas must report the loss. They must still report it on the next
+//! check, and once more just before the restore begins. A dead server, or one that can be rebuilt
+//! from other replicas, therefore never triggers a restore.
 //!
-//! The snapshot must be the newest one, so all places must reply as well (`newest.rs`). Until then
-//! the memory stays closed, and the status of the master has the reasons.
+//! We must also be sure that the snapshot is the newest one, so every snapshot folder and the
+//! backup must be readable (`newest.rs`). Until then, the memory stays unavailable, and the
+//! master's status says what it is waiting for.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -24,19 +26,21 @@ use crate::latest::{Latest, Location, Search};
 use crate::newest::{CONFIRMATION_TIME, ConfirmationTimer, NoChoice, RestoreTrigger};
 use crate::restore::{RestoreOptions, RestorePlan, count_with};
 
-/// Time between two checks. A server learns the state of the others at least this often.
+/// Time between checks for lost memory. Servers exchange their state at least this often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest delay while a place is silent, or a choice is doubtful.
+/// Maximum backoff while we wait for an unavailable snapshot location, or to confirm our choice of
+/// snapshot.
 const MAX_WAIT_DELAY: Duration = Duration::from_secs(4);
-/// Longest delay after a failed restore. Each attempt may read all snapshots.
+/// Maximum backoff after a failed restore. It is long because each attempt may read every snapshot.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Maximum number of blockers in the status, which must fit into a control body.
+/// Maximum number of reasons for waiting that we report, so that the status fits in a control
+/// message.
 const MAX_BLOCKERS: usize = 32;
 
-/// The state of the recovery, as other threads see it.
+/// The status of the automatic restore, shared with the threads that report it.
 #[derive(Debug, Default)]
 pub(crate) struct RecoveryReport {
-    /// Taken alone, for a copy.
+    /// Held only briefly, and never together with another lock.
     status: Mutex<RecoveryStatus>,
 }
 
@@ -46,18 +50,19 @@ impl RecoveryReport {
     }
 }
 
-/// State of the master's checks for lost memory.
+/// Watches for lost memory and restores it. This runs on the master's recovery thread.
 #[derive(Debug)]
 pub(crate) struct Recovery<'a> {
     report: &'a RecoveryReport,
     cluster: Option<Cluster>,
-    /// Whether the last check has found a loss.
+    /// Whether the previous check found lost memory.
     was_lost: bool,
-    /// Whether an automatic restore has begun and not ended, also in an earlier process.
+    /// Whether an automatic restore has started but not finished, possibly before this process
+    /// restarted.
     is_recovering: bool,
-    /// The last reason of each silent place, by its name.
+    /// The latest error from each snapshot location that we couldn't list, by location name.
     unavailable_places: BTreeMap<String, String>,
-    /// A blocker other than silence.
+    /// Any other reason why the restore can't proceed.
     blocker: Option<RestoreBlocker>,
     confirmation: ConfirmationTimer,
     began: Instant,
@@ -79,8 +84,8 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Checks the servers of `config`, and restores if that is due. Returns the time until the next
-    /// check.
+    /// Checks the servers for lost memory, and restores it if necessary. Returns how long to wait
+    /// before the next check.
     pub(crate) fn check(&mut self, config: &Config) -> Duration {
         let restored = self
             .lost_cluster(config)
@@ -95,7 +100,8 @@ impl<'a> Recovery<'a> {
             Some(Ok(false)) => MAX_WAIT_DELAY,
             Some(Err(error)) => {
                 self.note_failure(&error);
-                // After these errors, the next attempt is cheap or may succeed at any moment.
+                // Retry sooner after these errors, because the next attempt is cheap or could
+                // succeed at any moment.
                 use SnapshotError::{NewestUnknown, NoLatest, Unavailable};
                 let is_outage = matches!(
                     error,
@@ -125,7 +131,8 @@ impl<'a> Recovery<'a> {
         ));
     }
 
-    /// The cluster, if this check and the last one have found a loss.
+    /// Polls the servers, and returns a client for the cluster if both this check and the previous
+    /// one found lost memory.
     fn lost_cluster(&mut self, config: &Config) -> Option<Cluster> {
         let was_lost = std::mem::take(&mut self.was_lost);
         let known = self
@@ -144,7 +151,9 @@ impl<'a> Recovery<'a> {
         (was_lost && self.was_lost).then_some(cluster)
     }
 
-    /// A new client also reads the records, because an earlier process may have restored.
+    /// Requests the status of all servers, creating a client if `known` is `None`. With a new
+    /// client, we also load the recovery state from the metadata, because an earlier process may
+    /// have started or finished a restore.
     fn request_statuses(
         &mut self,
         config: &Config,
@@ -166,7 +175,7 @@ impl<'a> Recovery<'a> {
         } else if self.report.status().rollback.is_some()
             && let Ok(records) = cluster.snapshot_records()
         {
-            // A restore of an operator ends the report of a rollback.
+            // A manual restore clears the record of the last automatic one, so refresh our copy.
             self.report.status.lock().rollback = records.rollback;
         }
         Ok((cluster, statuses))
@@ -180,7 +189,8 @@ impl<'a> Recovery<'a> {
         is_reported || was_interrupted
     }
 
-    /// Ensures that a later restore of an operator does not look like an interrupted automatic one.
+    /// Clears the metadata flag that says an automatic restore is running. Otherwise we could
+    /// mistake a later manual restore for an interrupted automatic one and take it over.
     fn end_recovery(&mut self, cluster: &Cluster) -> Result<(), mcomp_client::Error> {
         if std::mem::take(&mut self.is_recovering) {
             cluster.record(SnapshotEvent::Recovering(false))?;
@@ -188,7 +198,8 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// Returns whether the memory was restored. Otherwise it waits for a place.
+    /// Restores the newest snapshot. Returns false if we have to wait because we can't safely
+    /// choose one yet.
     fn restore(&mut self, config: &Config, cluster: &Cluster) -> Result<bool, SnapshotError> {
         let Some(Latest {
             restore,
@@ -247,7 +258,8 @@ impl<'a> Recovery<'a> {
         Ok(true)
     }
 
-    /// The snapshot to restore. None while a place is silent, or the choice is doubtful.
+    /// Finds and verifies the snapshot to restore. Returns `None` if a location can't be listed, a
+    /// newer snapshot might still turn up, or an operator has to decide.
     fn find(
         &mut self,
         config: &Config,
@@ -286,8 +298,9 @@ impl<'a> Recovery<'a> {
         search.prepare(choice).map(Some)
     }
 
-    /// Lists a place. A store may take minutes to fail, so the backup counts as silent until it has
-    /// replied.
+    /// Lists one snapshot location and tracks whether it is available. A request to an object store
+    /// can take minutes to fail, so we report the backup as unavailable up front and clear that
+    /// once it replies.
     fn list(&mut self, search: &mut Search<'_>, location: Location<'_>) {
         let name = location.name();
         let before = self.unavailable_places.get(&name).cloned();
@@ -307,6 +320,7 @@ impl<'a> Recovery<'a> {
         self.unavailable_places.insert(name, reason);
     }
 
+    /// Updates the shared status with the current reasons why the restore is waiting.
     fn publish(&self) {
         let remedy = Remedy::SkipUnavailable("bring it back");
         let waits = |(name, reason)| {

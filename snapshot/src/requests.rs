@@ -1,4 +1,5 @@
-//! Requests to snapshot processes: make a snapshot, list them, and get the status.
+//! Client requests to snapshot processes: create a snapshot, list snapshots, and get a process's
+//! status.
 
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
@@ -12,14 +13,14 @@ use crate::SnapshotError;
 use crate::connect::{connect_cancellable, connect_snapshot_process, keyring};
 use crate::members::{Members, order};
 
-/// Makes the master create a snapshot, and waits for it. If the master does not respond, the next
-/// snapshot process makes it.
+/// Asks the master to create a snapshot, and waits until it is done. If the master doesn't respond,
+/// we ask the next snapshot process instead.
 ///
 /// # Errors
 ///
-/// [`SnapshotError::NotRunning`] or [`SnapshotError::Unavailable`] when no snapshot process
-/// responds. [`SnapshotError::Rejected`] with the reason when the snapshot fails. The servers
-/// continue in any case.
+/// [`SnapshotError::NotRunning`] or [`SnapshotError::Unavailable`] if no snapshot process responds,
+/// and [`SnapshotError::Rejected`] with the reason if the snapshot fails. The servers keep running
+/// in either case.
 pub fn create(
     config: &Config,
     incremental: bool,
@@ -29,12 +30,12 @@ pub fn create(
         .map(|(_, created)| created)
 }
 
-/// Like [`create`], with a wait that the program can end. Also returns the name of the process that
-/// has the file.
+/// Like [`create`], but the caller can cancel the wait. Also returns the name of the snapshot
+/// process whose folder holds the new file.
 ///
 /// # Errors
 ///
-/// The errors of [`create`].
+/// The same as for [`create`].
 pub fn create_cancellable(
     config: &Config,
     incremental: bool,
@@ -44,7 +45,7 @@ pub fn create_cancellable(
     let current = Members::new(config, Role::Admin, cancellation).current_config();
     let (name, mut connection) = connect_master(&current, cancellation)?;
     let failed = |error| SnapshotError::call(&name, error);
-    // Another snapshot may be in progress first. Each ends by its own time limit.
+    // Allow twice the time limit, because our snapshot may be queued behind another one.
     let timeout = config.snapshot().time_limit * 2;
     connection
         .set_request_timeout(timeout)
@@ -56,7 +57,8 @@ pub fn create_cancellable(
         )
         .map_err(failed)?;
     loop {
-        // Progress frames end each wait early, so the connection itself would never ask.
+        // The connection checks for cancellation only during a long wait, which never happens while
+        // progress frames keep arriving. So we check here.
         cancellation
             .check()
             .map_err(|cancelled| failed(CallError::Cancelled(cancelled)))?;
@@ -79,7 +81,8 @@ pub fn create_cancellable(
     }
 }
 
-/// Connects to the first snapshot process that responds. The error is that of the master.
+/// Connects to the master, or failing that to the next snapshot process that responds. If none
+/// does, returns the master's error.
 fn connect_master(
     config: &Config,
     cancellation: &Cancellation,
@@ -88,7 +91,7 @@ fn connect_master(
     let mut failed = None;
     for id in order(config) {
         match connect_cancellable(config, id, Role::Admin, cancellation) {
-            // Without an address there is no such process.
+            // A `Config` error means that this server has no snapshot process, so we move on too.
             Err(error @ (Unavailable { .. } | NotRunning { .. } | SnapshotError::Config(_))) => {
                 failed.get_or_insert(error);
             }
@@ -98,12 +101,12 @@ fn connect_master(
     Err(failed.expect("a cluster has a master"))
 }
 
-/// The newest snapshots in the folder of the snapshot process of server `id`, the newest first.
+/// Lists the most recent snapshots in the folder of server `id`'s snapshot process, newest first.
 ///
 /// # Errors
 ///
-/// [`SnapshotError::NotRunning`], or [`SnapshotError::Unavailable`] when it does not respond in
-/// time.
+/// [`SnapshotError::NotRunning`] if the process isn't listening, or [`SnapshotError::Unavailable`]
+/// if it doesn't respond in time.
 pub fn list(config: &Config, id: u32) -> Result<Vec<ListedSnapshot>, SnapshotError> {
     let (name, mut connection) = connect_snapshot_process(config, id, viewer_role(config)?)?;
     connection
@@ -111,12 +114,12 @@ pub fn list(config: &Config, id: u32) -> Result<Vec<ListedSnapshot>, SnapshotErr
         .map_err(|error| SnapshotError::call(name, error))
 }
 
-/// Status and counters of the snapshot process of server `id`.
+/// Requests the status and counters of server `id`'s snapshot process.
 ///
 /// # Errors
 ///
-/// [`SnapshotError::NotRunning`], or [`SnapshotError::Unavailable`] when it does not respond in
-/// time.
+/// [`SnapshotError::NotRunning`] if the process isn't listening, or [`SnapshotError::Unavailable`]
+/// if it doesn't respond in time.
 pub fn snapshotter_status(config: &Config, id: u32) -> Result<SnapshotterStatus, SnapshotError> {
     let (name, mut connection) = connect_snapshot_process(config, id, viewer_role(config)?)?;
     connection
@@ -124,7 +127,8 @@ pub fn snapshotter_status(config: &Config, id: u32) -> Result<SnapshotterStatus,
         .map_err(|error| SnapshotError::call(name, error))
 }
 
-/// The lowest role for which the secret has a key. Any role may ask for the status and the list.
+/// Returns the least privileged role that we have a key for. Any role is allowed to request the
+/// status and the snapshot list.
 fn viewer_role(config: &Config) -> Result<Role, SnapshotError> {
     let has_key = |keyring: Keyring| {
         Role::ALL

@@ -1,20 +1,24 @@
-//! Writes a snapshot back into the memory of a cluster. N and k may differ, as long as the memory
-//! fits.
+//! Writes a snapshot back into a cluster's memory. The cluster can have a different number or size
+//! of servers, as long as the data fits.
 //!
-//! 1. Validate the whole chain of files, and check that it fits. Until then nothing is changed.
-//! 2. Connect to all servers. Then each of them closes its memory to other clients. If most
-//!    replicas of some memory are lost, the servers give up waiting for them.
-//! 3. Send the allocation table, which takes effect later.
-//! 4. End all mappings. The servers wait for the leases of dead pagers, all at the same time.
-//! 5. Write the whole memory. Bytes that the snapshot does not contain become zero. Poisoned blocks
-//!    become lost.
-//! 6. Record the new timeline in the metadata, and activate the allocation table. All sessions,
-//!    leases and locks end.
-//! 7. Open the memory with a new restore epoch. The servers reject clients of the old memory.
+//! 1. Verify the snapshot and all its ancestors, and check that the data fits. Nothing has changed
+//!    yet.
+//! 2. Connect to all servers, and then have each of them close its memory to other clients. If some
+//!    memory has lost a majority of its replicas, tell the servers to stop waiting for those
+//!    replicas.
+//! 3. Stage the allocation table in the metadata, without activating it.
+//! 4. Revoke all mappings. The servers wait for the leases of dead pagers to expire, all in
+//!    parallel.
+//! 5. Write the whole memory, zeroing whatever the snapshot doesn't contain. Blocks that are
+//!    poisoned in the snapshot become poisoned on the servers.
+//! 6. Record in the metadata which snapshot the memory now descends from, and activate the
+//!    allocation table. This ends all sessions, leases and locks.
+//! 7. Reopen the memory with a new restore epoch, so that the servers reject clients that were
+//!    using the old memory.
 //!
-//! An error before the first write makes the servers open their memory unchanged. After the first
-//! write, the memory stays closed until a restore succeeds. So clients never see a mixture of old
-//! and new memory.
+//! If we fail before the first write, the servers reopen their memory unchanged. After the first
+//! write, the memory stays closed until a restore succeeds. Clients therefore never see a mixture
+//! of old and new memory.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
@@ -34,13 +38,13 @@ use crate::cut_coordinator::next_epoch;
 use crate::file::{Chain, FileError, Mac, MemoryRun, PoisonedBlocks, RunContents, Unsigned};
 use crate::members::current_config;
 
-/// Runs of memory that are read ahead of the one being sent. Each has at most 1 MiB.
+/// How many ranges of memory, of up to 1 MiB each, we read ahead of the one being sent.
 const AHEAD: usize = 2;
 
-/// Time between two requests to a server that is joining or rebuilding.
+/// How often we poll a server while waiting for it to join its replicas or finish rebuilding.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A validated snapshot, and the cluster into which it fits.
+/// A prepared restore: a verified snapshot that is known to fit into the target cluster.
 #[derive(Debug)]
 pub struct Restore {
     chain: Chain,
@@ -48,80 +52,86 @@ pub struct Restore {
     config: Config,
 }
 
-/// Kinds of snapshots that a restore accepts only on request.
+/// Opt-ins for restoring snapshots that would otherwise be rejected or only partly readable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestoreOptions {
-    /// Treatment of files that are not signed with the secret.
+    /// Whether to accept files that aren't signed with the cluster's secret.
     pub unsigned: Unsigned,
-    /// Whether poisoned blocks are restored as ordinary ones, with their saved bytes.
+    /// Whether to restore poisoned blocks as ordinary, readable blocks, even though their saved
+    /// bytes may be stale or torn.
     pub accepts_loss: bool,
 }
 
 impl RestoreOptions {
-    /// Accepts neither kind.
+    /// Rejects unsigned files, and keeps poisoned blocks poisoned.
     pub(crate) const STRICT: RestoreOptions = RestoreOptions {
         unsigned: Unsigned::Reject,
         accepts_loss: false,
     };
 }
 
-/// Effect of a restore.
+/// Describes what a restore will do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestorePlan {
-    /// Name of the cluster from which the snapshot comes.
+    /// The name of the cluster that the snapshot was taken from.
     pub cluster: String,
-    /// Id of the cut.
+    /// The cut ID, which uniquely identifies the snapshot.
     pub cut: Uuid,
-    /// Time of the cut, in microseconds since 1970.
+    /// When the snapshot was taken, in microseconds since the Unix epoch.
     pub created_us: i64,
-    /// Number of files in the chain.
+    /// The number of files to restore from: a full snapshot and its increments.
     pub files: usize,
-    /// Bytes of memory in the newest file.
+    /// The uncompressed size of the memory stored in the newest file, in bytes.
     pub memory_bytes: u64,
-    /// Size of the address space of the snapshot.
+    /// The size of the snapshot's address space in bytes.
     pub space_bytes: u64,
-    /// Address after the last byte that is not zero.
+    /// The address just past the last non-zero byte.
     pub non_zero_end: u64,
-    /// Number of allocations in the newest file. None if it has no allocation table. Then there are
-    /// no allocations after the restore.
+    /// The number of allocations to restore. `None` if the snapshot has no allocation table, in
+    /// which case the cluster will have no allocations afterwards.
     pub allocations: Option<u64>,
-    /// Text of each allocation that the snapshot lacks; see
-    /// [`SavedTable::missing`](crate::file::SavedTable::missing).
+    /// The names (or addresses, if unnamed) of the allocations that the snapshot had to leave out;
+    /// see [`SavedTable::missing`](crate::file::SavedTable::missing).
     pub missing: Vec<String>,
-    /// Number of blocks that are lost after the restore, because they were torn or lost at the cut.
+    /// The number of blocks that will be unreadable after the restore, because they were torn or
+    /// lost when the snapshot was taken.
     pub poisoned_blocks: u64,
-    /// With poisoned blocks: the newest snapshot without any, if one was found.
+    /// If the snapshot has poisoned blocks, the newest snapshot we found that has none.
     pub newest_unpoisoned: Option<PathBuf>,
-    /// Address after the last allocated byte.
+    /// The address just past the last allocated byte.
     pub allocations_end: u64,
-    /// Size of the address space of the cluster.
+    /// The size of the target cluster's address space in bytes.
     pub target_bytes: u64,
-    /// Result of the MAC check of each file, the newest first.
+    /// The result of checking each file's MAC, newest file first.
     pub macs: Vec<Mac>,
 }
 
-/// Result of a restore.
+/// The result of a successful restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Restored {
-    /// Bytes of memory written, zeros included.
+    /// The number of bytes written, including zeros.
     pub memory_bytes: u64,
-    /// The new restore epoch.
+    /// The cluster's new restore epoch. Servers reject requests from earlier epochs.
     pub restore_epoch: u64,
-    /// Microseconds from the first message to the last.
+    /// How long the restore took, in microseconds.
     pub took_us: u64,
 }
 
 impl Restore {
-    /// Opens the snapshot at `path` and its ancestors, validates every byte, and checks that the
-    /// memory fits into the cluster of `config`. If the cluster has a secret, each file must be
-    /// signed with it. This needs no running server. `progress` gets the bytes read so far, and in
-    /// total.
+    /// Opens the snapshot at `path` and its ancestors, verifies every byte, and checks that the
+    /// data fits into the cluster described by `config`. If the cluster has a secret, every file
+    /// must be signed with it.
+    ///
+    /// This works without any running server. `progress` receives the number of bytes read so far
+    /// and the total.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::File`] when a file is invalid or not signed, or has marks for replicated
-    /// memory. [`SnapshotError::DoesNotFit`] or [`SnapshotError::NoRoom`] when the address space of
-    /// the cluster is too small for a byte that is not zero, a poisoned block, or an allocation.
+    /// - [`SnapshotError::File`] if a file is invalid or unsigned, or if the snapshot has poisoned
+    ///   blocks and the cluster is replicated.
+    /// - [`SnapshotError::DoesNotFit`] if a non-zero byte or a poisoned block lies beyond the
+    ///   cluster's address space.
+    /// - [`SnapshotError::NoRoom`] if an allocation does.
     pub fn prepare(
         config: &Config,
         path: &Path,
@@ -130,11 +140,12 @@ impl Restore {
         Restore::prepare_with(config, path, RestoreOptions::STRICT, progress)
     }
 
-    /// Like [`Restore::prepare`], with options that accept more files.
+    /// Like [`Restore::prepare`], but `options` can allow unsigned files or accept the contents of
+    /// poisoned blocks.
     ///
     /// # Errors
     ///
-    /// The errors of [`Restore::prepare`].
+    /// The same as for [`Restore::prepare`].
     pub fn prepare_with(
         config: &Config,
         path: &Path,
@@ -144,14 +155,15 @@ impl Restore {
         let chain = Chain::open(path)?;
         chain.authenticate(file_keys(config)?.as_ref(), options.unsigned)?;
         chain.verify(progress)?;
-        // This is only advice, so a folder that cannot be listed is no error.
+        // The snapshot without poisoned blocks is only a suggestion for the operator, so ignore
+        // errors while looking for it.
         Restore::of_verified(&current_config(config), chain, options, |chain| {
             chain.newest().newest_unpoisoned().ok().flatten()
         })
     }
 
-    /// Like [`Restore::prepare_with`], for a chain whose chunks are verified. `find_unpoisoned` is
-    /// called if it has marks.
+    /// Like [`Restore::prepare_with`], for files whose chunks have already been verified. If the
+    /// snapshot has poisoned blocks, we call `find_unpoisoned` to suggest an alternative.
     pub(crate) fn of_verified(
         config: &Config,
         mut chain: Chain,
@@ -213,34 +225,38 @@ impl Restore {
         })
     }
 
-    /// Effect of [`Restore::run`].
+    /// Describes what [`Restore::run`] will do.
     pub fn plan(&self) -> &RestorePlan {
         &self.plan
     }
 
-    /// The files of the snapshot.
+    /// Returns the snapshot's files.
     pub fn chain(&self) -> &Chain {
         &self.chain
     }
 
-    /// Gives up the restore, and returns the files of the snapshot.
+    /// Abandons the restore and returns the snapshot's files.
     pub fn into_chain(self) -> Chain {
         self.chain
     }
 
-    /// Runs the restore. `progress` gets the bytes of memory written so far, and in total.
+    /// Runs the restore. `progress` receives the number of bytes written so far and the total.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::CutOff`] when the memory was closed and could not be opened again. After
-    /// any other error, the memory is unchanged, but its mappings may have ended.
+    /// [`SnapshotError::CutOff`] if the memory was closed to clients and couldn't be reopened.
+    /// After any other error the memory is unchanged, although programs' mappings of it may have
+    /// been revoked.
     pub fn run(self, progress: &mut dyn FnMut(u64, u64)) -> Result<Restored, SnapshotError> {
         self.run_if(|_| Ok(()), None, progress)
     }
 
-    /// Like [`Restore::run`], if `check` accepts the status of all servers. No other restore can
-    /// complete between the check and this one, because the servers would reject the restore epoch
-    /// of the connections. `rollback` is recorded for an automatic restore.
+    /// Like [`Restore::run`], but first passes all servers' statuses to `check`, and aborts if that
+    /// fails. No other restore can complete between the check and ours, because the servers would
+    /// then reject our connections for their outdated restore epoch.
+    ///
+    /// An automatic restore passes `rollback`, which is recorded in the metadata for health
+    /// reports.
     pub(crate) fn run_if(
         self,
         check: impl FnOnce(&[ServerStatus]) -> Result<(), SnapshotError>,
@@ -248,8 +264,8 @@ impl Restore {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Restored, SnapshotError> {
         let began = Instant::now();
-        // The plan is for these servers. If the cluster has another number by now, they reject the
-        // restore.
+        // We checked that the snapshot fits this server list, so don't let the client update it. If
+        // the cluster has been resized since, the servers will reject us.
         let options = Options {
             role: Role::Admin,
             has_fixed_servers: true,
@@ -267,14 +283,14 @@ impl Restore {
         let restore = RestoreBegin {
             restore: Uuid::new_v4(),
         };
-        // All connections come first, so that a server that is down is found before any memory is
-        // closed.
+        // Connect to all servers first, so that we notice a dead one before closing any memory.
         let connect = |id| connect_when_joined(&cluster, id, began + self.config.client().timeout);
         let links: Vec<DedicatedConnection> = (0..self.config.n())
             .map(connect)
             .collect::<Result<_, _>>()?;
         check_one_cluster(&links)?;
-        // This also finds out whether a majority of the voters can accept another allocation table.
+        // We don't need the records. The query just checks that a Raft majority is available to
+        // accept the new allocation table.
         cluster.snapshot_records().map_err(no_majority)?;
         let mut target = RestoreTarget {
             space: cluster.space(),
@@ -307,8 +323,9 @@ impl Restore {
         let is_same_memory = segments.eq(saved_segments);
         let reset = match cluster.restore_allocations(allocations) {
             Ok(mut reset) => {
-                // The snapshot comes from other segments, so the metadata of that time may be lost.
-                // Clients may have seen its fencing tokens, so new ones must be higher.
+                // The snapshot was taken from different segments, so the metadata from that time
+                // may be lost too. Clients may still hold fencing tokens from back then, so new
+                // tokens must be higher.
                 if !is_same_memory {
                     reset.raise_fences();
                 }
@@ -335,9 +352,9 @@ impl Restore {
         let index = reset
             .commit()
             .map_err(|error| failed_closed(error.into()))?;
-        // The servers may have lost their epoch with their memory, while clients still have it. The
-        // index is at least as high as every earlier epoch, because each restore adds entries to
-        // the log.
+        // The servers may have lost their restore epoch along with their memory, while clients
+        // still remember it. In that case we pick an epoch above the log index. That is higher than
+        // every earlier epoch, because each restore adds entries to the log.
         let was_restoring = count_with(&statuses, ProblemKind::Restoring) > 0;
         let may_have_lost_epoch = is_lost || (was_restoring && !is_same_memory);
         let restore_epoch = target
@@ -352,8 +369,8 @@ impl Restore {
     }
 }
 
-/// Records from which snapshot the memory continues. The memory is still closed, so each later
-/// snapshot knows its descent.
+/// Records in the metadata which snapshot was restored. We do this while the memory is still
+/// closed, so that every later snapshot knows what it descends from.
 fn begin_timeline(
     cluster: &Cluster,
     chain: &Chain,
@@ -368,7 +385,7 @@ fn begin_timeline(
     })
 }
 
-/// Number of servers with a problem of this kind.
+/// Counts the servers that report a problem of this kind.
 pub(crate) fn count_with(statuses: &[ServerStatus], kind: ProblemKind) -> usize {
     statuses
         .iter()
@@ -376,7 +393,7 @@ pub(crate) fn count_with(statuses: &[ServerStatus], kind: ProblemKind) -> usize 
         .count()
 }
 
-/// Fails if mcomp.cfg lists servers of two clusters.
+/// Fails if the servers listed in mcomp.cfg belong to different clusters.
 fn check_one_cluster(links: &[DedicatedConnection]) -> Result<(), SnapshotError> {
     let mut ids = (0..)
         .zip(links)
@@ -397,8 +414,8 @@ fn check_one_cluster(links: &[DedicatedConnection]) -> Result<(), SnapshotError>
     })
 }
 
-/// Connects to a server. A replica with new memory has no restore epoch until it has joined, so
-/// this waits for it.
+/// Connects to server `id`, retrying until it has a restore epoch. A server that started with empty
+/// memory has none until it has joined the other replicas.
 fn connect_when_joined(
     cluster: &Cluster,
     id: u32,
@@ -422,7 +439,7 @@ fn connect_when_joined(
     }
 }
 
-/// Explains an error of the metadata when too few servers respond.
+/// Adds advice to a metadata error if it means that no Raft majority is reachable.
 pub(crate) fn no_majority(error: Error) -> SnapshotError {
     match error {
         Error::Unavailable { .. } | Error::Timeout { .. } => {
@@ -440,16 +457,18 @@ pub(crate) fn no_majority(error: Error) -> SnapshotError {
     }
 }
 
-/// Connections to the servers that are being restored.
+/// The servers being restored, and how far the restore has progressed.
 struct RestoreTarget {
     space: Space,
     links: Vec<DedicatedConnection>,
-    /// Bytes written so far, which is also the next address, because the memory is written in
-    /// order.
+    /// The number of bytes written so far. We write the memory in address order, so this is also
+    /// the next address.
     done: u64,
-    /// Whether nothing was changed yet, so that the restore can be undone.
+    /// Whether we haven't modified any memory yet, so that the restore can still be aborted
+    /// cleanly.
     is_unchanged: bool,
-    /// Whether no earlier restore had left the memory closed.
+    /// Whether the memory was open to clients when we started, rather than left closed by an
+    /// earlier failed restore.
     was_open: bool,
 }
 
@@ -461,7 +480,9 @@ impl RestoreTarget {
             .collect()
     }
 
-    /// Makes all replicas vote again, with any contents. The restore cannot be undone afterwards.
+    /// Tells the servers to accept that replicas were lost, and waits until all replicas take part
+    /// in quorums again. Their contents don't matter, since we will overwrite them. The restore
+    /// can't be undone after this.
     fn accept_lost_replicas(&mut self, time_limit: Duration) -> Result<(), SnapshotError> {
         let deadline = Instant::now() + time_limit;
         self.zero_until(0)?;
@@ -490,7 +511,8 @@ impl RestoreTarget {
         })
     }
 
-    /// Closes the memory of all servers, or of none.
+    /// Closes the memory to other clients on all servers. If one server fails, we reopen those
+    /// already closed.
     fn begin(&mut self, restore: &RestoreBegin) -> Result<(), SnapshotError> {
         for closed in 0..self.links.len() {
             if let Err(error) = self.links[closed].call::<_, ()>(Kind::RestoreBegin, restore) {
@@ -500,13 +522,15 @@ impl RestoreTarget {
         Ok(())
     }
 
-    /// Ends all mappings on all servers. The memory stays unchanged.
+    /// Revokes all programs' mappings on all servers in parallel. The memory itself is not
+    /// modified.
     fn revoke(&mut self, cluster: &Cluster, restore: &RestoreBegin) -> Result<(), Error> {
         for (server, link) in (0..).zip(&mut self.links) {
             link.extend_timeout(cluster.revocation_time(server)?);
             link.start(Kind::RestoreRevoke, restore)?;
         }
-        // All replies are received, so that the connections can be used to open the memory again.
+        // Receive all replies even after an error, so that we can still use the connections to
+        // reopen the memory.
         let replies: Vec<_> = self
             .links
             .iter_mut()
@@ -515,7 +539,8 @@ impl RestoreTarget {
         replies.into_iter().collect()
     }
 
-    /// Makes the poisoned blocks lost. Their bytes are written already.
+    /// Poisons the blocks that are poisoned in the snapshot, so that reading them fails. Their
+    /// saved bytes must already have been written.
     fn poison(&mut self, restore: &RestoreBegin, poison: &PoisonedBlocks) -> Result<(), Error> {
         for range in poison.runs() {
             let range = self.space.check(range.start, range.end - range.start)?;
@@ -534,8 +559,11 @@ impl RestoreTarget {
         self.finish_all()
     }
 
-    /// Opens the memory of the first `closed` servers unchanged, because of `error`. A server that
-    /// gets no such request opens its memory when the connection closes, or when it starts again.
+    /// Aborts the restore because of `error`, reopening the memory on the first `closed` servers.
+    /// Returns the error to report.
+    ///
+    /// A server that misses the request still reopens unmodified memory when our connection closes
+    /// or when it restarts.
     fn open_again(
         &mut self,
         closed: usize,
@@ -559,7 +587,8 @@ impl RestoreTarget {
         }
     }
 
-    /// Writes the memory of `chain`. A thread reads the next chunks meanwhile.
+    /// Writes the snapshot's memory to the servers, while a second thread reads and decompresses
+    /// ahead. If that thread can't be started, we read inline.
     fn write_all(
         &mut self,
         chain: &Chain,
@@ -600,7 +629,8 @@ impl RestoreTarget {
             match run.contents {
                 RunContents::Zero(_) => {}
                 RunContents::Data(bytes) => {
-                    // Bytes beyond the address space are zero, as [`Restore::prepare`] has checked.
+                    // [`Restore::prepare`] has checked that any bytes beyond the cluster's address
+                    // space are zero, so we can drop them.
                     let fitting = bytes.len().min((total - self.done) as usize);
                     self.write(&bytes[..fitting])?;
                 }
@@ -613,9 +643,9 @@ impl RestoreTarget {
         Ok(())
     }
 
-    /// Sends each server a FILL of length 0, so that all know that their memory is incomplete from
-    /// now on. With replicated memory, a server may get its writes only through other replicas.
-    /// Without this, it would open its memory if this process died.
+    /// Sends every server a zero-length FILL, so that each knows its memory is inconsistent from
+    /// now on. With replication, a server might otherwise receive our writes only through other
+    /// replicas, and would wrongly reopen its memory if we crashed.
     fn announce(&mut self) -> Result<(), Error> {
         for link in &mut self.links {
             link.change_nothing()?;
@@ -643,11 +673,12 @@ impl RestoreTarget {
         Ok(())
     }
 
-    /// Writes zeros up to `end`. This comes before every other write, and after the last one.
+    /// Zeroes the memory from the current position up to address `end`. This is called before every
+    /// data write, so its first call is where the restore becomes irreversible.
     fn zero_until(&mut self, end: u64) -> Result<(), Error> {
         if self.is_unchanged {
-            // A server may have died during the wait for pagers and for the file. The others can
-            // still open again.
+            // Check once more that all servers are alive, while we can still abort cleanly. One may
+            // have died while we waited for pagers or for the file.
             self.statuses()?;
             self.is_unchanged = false;
             self.announce()?;
@@ -660,8 +691,9 @@ impl RestoreTarget {
         Ok(())
     }
 
-    /// Opens the memory of all servers with one new restore epoch above `used`, and returns it. If
-    /// one server fails, the others still open.
+    /// Reopens the memory on all servers with a new restore epoch, which is higher than `used` and
+    /// than every server's current epoch. Returns the new epoch. If one server fails, we still
+    /// reopen the others.
     fn end(&mut self, restore: &RestoreBegin, used: u64) -> Result<u64, Error> {
         let restore_epoch = next_epoch(
             self.links

@@ -1,18 +1,17 @@
-//! Objects in S3 and compatible stores, named `s3://BUCKET/KEY`.
+//! A minimal client for S3 and compatible object stores. Objects are named `s3://BUCKET/KEY`.
 //!
-//! Promises:
-//! - [`ErrorKind::NotFound`] means that the store has replied that there is no such object.
-//!   [`ErrorKind::UnexpectedEof`] means that the object is shorter than a read. Any other error
+//! - [`ErrorKind::NotFound`] means that the store explicitly said the object doesn't exist, and
+//!   [`ErrorKind::UnexpectedEof`] means that a read went past the object's end. Any other error
 //!   says nothing about the object.
-//! - A listing is complete, or it is an error. It has limits in bytes, pages and time.
-//! - A reply is checked before it is used. A status of 200 is not yet a success.
-//! - Credentials and signatures are only in headers, and redirects are not followed. Errors repeat
-//!   no text of a reply.
+//! - A listing is either complete or an error. It is limited in bytes, pages and time.
+//! - Every reply is validated before use, because status 200 alone doesn't imply success.
+//! - Credentials and signatures are sent only in headers, and we don't follow redirects. Error
+//!   messages quote nothing from a reply but its status and error code.
 //!
-//! `store.rs` sends and repeats requests, `signature.rs` signs them, `reply.rs` checks the replies,
-//! and `upload.rs` stores objects.
+//! `store.rs` sends and retries requests, `signature.rs` signs them, `reply.rs` validates the
+//! replies, and `upload.rs` uploads objects.
 //!
-//! Leaves out: other sources of credentials than variables, and creating buckets.
+//! Credentials can only come from environment variables, and we never create buckets.
 
 mod reply;
 mod signature;
@@ -36,26 +35,26 @@ pub(crate) use store::{Backoff, Store};
 use store::{Call, RetryPolicy};
 
 const SCHEME: &str = "s3://";
-/// Limits for all pages of a listing together. A page has up to 1,000 names, and a name needs about
-/// 400 bytes.
+/// Limits for a whole listing, across all its pages. A page holds up to 1,000 names, and each name
+/// takes about 400 bytes of XML.
 const MAX_LISTING_BYTES: usize = 32 << 20;
 const MAX_PAGES: usize = 1000;
 const LISTING_TIMEOUT: Duration = Duration::from_secs(300);
-/// Smallest read. The rest serves the next reads, because a request takes as long as this many
-/// bytes.
+/// The minimum size of a read request; we keep the surplus for subsequent reads. Transferring this
+/// much takes about as long as the request's latency.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 
-/// Whether a path names a place in an object store.
+/// Whether `path` is an `s3://` URL rather than a file system path.
 pub fn is_in_object_store(path: &Path) -> bool {
     path.to_str().is_some_and(|path| path.starts_with(SCHEME))
 }
 
-/// Makes all paths `s3://…` of this process refer to the store that mcomp.cfg names.
+/// Makes all `s3://` paths in this process refer to the object store configured in mcomp.cfg.
 pub fn use_object_store(config: &mcomp_config::Config) {
     Store::install(config.snapshot());
 }
 
-/// Place of an object, or the common prefix of several.
+/// The bucket and key of an object, or of a key prefix that we treat as a folder.
 #[derive(Debug)]
 pub(crate) struct Location {
     store: Arc<Store>,
@@ -64,7 +63,7 @@ pub(crate) struct Location {
 }
 
 impl Location {
-    /// Parses `s3://BUCKET/KEY`. Sends no request.
+    /// Parses `s3://BUCKET/KEY`, without contacting the store.
     pub(crate) fn of(path: &Path) -> io::Result<Location> {
         let rest = path
             .to_str()
@@ -83,7 +82,7 @@ impl Location {
         })
     }
 
-    /// Sorted names of all objects directly below this prefix.
+    /// Returns the sorted names of all objects directly below this prefix.
     pub(crate) fn list(&self) -> io::Result<Vec<String>> {
         let prefix = if self.key.is_empty() {
             String::new()
@@ -129,7 +128,7 @@ impl Location {
         })?)
     }
 
-    /// Removes the object. In a bucket with versions, as with Object Lock, this only hides it.
+    /// Deletes the object. In a versioned bucket, such as one with Object Lock, this only hides it.
     pub(crate) fn remove(&self) -> io::Result<()> {
         Ok(self.store.send(
             &self.call(Method::DELETE),
@@ -138,7 +137,7 @@ impl Location {
         )?)
     }
 
-    /// Opens the object for reading, and returns its size too.
+    /// Opens the object for reading, and returns it along with its size.
     pub(crate) fn open(self) -> io::Result<(Object, u64)> {
         let first = self.get(0, READ_AHEAD_BYTES, None)?;
         let size = first.object_bytes;
@@ -152,8 +151,8 @@ impl Location {
         ))
     }
 
-    /// Reads `len` bytes, or fewer at the end of the object. `size` is that of the object, if it is
-    /// open already.
+    /// Reads `len` bytes at `offset`, or fewer at the end of the object. If the object is already
+    /// open, `size` is its known size, and we retry for longer because a transfer is under way.
     fn get(&self, offset: u64, len: usize, size: Option<u64>) -> Result<ObjectPart, StoreError> {
         let range = offset..offset.saturating_add(len as u64);
         let call = Call {
@@ -170,7 +169,7 @@ impl Location {
         })
     }
 
-    /// A request for the object without parameters.
+    /// Builds a request for this object with no query parameters, range or body.
     fn call(&self, method: Method) -> Call<'_> {
         Call {
             method,
@@ -188,12 +187,13 @@ impl Location {
 pub(crate) struct Object {
     location: Location,
     size: u64,
-    /// Offset and bytes of the last small read. Taken alone, for a copy.
+    /// The read-ahead buffer: the offset and bytes fetched by the last small read. The lock is
+    /// never held during a request.
     ahead: Mutex<(u64, Vec<u8>)>,
 }
 
 impl Object {
-    /// Fills the whole buffer with the bytes from `offset` on.
+    /// Fills the whole buffer with the object's bytes starting at `offset`.
     pub(crate) fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let len = buffer.len();
         if offset.saturating_add(len as u64) > self.size {

@@ -1,13 +1,13 @@
-//! The age of the newest snapshot, and the times at which the next one is due and overdue.
+//! Tracks the age of the newest snapshot, and from that when the next one is due or overdue.
 //!
-//! Promises
-//! - The age comes from the files in the folder. So it survives a restart, and a removed file does
-//!   not count.
-//! - A cluster cannot have unsaved writes from before its first start, whose time is a part of its
-//!   id. So the first snapshot is due one interval after that start, however often the processes
-//!   restart.
-//! - The wall clock is read once for each date. Afterwards the age grows with the monotonic clock.
-//!   A date in the future proves nothing, so it makes the next snapshot due at once.
+//! - The age is derived from the files in the folder, so it survives a restart, and a removed file
+//!   no longer counts.
+//! - A cluster can't have unsaved writes from before its first start, and its ID encodes the time
+//!   of that start. The first snapshot is therefore due one interval later, no matter how often the
+//!   processes restart.
+//! - We compare each timestamp with the wall clock only once, and from then on measure its age with
+//!   the monotonic clock. A timestamp in the future tells us nothing about the age, so it makes the
+//!   next snapshot due immediately.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -21,64 +21,67 @@ use crate::SnapshotError;
 use crate::master::newest_snapshots;
 use crate::stats::SnapshotCounts;
 
-/// Time for which the list of an unchanged folder is used. A file may be damaged without a change
-/// of its folder.
+/// How long we cache a listing while the folder's mtime is unchanged. The cache has to expire,
+/// because a file can be damaged without affecting that mtime.
 const LIST_MAX_AGE: Duration = Duration::from_secs(10);
-/// Time in which two changes of a folder may get the same date.
+/// Two changes to a folder within this interval might get the same mtime, so we don't cache a
+/// listing made this soon after a change.
 const MTIME_GRANULARITY: Duration = Duration::from_millis(50);
-/// Difference between the clocks of two machines that is no fault, in microseconds.
+/// The clock skew that we tolerate between machines, in microseconds.
 const CLOCK_SKEW_US: i64 = 1_000_000;
-/// Bounds of the delay that a scheduled snapshot may have. Between them, it is one interval.
+/// A scheduled snapshot can be late by one interval before it is overdue. These constants clamp
+/// that grace period.
 const MIN_GRACE: Duration = Duration::from_secs(5);
 const MAX_GRACE: Duration = Duration::from_secs(3600);
 
-/// The snapshots of this process's folder, and their age.
+/// Tracks the snapshots in the local folder, and how old the newest one is.
 #[derive(Debug)]
 pub(crate) struct Schedule {
     config: Config,
     started: Instant,
-    /// Taken alone, and never held while the folder is read.
+    /// Never held together with another lock, or while reading the folder.
     state: Mutex<ScheduleState>,
 }
 
 #[derive(Debug, Default)]
 struct ScheduleState {
     listing: Option<Listing>,
-    /// The newest complete snapshot.
+    /// When the newest complete snapshot was taken.
     newest: Option<ObservedTime>,
-    /// The first start of the cluster.
+    /// When the cluster first started.
     cluster_start: Option<ObservedTime>,
 }
 
 #[derive(Clone, Debug)]
 struct Listing {
     snapshots: Arc<[ListedSnapshot]>,
-    /// Error of a file that cannot be read.
+    /// The error from a file that couldn't be read, if any.
     unreadable: Option<String>,
     read_at: Instant,
-    /// Time of the last change of the folder.
+    /// The folder's mtime when we listed it.
     changed: Option<SystemTime>,
 }
 
-/// A date, with the age that it had when it was first seen.
+/// A wall-clock timestamp together with its age when we first saw it. From then on we track the age
+/// with the monotonic clock, so clock adjustments don't affect it.
 #[derive(Clone, Copy, Debug)]
 struct ObservedTime {
     unix_us: i64,
     seen_at: Instant,
-    /// `None` for a date in the future.
+    /// The age at `seen_at`, or `None` if the timestamp was in the future.
     age_then: Option<Duration>,
 }
 
-/// The state of the schedule at one instant.
+/// How up to date the local snapshots are at a given moment.
 #[derive(Clone, Debug)]
 pub(crate) struct Freshness {
     /// The newest complete snapshot in the folder.
     pub(crate) newest: Option<ListedSnapshot>,
-    /// Its age, unless its date is in the future.
+    /// The newest snapshot's age. `None` if there is no snapshot or its timestamp is in the future.
     pub(crate) age: Option<Duration>,
-    /// The time whose writes may be in no snapshot.
+    /// How long writes have been accumulating without being saved in a snapshot.
     pub(crate) unsaved: Duration,
-    /// Whether a wrong clock hides a part of that time.
+    /// Whether a timestamp is in the future, so that `unsaved` may be an underestimate.
     has_future_timestamp: bool,
 }
 
@@ -91,13 +94,13 @@ impl Schedule {
         }
     }
 
-    /// The newest snapshots in the folder, the newest first.
+    /// Returns the most recent snapshots in the folder, newest first.
     pub(crate) fn snapshots(&self) -> Result<Arc<[ListedSnapshot]>, SnapshotError> {
         Ok(self.listing()?.snapshots)
     }
 
-    /// Error of a file in the folder that cannot be read. Such a file stops the removal of old
-    /// snapshots.
+    /// Returns the error from an unreadable file in the folder, if any. Such a file prevents
+    /// pruning of old snapshots.
     pub(crate) fn unreadable(&self) -> Option<String> {
         self.listing().ok()?.unreadable
     }
@@ -130,14 +133,15 @@ impl Schedule {
         Ok(listing)
     }
 
-    /// Records the id of the cluster, as a server has named it.
+    /// Records when the cluster first started, which is encoded in the high bits of its ID.
     pub(crate) fn set_cluster_id(&self, cluster_id: u64) {
         let unix_us = (cluster_id >> CLUSTER_ID_RANDOM_BITS).cast_signed() * 1000;
         let cluster_start = &mut self.state.lock().cluster_start;
         *cluster_start = Some(ObservedTime::of(unix_us, *cluster_start));
     }
 
-    /// The present state. A folder that cannot be read has no snapshot to rely on.
+    /// Returns how up to date the snapshots are now. An unreadable folder counts as empty, since we
+    /// couldn't restore from it.
     pub(crate) fn freshness(&self) -> Freshness {
         let snapshots = self.snapshots().unwrap_or_default();
         let newest = snapshots.iter().find(|snapshot| snapshot.complete).cloned();
@@ -166,7 +170,8 @@ impl Schedule {
         }
     }
 
-    /// Whether a scheduled snapshot is missing for longer than a slow one or a restart can explain.
+    /// Whether the next scheduled snapshot is later than a slow snapshot or a process restart could
+    /// explain.
     pub(crate) fn is_overdue(&self, freshness: &Freshness, counts: &SnapshotCounts) -> bool {
         let settings = self.config.snapshot();
         let Some(every) = settings.every else {
@@ -194,7 +199,8 @@ impl Freshness {
 }
 
 impl ObservedTime {
-    /// `known` if it has this time, and otherwise a date that is seen now.
+    /// Starts tracking the timestamp `unix_us`, or returns `known` unchanged if it already tracks
+    /// the same timestamp.
     fn of(unix_us: i64, known: Option<ObservedTime>) -> ObservedTime {
         if let Some(known) = known
             && known.unix_us == unix_us

@@ -1,7 +1,9 @@
-//! One connection to a snapshot process. It serves copies for the master, new snapshots for
-//! operators, and status requests.
+//! Serves one incoming connection to a snapshot process. Peers can request a copy of the local
+//! segment (the master), a new snapshot or the contents of snapshot files (admins), or the status
+//! and the snapshot list (anyone).
 //!
-//! Requests of a connection are executed one after another. Long ones stream their reply.
+//! Requests on a connection are handled one at a time. Long-running requests stream their reply in
+//! several frames.
 
 use std::convert::Infallible;
 use std::io::{self, Write};
@@ -35,14 +37,14 @@ use crate::recovery::RecoveryReport;
 use crate::schedule::Schedule;
 use crate::stats::{CopyLimiter, SnapshotStats};
 
-/// Maximum number of parallel copies of the segment. There is one for each server whose blocks can
-/// be copied here, and one that the master has aborted but that has not ended yet. Each copy has
-/// threads of its own, and chunks in memory.
+/// Maximum number of concurrent copies from the local segment. The master may need one for each
+/// replica that the segment holds, and we allow one more for an aborted copy that hasn't exited
+/// yet. The limit exists because each copy has its own threads and buffers.
 pub(crate) fn max_copies(replicas: u32) -> usize {
     replicas as usize + 1
 }
 
-/// Interval at which progress is reported.
+/// How often we send progress reports.
 const REPORT_EVERY: Duration = Duration::from_millis(100);
 
 /// State that all connections of a snapshot process share.
@@ -50,36 +52,37 @@ const REPORT_EVERY: Duration = Duration::from_millis(100);
 pub(crate) struct Service {
     pub(crate) config: Config,
     pub(crate) id: u32,
-    /// The keys that peers must prove, if there is a secret.
+    /// The keys that peers must authenticate with, or `None` if the cluster has no secret.
     pub(crate) keyring: Option<Keyring>,
     pub(crate) stats: SnapshotStats,
     pub(crate) schedule: Schedule,
     pub(crate) rejections: RejectionCounters,
-    /// Limits parallel copies of the segment: see [`max_copies`].
+    /// Limits concurrent copies from the local segment; see [`max_copies`].
     pub(crate) copies: CopyLimiter,
-    /// Makes snapshots here, if an operator asks for one or the schedule is up to this process.
+    /// Every snapshot process can act as the master. It does so when a client asks it for a
+    /// snapshot, or when it is responsible for the schedule.
     pub(crate) master: Master,
     pub(crate) backups: Arc<Backups>,
     pub(crate) recovery: RecoveryReport,
 }
 
-/// State of a connection. It belongs to the connection's thread.
+/// The state of one incoming connection, owned by the thread that serves it.
 pub(crate) struct PeerConnection {
     stream: Stream,
     input: ReceiveBuffer,
     watch: Watch,
     role: Role,
-    /// Number of servers, as the peer knows it. The mcomp.cfg of this process may be older.
+    /// The number of servers according to the peer. We use this rather than our own mcomp.cfg,
+    /// which may be out of date.
     n: u32,
     /// Whether the handshake is complete.
     has_handshake: bool,
-    /// Encoder of replies.
     encoder: FrameEncoder,
     unproven_bytes: UnprovenBytes,
     service: Arc<Service>,
 }
 
-/// Reason why a request has no result: it was rejected, or the connection has failed.
+/// Why a request failed: either we rejected it, or the connection broke.
 enum RequestFailure {
     Rejected(Rejection),
     Socket(io::Error),
@@ -117,12 +120,13 @@ impl PeerConnection {
         }
     }
 
-    /// Serves requests until the peer leaves, violates the protocol or is too slow.
+    /// Serves requests until the peer disconnects, violates the protocol or times out.
     pub(crate) fn run(mut self) {
         let Err(error) = self.serve();
         tracing::debug!(peer = self.stream.peer(), %error, "connection closed");
         let overdue = match self.watch.overdue() {
-            // After the handshake, this phase limits the wait for the next request.
+            // We reuse the handshake timeout while waiting for a request (see `next_request`), so
+            // count this as a request timeout.
             Some(Phase::Handshake) if self.has_handshake => Some(RejectionCause::RequestTimeout),
             phase => phase.and_then(RejectionCause::of_overdue),
         };
@@ -149,8 +153,9 @@ impl PeerConnection {
 
     /// Waits for the next request.
     ///
-    /// The master may wait for long, until the cut is made. All other peers must send their request
-    /// at once, because silent connections would use up the connection limit.
+    /// The master gets a long timeout, because it connects before the snapshot's cut and sends its
+    /// request only afterwards. Other peers get the short handshake timeout, so that idle
+    /// connections can't exhaust our connection limit.
     fn next_request(&mut self) -> io::Result<ReceivedFrame> {
         self.watch.enter(if self.role == Role::Node {
             Phase::Request
@@ -160,9 +165,11 @@ impl PeerConnection {
         self.next_frame(true)
     }
 
-    /// Waits for a frame in the current phase. With `times_rest`, the rest of the frame has the
-    /// time limit of a frame, and the phase is idle afterwards. Without it, the current phase
-    /// continues.
+    /// Waits for the next frame, under whichever watchdog timeout is currently running.
+    ///
+    /// If `times_frame` is set, we switch to the frame timeout once part of the frame has arrived,
+    /// and stop the timeout when it is complete. Otherwise the current timeout keeps running, as it
+    /// must during the handshake.
     fn next_frame(&mut self, times_frame: bool) -> io::Result<ReceivedFrame> {
         let mut is_timed = !times_frame;
         loop {
@@ -241,6 +248,8 @@ impl PeerConnection {
         }
     }
 
+    /// Handles SNAPSHOT_COLLECT by streaming the segment's contents at the snapshot's cut to the
+    /// master.
     fn collect(&mut self, header: Header, request: SnapshotCollect) -> Result<(), RequestFailure> {
         let service = Arc::clone(&self.service);
         let too_many = || {
@@ -267,7 +276,8 @@ impl PeerConnection {
             poisoned_blocks: 0,
         };
         let mut reported = Instant::now();
-        // Sends the next chunk. Returns whether it was the last one.
+        // Sends the next item from the copy, plus a progress report if one is due. Returns true
+        // when the copy is complete.
         let mut send_next = move || -> Result<bool, RequestFailure> {
             match collection.next(REPORT_EVERY) {
                 CollectedItem::Chunk(chunk) => {
@@ -306,6 +316,8 @@ impl PeerConnection {
         })
     }
 
+    /// Handles SNAPSHOT_CREATE by creating a snapshot, and replies once its backup copy (if
+    /// configured) is verified.
     fn create(&mut self, header: Header, request: &SnapshotCreate) -> Result<(), RequestFailure> {
         let service = Arc::clone(&self.service);
         let wanted = if request.incremental {
@@ -318,7 +330,8 @@ impl PeerConnection {
             .master
             .create(wanted, &service.stats, &mut |progress| {
                 if reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
-                    // The snapshot continues even if the peer has left.
+                    // Ignore errors, so that the snapshot continues even if the peer has
+                    // disconnected.
                     let _ = self.send_progress(header, (progress.done, progress.total));
                     reported = Some(Instant::now());
                 }
@@ -401,7 +414,8 @@ impl PeerConnection {
         written
     }
 
-    /// Writes within the time limit of the current phase.
+    /// Writes to the socket under the watchdog timeout that is already running, instead of starting
+    /// the write timeout.
     fn write_in_phase(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.unproven_bytes.sent(bytes.len());
         for step in bytes.chunks(STEP_BYTES) {
@@ -410,6 +424,7 @@ impl PeerConnection {
         Ok(())
     }
 
+    /// Decodes a request that only peers with the given role are allowed to send.
     fn decode_for<T: DeserializeOwned>(
         &self,
         frame: &ReceivedFrame,
@@ -456,7 +471,8 @@ impl Service {
         }
     }
 
-    /// Error of a file in the folder or in the backup that stops the removal of old snapshots.
+    /// Returns the error from an unreadable file in the local folder or the backup, if one is
+    /// preventing pruning.
     pub(crate) fn unreadable(&self) -> Option<String> {
         self.schedule
             .unreadable()
@@ -464,7 +480,7 @@ impl Service {
     }
 }
 
-/// Converts an error for the peer that requested the snapshot.
+/// Converts an error into the rejection that we send to the requesting peer.
 fn error_for_peer(error: &SnapshotError) -> Rejection {
     match error {
         SnapshotError::Rejected {

@@ -1,5 +1,5 @@
-//! The snapshot process: accepts connections, serves each on a thread, and makes scheduled
-//! snapshots if it is the master, or if the master does not respond.
+//! The snapshot process. It accepts connections and serves each on its own thread. It also creates
+//! the scheduled snapshots if it is the master, or is standing in for an unresponsive master.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,34 +29,37 @@ use crate::schedule::Schedule;
 use crate::service::{PeerConnection, Service, max_copies};
 use crate::stats::{CopyLimiter, SnapshotStats};
 
-/// Maximum number of connections. Only the master and a few operators connect.
+/// Maximum number of connections to a snapshot process. It can be small, because only the master
+/// and a few operators connect.
 pub const MAX_CONNECTIONS: usize = 64;
 
-/// Maximum number of connections from one origin, so that none can block the master or an operator.
+/// Maximum number of connections from one origin, so that no single peer can lock out the master or
+/// an operator.
 ///
-/// The master makes at most two copies here at once, and at most nine operators wait for a
-/// snapshot.
+/// This is ample for legitimate use: the master runs only a few copies here at once, and at most
+/// nine operators can be waiting for a snapshot.
 const MAX_CONNECTIONS_PER_ORIGIN: usize = MAX_CONNECTIONS / 2;
 
-/// Time that a stopping process waits for its connection threads.
+/// How long shutdown waits for the connection threads to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time without progress after which the last snapshot before a stop is left for the next process
-/// to copy.
+/// How long we wait for a stalled backup copy of the final snapshot before shutdown. After that,
+/// the copy is left for the next start.
 const LAST_COPY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time in which the other processes can start before the first snapshot, and the first delay after
-/// a failed one.
+/// The delay before the first scheduled snapshot, which gives the other processes time to start. It
+/// is also the initial backoff after a failed snapshot.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 
-/// Longest delay after a failed snapshot, and between two looks at a schedule. The delay doubles
-/// with each failure.
+/// The maximum backoff after failed snapshots, and the longest we sleep while waiting for the next
+/// snapshot to become due.
 const MAX_DELAY: Duration = Duration::from_secs(300);
 
-/// Time after which a substitute asks again, if the snapshot of another process is due.
+/// How long a standby process waits before checking on the responsible process again, once that
+/// process's snapshot is due.
 const SUBSTITUTE_DELAY: Duration = Duration::from_secs(10);
 
-/// Time between two looks at the segment of the server.
+/// How often we check whether our server has deleted its segment.
 const DEPARTURE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A running snapshot process. Dropping it stops it.
@@ -75,20 +78,22 @@ struct SnapshotterContext {
     /// Limits the open connections.
     connections: Arc<ConnectionLimiter>,
     stopping: AtomicBool,
-    /// Guards nothing. Threads wait on it. Taken alone.
+    /// Guards no data. It exists so that threads can sleep on the `resume` condition variable.
     pause: Mutex<()>,
-    /// Signalled when the process stops.
+    /// Signalled at shutdown to wake sleeping threads.
     resume: Condvar,
 }
 
 impl Snapshotter {
-    /// Listens on the snapshot address of server `id`, and serves from threads of its own.
+    /// Starts the snapshot process for server `id`. It listens on the configured snapshot address
+    /// and runs on background threads.
     pub fn start(config: &Config, id: u32) -> Result<Snapshotter, SnapshotError> {
         Snapshotter::start_on(config, id, None, &KeptListeners::default())
     }
 
-    /// Like [`Snapshotter::start`]. `listen` is the local address, if others reach the process at a
-    /// different one.
+    /// Like [`Snapshotter::start`], with control over the sockets. `listen` overrides the address
+    /// to bind, for when peers reach this process through a different one. `kept` holds listening
+    /// sockets to reuse from a previous instance.
     pub fn start_on(
         config: &Config,
         id: u32,
@@ -98,7 +103,8 @@ impl Snapshotter {
         let address = snapshot_address(config, id)?;
         let keyring = keyring(config)?;
         let scope = ListenScope::new(keyring.is_some());
-        // Other machines may reach the process at this address even if it listens on another one.
+        // Check the advertised address too. Even if we bind a loopback address, other machines may
+        // reach us through the advertised one.
         if !scope.allows(&address) {
             return Err(SnapshotError::exposed(id, &address));
         }
@@ -122,10 +128,11 @@ impl Snapshotter {
         let watchdog_limits = WatchdogLimits {
             handshake: limits.handshake_timeout,
             frame: limits.frame_timeout,
-            // The master receives chunks as fast as it can write them. The time limit of the
-            // snapshot ends this wait.
+            // The master accepts chunks only as fast as its disk can write them, so a write may
+            // block for as long as the whole snapshot may take.
             write: config.snapshot().time_limit,
-            // The master connects before the cut, and sends its request after it.
+            // The master connects before it cuts the servers, but sends its request only
+            // afterwards.
             request: config.snapshot().time_limit,
         };
         let shared = Arc::new(SnapshotterContext {
@@ -160,8 +167,8 @@ impl Snapshotter {
         Ok(snapshotter)
     }
 
-    /// The sockets, for the next snapshot process in this process. They stay open after
-    /// [`Snapshotter::stop`].
+    /// Returns the listening sockets, so that a new `Snapshotter` in this process can take them
+    /// over. They stay open after [`Snapshotter::stop`].
     pub fn keep_listeners(&self) -> KeptListeners {
         KeptListeners::of(
             self.http
@@ -171,12 +178,12 @@ impl Snapshotter {
         )
     }
 
-    /// Calls `on_departure` from a new thread when the server of this process was removed or has
-    /// moved away, and has deleted its segment and ended.
+    /// Starts a thread that calls `on_departure` once our server has left this machine for good: it
+    /// was removed from the cluster or moved elsewhere, and has deleted its segment and exited.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::Thread`]: the thread cannot start.
+    /// [`SnapshotError::Thread`] if the thread cannot be started.
     pub fn watch_departure(
         &mut self,
         on_departure: impl FnOnce() + Send + 'static,
@@ -193,7 +200,7 @@ impl Snapshotter {
         Ok(())
     }
 
-    /// Whether this process is the master of mcomp.cfg.
+    /// Whether mcomp.cfg designates this process as the master.
     pub fn is_master(&self) -> bool {
         self.shared.service.config.snapshot().master == self.shared.service.id
     }
@@ -202,8 +209,9 @@ impl Snapshotter {
         self.is_master() && self.shared.service.config.snapshot().restore_on_loss
     }
 
-    /// Makes a last snapshot if a reboot of this machine would lose memory, and this process would
-    /// restore it. Errors are logged.
+    /// Takes a final snapshot before shutdown, so that it can be restored automatically after a
+    /// reboot. Does nothing unless this process is the master, `restore_on_loss` is set, and the
+    /// memory is unreplicated. Errors are only logged.
     pub fn save_for_reboot(&self) {
         let Service {
             config,
@@ -220,8 +228,8 @@ impl Snapshotter {
         }
     }
 
-    /// Stops the process: aborts a snapshot in progress, and closes all connections. False when a
-    /// thread did not end in time.
+    /// Shuts down, aborting any snapshot in progress and closing all connections. Returns false if
+    /// a connection thread didn't exit in time.
     pub fn stop(&mut self) -> bool {
         if self.shared.stopping.swap(true, Ordering::Relaxed) {
             return true;
@@ -234,7 +242,7 @@ impl Snapshotter {
         self.shared.watchdog.shutdown_all();
         let drained = self.shared.connections.wait_until_none(STOP_TIMEOUT);
         for thread in self.threads.drain(..) {
-            // A thread that panicked has printed its message to stderr.
+            // If the thread panicked, its message is already on stderr.
             let _ = thread.join();
         }
         drained
@@ -268,11 +276,13 @@ impl Drop for Snapshotter {
 
 impl SnapshotterContext {
     fn is_stopping(&self) -> bool {
-        // Relaxed: only a hint to leave a loop whose socket was closed.
+        // Relaxed ordering suffices, because the flag only tells loops to exit and guards no other
+        // data.
         self.stopping.load(Ordering::Relaxed)
     }
 
-    /// Makes a snapshot every `every`, from start to start, unless another process is in charge.
+    /// Creates a snapshot at intervals of `every`, measured from start to start, until shutdown. We
+    /// stand by while a process that precedes us in failover order responds.
     fn keep_schedule(&self, every: Duration) {
         let Service {
             config,
@@ -283,7 +293,7 @@ impl SnapshotterContext {
             ..
         } = &*self.service;
         let mut retry_delay = FIRST_DELAY;
-        // Start of the last snapshot of this schedule.
+        // When this thread started its last successful snapshot.
         let mut last: Option<Instant> = None;
         let learn_cluster = || {
             let Some(cluster_id) = cluster_id(config, *id) else {
@@ -299,7 +309,8 @@ impl SnapshotterContext {
                 knows_cluster = learn_cluster();
             }
             if let Some(status) = higher_priority_status(config, &master.current_config(), *id) {
-                // No later snapshot of this process would replace it.
+                // Another process is responsible now. Clear our last error, or we would keep
+                // reporting it with no later snapshot to replace it.
                 stats.forget_error();
                 let due_in = every.saturating_sub(Duration::from_millis(status.unsaved_ms));
                 self.pause(due_in.max(SUBSTITUTE_DELAY).min(every));
@@ -311,7 +322,8 @@ impl SnapshotterContext {
                 .due_in(every)
                 .min(by_last.unwrap_or(every));
             if !due_in.is_zero() {
-                // The id of the cluster may make the snapshot due earlier.
+                // The cluster ID tells us when the cluster first started, which can make the
+                // snapshot due earlier. So check again soon if we don't know it yet.
                 let max_delay = if knows_cluster {
                     MAX_DELAY
                 } else {
@@ -332,7 +344,8 @@ impl SnapshotterContext {
         }
     }
 
-    /// Returns whether the snapshot was published. The master counts and logs errors.
+    /// Creates a scheduled snapshot and queues its backup copy. Returns whether it succeeded;
+    /// `Master::create` has already counted and logged any error.
     fn make_scheduled(&self) -> bool {
         let Service {
             master,
@@ -347,7 +360,8 @@ impl SnapshotterContext {
         true
     }
 
-    /// Checks for lost memory until the process stops. A stop waits for a restore in progress.
+    /// Watches for lost memory and restores it, until shutdown. Shutdown waits for a running
+    /// restore to finish.
     fn restore_on_loss(&self) {
         let mut recovery = Recovery::new(&self.service.recovery);
         while !self.is_stopping() {
@@ -355,8 +369,9 @@ impl SnapshotterContext {
         }
     }
 
-    /// Returns false if the process stops first. The servers are asked only while a segment that
-    /// existed is missing.
+    /// Waits until our server has left this machine for good, or returns false if we shut down
+    /// first. To avoid needless requests, we ask the cluster only after the server's segment has
+    /// disappeared.
     fn await_departure(&self, mut had_segment: bool) -> bool {
         let Service {
             config, id, master, ..
@@ -376,7 +391,7 @@ impl SnapshotterContext {
         segment_owner(self.service.config.name(), self.service.id).is_some()
     }
 
-    /// Waits for this time, or until the process stops.
+    /// Sleeps for `duration`, or until shutdown.
     fn pause(&self, duration: Duration) {
         let mut guard = self.pause.lock();
         if !self.is_stopping() {
@@ -384,10 +399,10 @@ impl SnapshotterContext {
         }
     }
 
-    /// Ends all waits, because the process stops.
+    /// Wakes all threads that are sleeping in `pause`. The caller must set `stopping` first.
     fn wake(&self) {
-        // A thread that holds the lock has read the flag before the stop, and waits as soon as the
-        // lock is free.
+        // Acquire the lock to avoid a lost wakeup. A thread that saw the flag unset holds the lock
+        // until it is actually waiting.
         drop(self.pause.lock());
         self.resume.notify_all();
     }
@@ -418,7 +433,8 @@ impl ConnectionHandler for SnapshotterContext {
             permit,
         }: Accepted<ConnectionPermit>,
     ) -> Result<(), AcceptError> {
-        // A stop shuts down all watched connections. This one may have arrived a moment later.
+        // Shutdown closes all connections that the watchdog knows, but this one may have been
+        // registered just after that.
         if self.is_stopping() {
             return Ok(());
         }
@@ -432,8 +448,7 @@ impl ConnectionHandler for SnapshotterContext {
 
     fn rejected(&self, why: &AcceptError) -> String {
         self.service.rejections.count_cause(why.cause());
-        // Strangers can cause this as often as they like, so it is only logged at the level
-        // `debug`.
+        // Log at debug level only, because unauthenticated peers could otherwise flood the log.
         tracing::debug!(%why, "connection rejected");
         why.to_string()
     }

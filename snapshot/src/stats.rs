@@ -1,4 +1,5 @@
-//! Results of the snapshots, their queue, and the limit of parallel copies.
+//! Bookkeeping for a snapshot process: result counters, the queue of snapshot requests, and the
+//! limit on concurrent segment copies.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -6,28 +7,29 @@ use mcomp_wire::control::SnapshotCreated;
 use mcomp_wire::limits;
 use parking_lot::{Condvar, Mutex};
 
-/// Maximum number of waiting snapshots. Each holds a connection, and the master's process needs
-/// some for itself and for status requests.
+/// Maximum number of queued snapshot requests. Each one ties up a connection, and we need to keep
+/// some free for the snapshot itself and for status requests.
 pub(crate) const MAX_WAITING: usize = 8;
 
-/// Counts and the last result.
+/// Counts successful and failed snapshots, and remembers the latest result.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotStats {
-    /// Taken alone, for a string copy.
+    /// Held only briefly, and never together with another lock.
     counts: Mutex<SnapshotCounts>,
 }
 
-/// Values of [`SnapshotStats`].
+/// The values stored in [`SnapshotStats`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SnapshotCounts {
     pub(crate) ok: u64,
     pub(crate) aborted: u64,
-    /// Reason why the newest snapshot failed. Empty if it was published.
+    /// Why the most recent snapshot failed, or empty if it succeeded.
     pub(crate) last_error: String,
-    /// Whether that reason is an error of the disk.
+    /// Whether `last_error` was a file I/O error.
     pub(crate) is_disk_error: bool,
+    /// The file name of the last successful snapshot.
     pub(crate) last: String,
-    /// Duration of the last published snapshot.
+    /// How long the last successful snapshot took, in microseconds.
     pub(crate) last_took_us: u64,
     /// Whether a snapshot is in progress.
     pub(crate) is_running: bool,
@@ -64,31 +66,32 @@ impl SnapshotStats {
     }
 }
 
-/// Queue of snapshots: one at a time, in the order of the requests. So the schedule cannot overtake
-/// requests, even if it is always due.
+/// A ticket lock that lets snapshots run one at a time, in FIFO order. Fairness ensures that
+/// scheduled snapshots can't starve manual requests, even if one is always due.
 ///
-/// A waiting snapshot has a ticket and no lock, because making a snapshot needs IO.
+/// The running snapshot holds only a ticket, not the mutex, so no mutex is held during I/O.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotQueue {
-    /// Taken alone, for a count.
+    /// Held only briefly, and never together with another lock.
     tickets: Mutex<TicketQueue>,
     released: Condvar,
 }
 
-/// Numbers of tickets. The holder of ticket `done` makes its snapshot, if that ticket was given
-/// out.
+/// The counters of the ticket lock. `issued` is the next ticket to hand out, and `done` is the
+/// ticket whose turn it is.
 #[derive(Debug, Default)]
 struct TicketQueue {
     issued: usize,
     done: usize,
 }
 
-/// The right to make a snapshot. Dropping it lets the next one start.
+/// Permission to create a snapshot. Dropping it lets the next queued request proceed.
 #[derive(Debug)]
 pub(crate) struct QueueGuard<'a>(&'a SnapshotQueue);
 
 impl SnapshotQueue {
-    /// Waits until it is this caller's turn. None if [`MAX_WAITING`] others are waiting.
+    /// Waits for the caller's turn. Returns `None` immediately if [`MAX_WAITING`] requests are
+    /// already waiting.
     pub(crate) fn take(&self) -> Option<QueueGuard<'_>> {
         let mut tickets = self.tickets.lock();
         if tickets.issued - tickets.done > MAX_WAITING {
@@ -116,14 +119,15 @@ impl Drop for QueueGuard<'_> {
     }
 }
 
-/// Limits the number of parallel copies.
+/// A non-blocking semaphore that limits concurrent copies from the local segment.
 #[derive(Debug)]
 pub(crate) struct CopyLimiter {
-    /// Relaxed everywhere: a count that guards no other memory.
+    /// The number of available permits. Relaxed ordering suffices, because the count guards no
+    /// other memory.
     free: AtomicUsize,
 }
 
-/// The right to one copy. Dropping it returns it.
+/// Permission to run one copy from the local segment. It is released on drop.
 #[derive(Debug)]
 pub(crate) struct CopyPermit<'a>(&'a CopyLimiter);
 
@@ -134,7 +138,7 @@ impl CopyLimiter {
         }
     }
 
-    /// Takes a permit, if one is free.
+    /// Acquires a permit, or returns `None` if none is available.
     pub(crate) fn take(&self) -> Option<CopyPermit<'_>> {
         let result = self
             .free

@@ -1,12 +1,15 @@
-//! The thread that copies snapshots to the backup, in rounds.
+//! The background thread that copies snapshots to the backup.
 //!
-//! A round lists the backup, and copies each snapshot of the folder that has no receipt. It begins
-//! after a new snapshot, with a back-off after a failure, and otherwise once a minute. Manual
-//! snapshots come first, because a person waits for them or keeps them. Then comes the newest
-//! scheduled one. A snapshot whose copy has failed comes last, so it blocks no other.
+//! The thread works in rounds. Each round lists the backup and copies every local snapshot that has
+//! no receipt (the record of a verified copy). A round starts after each new snapshot, with backoff
+//! after a failure, and otherwise once a minute.
 //!
-//! Several snapshot processes may share a folder. A lock on it keeps them from making up the same
-//! copy.
+//! Manual snapshots are copied first, because someone is waiting for them or wants to keep them.
+//! Scheduled snapshots follow, newest first. A snapshot whose copy has failed goes to the back of
+//! the queue, so that it can't block the others.
+//!
+//! Several snapshot processes can share a folder. They lock the folder so that they don't all catch
+//! up on the same missing copies.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -23,44 +26,47 @@ use crate::file::{
 };
 use crate::s3::{Backoff, is_in_object_store, is_outage};
 
-/// Time between rounds without a failure.
+/// Time between rounds when nothing is failing.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Time after which the chain of the newest snapshot is read back again.
+/// How often we read back the backup copies of the newest snapshot and its ancestors.
 const REREAD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// Longest delay after a failure that needs an operator.
+/// Maximum backoff after a failure that is not an outage, and so probably needs an operator.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Time between attempts to prune a backup that denies removals, perhaps on purpose. Each attempt
-/// opens all copies.
+/// How long we wait before pruning again after the backup denied a removal. The denial may be
+/// deliberate, and each attempt is expensive because it opens every copy.
 const DENIED_INTERVAL: Duration = Duration::from_secs(3600);
-/// Reason for copies that were missed earlier, while no attempt fails.
+/// The status message while copies are still missing but no attempt is currently failing.
 const CATCHING_UP: &str = "missed copies are being made";
 
-/// State of the thread.
+/// The private state of the copier thread.
 pub(super) struct Copier {
     shared: Arc<Backups>,
     backup: PathBuf,
     is_master: bool,
-    /// Whether the receipts in memory are newer than their file, which could not be written.
+    /// Whether the last write of the receipts file failed, so that the receipts in memory are newer
+    /// than the file.
     is_unsaved: Cell<bool>,
-    /// Names of the copies that need not be read back, with the time at which this process has read
-    /// them.
+    /// When this process last compared each copy with its original, by file name. Copies listed
+    /// here don't need to be read back again.
     compared: RefCell<HashMap<String, Instant>>,
     /// Number of failed attempts for each missing copy.
     failures: HashMap<String, u32>,
-    /// Time at which the backup last denied a removal.
+    /// When the backup last denied the removal of an old copy.
     removal_denied: Option<Instant>,
 }
 
-/// A complete snapshot in the folder of this machine.
+/// A complete snapshot in the local folder.
 struct Original {
-    /// Name of its copy. A person may have renamed the original.
+    /// The file name to use in the backup. It is derived from the header, because an operator may
+    /// have renamed the local file.
     name: String,
     path: PathBuf,
     meta: Meta,
 }
 
 impl Copier {
-    /// Finds the missing copies, so that the first status of the process reports them.
+    /// Creates the copier and scans for missing copies right away, so that even the first status
+    /// reply reports them.
     pub(super) fn new(shared: Arc<Backups>, backup: PathBuf, is_master: bool) -> Copier {
         let copier = Copier {
             shared,
@@ -71,7 +77,7 @@ impl Copier {
             failures: HashMap::new(),
             removal_denied: None,
         };
-        // The first round reports a folder that cannot be read.
+        // If the folder is unreadable, the first round will report that.
         let _ = copier.scan();
         copier.with_state(|state| {
             if !state.missing.is_empty() {
@@ -85,8 +91,8 @@ impl Copier {
         let mut backoff = Backoff::default();
         loop {
             let delay = match self.round() {
-                // Another process with the same folder was copying, so the last failure may be
-                // over.
+                // The round was skipped because another process held the folder lock. That process
+                // may have fixed our last failure, so check again soon.
                 Ok(()) if self.with_state(|state| state.error.is_some()) => {
                     backoff.next_delay(MAX_RETRY_DELAY)
                 }
@@ -112,6 +118,7 @@ impl Copier {
         }
     }
 
+    /// Makes one pass over the local folder, copying and verifying whatever the backup lacks.
     fn round(&mut self) -> Result<(), FileError> {
         let has_work = self.with_state(|state| std::mem::take(&mut state.has_work));
         let requested: Vec<String> =
@@ -127,6 +134,8 @@ impl Copier {
             self.report_success(&requested);
             return Ok(());
         }
+        // If another process holds the folder lock, we leave the catching up to it, unless we have
+        // created snapshots ourselves.
         let lock = Dir::open(&self.shared.config.snapshot().dir).and_then(Dir::try_lock);
         let is_alone = !matches!(lock, Ok(None));
         if !is_alone && !self.with_state(|state| state.has_created_snapshot) {
@@ -157,12 +166,12 @@ impl Copier {
         Ok(())
     }
 
-    /// The complete snapshots of the cluster in the folder, the oldest first. Records the ones
-    /// without a receipt.
+    /// Lists this cluster's complete snapshots in the local folder, oldest first, and updates the
+    /// shared list of those that lack a verified copy.
     fn scan(&self) -> Result<Vec<Original>, FileError> {
         let config = &self.shared.config;
         let entries = match Folder::open(&config.snapshot().dir) {
-            // The first snapshot creates the folder.
+            // The folder doesn't exist until the first snapshot is made.
             Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Vec::new(),
             opened => opened?.list()?,
         };
@@ -191,7 +200,7 @@ impl Copier {
         Ok(originals)
     }
 
-    /// Opens and lists the backup, and drops the receipts that it contradicts.
+    /// Opens and lists the backup, and forgets the receipts for copies that it has lost.
     fn open_backup(&self, originals: &[Original]) -> Result<Folder, FileError> {
         let mount = mount_point(&self.backup);
         self.check_disk(mount.as_deref())?;
@@ -211,9 +220,9 @@ impl Copier {
         Ok(folder)
     }
 
-    /// Fails if the backup, which is now below the mount point `present`, was on a disk that is no
-    /// longer mounted. New copies would fill the disk underneath, and would disappear at the next
-    /// mount.
+    /// Fails if the disk that held the backup is no longer mounted. `current` is the mount point of
+    /// the file system that contains the backup path now. Without this check, new copies would fill
+    /// the underlying disk and be hidden by the next mount.
     fn check_disk(&self, current: Option<&Path>) -> Result<(), FileError> {
         let is_gone = |mount: &PathBuf| {
             current.is_some_and(|current| mount != current && mount.starts_with(current))
@@ -242,8 +251,8 @@ impl Copier {
         })
     }
 
-    /// Fails if a folder that had copies is gone. It may be on its way back, and a new one would
-    /// hide them from a restore.
+    /// Fails if the backup folder used to contain copies but no longer exists. Its disk may come
+    /// back, and if we created an empty folder meanwhile, a restore would overlook those copies.
     fn check_folder(&self) -> Result<(), FileError> {
         let is_gone = !is_in_object_store(&self.backup)
             && self.backup.try_exists().is_ok_and(|exists| !exists);
@@ -259,8 +268,8 @@ impl Copier {
         })
     }
 
-    /// Copies until no copy is missing, or the remaining ones would probably fail. The error is the
-    /// last one.
+    /// Copies snapshots until none is missing or the remaining ones are likely to fail too. Returns
+    /// the last error, if any.
     fn copy_missing(&mut self, backup: &Folder) -> Result<(), FileError> {
         let mut result = Ok(());
         let mut tried = HashSet::new();
@@ -287,7 +296,7 @@ impl Copier {
                         self.prune(backup, &next.meta);
                     }
                 }
-                // The schedule has removed the snapshot meanwhile.
+                // The original was pruned in the meantime, so it no longer needs a copy.
                 Err(_) if !next.path.exists() => {}
                 Err(error) => {
                     *self.failures.entry(next.name.clone()).or_default() += 1;
@@ -301,8 +310,8 @@ impl Copier {
         }
     }
 
-    /// The next snapshot to copy. The master also checks the chain of its newest one, unless the
-    /// backup has pruned it.
+    /// Picks the next snapshot to copy. If nothing is missing, the master picks its newest snapshot
+    /// once per round to recheck that copy, unless the backup has already pruned it.
     fn choose<'a>(
         &self,
         originals: &'a [Original],
@@ -340,18 +349,20 @@ impl Copier {
             .filter(|newest| backup.has(&newest.name).unwrap_or(false))
     }
 
-    /// Verifies or makes the copies of a snapshot and its ancestors. Parents come first, so that
-    /// each copy can be restored at once. Returns whether the snapshot had no receipt before.
+    /// Ensures that the backup has verified copies of a snapshot and all its ancestors. We copy
+    /// parents first, so that each copy is restorable as soon as it exists. Returns true if the
+    /// snapshot had no verified copy before.
     fn copy_chain(&self, original: &Original, backup: &Dir) -> Result<bool, FileError> {
-        // Open files stay readable if the master removes them meanwhile.
+        // Open all files up front, so that they stay readable even if the master prunes them
+        // meanwhile.
         let chain = Chain::open(&original.path)?;
         let is_new = self.with_state(|state| !state.receipts.verified.contains_key(&original.name));
         let observer = ChainCopy {
             copier: self,
             chain: &chain,
         };
-        // A person gets a proof of the whole chain. The schedule cannot afford that for each small
-        // snapshot.
+        // For a new manual snapshot, we read back the copies of all its ancestors too. That would
+        // be too expensive to do for every small scheduled snapshot.
         if is_new && !original.meta.is_scheduled && !self.failures.contains_key(&original.name) {
             for file in chain.files() {
                 self.compared
@@ -376,8 +387,8 @@ impl Copier {
         Ok(is_new)
     }
 
-    /// Removes old copies after that of `newest` was verified. A process that only makes up old
-    /// copies removes none.
+    /// Prunes old copies from the backup, now that the copy of `newest` is verified. A process that
+    /// has created no snapshots itself, and is only catching up on old copies, never prunes.
     fn prune(&mut self, backup: &Folder, newest: &Meta) {
         let was_denied = self
             .removal_denied
@@ -396,7 +407,8 @@ impl Copier {
         }
     }
 
-    /// Records a file of the backup that cannot be read, and returns whether there is one.
+    /// Looks for an unreadable file in the backup and records its error for the status. Returns
+    /// whether it found one.
     fn find_unreadable(&self, backup: &Folder) -> bool {
         let Ok((_, unread)) = backup.scan() else {
             return false;
@@ -408,7 +420,7 @@ impl Copier {
         unreadable.is_some()
     }
 
-    /// Aborts the uploads that have failed, also those of a killed process.
+    /// Aborts unfinished multipart uploads, including those left behind by a killed process.
     fn abort_uploads(&self, backup: &Dir) {
         for (name, id) in self.with_state(|state| state.receipts.uploads.clone()) {
             match backup.abort_upload(&name, &id) {
@@ -428,7 +440,7 @@ impl Copier {
         }
     }
 
-    /// Fails when the process stops.
+    /// Fails once the process is shutting down.
     fn check_continue(&self) -> io::Result<()> {
         if self.with_state(|state| state.is_stopped) {
             return Err(io::Error::other("the snapshot process was stopped"));
@@ -436,7 +448,9 @@ impl Copier {
         Ok(())
     }
 
-    /// Records a failure. Unless it is an outage, it ends the requests for these snapshots.
+    /// Records a failure and logs it unless it is the same as the last one. Clients waiting for the
+    /// snapshots in `names` receive the error, except during an object store outage, which they
+    /// wait out.
     fn report(&self, error: &FileError, names: &[String]) {
         let message = error.to_string();
         let should_log = self.with_state(|state| {
@@ -466,8 +480,9 @@ impl Copier {
         self.reply(&[name.to_owned()], &Ok(()));
     }
 
-    /// Ends a round without a failure. A request from before it that is still open has lost its
-    /// snapshot.
+    /// Finishes a successful round. `requested` lists the snapshots that clients were waiting for
+    /// when the round began. If any of those still has no result, its local file must be gone or
+    /// damaged.
     fn report_success(&self, requested: &[String]) {
         self.with_state(|state| {
             state.error = None;
@@ -476,6 +491,7 @@ impl Copier {
         self.reply(requested, &Err(CopyError::OriginalGone));
     }
 
+    /// Delivers `result` to the clients that are still waiting for copies of these snapshots.
     fn reply(&self, names: &[String], result: &Result<(), CopyError>) {
         self.with_state(|state| {
             for (name, outcome) in &mut state.requests {
@@ -487,8 +503,8 @@ impl Copier {
         self.shared.changed.notify_all();
     }
 
-    /// Takes the receipts from their file, which another process with the same folder may have
-    /// changed.
+    /// Reloads the receipts from disk, because another process that shares the folder may have
+    /// updated them.
     fn reload_receipts(&self) {
         if !self.is_unsaved.get()
             && let Ok(receipts) = self.shared.load_receipts()
@@ -512,13 +528,13 @@ impl Copier {
         }
     }
 
-    /// Reads or changes the shared state.
+    /// Runs `access` with the shared backup state locked.
     fn with_state<T>(&self, access: impl FnOnce(&mut BackupState) -> T) -> T {
         access(&mut self.shared.state.lock())
     }
 }
 
-/// Observer of the copies of one chain.
+/// Tracks progress and keeps the receipts up to date while a snapshot and its ancestors are copied.
 struct ChainCopy<'a> {
     copier: &'a Copier,
     chain: &'a Chain,
@@ -530,7 +546,8 @@ impl CopyObserver for ChainCopy<'_> {
         self.copier.check_continue()
     }
 
-    /// The snapshots that build on the file lose their receipts too.
+    /// Forgets that the copy of `name` was verified. We do the same for the incremental snapshots
+    /// that build on it, since they can't be restored without it.
     fn on_missing_copy(&self, name: &str) {
         let names = self
             .chain
@@ -544,7 +561,7 @@ impl CopyObserver for ChainCopy<'_> {
                 .verified
                 .retain(|verified, _| verified != name && !children.contains(verified));
         });
-        // A failure of the scan is reported by the next one.
+        // Refresh the list of missing copies. If this fails, the next scan will report the error.
         let _ = self.copier.scan();
     }
 
@@ -558,10 +575,12 @@ impl CopyObserver for ChainCopy<'_> {
     }
 }
 
-/// Drops the receipts of copies that the backup has lost, and of snapshots that exist nowhere.
+/// Drops the receipts (records of verified copies) for copies that the backup has lost, and for
+/// snapshots that no longer exist anywhere.
 ///
-/// A copy that was pruned keeps its receipt, because it must not be made again. Pruning leaves the
-/// newest copy, or a later one. Without either, the backup was emptied or replaced.
+/// A copy that was deliberately pruned keeps its receipt, or we would copy it again. We can tell
+/// the two cases apart because pruning always leaves our newest verified copy or a later one. If
+/// the backup lists neither, it has been emptied or replaced.
 fn reconcile(receipts: &mut Receipts, originals: &[Original], listed: &HashSet<String>) {
     let newest = originals
         .iter()
@@ -579,13 +598,13 @@ fn reconcile(receipts: &mut Receipts, originals: &[Original], listed: &HashSet<S
         .retain(|name, _| listed.contains(name) || (is_intact && local.contains(name)));
 }
 
-/// Mount point of the file system on which a folder is, or would be created. None in an object
-/// store.
+/// Returns the mount point of the file system that contains `folder`, or would contain it once
+/// created. Returns `None` for an object store path.
 fn mount_point(folder: &Path) -> Option<PathBuf> {
     if is_in_object_store(folder) {
         return None;
     }
-    // The folder is read, because that makes an automounter mount it.
+    // Use `read_dir` rather than `stat`, because reading the folder triggers an automounter.
     let is_missing = |path: &&Path| {
         path.read_dir()
             .is_err_and(|error| error.kind() == ErrorKind::NotFound)

@@ -1,4 +1,4 @@
-//! Checks of the replies of an object store, and its errors, sorted by whether a repetition helps.
+//! Validates replies from an object store, and classifies errors by whether a retry can help.
 
 use std::io::{self, ErrorKind};
 use std::ops::Range;
@@ -7,13 +7,14 @@ use ureq::http::{Response, StatusCode};
 
 use super::xml;
 
-/// A reply with its whole body.
+/// An HTTP response whose body has been read completely.
 pub(super) type Reply = Response<Vec<u8>>;
 
-/// Maximum length of a token or id that is sent back to the store.
+/// Maximum length of a continuation token, upload ID or ETag that we accept from the store and send
+/// back to it.
 pub(super) const MAX_TOKEN_BYTES: usize = 4096;
 
-/// Failure of a request.
+/// A failed request to the object store.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub(super) struct StoreError {
@@ -21,25 +22,25 @@ pub(super) struct StoreError {
     pub(super) text: String,
 }
 
-/// Reason of a [`StoreError`].
+/// The category of a [`StoreError`], which determines how long we retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// The store demands fewer requests.
+    /// The store asked us to slow down.
     Throttled,
-    /// The store does not reply, or replies that it does not work.
+    /// The store is unreachable or reported an internal error.
     Outage,
-    /// The request or the reply arrived damaged.
+    /// The request or the reply was corrupted in transit.
     Garbled,
     /// The store has no such object or upload.
     Missing,
     /// The credentials do not permit the request.
     Denied,
-    /// A repetition would fail too.
+    /// Any other permanent failure, which a retry wouldn't fix.
     Rejected,
 }
 
-/// Whether an error comes from a store that is throttled or down, and will probably work again by
-/// itself.
+/// Whether an error means that the object store is throttling us or is down, so that it will
+/// probably recover without intervention.
 pub(crate) fn is_outage(error: &io::Error) -> bool {
     let error = error
         .get_ref()
@@ -67,8 +68,8 @@ impl From<StoreError> for io::Error {
     }
 }
 
-/// Fails if the status or the body is an error. A store may send the status 200 before it knows the
-/// result.
+/// Fails if the reply reports an error. We check the body as well as the status, because S3 can
+/// send status 200 before it knows the result.
 pub(super) fn reject_error(reply: &Reply, has_range: bool) -> Result<(), StoreError> {
     let status = reply.status().as_u16();
     if has_range && matches!(status, 206 | 416) {
@@ -78,7 +79,7 @@ pub(super) fn reject_error(reply: &Reply, has_range: bool) -> Result<(), StoreEr
     if code.is_none() && matches!(status, 200 | 204) {
         return Ok(());
     }
-    // The rest of the reply may repeat the signature.
+    // Quote only the error code, because the rest of the reply might echo our request's signature.
     let code: String = code
         .unwrap_or_default()
         .chars()
@@ -125,14 +126,15 @@ fn classify(status: u16, code: &str) -> (Cause, &'static str) {
 #[derive(Debug)]
 pub(super) struct ListPage {
     pub(super) keys: Vec<String>,
-    /// None on the last page.
+    /// The token for requesting the next page, or `None` on the last page.
     pub(super) next_token: Option<String>,
-    /// Size of the reply.
+    /// The size of the reply body in bytes.
     pub(super) bytes: usize,
 }
 
 impl ListPage {
-    /// Parses the reply to a request with `token`.
+    /// Parses one page of a listing. `token` is the continuation token that we sent, so that we can
+    /// detect a store that makes no progress.
     pub(super) fn parse(reply: &Reply, token: Option<&str>) -> Result<ListPage, StoreError> {
         let mut keys = Vec::new();
         let mut objects = 0;
@@ -165,7 +167,8 @@ impl ListPage {
     }
 }
 
-/// The bytes of a range of an object. They are fewer than requested only at the end of the object.
+/// The result of a range request. It holds fewer bytes than requested only if the range extends
+/// past the end of the object.
 #[derive(Debug)]
 pub(super) struct ObjectPart {
     pub(super) bytes: Vec<u8>,
@@ -173,8 +176,8 @@ pub(super) struct ObjectPart {
 }
 
 impl ObjectPart {
-    /// Parses the reply to a request for `range`. `size` is the size of the object in an earlier
-    /// reply.
+    /// Parses the reply to a request for `range`. If an earlier reply told us the object's `size`,
+    /// this reply must agree with it.
     pub(super) fn parse(
         reply: Reply,
         range: &Range<u64>,
@@ -213,7 +216,8 @@ pub(super) fn header<'a>(reply: &'a Reply, name: &str) -> Option<&'a str> {
     reply.headers().get(name)?.to_str().ok()
 }
 
-/// Offset of the body, and size of the object.
+/// Parses the `Content-Range` header into the body's offset within the object and the object's
+/// total size.
 fn content_range(reply: &Reply) -> Option<(u64, u64)> {
     let (range, size) = header(reply, "content-range")?
         .strip_prefix("bytes ")?
@@ -221,8 +225,9 @@ fn content_range(reply: &Reply) -> Option<(u64, u64)> {
     Some((range.split_once('-')?.0.parse().ok()?, size.parse().ok()?))
 }
 
-/// Whether a reply that ignores the range is an object. A page of a proxy, or a broken connection,
-/// must not look like a damaged snapshot.
+/// Whether a reply that ignored our `Range` header plausibly contains the whole object. We must not
+/// mistake a proxy's HTML page or a truncated body for the object, or we would conclude that the
+/// snapshot is damaged.
 fn is_whole_object(reply: &Reply) -> bool {
     let is_text = matches!(reply.body().trim_ascii_start().first(), None | Some(b'<'));
     header(reply, "content-length").is_some() && (!is_text || header(reply, "etag").is_some())

@@ -1,5 +1,5 @@
-//! Signature Version 4 of AWS, in the header `authorization`. A URL would carry it into the logs of
-//! proxies.
+//! Signs requests with AWS Signature Version 4. The signature goes in the `authorization` header,
+//! because in the URL it would end up in proxy logs.
 //!
 //! The credentials come from `$AWS_ACCESS_KEY_ID`, `$AWS_SECRET_ACCESS_KEY` and
 //! `$AWS_SESSION_TOKEN`.
@@ -12,7 +12,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use sha2::{Digest, Sha256};
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-/// The characters that are encoded in a query, and in a path.
+/// The characters that must be percent-encoded in a query value and in a path, respectively.
 const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')
@@ -20,31 +20,32 @@ const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
 
-/// Whether this process has credentials for an object store. Without them, its requests are
-/// anonymous.
+/// Whether this process's environment contains object store credentials. Without them, we send
+/// requests anonymously.
 pub fn has_store_credentials() -> bool {
     Credentials::of_process().is_some()
 }
 
-/// An access key. It has no `Debug`, so it cannot reach a log.
+/// An AWS access key. It deliberately doesn't implement `Debug`, so that it can't leak into logs.
 pub(super) struct Credentials {
     id: String,
     secret: String,
     token: Option<String>,
 }
 
-/// Head of a request, in the canonical form that is signed and sent.
+/// A request's method, URL and headers, in the canonical form that we both sign and send.
 #[derive(Clone)]
 pub(super) struct RequestHead {
     pub(super) method: String,
     pub(super) path: String,
     pub(super) query: String,
-    /// The names are in lower case. All headers are signed.
+    /// The headers, with lowercase names. All of them are signed.
     pub(super) headers: BTreeMap<&'static str, String>,
 }
 
 impl RequestHead {
-    /// The hash of `body` becomes a header, so the signature covers the body.
+    /// Builds the canonical request. The hash of `body` goes into a header, so that the signature
+    /// covers the body too.
     pub(super) fn new(
         method: &str,
         host: &str,
@@ -81,7 +82,8 @@ impl Credentials {
         })
     }
 
-    /// Adds the time, the token and the signature to the headers.
+    /// Signs a request by adding headers for the current time, the session token (if any) and the
+    /// signature.
     pub(super) fn sign(&self, head: &mut RequestHead, region: &str, now: Timestamp) {
         let time = now.strftime("%Y%m%dT%H%M%SZ").to_string();
         head.headers.insert("x-amz-date", time.clone());
@@ -127,7 +129,7 @@ impl Credentials {
     }
 }
 
-/// Value of an environment variable, unless it is blank.
+/// Returns an environment variable's trimmed value, or `None` if it is unset or blank.
 pub(super) fn variable(name: &str) -> Option<String> {
     std::env::var(name)
         .ok()

@@ -1,8 +1,9 @@
-//! The object store of this process: its address, its connections, and the repetition of requests.
+//! The process-wide object store: its endpoint, its connection pool, and request retries.
 //!
-//! A process has one store, as it has one set of credentials. So a path `s3://…` can be opened
-//! wherever a file can. mcomp.cfg names the store; otherwise `$AWS_ENDPOINT_URL` and `$AWS_REGION`
-//! do, as for other tools.
+//! A process uses only one store, just as it has only one set of credentials. That lets us open an
+//! `s3://` path anywhere we can open a file, without passing a client around. The endpoint and
+//! region come from mcomp.cfg, or else from `$AWS_ENDPOINT_URL` and `$AWS_REGION`, as with other
+//! tools.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -25,23 +26,24 @@ use super::reply::{Cause, Reply, StoreError, reject_error};
 use super::signature::{Credentials, RequestHead, variable};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit for a store that neither reads nor replies.
+/// How long a single socket read or write may block.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
-/// Time limit for a reply after [`Store::stop`]. A restore from a store that works can still end.
+/// How long we still wait for a reply after [`Store::stop`]. This lets a running restore finish as
+/// long as the store is responsive.
 const STOPPED_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which any failure is only weather. A longer one is reported.
+/// We retry transient failures quietly for this long before we report them.
 const TRANSIENT_FAILURE_TIME: Duration = Duration::from_secs(5);
-/// Limit for a reply: a page of a listing, or a part of a snapshot.
+/// Maximum size of a reply body, which is a page of a listing or a part of a snapshot.
 const MAX_REPLY_BYTES: u64 = 16 << 20;
 
-/// The store of this process. Taken alone, for a clone.
+/// The object store that this process uses. The lock is held only to clone or replace the `Arc`.
 static CURRENT: LazyLock<Mutex<Arc<Store>>> = LazyLock::new(|| Mutex::new(Store::new(None, None)));
 
 /// Whether each request of this process has the policy of a transfer.
 static WAITS_OUT_OUTAGES: AtomicBool = AtomicBool::new(false);
 
-/// The connections of this process.
+/// The HTTP client and its connection pool, shared by the whole process.
 static AGENT: LazyLock<Agent> = LazyLock::new(|| {
     let config = Agent::config_builder()
         .http_status_as_error(false)
@@ -55,13 +57,14 @@ static AGENT: LazyLock<Agent> = LazyLock::new(|| {
     config.build().new_agent()
 });
 
-/// An object store.
+/// A client for one object store endpoint.
 #[derive(Debug)]
 pub(crate) struct Store {
-    /// The error is that of `$AWS_ENDPOINT_URL`.
+    /// The endpoint, or the reason why `$AWS_ENDPOINT_URL` is invalid. We report that error only
+    /// when the store is actually used.
     endpoint: Result<StoreEndpoint, <StoreEndpoint as FromStr>::Err>,
     region: String,
-    /// Taken alone, for a string copy.
+    /// Held only briefly, and never together with another lock.
     retries: Mutex<RetryState>,
     stopped: Condvar,
 }
@@ -74,7 +77,7 @@ struct RetryState {
     ongoing_failure: Option<String>,
 }
 
-/// A request, before it is signed.
+/// A request to the object store, before it is signed.
 pub(super) struct Call<'a> {
     pub(super) method: Method,
     pub(super) bucket: &'a str,
@@ -84,16 +87,18 @@ pub(super) struct Call<'a> {
     pub(super) body: Arc<Vec<u8>>,
 }
 
-/// The work that is lost if a request fails. It decides for how long the request is repeated.
+/// How long to retry a request, depending on how much work would be lost if it failed.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RetryPolicy {
-    /// None. The caller reports the failure soon, and can begin again.
+    /// No work would be lost, so give up within seconds. The caller can report the failure and
+    /// start over.
     FailFast,
-    /// An upload or a restore that is half done.
+    /// An upload or a restore is partly done, so wait out throttling and outages for minutes.
     Transfer,
 }
 
 impl RetryPolicy {
+    /// Returns the total time for which we retry a request that fails with this cause.
     fn limit(self, cause: Cause) -> Duration {
         match (self, cause) {
             (RetryPolicy::Transfer, Cause::Throttled | Cause::Outage) => Duration::from_secs(180),
@@ -104,14 +109,14 @@ impl RetryPolicy {
     }
 }
 
-/// Makes this process wait for minutes if the store is throttled or down, also at its first
-/// request.
+/// Makes this process retry for minutes when the object store is throttling or down, even for
+/// requests that would normally fail fast.
 pub fn wait_for_object_store() {
     WAITS_OUT_OUTAGES.store(true, Ordering::Relaxed);
 }
 
 impl Store {
-    /// Makes the store of mcomp.cfg that of this process.
+    /// Makes the store configured in mcomp.cfg the process-wide object store, and returns it.
     pub(crate) fn install(config: &SnapshotConfig) -> Arc<Store> {
         let store = Store::new(config.s3_endpoint.clone(), config.s3_region.clone());
         *CURRENT.lock() = Arc::clone(&store);
@@ -140,7 +145,7 @@ impl Store {
         })
     }
 
-    /// URL of the store; empty if it is invalid.
+    /// Returns the store's URL, or an empty string if the endpoint is invalid.
     pub(crate) fn url(&self) -> String {
         self.endpoint
             .as_ref()
@@ -148,18 +153,20 @@ impl Store {
             .unwrap_or_default()
     }
 
-    /// Ends all repetitions of requests, now and later.
+    /// Cancels all pending retries and disables future ones, for shutdown.
     pub(crate) fn stop(&self) {
         self.retries.lock().is_stopped = true;
         self.stopped.notify_all();
     }
 
-    /// Error of a request that has been failing for some seconds, and is still repeated.
+    /// Returns the latest error of a request that has been failing for several seconds and is still
+    /// being retried.
     pub(crate) fn ongoing_failure(&self) -> Option<String> {
         self.retries.lock().ongoing_failure.clone()
     }
 
-    /// Sends a request until `parse` accepts its reply, or a repetition is useless.
+    /// Sends a request and parses the reply with `parse`. Failures, including replies that `parse`
+    /// rejects, are retried with backoff for as long as `policy` allows.
     pub(super) fn send<T>(
         &self,
         call: &Call<'_>,
@@ -212,8 +219,8 @@ impl Store {
         }
     }
 
-    /// Sends a request once. Another thread waits for the socket, because a stop cannot interrupt
-    /// that wait.
+    /// Signs and sends a request once. The blocking socket I/O can't be interrupted, so it runs on
+    /// a separate thread that we can abandon at shutdown.
     fn exchange(
         &self,
         endpoint: &StoreEndpoint,
@@ -252,7 +259,7 @@ impl Store {
     }
 }
 
-/// Delays that double, with a random part, so that several clients do not return together.
+/// Exponential backoff with jitter, so that clients don't all retry at the same moment.
 #[derive(Debug, Default)]
 pub(crate) struct Backoff {
     last: Duration,
@@ -260,7 +267,7 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     const FIRST: Duration = Duration::from_millis(200);
-    /// Longest delay during an outage.
+    /// The maximum delay between retries while the object store is down.
     pub(crate) const OUTAGE: Duration = Duration::from_secs(8);
 
     pub(crate) fn next_delay(&mut self, max: Duration) -> Duration {
@@ -282,8 +289,8 @@ fn head_of(call: &Call<'_>, endpoint: &StoreEndpoint) -> RequestHead {
         head.headers
             .insert("range", format!("bytes={}-{}", range.start, range.end - 1));
     }
-    // Object Lock demands a checksum. Unlike `x-amz-checksum-*`, this one works in all stores, also
-    // for parts.
+    // S3 Object Lock requires a checksum on uploads. We use `Content-MD5` because, unlike
+    // `x-amz-checksum-*`, it works in all stores, including for multipart uploads.
     if call.method == Method::PUT {
         head.headers
             .insert("content-md5", STANDARD.encode(Md5::digest(&**call.body)));
@@ -321,7 +328,7 @@ fn cause_of(error: &ureq::Error) -> Cause {
         BodyStalled, ConnectProxyFailed, ConnectionFailed, HostNotFound, Io, Protocol, Timeout,
     };
     match error {
-        // TLS reports a certificate that is not trusted in this way.
+        // This is how the TLS layer reports an untrusted certificate.
         Io(error) if error.kind() == ErrorKind::InvalidData => Cause::Garbled,
         Protocol(_) => Cause::Garbled,
         Io(_)
@@ -334,7 +341,8 @@ fn cause_of(error: &ureq::Error) -> Cause {
     }
 }
 
-/// Trusts the authorities of this machine, or those of `$SSL_CERT_FILE`.
+/// Builds a TLS configuration that trusts the system's root certificates, or those in
+/// `$SSL_CERT_FILE` if it is set.
 #[cfg(feature = "tls")]
 fn tls_config() -> ureq::tls::TlsConfig {
     use ureq::tls::{Certificate, RootCerts, TlsConfig};

@@ -1,8 +1,9 @@
-//! Uploads of objects, in one request or in parts. Each request has checksums that the store
-//! checks.
+//! Uploads objects, either in a single request or as a multipart upload. Every request carries
+//! checksums for the store to verify.
 //!
-//! A success is only the word of the store, so the caller reads the object back. ETags cannot
-//! replace that: with encryption by the store they are no hashes of the contents.
+//! A successful upload is still only the store's claim, so the caller reads the object back.
+//! Comparing ETags wouldn't do, because with server-side encryption they aren't hashes of the
+//! contents.
 
 use std::io;
 use std::sync::Arc;
@@ -13,15 +14,17 @@ use super::reply::{Cause, MAX_TOKEN_BYTES, Reply, StoreError, header};
 use super::store::{Call, RetryPolicy};
 use super::{Location, xml};
 
-/// Size of the parts of an upload, unless there would be too many.
+/// The part size for multipart uploads. We use larger parts if there would otherwise be more than
+/// `MAX_PARTS`.
 const PART_BYTES: u64 = 8 << 20;
 const MAX_PARTS: u64 = 10_000;
 
 impl Location {
-    /// Stores `size` bytes, which `read_at` provides. The object appears as a whole or not at all.
+    /// Uploads an object of `size` bytes, fetching its contents from `read_at`. The object appears
+    /// atomically.
     ///
-    /// `on_upload` gets the id of an upload in parts. After a failure, the parts use space until
-    /// [`Location::abort`].
+    /// If a multipart upload is needed, `on_upload` receives its ID. After a failure, the uploaded
+    /// parts take up space until the caller passes that ID to [`Location::abort`].
     pub(crate) fn put(
         &self,
         size: u64,
@@ -60,7 +63,7 @@ impl Location {
         Ok(self.complete_upload(&id, &parts)?)
     }
 
-    /// Removes the parts of an unfinished upload.
+    /// Aborts an unfinished multipart upload, which deletes its parts.
     pub(crate) fn abort(&self, id: &str) -> io::Result<()> {
         let call = Call {
             query: &[("uploadId", id)],
@@ -102,8 +105,8 @@ impl Location {
             }
         });
         match completed {
-            // An earlier attempt may have completed the upload, and lost its reply. The caller's
-            // read decides.
+            // An earlier attempt may have completed the upload even though its reply was lost. The
+            // caller will find out when it reads the object back.
             Err(error) if error.cause == Cause::Missing => Ok(()),
             completed => completed,
         }

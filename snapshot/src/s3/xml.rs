@@ -1,17 +1,20 @@
-//! The XML of replies, as the path and the text of each element.
+//! A minimal parser for the XML in object store replies, which yields each element's path and text.
 //!
-//! Leaves out: attributes and namespaces, about which stores disagree, and document types.
+//! We ignore attributes and namespaces, because stores disagree about them, and reject document
+//! type declarations.
 
 use xmlparser::{ElementEnd, Reference, Stream, Token, Tokenizer};
 
-/// Maximum nesting of elements. A listing has four levels.
+/// Maximum nesting depth of elements. A bucket listing needs four levels.
 const MAX_DEPTH: usize = 8;
 
-/// Calls `take` at the end of each element, with the names from the root to the element, and its
-/// text. Returns the name of the root. None if the document is malformed or incomplete: then the
-/// caller must discard what it took.
+/// Parses a document, calling `take` at the end of each element with its path (the element names
+/// from the root down) and its text.
+///
+/// Returns the root element's name, or `None` if the document is malformed or truncated. In that
+/// case the caller must discard whatever `take` received.
 pub(super) fn visit(body: &[u8], mut take: impl FnMut(&[&str], String)) -> Option<&str> {
-    // A store may send blanks while it works.
+    // A store can send leading whitespace to keep the connection alive during a slow operation.
     let document = str::from_utf8(body).ok()?.trim_start();
     let mut path = Vec::new();
     let mut text = String::new();
@@ -45,8 +48,8 @@ pub(super) fn visit(body: &[u8], mut take: impl FnMut(&[&str], String)) -> Optio
     root.filter(|_| path.is_empty())
 }
 
-/// The text of the element `name` directly below the root, or an empty text. None unless the
-/// document has this root.
+/// Returns the text of the root's child element `name`, or an empty string if there is no such
+/// child. Returns `None` unless the document is well-formed and its root element is `root`.
 pub(super) fn field(body: &[u8], root: &str, name: &str) -> Option<String> {
     let mut found = String::new();
     let take = |path: &[&str], text| {

@@ -1,5 +1,5 @@
-//! Handshake of a connection to a snapshot process. [`Admission`] authenticates the peer; then its
-//! HELLO is compared with mcomp.cfg.
+//! The snapshot process's side of the connection handshake. [`Admission`] authenticates the peer,
+//! and we then check its HELLO against mcomp.cfg.
 
 use std::io;
 use std::sync::Arc;
@@ -21,7 +21,8 @@ impl PeerConnection {
         Err(error)
     }
 
-    /// Performs the handshake. A rejected peer gets the reason, and the connection ends.
+    /// Performs the mcomp handshake. If we reject the peer, we send it the reason and return an
+    /// error, which closes the connection.
     pub(super) fn shake_hands(&mut self) -> io::Result<()> {
         let (last, authenticated) = self.authenticate()?;
         match authenticated.and_then(|hello| self.check(&hello).map(|()| hello)) {
@@ -44,8 +45,8 @@ impl PeerConnection {
         }
     }
 
-    /// Receives frames until the peer may have its role, or is rejected. Also returns the header of
-    /// the frame that gets the reply.
+    /// Exchanges frames until the peer is authenticated or rejected. Returns the outcome, along
+    /// with the header of the peer's last frame, which the caller must reply to.
     fn authenticate(&mut self) -> io::Result<(Header, Result<Hello, Rejection>)> {
         let service = Arc::clone(&self.service);
         let mut admission = Admission::new(service.keyring.as_ref());
@@ -60,7 +61,8 @@ impl PeerConnection {
             };
             let hello = match admission.step(&frame.header, self.input.body(&frame), reply) {
                 Ok(AdmissionStep::Challenge(challenge)) => {
-                    // The time limit covers the whole handshake.
+                    // Don't start a new timeout for this write, because a single timeout covers the
+                    // whole handshake.
                     self.write_in_phase(&challenge)?;
                     continue;
                 }
@@ -77,7 +79,8 @@ impl PeerConnection {
         }
     }
 
-    /// Counts a peer that has closed the connection. A timeout is counted elsewhere.
+    /// Updates the rejection metrics if the peer disconnected during the handshake. Timeouts are
+    /// counted separately, in `run`.
     fn count_leaving(&self, admission: &Admission<'_>, error: &io::Error) {
         let has_left =
             error.kind() == io::ErrorKind::UnexpectedEof && self.watch.overdue().is_none();
@@ -109,7 +112,8 @@ impl PeerConnection {
             process: config.k(),
             client: hello.k,
         };
-        // The number of servers may have grown since this process or the peer started.
+        // We don't compare the number of servers, because the cluster may have been resized since
+        // either side started.
         if id.differ() || cluster.differ() || k.differ() {
             return Err(Rejection::new(
                 Status::WrongCluster,

@@ -31,7 +31,7 @@
 //!
 //! # Guarantees
 //!
-//! - Writers never wait for memory to be copied, and a snapshot process can be killed or frozen at
+//! - Writers never wait for a snapshot process to copy memory, so it can be killed or frozen at
 //!   any moment. A server aborts the cut on its own if the hold exceeds `hold_max`, if the master
 //!   disconnects or is too slow, or if there isn't enough memory for shadow pages.
 //! - A snapshot either captures the memory exactly as it was at the cut, or fails. A failure is

@@ -34,7 +34,7 @@ use crate::members::Members;
 use crate::peer_folder::own_folder;
 use crate::stats::{SnapshotQueue, SnapshotStats};
 
-/// How often we attempt the cut (the cluster-wide epoch switch) for one snapshot. We retry if the
+/// How many times we try the cut (the cluster-wide epoch switch) for one snapshot. We retry if the
 /// servers time out, or if too many allocations change while we read their table.
 const MAX_CUTS: u32 = 4;
 

@@ -286,8 +286,9 @@ fn check_target(source: &str, target: &str) -> Result<(), Error> {
     )))
 }
 
-/// Allocates the parts of `spec`, or anywhere if one of their servers is full or does not reply.
-/// `unresponsive` collects the latter, so that the restore waits for each only once.
+/// Allocates `spec` on the servers it names. If one of them is full or doesn't reply, we let the
+/// cluster place the allocation instead. Servers that don't reply are added to `unresponsive` and
+/// avoided from then on, so that each costs us only one timeout.
 fn allocate_in_place(
     session: &Session,
     spec: AllocationSpec,

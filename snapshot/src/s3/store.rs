@@ -40,7 +40,7 @@ const MAX_REPLY_BYTES: u64 = 16 << 20;
 /// The object store that this process uses. The lock is held only to clone or replace the `Arc`.
 static CURRENT: LazyLock<Mutex<Arc<Store>>> = LazyLock::new(|| Mutex::new(Store::new(None, None)));
 
-/// Whether each request of this process has the policy of a transfer.
+/// Whether all requests use [`RetryPolicy::Transfer`], even those that would normally fail fast.
 static WAITS_OUT_OUTAGES: AtomicBool = AtomicBool::new(false);
 
 /// The HTTP client and its connection pool, shared by the whole process.

@@ -24,15 +24,10 @@ unsafe extern "C" fn mcomp_create_array(
     code_of(|| {
         let handle = required(handle.0, "handle")?.write(None);
         // SAFETY: the caller keeps `ndim` lengths during this call.
-        let layout = new_layout(&dtype, order, unsafe {
-            buffer(shape, ndim, "shape")?.as_ref()
-        })?;
-        *handle = Some(create(
-            required(cluster, "cluster")?,
-            &name,
-            &layout,
-            Vec::new(),
-        )?);
+        let shape = unsafe { buffer(shape, ndim, "shape")?.as_ref() };
+        let layout = new_layout(&dtype, order, shape)?;
+        let cluster = required(cluster, "cluster")?;
+        *handle = Some(create(cluster, &name, &layout, Vec::new())?);
         Ok(())
     })
 }
@@ -57,12 +52,8 @@ unsafe extern "C" fn mcomp_create_array_on(
         // SAFETY: the caller keeps `ndim` lengths and `count` ids during this call.
         let (shape, servers) = unsafe { (shape.as_ref(), servers.as_ref()) };
         let layout = new_layout(&dtype, order, shape)?;
-        *handle = Some(create(
-            cluster,
-            &name,
-            &layout,
-            parts_of(cluster, &layout, servers)?,
-        )?);
+        let parts = parts_of(cluster, &layout, servers)?;
+        *handle = Some(create(cluster, &name, &layout, parts)?);
         Ok(())
     })
 }

@@ -43,15 +43,14 @@ impl From<Error> for Failure {
 
 /// Runs the body of an exported function, and returns its code.
 pub(crate) fn code_of(call: impl FnOnce() -> Result<(), Failure>) -> c_int {
-    let bug = |_| {
-        Err(Failure::new(
+    let failure = match catch_unwind(AssertUnwindSafe(call)) {
+        Ok(Ok(())) => return 0,
+        Ok(Err(failure)) => failure,
+        Err(_) => Failure::new(
             70,
             "bug",
             "a bug in mcomp: please report it, with the message on stderr",
-        ))
-    };
-    let Err(failure) = catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(bug) else {
-        return 0;
+        ),
     };
     let code = failure.code.into();
     // A handler of `atexit` runs after the variables of its thread have ended.

@@ -237,7 +237,10 @@ impl Layout {
             KEY.to_owned(),
             format!(r#"{{"dtype":"{code}","shape":{shape},"order":"{order:?}"}}"#),
         );
-        let empty = (self.size == 0).then(|| (EMPTY.0.to_owned(), EMPTY.1.to_owned()));
-        [array].into_iter().chain(empty).collect()
+        let mut labels = vec![array];
+        if self.size == 0 {
+            labels.push((EMPTY.0.to_owned(), EMPTY.1.to_owned()));
+        }
+        labels
     }
 }

@@ -128,7 +128,10 @@ extern "C" fn mcomp_close(cluster: Option<Box<Cluster>>) {
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_reconnect(cluster: Option<&Cluster>) -> c_int {
-    code_of(|| Ok(required(cluster, "cluster").map(Cluster::reconnect)?))
+    with(cluster, |cluster| {
+        cluster.reconnect();
+        Ok(())
+    })
 }
 
 #[unsafe(no_mangle)]
@@ -150,10 +153,9 @@ extern "C" fn mcomp_alloc(
             ..AllocationSpec::default()
         };
         // The end of the session leaves the allocation to the cluster.
-        cluster
-            .session()?
-            .allocate(spec)
-            .map(|allocation| addr.set(allocation.addr))
+        let allocation = cluster.session()?.allocate(spec)?;
+        addr.set(allocation.addr);
+        Ok(())
     })
 }
 
@@ -284,9 +286,8 @@ extern "C" fn mcomp_fetch_add(
     previous: Out<'_, u64>,
 ) -> c_int {
     with(cluster, |cluster| {
-        cluster
-            .fetch_add(addr, delta)
-            .map(|value| previous.set(value))
+        previous.set(cluster.fetch_add(addr, delta)?);
+        Ok(())
     })
 }
 
@@ -299,9 +300,9 @@ extern "C" fn mcomp_compare_exchange(
     previous: Out<'_, u64>,
 ) -> c_int {
     with(cluster, |cluster| {
-        cluster
-            .compare_exchange(addr, expected, desired)
-            .map(|done| previous.set(done.previous))
+        let exchanged = cluster.compare_exchange(addr, expected, desired)?;
+        previous.set(exchanged.previous);
+        Ok(())
     })
 }
 

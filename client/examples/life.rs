@@ -84,9 +84,9 @@ fn create_grid(session: &Session) -> Result<(), mcomp_client::Error> {
     };
     let memory = cluster.open_allocation(&grid)?;
     if complete_steps(&memory)? == 0 {
-        START
-            .iter()
-            .try_for_each(|(x, y)| memory.write_at(GRID + y * SIZE + x, &[1]))?;
+        for (x, y) in START {
+            memory.write_at(GRID + y * SIZE + x, &[1])?;
+        }
     }
     Ok(())
 }
@@ -107,5 +107,5 @@ fn next(cells: &[u8], (x, y): (u64, u64)) -> u8 {
         .map(|dy| NEAR.iter().map(|dx| cell(*dx, *dy)).sum::<u8>())
         .sum();
     // The sum includes the cell itself.
-    u8::from(living == 3 || living == 4 && cell(0, 0) == 1)
+    u8::from(living == 3 || (living == 4 && cell(0, 0) == 1))
 }

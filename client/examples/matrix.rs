@@ -36,7 +36,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
     };
     let cluster = Cluster::connect(&Config::load(&Search::of_process(None))?)?;
-    let (size, name) = (8 * (PRODUCT + N * N) as u64, Some("matrices".to_owned()));
+    let size = 8 * (PRODUCT + N * N) as u64;
+    let name = Some("matrices".to_owned());
     let allocation = match cluster.session()?.allocate(AllocationSpec {
         size,
         name,

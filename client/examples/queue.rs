@@ -45,7 +45,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let lock = session.lock(&format!("jobs/{verb}"), Duration::from_secs(60))?;
     let queue = open_queue(&session)?.fenced(lock.fence());
     if verb == "put" {
-        return args.try_for_each(|job| put(&queue, &job));
+        for job in args {
+            put(&queue, &job)?;
+        }
+        return Ok(());
     }
     println!("{}", take(&queue)?);
     Ok(())
@@ -53,7 +56,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// Finds the queue, or makes an empty one: allocated memory is zero.
 fn open_queue(session: &Session) -> Result<Cluster, mcomp_client::Error> {
-    let (size, name) = (RING + SLOTS * SLOT_LEN, Some("jobs".to_owned()));
+    let size = RING + SLOTS * SLOT_LEN;
+    let name = Some("jobs".to_owned());
     match session.allocate(AllocationSpec {
         size,
         name,

@@ -39,7 +39,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
 
     let memory = session.cluster().map("primes")?;
-    let (next, running) = (memory.atomic_u64(0)?, memory.atomic_u64(8)?);
+    let next = memory.atomic_u64(0)?;
+    let running = memory.atomic_u64(8)?;
     let bytes = memory.view::<u8>()?;
     running.fetch_add(1, SeqCst);
     loop {
@@ -49,9 +50,9 @@ fn main() -> Result<(), Box<dyn Error>> {
             break;
         }
         if bytes.get(FLAGS + number) == 0 {
-            (number * number..NUMBERS)
-                .step_by(number)
-                .for_each(|multiple| bytes.set(FLAGS + multiple, 1));
+            for multiple in (number * number..NUMBERS).step_by(number) {
+                bytes.set(FLAGS + multiple, 1);
+            }
         }
     }
     if running.fetch_sub(1, SeqCst) == 1 {

@@ -152,8 +152,11 @@ impl Cluster {
         let order = SeedOrder::First(self.metadata_pool().preferred.load(Relaxed));
         let deadline = Instant::now() + self.pool(0).timeout();
         loop {
-            match self.list().ask(order, |records| server < records.n()) {
-                _ if server < self.space().n() => return Ok(()),
+            let renewed = self.list().ask(order, |records| server < records.n());
+            if server < self.space().n() {
+                return Ok(());
+            }
+            match renewed {
                 Ok(()) => return Err(ended_with(server)),
                 Err(NoList::NoReply(error))
                     if error.is_passing() && pause(deadline, self.cancellation())? => {}
@@ -209,12 +212,12 @@ impl Cluster {
     /// Rejects a handle of another client for a call that uses both. Its addresses may be those of
     /// another cluster.
     pub(crate) fn check_same_client(&self, other: &Cluster) -> Result<(), Error> {
-        match Arc::ptr_eq(&self.inner, &other.inner) {
-            true => Ok(()),
-            false => Err(Error::Usage(
-                "the handle belongs to another client: open it with this one".to_owned(),
-            )),
+        if Arc::ptr_eq(&self.inner, &other.inner) {
+            return Ok(());
         }
+        Err(Error::Usage(
+            "the handle belongs to another client: open it with this one".to_owned(),
+        ))
     }
 
     /// Servers with the connections of this process.
@@ -231,9 +234,9 @@ impl Cluster {
         let servers = self.servers();
         let reconnect_epoch = servers.reconnect_epoch.begin_next();
         servers.list.unbind();
-        servers
-            .used_pools()
-            .for_each(|pool| pool.advance_to(reconnect_epoch));
+        for pool in servers.used_pools() {
+            pool.advance_to(reconnect_epoch);
+        }
     }
 
     /// Bytes per server, and number of servers, as far as this client knows.
@@ -385,7 +388,9 @@ impl Cluster {
             self.renew_for_range(addr, len)?;
         }
         let range = self.layout.locate(addr, len)?;
-        if let Some(handle) = self.handle().filter(|handle| !handle.is_ready()) {
+        if let Some(handle) = self.handle()
+            && !handle.is_ready()
+        {
             self.await_range(handle, range)?;
         }
         Ok(range)
@@ -401,7 +406,8 @@ impl Cluster {
                 range.end() <= u64::from(records.n()) * k
             })?;
         }
-        Ok(self.space().check(addr, len).map(drop)?)
+        self.space().check(addr, len)?;
+        Ok(())
     }
 
     /// Reconnect epoch for a call that begins. Fails after a restore, until the program reconnects.
@@ -513,9 +519,8 @@ impl Cluster {
             let restore_epoch = connection.welcome().restore_epoch;
             for other in self.servers().used_pools() {
                 pool.check_cluster_of(other)?;
-                if let Some(known) = other
-                    .restore_epoch()
-                    .filter(|known| *known != restore_epoch)
+                if let Some(known) = other.restore_epoch()
+                    && known != restore_epoch
                 {
                     other.check_restore_epoch(known).or_else(ignore_removed)?;
                 }
@@ -621,9 +626,10 @@ impl Cluster {
         reconnect_epoch: u32,
         result: Result<T, Error>,
     ) -> Result<T, Error> {
-        result
-            .inspect_err(|error| self.note_failure(reconnect_epoch, error))
-            .map_err(|error| self.explain_removal(error))
+        result.map_err(|error| {
+            self.note_failure(reconnect_epoch, &error);
+            self.explain_removal(error)
+        })
     }
 
     /// Replaces the error of a removed server by the one that the call gets from a client with the

@@ -142,7 +142,10 @@ pub enum Error {
     Denied(Box<ServerError>),
     /// The server at this address belongs to another cluster, or has another mcomp.cfg. Fix the
     /// configuration.
-    #[error("server {} at {} belongs to another cluster or configuration: {}", .0.server, .0.address, .0.message)]
+    #[error(
+        "server {} at {} belongs to another cluster or configuration: {}",
+        .0.server, .0.address, .0.message
+    )]
     WrongCluster(Box<ServerError>),
     /// The process at this address does not speak this version of the protocol. Check the address
     /// and both versions.
@@ -156,7 +159,10 @@ pub enum Error {
     ///
     /// [`Status::Fenced`]: the memory is leased to another session, or the lease or lock behind
     /// [`Cluster::fenced`](crate::Cluster::fenced) has ended. Stop using the memory.
-    #[error("server {} at {} refused ({status}): {}", .1.server, .1.address, .1.message, status = .0)]
+    #[error(
+        "server {} at {} refused ({status}): {}",
+        .1.server, .1.address, .1.message, status = .0
+    )]
     Rejected(Status, Box<ServerError>),
     /// The servers rejected a command or query about allocations, sessions, leases or locks. The
     /// status tells why: for example, [`Status::Locked`] after waiting for a lock in vain. The call
@@ -444,7 +450,8 @@ impl ServerLabel {
         let message = message.into();
         let cause = match status {
             Status::Moved => Cause::Moving,
-            _ => NewMemory::parse(&message).map_or(Cause::Other, |_| Cause::NewMemory),
+            _ if NewMemory::parse(&message).is_some() => Cause::NewMemory,
+            _ => Cause::Other,
         };
         let error = self.error_with(cause, message);
         match status {

@@ -44,12 +44,13 @@ impl ServerHealth {
             return false;
         }
         let now = now_ms();
+        if now < at {
+            return false;
+        }
         let next = now + PROBE_INTERVAL_MS;
-        now >= at
-            && self
-                .probe_at_ms
-                .compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed)
-                .is_ok()
+        self.probe_at_ms
+            .compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed)
+            .is_ok()
     }
 
     /// Notes that the server did not reply. It is tried last until it replies.

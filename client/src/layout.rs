@@ -110,12 +110,15 @@ impl Layout {
     #[inline(never)]
     fn search(&self, offset: u64, len: u64) -> Result<Located<'_>, OutOfRange> {
         let is_inside = offset.checked_add(len).is_some_and(|end| end <= self.size);
-        let Some(extents) = self.split.as_deref().filter(|_| is_inside) else {
-            return Err(OutOfRange {
-                addr: offset,
-                len,
-                size: self.size,
-            });
+        let extents = match self.split.as_deref() {
+            Some(extents) if is_inside => extents,
+            _ => {
+                return Err(OutOfRange {
+                    addr: offset,
+                    len,
+                    size: self.size,
+                });
+            }
         };
         let (before, tail) =
             extents.split_at(extents.partition_point(|extent| extent.offset <= offset));
@@ -159,8 +162,11 @@ impl Located<'_> {
         let mut left = self.len - self.head.len();
         let tail = self.tail.iter().map_while(move |extent| {
             let len = left.min(extent.range.len());
+            if len == 0 {
+                return None;
+            }
             left -= len;
-            extent.range.part(0, len).ok().filter(|_| len > 0)
+            extent.range.part(0, len).ok()
         });
         std::iter::once(self.head).chain(tail)
     }
@@ -172,10 +178,11 @@ impl Located<'_> {
         let mut ranges = self.ranges().skip(1);
         let mut pieces = self.head.pieces(max);
         std::iter::from_fn(move || {
-            pieces.next().or_else(|| {
-                pieces = ranges.next()?.pieces(max);
-                pieces.next()
-            })
+            if let Some(piece) = pieces.next() {
+                return Some(piece);
+            }
+            pieces = ranges.next()?.pieces(max);
+            pieces.next()
         })
     }
 
@@ -229,7 +236,8 @@ fn placed(
     pieces: impl Iterator<Item = ServerRange> + Clone,
 ) -> impl Iterator<Item = (u64, ServerRange)> + Clone {
     pieces.map(move |piece| {
+        let position = at;
         at += piece.len;
-        (at - piece.len, piece)
+        (position, piece)
     })
 }

@@ -93,10 +93,8 @@ fn entry_of(
         .as_deref()
         .and_then(|address| address.parse().ok());
     let zone = location.zone.clone();
-    let Some(listed) = listed
-        .filter(|listed| listed.address.as_str() == address)
-        .cloned()
-    else {
+    let listed = listed.filter(|listed| listed.address.as_str() == address);
+    let Some(listed) = listed.cloned() else {
         return Some(ServerEntry {
             address: address.parse().ok()?,
             snapshot: recorded,

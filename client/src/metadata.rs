@@ -95,12 +95,13 @@ impl Cluster {
     ///
     /// [`Error::Metadata`] with [`Status::NotFound`]: nothing has this name.
     pub fn open(&self, name: &str) -> Result<Cluster, Error> {
-        let missing = || format!("nothing is named {name:?}: `mcomp ls` lists the names");
-        let found = self.allocation_named(name)?;
-        self.open_allocation(&found.ok_or_else(|| Error::Metadata {
-            status: Status::NotFound,
-            message: missing(),
-        })?)
+        let Some(allocation) = self.allocation_named(name)? else {
+            return Err(Error::Metadata {
+                status: Status::NotFound,
+                message: format!("nothing is named {name:?}: `mcomp ls` lists the names"),
+            });
+        };
+        self.open_allocation(&allocation)
     }
 
     /// Returns all allocations by address. Allocations may change while a long list is fetched in
@@ -286,6 +287,7 @@ impl Cluster {
             // Each server gets its share of the time, so that a paused one leaves time for the
             // others.
             let left = deadline.saturating_duration_since(Instant::now());
+            let may_be_done = matches!(failed, Some(MetadataCallError::NoReply(_)));
             match self.ask_server(server, kind, &encode(), TIMEOUT.min(left / untried)) {
                 Ok(reply) => {
                     pool.preferred.store(server, Relaxed);
@@ -294,9 +296,7 @@ impl Cluster {
                     }
                     return Ok(reply);
                 }
-                Err(MetadataCallError::Rejected(status, message))
-                    if matches!(failed, Some(MetadataCallError::NoReply(_))) =>
-                {
+                Err(MetadataCallError::Rejected(status, message)) if may_be_done => {
                     return Err(MetadataCallError::RejectedLate(status, message));
                 }
                 Err(
@@ -309,20 +309,21 @@ impl Cluster {
                     return Err(after(&failed, cancelled));
                 }
                 // Keeps `NoReply`, because the request may have been executed.
-                Err(MetadataCallError::Unreachable(_))
-                    if matches!(failed, Some(MetadataCallError::NoReply(_))) => {}
+                Err(MetadataCallError::Unreachable(_)) if may_be_done => {}
                 Err(error) => failed = Some(error),
             }
             let pause = Duration::from_millis(fastrand::u64(RETRY_DELAY_MS));
             let has_tried_all = untried == 1;
-            let is_busy = matches!(&failed, Some(MetadataCallError::Unreachable(error))
-                if matches!(error, Error::Busy(_)) || error.server_cause() == Cause::Moving);
-            let none_reachable = has_tried_all
-                && !is_busy
-                && matches!(failed, Some(MetadataCallError::Unreachable(_)));
-            if Instant::now() + pause >= deadline
-                || none_reachable && began.elapsed() >= UNREACHABLE_TIMEOUT
-            {
+            let is_unreachable = match &failed {
+                Some(MetadataCallError::Unreachable(Error::Busy(_))) => false,
+                Some(MetadataCallError::Unreachable(error)) => {
+                    error.server_cause() != Cause::Moving
+                }
+                _ => false,
+            };
+            let is_cluster_down =
+                has_tried_all && is_unreachable && began.elapsed() >= UNREACHABLE_TIMEOUT;
+            if is_cluster_down || Instant::now() + pause >= deadline {
                 break;
             }
             if self.cancellation().sleep(pause).is_err() {
@@ -416,10 +417,11 @@ impl Cluster {
             Err(CallError::Cancelled(_)) => Err(MetadataCallError::Cancelled(Outcome::Unknown)),
             Err(CallError::Rejected { status, message }) => {
                 if status == Status::Moved {
-                    let error = pool.renew_after_moved(connection.address()).err();
-                    return Err(MetadataCallError::Unreachable(
-                        error.unwrap_or(pool.label().rejected(status, message)),
-                    ));
+                    let error = match pool.renew_after_moved(connection.address()) {
+                        Ok(()) => pool.label().rejected(status, message),
+                        Err(error) => error,
+                    };
+                    return Err(MetadataCallError::Unreachable(error));
                 }
                 if connection.is_clean() {
                     self.metadata_pool().put(server, connection);

@@ -56,16 +56,16 @@ impl Place {
             .strip_prefix('"')
             .and_then(|text| text.strip_suffix('"'))
         {
-            return match is_name(name) {
-                true => Ok(Place::Named {
-                    name: name.to_owned(),
-                    from: 0,
-                    to: None,
-                }),
-                false => Err(Error::Usage(format!(
+            if !is_name(name) {
+                return Err(Error::Usage(format!(
                     "{text} is not a name: use 1 to {MAX_NAME} bytes"
-                ))),
-            };
+                )));
+            }
+            return Ok(Place::Named {
+                name: name.to_owned(),
+                from: 0,
+                to: None,
+            });
         }
         if !text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') {
             return address(text).map(Place::Addr);
@@ -98,17 +98,17 @@ impl Place {
     }
 
     fn named(name: &str, from: u64, to: Option<u64>) -> Result<Place, Error> {
-        match is_plain_name(name) {
-            true => Ok(Place::Named {
-                name: name.to_owned(),
-                from,
-                to,
-            }),
-            false => Err(Error::Usage(format!(
+        if !is_plain_name(name) {
+            return Err(Error::Usage(format!(
                 "{name:?} is not a name: write a letter or _, then letters, digits and _ - . /, \
                  at most {MAX_NAME} characters; {QUOTES}"
-            ))),
+            )));
         }
+        Ok(Place::Named {
+            name: name.to_owned(),
+            from,
+            to,
+        })
     }
 
     /// Opens the first `len` bytes of the place. Without `len`, a name ends with its part, and an
@@ -128,16 +128,16 @@ impl Place {
     pub fn open(&self, cluster: &Cluster, len: Option<u64>) -> Result<OpenPlace, Error> {
         match *self {
             Place::Addr(addr) => {
-                let size = if len.is_some() {
-                    cluster.size()
-                } else {
-                    cluster.present_size()?
+                let len = match len {
+                    Some(len) => len,
+                    None => {
+                        let size = cluster.present_size()?;
+                        if addr > size {
+                            return Err(Error::OutOfRange { addr, len: 0, size });
+                        }
+                        size - addr
+                    }
                 };
-                let len = len.or(size.checked_sub(addr)).ok_or(Error::OutOfRange {
-                    addr,
-                    len: 0,
-                    size,
-                })?;
                 Ok(OpenPlace {
                     memory: cluster.clone(),
                     offset: addr,
@@ -245,10 +245,9 @@ impl OpenPlace {
             size: allocation.capacity,
             ..allocation.clone()
         };
-        padded
-            .extents
-            .iter_mut()
-            .for_each(|extent| extent.size = extent.capacity());
+        for extent in &mut padded.extents {
+            extent.size = extent.capacity();
+        }
         self.memory.open_allocation(&padded)
     }
 }

@@ -130,16 +130,12 @@ impl Cluster {
     ) -> Result<Vec<(u32, u64)>, Error> {
         let known = self.space();
         let are_known = servers.iter().max().is_some_and(|last| *last < known.n());
-        split_rows(
-            if are_known {
-                known
-            } else {
-                self.present_space()?
-            },
-            rows,
-            row_bytes,
-            servers,
-        )
+        let space = if are_known {
+            known
+        } else {
+            self.present_space()?
+        };
+        split_rows(space, rows, row_bytes, servers)
     }
 
     /// The bytes of a handle by home server, in their order. It sends no message.

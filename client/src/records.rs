@@ -107,8 +107,10 @@ impl Records {
         report: &Arc<MembersReport>,
         leads_to: impl Fn(&str, &str) -> bool,
     ) -> Records {
-        let placement = ReplicaPlacement::new(report.shape, self.placement.replicas());
-        let Some(placement) = placement.filter(|_| report.position >= self.position) else {
+        if report.position < self.position {
+            return self.clone();
+        }
+        let Some(placement) = ReplicaPlacement::new(report.shape, self.placement.replicas()) else {
             return self.clone();
         };
         // The same entry has the same addresses. Servers that disagree about them must not lead the
@@ -165,9 +167,10 @@ impl Records {
 
     /// Address of a present server.
     pub(crate) fn listed(&self, server: u32) -> Option<&Arc<ServerAddress>> {
-        self.addresses
-            .get(server as usize)
-            .filter(|_| server < self.servers())
+        if server >= self.servers() {
+            return None;
+        }
+        self.addresses.get(server as usize)
     }
 
     /// Whether this segment is that of a removed server.
@@ -220,15 +223,19 @@ impl ServerAddress {
             return 0;
         }
         let now = now_us();
-        self.silent_since_us
+        match self
+            .silent_since_us
             .compare_exchange(0, now, Relaxed, Relaxed)
-            .err()
-            .unwrap_or(now)
+        {
+            Ok(_) => now,
+            Err(since) => since,
+        }
     }
 
     /// Whether the process here has been started again since the last checked handshake.
     pub(crate) fn has_restarted(&self, incarnation: u64) -> bool {
-        ![0, incarnation].contains(&self.incarnation.load(Relaxed))
+        let known = self.incarnation.load(Relaxed);
+        known != 0 && known != incarnation
     }
 
     pub(crate) fn set_incarnation(&self, incarnation: u64) {

@@ -10,6 +10,7 @@ use mcomp_net::{CallError, HelperThreads, ReceivedFrame};
 use mcomp_quorum::{Ballot, ReplicaVersion, is_chosen};
 use mcomp_wire::{Kind, ReadReplicaReply, Request, ServerRange, Status, limits};
 
+use crate::error::ServerLabel;
 use crate::transport::pipeline::{
     PATIENT_TIMEOUT, Pipeline, is_for_other_replica, replica_timeout,
 };
@@ -61,31 +62,12 @@ impl Cluster {
     /// Notes whether a server replies to a read, which needs a majority of the replicas.
     fn probe(&self, server: u32) {
         let pool = self.pool(server);
-        let deadline = Instant::now() + REPLICA_TIMEOUT;
-        let reply = pool
-            .dedicated_within(REPLICA_TIMEOUT)
-            .ok()
-            .and_then(|mut connection| {
-                let id = connection.next_id();
-                let read = Request::Read {
-                    addr: u64::from(server) * self.k(),
-                    len: 1,
-                };
-                connection
-                    .send(id, &OutgoingRequest::new(0, read))
-                    .and_then(|()| connection.flush())
-                    .ok()?;
-                let reply = connection.receive(id, Kind::Read, deadline);
-                connection.close();
-                reply.ok()
-            });
-        match reply {
-            Some(_) => pool.health().record_reply(),
-            None => {
-                pool.health().record_failure();
-                // A call that meets the same error reports it.
-                let _ = self.list().renew_while_down();
-            }
+        if serves_read(pool, u64::from(server) * self.k()) {
+            pool.health().record_reply();
+        } else {
+            pool.health().record_failure();
+            // A call that meets the same error reports it.
+            let _ = self.list().renew_while_down();
         }
     }
 
@@ -140,10 +122,10 @@ impl Cluster {
                     error
                 }
             };
-            for server in self
+            let replicas = self
                 .replicas_to_try(home)
-                .map_err(|error| end(error, may_be_done))?
-            {
+                .map_err(|error| end(error, may_be_done))?;
+            for server in replicas {
                 let pool = self.pool(server);
                 let attempt = match self.checkout(server, reconnect_epoch) {
                     Ok(connection) => {
@@ -151,17 +133,15 @@ impl Cluster {
                         request.is_repeated = may_be_done;
                         let now = Instant::now();
                         let usual = now + timeout.min(replica_timeout(request));
-                        let patient = usual.max(deadline.min(now + PATIENT_TIMEOUT));
                         let was_slow = slow_servers.contains(&server);
-                        let attempt = try_replica(
-                            connection,
-                            request,
-                            retry_ids,
-                            if was_slow { patient } else { usual },
-                            sink,
-                        );
-                        if !was_slow && !matches!(attempt, Attempt::Done) && Instant::now() >= usual
-                        {
+                        let reply_by = if was_slow {
+                            usual.max(deadline.min(now + PATIENT_TIMEOUT))
+                        } else {
+                            usual
+                        };
+                        let attempt = try_replica(connection, request, retry_ids, reply_by, sink);
+                        let has_failed = !matches!(attempt, Attempt::Done);
+                        if has_failed && !was_slow && Instant::now() >= usual {
                             slow_servers.push(server);
                         }
                         attempt
@@ -189,7 +169,9 @@ impl Cluster {
                     // Each replica has a history of its own, and another one may have the result.
                     Attempt::RetryExpired(error) if may_be_done => {
                         expired_at += 1;
-                        expired_rounds += u32::from(expired_at == self.replicas());
+                        if expired_at == self.replicas() {
+                            expired_rounds += 1;
+                        }
                         if expired_rounds == EXPIRED_ROUNDS {
                             return Err(error);
                         }
@@ -213,38 +195,55 @@ impl Cluster {
                     .renew_while_down()
                     .map_err(|error| end(error, may_be_done))?;
             }
-            let pause = retry_delay(rounds);
             // An expired id is retried without delay.
-            if !has_expired || Instant::now() >= deadline {
-                if Instant::now() + pause >= deadline {
-                    let failed = last
-                        .or(unknown.clone())
-                        .expect("at least one replica was tried");
-                    let label = self.pool(home).label();
-                    return Err(match may_be_done {
-                        true => {
-                            let reason = unknown.unwrap_or(failed);
-                            label
-                                .unknown(format!("{reason}; a majority of the replicas must reply"))
-                        }
-                        false => {
-                            let message = format!(
-                                "no majority of the replicas replied in time; last error: {failed}"
-                            );
-                            Error::Unavailable(label.error_with(failed.server_cause(), message))
-                        }
-                    });
-                }
-                rounds += 1;
-                let paused = self.pool(home).cancellation().sleep(pause);
-                paused.map_err(|cancelled| {
-                    self.pool(home)
-                        .label()
-                        .no_reply(cancelled.into(), may_be_done, timeout)
-                })?;
+            if has_expired && Instant::now() < deadline {
+                continue;
+            }
+            let label = self.pool(home).label();
+            let pause = retry_delay(rounds);
+            if Instant::now() + pause >= deadline {
+                return Err(no_majority(label, last, unknown, may_be_done));
+            }
+            rounds += 1;
+            if let Err(cancelled) = self.pool(home).cancellation().sleep(pause) {
+                return Err(label.no_reply(cancelled.into(), may_be_done, timeout));
             }
         }
     }
+}
+
+/// Returns whether the server answers a one-byte read of `addr` on a connection of its own.
+fn serves_read(pool: &Pool, addr: u64) -> bool {
+    let deadline = Instant::now() + REPLICA_TIMEOUT;
+    let Ok(mut connection) = pool.dedicated_within(REPLICA_TIMEOUT) else {
+        return false;
+    };
+    let id = connection.next_id();
+    let read = OutgoingRequest::new(0, Request::Read { addr, len: 1 });
+    if connection.send(id, &read).is_err() || connection.flush().is_err() {
+        return false;
+    }
+    let reply = connection.receive(id, Kind::Read, deadline);
+    connection.close();
+    reply.is_ok()
+}
+
+/// Builds the error for a request that no replica completed before the deadline. `not_done` is the
+/// last error of a replica that did not execute the request, and `unknown` the last error of a
+/// replica that might have.
+fn no_majority(
+    label: &ServerLabel,
+    not_done: Option<Error>,
+    unknown: Option<Error>,
+    may_be_done: bool,
+) -> Error {
+    if may_be_done {
+        let reason = unknown.or(not_done).expect("a replica was tried");
+        return label.unknown(format!("{reason}; a majority of the replicas must reply"));
+    }
+    let reason = not_done.or(unknown).expect("a replica was tried");
+    let message = format!("no majority of the replicas replied in time; last error: {reason}");
+    Error::Unavailable(label.error_with(reason.server_cause(), message))
 }
 
 /// Delay after all replicas were tried in vain `rounds` times before. It grows, so that many
@@ -264,9 +263,9 @@ fn try_replica(
 ) -> Attempt {
     let pool = connection.pool();
     let id = connection.next_id();
-    let mut is_sent = false;
-    let received = connection.send(id, request).and_then(|()| {
-        is_sent = true;
+    let sent = connection.send(id, request);
+    let is_sent = sent.is_ok();
+    let received = sent.and_then(|()| {
         connection.flush()?;
         connection.receive_into(id, request, deadline, sink)
     });
@@ -289,9 +288,9 @@ fn try_replica(
             }
         }
         Err(error) => {
-            if !matches!(error, CallError::Rejected { status, .. } if status != Status::Moved)
-                || connection.is_broken()
-            {
+            let is_ordinary_rejection =
+                matches!(error, CallError::Rejected { status, .. } if status != Status::Moved);
+            if !is_ordinary_rejection || connection.is_broken() {
                 if !matches!(error, CallError::Cancelled(_)) {
                     pool.health().record_failure();
                 }
@@ -346,14 +345,11 @@ impl Cluster {
         let mut is_partly_done = false;
         while let Some(ReplicaShare { home, .. }) = shares.first() {
             let label = self.pool(*home).label();
-            let postponed = self.run_shares(reconnect_epoch, shares, &mut is_partly_done, sink);
-            shares = postponed.map_err(|error| {
-                if is_partly_done {
-                    label.partly_done(error)
-                } else {
-                    error
-                }
-            })?;
+            shares = match self.run_shares(reconnect_epoch, shares, &mut is_partly_done, sink) {
+                Ok(postponed) => postponed,
+                Err(error) if is_partly_done => return Err(label.partly_done(error)),
+                Err(error) => return Err(error),
+            };
         }
         Ok(())
     }
@@ -439,9 +435,9 @@ impl Cluster {
                     Err(error) if error.is_passing() => {
                         self.pool(server).health().record_failure();
                         // Keeps "busy", because it tells the caller that a later call may succeed.
-                        failed = failed
-                            .filter(|failed| matches!(failed, Error::Busy(_)))
-                            .or(Some(error));
+                        if !matches!(failed, Some(Error::Busy(_))) {
+                            failed = Some(error);
+                        }
                     }
                     result => return result.map(Some),
                 }
@@ -549,11 +545,14 @@ impl Cluster {
             .iter()
             .map(|reply| reply.bytes)
             .find(|bytes| bytes.len() == buffer.len());
-        let chosen = bytes.filter(|_| (0..replies[0].blocks()).all(is_chosen));
-        if let Some(bytes) = chosen {
-            buffer.copy_from_slice(bytes);
+        let Some(bytes) = bytes else {
+            return Ok(false);
+        };
+        if !(0..replies[0].blocks()).all(is_chosen) {
+            return Ok(false);
         }
-        Ok(chosen.is_some())
+        buffer.copy_from_slice(bytes);
+        Ok(true)
     }
 }
 

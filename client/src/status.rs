@@ -45,13 +45,14 @@ impl Cluster {
             .rev()
             .max_by_key(count)
             .expect("a cluster has servers");
-        match ids[server as usize] {
-            id @ Some(_) if id != ids[own] => Err(self
-                .list()
+        let id = ids[server as usize];
+        if id.is_some() && id != ids[own] {
+            let list = self.list();
+            return Err(list
                 .label(server)
-                .other_cluster_than(&self.list().label(own as u32))),
-            _ => Ok(()),
+                .other_cluster_than(&list.label(own as u32)));
         }
+        Ok(())
     }
 
     /// Returns the status of every present server, by id. All are asked at once, so several dead
@@ -155,8 +156,6 @@ fn request_with_cluster_id<R: DeserializeOwned>(
     let cluster_id = connection.welcome().cluster_id();
     let report = connection.control(kind, body, Instant::now() + pool.timeout());
     connection.close();
-    Ok((
-        report.map_err(|error| pool.label().no_reply(error, false, pool.timeout()))?,
-        cluster_id,
-    ))
+    let report = report.map_err(|error| pool.label().no_reply(error, false, pool.timeout()))?;
+    Ok((report, cluster_id))
 }

@@ -229,9 +229,9 @@ fn restore_at(fake: &FakeServer, both: [&FakeServer; 2], cluster: &Cluster, act:
         if !std::mem::take(&mut first) {
             return Act::Serve;
         }
-        state
-            .iter()
-            .for_each(|state| state.restore_epoch.store(2, Ordering::Relaxed));
+        for state in state.iter() {
+            state.restore_epoch.store(2, Ordering::Relaxed);
+        }
         cluster.reconnect();
         act
     });
@@ -415,9 +415,9 @@ fn no_item_of_a_rejected_frame_succeeds() {
     // So long that each frame holds five of them.
     let data = vec![5; 200 << 10];
     let mut batch = cluster.batch();
-    (0..18).for_each(|_| {
+    for _ in 0..18 {
         batch.write(0, data.as_slice());
-    });
+    }
     let results = batch.run();
     let per_frame = (1 << 20) / (200 << 10);
     assert!(
@@ -443,9 +443,9 @@ fn an_item_with_a_malformed_reply_is_unknown() {
     let data = vec![5; 200 << 10];
     let per_frame = (1 << 20) / data.len();
     let mut batch = cluster.batch();
-    (0..2 * per_frame).for_each(|_| {
+    for _ in 0..2 * per_frame {
         batch.write(0, data.as_slice());
-    });
+    }
     let results = batch.run();
     let outcomes = results[per_frame..]
         .iter()

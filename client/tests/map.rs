@@ -155,7 +155,9 @@ fn programs_and_clients_count_together() {
     let cluster = servers.client();
     let test = "map::programs_and_clients_count_together";
     let mut programs = ["0", "8"].map(|first| Process::start(test, first, &servers.config));
-    programs.iter_mut().for_each(|program| program.tell("go"));
+    for program in &mut programs {
+        program.tell("go");
+    }
     std::thread::scope(|scope| {
         for thread in 0..THREADS as u64 {
             let cluster = cluster.clone();
@@ -170,9 +172,9 @@ fn programs_and_clients_count_together() {
             });
         }
     });
-    programs
-        .iter_mut()
-        .for_each(|program| drop(program.wait_for("done")));
+    for program in &mut programs {
+        program.wait_for("done");
+    }
     assert_eq!(
         cluster.fetch_add(0, 0).unwrap(),
         (2 * THREADS * ADDS + THREADS * 200) as u64
@@ -280,7 +282,9 @@ fn stores_survive_a_killed_server() {
     let word =
         |at: u64| u64::from_le_bytes(memory[at as usize..at as usize + 8].try_into().unwrap());
     assert_eq!(word(0), 200);
-    (1..=200).for_each(|round| assert_eq!(word(round * BLOCK), round));
+    for round in 1..=200 {
+        assert_eq!(word(round * BLOCK), round);
+    }
 }
 
 #[test]
@@ -380,7 +384,11 @@ fn snapshots_of_mapped_memory_are_exact() {
         let _stop = StopOnDrop(&is_over);
         let run = |step: Box<dyn Fn(u64) + Send>| {
             let is_over = &is_over;
-            scope.spawn(move || (1..).take_while(|_| !is_over.load(Relaxed)).for_each(step));
+            scope.spawn(move || {
+                for round in (1..).take_while(|_| !is_over.load(Relaxed)) {
+                    step(round);
+                }
+            });
         };
         let chain = &chain;
         run(Box::new(move |round| chain.store(0, round)));
@@ -542,7 +550,9 @@ fn a_prefetch_is_checked_and_can_be_cancelled() {
     let mapping = cluster.map_range_read_only(100, K).unwrap();
     let len = mapping.len();
     std::thread::scope(|scope| {
-        (0..8).for_each(|_| _ = scope.spawn(|| mapping.prefetch(0..len).unwrap()))
+        for _ in 0..8 {
+            scope.spawn(|| mapping.prefetch(0..len).unwrap());
+        }
     });
     mapping.prefetch(len..len).unwrap();
     assert!(matches!(
@@ -646,7 +656,9 @@ fn many_threads_map_and_free() {
         }
     };
     std::thread::scope(|scope| {
-        (0..64).for_each(|thread| drop(scope.spawn(move || run(format!("of-{thread}")))))
+        for thread in 0..64 {
+            scope.spawn(move || run(format!("of-{thread}")));
+        }
     });
     wait_until("nothing but the own session is left", || {
         let report = cluster.space_report().unwrap();
@@ -661,9 +673,10 @@ fn a_segment_that_is_mapped_is_not_purged() {
     mapping.write_at(0, b"kept").unwrap();
     servers.stop_one(0);
     let purged = mcomp_shm::purge(servers.config.name()).unwrap();
-    assert!(
-        matches!(&purged[0].outcome, PurgeOutcome::Failed(error) if error.to_string().contains("still maps"))
-    );
+    assert!(matches!(
+        &purged[0].outcome,
+        PurgeOutcome::Failed(error) if error.to_string().contains("still maps")
+    ));
     // Without a server, the program has the pages that it has used.
     mapping.write_at(4, b" too").unwrap();
     servers.start_one(0);

@@ -547,12 +547,12 @@ fn polling_before_sleep_returns_the_same_bytes() {
         let bytes = pattern(32 * BLOCK as usize, 3);
         cluster.write_at(0, &bytes).unwrap();
         assert!(cluster.read_vec(0, 32 * BLOCK).unwrap() == bytes);
-        (0..100).for_each(|count| {
+        for count in 0..100 {
             assert_eq!(
                 cluster.fetch_add(8, 0).unwrap(),
                 cluster.fetch_add(8, 0).unwrap(),
                 "{count}"
-            )
-        });
+            );
+        }
     }
 }

@@ -41,7 +41,9 @@ fn tell(state: &FakeState, list: &MembersReport) {
 /// Gives the list of these servers to all of them.
 fn publish(index: u64, servers: &[&FakeServer]) -> MembersReport {
     let list = list(index, servers);
-    servers.iter().for_each(|server| tell(&server.state, &list));
+    for server in servers {
+        tell(&server.state, &list);
+    }
     list
 }
 
@@ -217,7 +219,11 @@ fn many_threads_add_exactly_once_through_a_move() {
     );
     std::thread::scope(|scope| {
         for _ in 0..16 {
-            scope.spawn(|| (0..50).for_each(|_| assert!(cluster.fetch_add(0, 1).unwrap() < 800)));
+            scope.spawn(|| {
+                for _ in 0..50 {
+                    assert!(cluster.fetch_add(0, 1).unwrap() < 800);
+                }
+            });
         }
     });
     assert_eq!([counter_of(&source), counter_of(&target)], [200, 600]);
@@ -269,9 +275,9 @@ fn only_an_address_of_the_options_outlasts_its_record() {
     for (is_listed, expected) in [(false, &second.state.address), (true, &former)] {
         let mut old = list(5, &[&first, &second]);
         old.servers[1].location.address.clone_from(&former);
-        [&first, &second]
-            .into_iter()
-            .for_each(|server| tell(&server.state, &old));
+        for server in [&first, &second] {
+            tell(&server.state, &old);
+        }
         let mut options = options(&[&first, &second]);
         if is_listed {
             options.servers[1].clone_from(&former);

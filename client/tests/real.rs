@@ -26,7 +26,9 @@ impl TestCluster {
             servers,
             _scratch: scratch,
         };
-        (0..n).for_each(|id| cluster.start_one(id));
+        for id in 0..n {
+            cluster.start_one(id);
+        }
         let deadline = Instant::now() + Duration::from_secs(30);
         for server in cluster.servers.iter().flatten() {
             assert!(mcomp_wire::is_ready(

@@ -88,7 +88,9 @@ fn a_restart_leaves_no_outcome_unknown() {
         let _stop = StopOnDrop(&counters.stop);
         for (at, cluster) in (0..).zip(&clients) {
             let counters = &counters;
-            (0..2).for_each(|_| drop(scope.spawn(move || add(cluster, counters))));
+            for _ in 0..2 {
+                scope.spawn(move || add(cluster, counters));
+            }
             scope.spawn(move || add_in_batches(cluster, counters));
             scope.spawn(move || write(cluster, K - (at + 1) * LONG as u64, counters));
         }

@@ -25,7 +25,11 @@ fn more_threads_than_connections_all_make_progress() {
             cluster.fetch_add(0, 1).unwrap();
         }
     };
-    thread::scope(|scope| (0..24).for_each(|_| drop(scope.spawn(call))));
+    thread::scope(|scope| {
+        for _ in 0..24 {
+            scope.spawn(call);
+        }
+    });
     assert_eq!(cluster.fetch_add(0, 0).unwrap(), 24 * 100);
     assert!(
         fake.state.handshakes.load(Ordering::Relaxed) <= 3,

@@ -50,9 +50,9 @@ fn all_calls_behave_like_a_vector() {
         let run = runner.run(&ops(handle.size()), |ops| {
             handle.fill(0, handle.size(), 0).unwrap();
             let mut model = vec![0; handle.size() as usize];
-            ops.iter()
-                .zip(1..)
-                .for_each(|(op, seed)| apply(&handle, &mut model, op, seed));
+            for (op, seed) in ops.iter().zip(1..) {
+                apply(&handle, &mut model, op, seed);
+            }
             // The bytes are in the extents, and nowhere else.
             let mut memory = cluster.read_vec(0, cluster.size()).unwrap();
             let mut found = Vec::new();
@@ -89,9 +89,10 @@ fn offsets_are_checked_and_reported() {
 
     assert!(handle.read_vec(size, 0).unwrap().is_empty());
     for (addr, len) in [(size, 1), (size + 1, 0), (0, size + 1), (u64::MAX, 2)] {
-        assert!(
-            matches!(handle.fill(addr, len, 1), Err(Error::OutOfRange { size: found, .. }) if found == size)
-        );
+        assert!(matches!(
+            handle.fill(addr, len, 1),
+            Err(Error::OutOfRange { size: found, .. }) if found == size
+        ));
     }
     assert!(matches!(
         handle.fetch_add(BLOCK - 4, 1),

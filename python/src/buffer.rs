@@ -274,9 +274,10 @@ pub(crate) struct Pinned(Option<PinnedPages>);
 impl Pinned {
     /// Raises if the pin has ended before. Later calls have no effect.
     fn unpin(&mut self, py: Python<'_>) -> PyResult<()> {
-        self.0
-            .take()
-            .map_or(Ok(()), |pages| call(py, || Ok(pages.unpin()?)))
+        match self.0.take() {
+            Some(pages) => call(py, || Ok(pages.unpin()?)),
+            None => Ok(()),
+        }
     }
 }
 

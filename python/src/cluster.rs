@@ -162,13 +162,11 @@ impl Cluster {
             _ => self.with_name(error),
         };
         call(py, || {
-            match write(
-                &self.client,
-                Signal {
-                    counters: &counters.client,
-                    addr,
-                },
-            ) {
+            let signal = Signal {
+                counters: &counters.client,
+                addr,
+            };
+            match write(&self.client, signal) {
                 Err(
                     error @ Error::Metadata {
                         status: Status::NotFound,
@@ -241,9 +239,11 @@ impl Cluster {
             options.timeout = duration(timeout)?;
         }
         let client = call(py, || Client::with_options(options))?;
-        let path = match Vec::from_iter(config.seeds().iter().map(HostPort::as_str)).join(",") {
-            seeds if seeds.is_empty() => std::path::absolute(config.path())?,
-            seeds => format!("seeds:{seeds}").into(),
+        let seeds: Vec<&str> = config.seeds().iter().map(HostPort::as_str).collect();
+        let path = if seeds.is_empty() {
+            std::path::absolute(config.path())?
+        } else {
+            format!("seeds:{}", seeds.join(",")).into()
         };
         let session = Arc::new(RenewedSession::new(client.clone()));
         let name = config.name().to_owned();
@@ -408,16 +408,18 @@ impl Cluster {
             Client::map_range
         };
         let mapping = self.access(py, |client| {
-            map_range(
-                client,
-                addr,
-                length.map_or_else(|| client.present_size(), Ok)?,
-            )
+            let length = match length {
+                Some(length) => length,
+                None => client.present_size()?,
+            };
+            map_range(client, addr, length)
         })?;
         // The warning may raise, and the drop must release the interpreter lock then.
         let userfault = mapping.userfault_level();
         let mapping = Mapping::new(mapping);
-        if let (UserfaultLevel::Plain, Some(limit)) = (userfault, userfault.limit()) {
+        if userfault == UserfaultLevel::Plain
+            && let Some(limit) = userfault.limit()
+        {
             let text = CString::new(format!("without userfaultfd, {limit}: see `mcomp doctor`"))?;
             PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &text, 1)?;
         }
@@ -559,9 +561,9 @@ impl Cluster {
         is_ephemeral: bool,
         parts: Vec<(u32, u64)>,
     ) -> PyResult<Allocation> {
-        labels.extend(
-            is_ephemeral.then(|| (meta::EPHEMERAL.0.to_owned(), meta::EPHEMERAL.1.to_owned())),
-        );
+        if is_ephemeral {
+            labels.push((meta::EPHEMERAL.0.to_owned(), meta::EPHEMERAL.1.to_owned()));
+        }
         let spec = AllocationSpec {
             size,
             name,

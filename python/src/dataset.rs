@@ -68,12 +68,15 @@ impl Dataset {
         unsigned: bool,
     ) -> PyResult<()> {
         call(py, || {
-            let keys =
-                match cluster.map_or_else(default_keys, |cluster| file_keys(&cluster.settings)) {
-                    Ok(keys) => keys,
-                    Err(_) if unsigned => None,
-                    Err(error) => return Err(unchecked(self.0.path(), &error).into()),
-                };
+            let keys = match cluster {
+                Some(cluster) => file_keys(&cluster.settings),
+                None => default_keys(),
+            };
+            let keys = match keys {
+                Ok(keys) => keys,
+                Err(_) if unsigned => None,
+                Err(error) => return Err(unchecked(self.0.path(), &error).into()),
+            };
             let unsigned = if unsigned {
                 Unsigned::Accept
             } else {

@@ -85,7 +85,10 @@ pub(crate) fn exception(py: Python<'_>, kind: &str, outcome: Outcome, message: &
     let made = py
         .import("mcomp._errors")
         .and_then(|errors| errors.call_method1("of_library", (kind, message, is_unknown)));
-    made.map_or_else(|error| error, PyErr::from_value)
+    match made {
+        Ok(exception) => PyErr::from_value(exception),
+        Err(error) => error,
+    }
 }
 
 /// A time in seconds, as the functions of Python take it.

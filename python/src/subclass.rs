@@ -30,11 +30,8 @@ pub(crate) fn plain_copies<'py>(ndarray: &Bound<'py, PyType>) -> PyResult<Bound<
         std::mem::transmute::<*mut c_void, Option<ffi::binaryfunc>>(slot)
     };
     let inherited = inherited.ok_or_else(|| PyTypeError::new_err("the class has no indexing"))?;
-    if !BASE
-        .get_or_init(py, || (ndarray.clone().unbind(), inherited))
-        .0
-        .is(ndarray)
-    {
+    let (base, _) = BASE.get_or_init(py, || (ndarray.clone().unbind(), inherited));
+    if !base.is(ndarray) {
         return Err(PyTypeError::new_err(
             "NumPy was imported twice: restart the interpreter",
         ));
@@ -87,12 +84,13 @@ unsafe extern "C" fn subscript(
         }
         Bound::from_owned_ptr(py, found)
     };
-    plain_unless_view(found, ndarray)
-        .map(Bound::into_ptr)
-        .unwrap_or_else(|error| {
+    match plain_unless_view(found, ndarray) {
+        Ok(result) => result.into_ptr(),
+        Err(error) => {
             error.restore(py);
             ptr::null_mut()
-        })
+        }
+    }
 }
 
 /// The base of a view has the class of the view. A copy has a plain base, or none.

@@ -105,7 +105,8 @@ impl Mapping {
     /// As for [`Mapping::check`], and [`MapError::Unconfirmed`] after
     /// [`Options::timeout`](crate::Options::timeout).
     pub fn sync(&self) -> Result<(), MapError> {
-        self.memory.sync().and_then(|()| self.confirm())
+        self.memory.sync()?;
+        self.confirm()
     }
 
     /// Like [`Mapping::check`]. After the program was stopped or cut off for ten seconds, it first
@@ -115,10 +116,8 @@ impl Mapping {
     ///
     /// As for [`Mapping::sync`].
     pub fn confirm(&self) -> Result<(), MapError> {
-        if let Some(reference) = self
-            .reference
-            .as_ref()
-            .filter(|reference| reference.is_doubtful())
+        if let Some(reference) = &self.reference
+            && reference.is_doubtful()
         {
             let deadline = Instant::now() + self.cluster.pool(0).timeout();
             while reference.is_doubtful() {
@@ -184,7 +183,11 @@ impl Mapping {
             // A pager that does not reply has had its own timeout.
             let is_refused =
                 error.server_cause() == Cause::NoListener || matches!(error, Error::Map(_));
-            refused_since = is_refused.then(|| refused_since.unwrap_or_else(Instant::now));
+            if !is_refused {
+                refused_since = None;
+            } else if refused_since.is_none() {
+                refused_since = Some(Instant::now());
+            }
             let is_over = began.elapsed() >= wait_max
                 || refused_since.is_some_and(|at| at.elapsed() >= RESTART_TIME);
             if is_over || follows_failure {
@@ -192,7 +195,8 @@ impl Mapping {
                     .store((boot_time() + RESTART_TIME).as_secs(), Ordering::Relaxed);
                 return Err(error);
             }
-            if !std::mem::replace(&mut has_warned, true) {
+            if !has_warned {
+                has_warned = true;
                 mcomp_pager::say(&format!(
                     "the child of a fork waits for its mapped memory: {error}"
                 ));
@@ -203,7 +207,9 @@ impl Mapping {
 
     fn renew_once(&self) -> Result<Mapping, Error> {
         // Other threads may use their pointers as soon as the memory is mapped.
-        if let Some(allocation) = self.target.allocation.filter(|_| self.target.is_leased) {
+        if self.target.is_leased
+            && let Some(allocation) = self.target.allocation
+        {
             self.cluster.check_referent(allocation)?;
         }
         let target = Target {
@@ -320,7 +326,9 @@ impl Cluster {
             is_read_only,
             start,
         };
-        if let Some(allocation) = self.allocation().filter(|_| len > 0) {
+        if len > 0
+            && let Some(allocation) = self.allocation()
+        {
             // A reference alone would also be given for a freed allocation that another program
             // still maps.
             self.check_allocation(self.home_server(addr), self.address_of(addr))?;
@@ -394,11 +402,14 @@ impl Cluster {
         }
         // Leased memory keeps no reference. A short one tells the allocator to add no neighbours to
         // a small allocation.
-        let retained = allocation.filter(|allocation| !is_leased || allocation.size < BLOCK_SIZE);
-        let reference = retained
-            .map(|allocation| self.retain(allocation))
-            .transpose()?
-            .filter(|_| !is_leased);
+        let reference = match allocation {
+            Some(allocation) if !is_leased => Some(self.retain(allocation)?),
+            Some(allocation) if allocation.size < BLOCK_SIZE => {
+                drop(self.retain(allocation)?);
+                None
+            }
+            _ => None,
+        };
         let wait_max = self.pool(0).options().wait_max;
         let cancellation = self.cancellation().clone();
         let session = reference
@@ -428,9 +439,10 @@ impl Cluster {
         };
         // The server ends the mapping if the memory gets another owner from now on. That may have
         // happened before.
-        match &mapping.reference {
-            None => allocation.map_or(Ok(()), |allocation| self.check_referent(allocation))?,
-            Some(_) => mapping.confirm()?,
+        if mapping.reference.is_some() {
+            mapping.confirm()?;
+        } else if let Some(allocation) = allocation {
+            self.check_referent(allocation)?;
         }
         // Relaxed: it orders nothing.
         static HAS_WARNED: AtomicBool = AtomicBool::new(false);
@@ -454,20 +466,21 @@ impl Cluster {
                 && own.incarnation() >= incarnation
                 && own.move_stage() == MoveStage::Open
         };
-        let is_open = |owner: &u32| match *owner == own_user() {
-            true => SegmentReader::open(&options.cluster, id.server).is_ok_and(is_served),
-            false => options.mapping_users.contains(&own_user()),
+        let can_map = |owner: u32| {
+            if owner == own_user() {
+                SegmentReader::open(&options.cluster, id.server).is_ok_and(is_served)
+            } else {
+                options.mapping_users.contains(&own_user())
+            }
         };
-        match segment_file(&options.cluster, id.server)
-            .filter(|(_, owner)| is_local && is_open(owner))
-        {
-            Some((file, owner)) => Backing::Segment {
+        match segment_file(&options.cluster, id.server) {
+            Some((file, owner)) if is_local && can_map(owner) => Backing::Segment {
                 id,
                 file,
                 owner,
                 path: segment_path(&options.cluster, id.server),
             },
-            None => Backing::Cache(vec![options.service_name(), job_pager.to_owned()], id),
+            _ => Backing::Cache(vec![options.service_name(), job_pager.to_owned()], id),
         }
     }
 

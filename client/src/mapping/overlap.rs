@@ -54,11 +54,8 @@ impl Cluster {
         let pinned = self.pin_epoch()?;
         let is_last_first = self.layout().rank_of(addr) > source;
         let mut copy = Vec::new();
-        for (done, part) in pinned
-            .ordered_parts(addr, data, source, is_last_first)?
-            .into_iter()
-            .enumerate()
-        {
+        let parts = pinned.ordered_parts(addr, data, source, is_last_first)?;
+        for (done, part) in parts.into_iter().enumerate() {
             let at = addr + part.start as u64;
             data[part].clone_into(&mut copy);
             pinned

@@ -144,8 +144,9 @@ impl ReleaseMapping {
             .collect();
         self.cluster.write_vectored(&writes)?;
         let twin = &mut self.twin[step];
-        runs.iter()
-            .for_each(|run| twin[run.clone()].copy_from_slice(&own[run.clone()]));
+        for run in &runs {
+            twin[run.clone()].copy_from_slice(&own[run.clone()]);
+        }
         Ok(runs.iter().map(Range::len).sum())
     }
 
@@ -255,7 +256,10 @@ impl ReleaseGuard<'_> {
         }
         let released = self.mapping.release();
         self.mapping.cluster = unlocked;
-        let sent = released.inspect_err(|_| self.mapping.discard())?;
+        if released.is_err() {
+            self.mapping.discard();
+        }
+        let sent = released?;
         lock.unlock()
             .map_err(|error| self.mapping.after_sending(sent, error))
     }
@@ -264,7 +268,10 @@ impl ReleaseGuard<'_> {
 impl Drop for ReleaseGuard<'_> {
     fn drop(&mut self) {
         if let Err(error) = self.end() {
-            tracing::warn!(%error, "stores under a lock may be lost: call `unlock` to handle this error");
+            tracing::warn!(
+                %error,
+                "stores under a lock may be lost: call `unlock` to handle this error"
+            );
         }
     }
 }
@@ -300,11 +307,8 @@ fn changed_runs(own: &[u8], twin: &[u8]) -> Vec<Range<usize>> {
     let differs = |range: &Range<usize>| own[range.clone()] != twin[range.clone()];
     let mut runs: Vec<Range<usize>> = Vec::new();
     for block in pieces(0..own.len(), BLOCK_BYTES).filter(differs) {
-        for at in pieces(block, LINE_BYTES)
-            .filter(differs)
-            .flatten()
-            .filter(|at| own[*at] != twin[*at])
-        {
+        let changed_lines = pieces(block, LINE_BYTES).filter(differs);
+        for at in changed_lines.flatten().filter(|at| own[*at] != twin[*at]) {
             match runs.last_mut() {
                 Some(run) if run.end == at => run.end += 1,
                 _ => runs.push(at..at + 1),

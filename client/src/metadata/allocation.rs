@@ -61,37 +61,31 @@ impl Session {
         let mut slow = Vec::new();
         loop {
             let result = self.allocation_command(Command::Allocate(spec.clone()));
-            let mut allocation = match (result, spec.avoid.last()) {
-                (
-                    Err(Error::Metadata {
-                        status: Status::Full,
-                        ..
-                    }),
-                    _,
-                ) if patience == Patience::Short && !slow.is_empty() => {
-                    spec.avoid.retain(|server| !slow.contains(server));
-                    patience = Patience::Full;
-                    continue;
-                }
-                (
-                    Err(Error::Metadata {
-                        status: Status::Full,
-                        ..
-                    }),
-                    Some(last),
-                ) => {
-                    let message =
-                        "it does not reply, and no other server has space for the allocation";
-                    return Err(self.cluster().pool(*last).label().unavailable(message));
-                }
-                (result, _) => result?,
-            };
+            let is_full = matches!(
+                result,
+                Err(Error::Metadata {
+                    status: Status::Full,
+                    ..
+                })
+            );
+            if is_full && patience == Patience::Short && !slow.is_empty() {
+                spec.avoid.retain(|server| !slow.contains(server));
+                patience = Patience::Full;
+                continue;
+            }
+            if is_full && let Some(&last) = spec.avoid.last() {
+                let message = "it does not reply, and no other server has space for the allocation";
+                return Err(self.cluster().pool(last).label().unavailable(message));
+            }
+            let mut allocation = result?;
             let Err((server, error)) = self.cluster().await_memory(&mut allocation, patience)
             else {
                 return Ok(allocation);
             };
             let error = self.take_back(&allocation, server, error)?;
-            slow.extend(matches!(error, Error::Timeout(_)).then_some(server));
+            if matches!(error, Error::Timeout(_)) {
+                slow.push(server);
+            }
             match error {
                 Error::Unavailable(_) | Error::Timeout(_) if !spec.avoid.contains(&server) => {
                     spec.avoid.push(server)
@@ -246,7 +240,10 @@ impl Session {
         generation: Option<u64>,
     ) -> Result<Allocation, Error> {
         let old = self.cluster().peek_allocation_at(addr)?;
-        if let Some(old) = old.filter(|old| is_meant(old, addr, generation) && is_immutable(old)) {
+        if let Some(old) = old
+            && is_meant(&old, addr, generation)
+            && is_immutable(&old)
+        {
             return Err(immutable(&old));
         }
         match self.allocation_command(Command::Resize {
@@ -303,12 +300,9 @@ impl Session {
             .allocation_at(addr)?
             .filter(|old| is_meant(old, addr, generation))
             .ok_or_else(missing)?;
-        cluster.open_allocation(&old)?.copy_into(
-            0,
-            &cluster.open_allocation(new)?,
-            0,
-            old.size.min(new.size),
-        )?;
+        let source = cluster.open_allocation(&old)?;
+        let target = cluster.open_allocation(new)?;
+        source.copy_into(0, &target, 0, old.size.min(new.size))?;
         let replaced = self.allocation_command(Command::Replace {
             from: addr,
             to: new.addr,
@@ -333,12 +327,13 @@ impl Cluster {
 
     /// Like [`Cluster::await_memory`], after a command that has already changed the allocation.
     pub(super) fn await_ready(&self, mut allocation: Allocation) -> Result<Allocation, Error> {
-        self.await_memory(&mut allocation, Patience::Full)
-            .map_err(|(server, error)| {
-                self.listed_pool(server)
-                    .map_or(error.clone(), |pool| pool.label().partly_done(error))
-            })?;
-        Ok(allocation)
+        let Err((server, error)) = self.await_memory(&mut allocation, Patience::Full) else {
+            return Ok(allocation);
+        };
+        match self.listed_pool(server) {
+            Ok(pool) => Err(pool.label().partly_done(error)),
+            Err(_) => Err(error),
+        }
     }
 
     /// Waits until every server of an allocation has made its memory ready, and notes that in the
@@ -368,10 +363,10 @@ impl Cluster {
     /// Waits until a range of a handle is ready. The other servers of its allocation may be down.
     #[cold]
     pub(crate) fn await_range(&self, handle: &Handle, range: Located<'_>) -> Result<(), Error> {
-        for part in range
-            .pieces(self.k())
-            .filter(|part| !handle.is_ready_on(part.server))
-        {
+        for part in range.pieces(self.k()) {
+            if handle.is_ready_on(part.server) {
+                continue;
+            }
             self.await_server(handle.allocation(), part.server, Patience::Full)?;
             self.confirm_zeroing(handle.allocation())?;
             handle.set_ready_on(part.server);
@@ -387,10 +382,11 @@ impl Cluster {
         let Allocation {
             addr, generation, ..
         } = *allocation;
-        if self.replicas() == 1
-            || self
-                .peek_allocation_at(addr)?
-                .is_some_and(|found| found.generation == generation)
+        if self.replicas() == 1 {
+            return Ok(());
+        }
+        if let Some(found) = self.peek_allocation_at(addr)?
+            && found.generation == generation
         {
             return Ok(());
         }
@@ -503,15 +499,16 @@ impl Cluster {
             index,
             home: Some(home),
         };
-        let mut others = self
-            .replicas_to_try(home)
-            .into_iter()
-            .flatten()
-            .filter(|server| *server != home);
-        others.any(|server| {
-            self.await_applied(server, request.clone(), SERVER_TIMEOUT + zeroing)
-                .is_ok()
-        })
+        let Ok(replicas) = self.replicas_to_try(home) else {
+            return false;
+        };
+        let timeout = SERVER_TIMEOUT + zeroing;
+        for server in replicas {
+            if server != home && self.await_applied(server, request.clone(), timeout).is_ok() {
+                return true;
+            }
+        }
+        false
     }
 
     /// Waits until a server has applied a log entry to its memory.

@@ -73,14 +73,12 @@ impl Cluster {
     }
 
     /// Checks that an allocation is still the same, without a reference to it.
-    pub(crate) fn check_referent(
-        &self,
-        referent @ Referent {
+    pub(crate) fn check_referent(&self, referent: Referent) -> Result<(), Error> {
+        let Referent {
             addr,
             generation,
             size,
-        }: Referent,
-    ) -> Result<(), Error> {
+        } = referent;
         match self.allocation_at(addr)? {
             Some(present)
                 if (present.addr, present.generation) == (addr, generation)
@@ -99,13 +97,14 @@ impl Cluster {
             .lock()
             .as_ref()
             .and_then(upgrade);
-        match known.map(|session| reference.take_in(session)) {
-            None
-            | Some(Err(Error::Metadata {
-                status: Status::NoSession,
-                ..
-            })) => {}
-            Some(taken) => return taken,
+        if let Some(session) = known {
+            match reference.take_in(session) {
+                Err(Error::Metadata {
+                    status: Status::NoSession,
+                    ..
+                }) => {}
+                taken => return taken,
+            }
         }
         let opened = Arc::new(self.open_reference_session()?);
         reference.take_in(self.share(opened))
@@ -133,12 +132,10 @@ impl Cluster {
     fn share(&self, opened: Arc<ReferenceSession>) -> Arc<ReferenceSession> {
         let mut shared = self.metadata_pool().reference_session.lock();
         let first = shared.as_ref().and_then(upgrade);
-        let chosen = Arc::clone(
-            first
-                .as_ref()
-                .filter(|first| !first.session.is_lost())
-                .unwrap_or(&opened),
-        );
+        let chosen = match &first {
+            Some(first) if !first.session.is_lost() => Arc::clone(first),
+            _ => Arc::clone(&opened),
+        };
         *shared = Some(Arc::downgrade(&chosen) as _);
         // The drop of a session is a command.
         drop(shared);
@@ -206,14 +203,12 @@ impl Reference {
     /// Whether the session may have expired, and the servers have not yet said what became of the
     /// allocation.
     pub(crate) fn is_doubtful(&self) -> bool {
-        let is_doubtful = |shared: &Arc<ReferenceSession>| !shared.session.is_confirmed();
-        self.process == process_number()
-            && self
-                .taken
-                .lock()
-                .as_ref()
-                .and_then(|taken| taken.session.as_ref())
-                .is_some_and(is_doubtful)
+        if self.process != process_number() {
+            return false;
+        }
+        let taken = self.taken.lock();
+        let shared = taken.as_ref().and_then(|taken| taken.session.as_ref());
+        shared.is_some_and(|shared| !shared.session.is_confirmed())
     }
 
     fn take_in(self: &Arc<Reference>, session: Arc<ReferenceSession>) -> Result<(), Error> {
@@ -246,7 +241,9 @@ impl Reference {
 impl Drop for TakenReference {
     fn drop(&mut self) {
         // The last reference ends with the session.
-        if let Some(Err(shared)) = self.session.take().map(Arc::try_unwrap) {
+        if let Some(session) = self.session.take()
+            && let Err(shared) = Arc::try_unwrap(session)
+        {
             shared.session.unretain(self.number);
         }
     }

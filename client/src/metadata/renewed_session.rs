@@ -67,9 +67,10 @@ impl RenewedSession {
     /// after its last use.
     pub fn close(&self) -> Result<(), Error> {
         let session = self.lock().take();
-        session
-            .and_then(Arc::into_inner)
-            .map_or(Ok(()), Session::close)
+        match session.and_then(Arc::into_inner) {
+            Some(session) => session.close(),
+            None => Ok(()),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Arc<Session>>> {

@@ -77,7 +77,8 @@ impl AllocationRestore {
     /// log.
     pub fn commit(mut self) -> Result<u64, Error> {
         let index = self.send(true, Vec::new())?;
-        self.await_all(index, Duration::ZERO).map(|()| index)
+        self.await_all(index, Duration::ZERO)?;
+        Ok(index)
     }
 
     /// Makes new fencing tokens and generations greater than all that were ever issued for this
@@ -104,9 +105,10 @@ impl AllocationRestore {
 
     fn await_all(&self, index: u64, zeroing: Duration) -> Result<(), Error> {
         let cluster = self.session.cluster();
-        (0..cluster.space().n()).try_for_each(|server| {
-            cluster.await_revocations(server, index, cluster.pool(server).timeout() + zeroing)
-        })
+        for server in 0..cluster.space().n() {
+            cluster.await_revocations(server, index, cluster.pool(server).timeout() + zeroing)?;
+        }
+        Ok(())
     }
 }
 

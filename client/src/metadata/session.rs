@@ -114,24 +114,21 @@ impl CommandNumbers {
 
     /// Returns a new number. `None` if the servers would store no more replies.
     fn next(&mut self, may_wait: bool) -> Option<u64> {
-        let number = if may_wait {
-            FIRST_WAIT + self.last_wait
-        } else {
-            self.last + 1
-        };
         if may_wait {
             if self.waiting == limits::MAX_WAITING {
                 return None;
             }
+            let number = FIRST_WAIT + self.last_wait;
             self.last_wait += 1;
             self.waiting += 1;
-        } else {
-            if number - self.acked_up_to() > limits::MAX_IN_FLIGHT as u64 {
-                return None;
-            }
-            self.last = number;
-            self.open.insert(number);
+            return Some(number);
         }
+        let number = self.last + 1;
+        if number - self.acked_up_to() > limits::MAX_IN_FLIGHT as u64 {
+            return None;
+        }
+        self.last = number;
+        self.open.insert(number);
         Some(number)
     }
 
@@ -263,7 +260,11 @@ impl Cluster {
     pub(crate) fn close_session_of_ended(&self, session: Uuid) {
         let deadline = Instant::now() + self.pool(0).timeout();
         if let Err(error) = send_command(self, &CommandRequest::closing(session), deadline) {
-            tracing::debug!(%session, %error, "the session of an ended program has ended already, or will expire");
+            tracing::debug!(
+                %session,
+                %error,
+                "cannot close the session of an exited program: it is closed already or will expire"
+            );
         }
     }
 }
@@ -693,7 +694,7 @@ impl SessionInner {
             .as_ref()
             .is_err_and(|error| error.outcome() == Outcome::Unknown)
         {
-            let doubtful = match request.command {
+            let cleanup = match request.command {
                 Command::Acquire { name, .. } | Command::Arrive { name, .. } => {
                     Some(Command::Unlock {
                         name,
@@ -701,15 +702,17 @@ impl SessionInner {
                     })
                 }
                 Command::Retain { .. } => Some(Command::Unretain { taken_by: number }),
-                ending @ (Command::Unlock { .. } | Command::Unretain { .. }) => Some(ending),
+                release @ (Command::Unlock { .. } | Command::Unretain { .. }) => Some(release),
                 _ => None,
             };
-            numbers.doubtful.extend(doubtful);
+            if let Some(cleanup) = cleanup {
+                numbers.doubtful.push_back(cleanup);
+            }
         }
-        let is_doubtful = !numbers.doubtful.is_empty();
+        let needs_cleanup = !numbers.doubtful.is_empty();
         drop(numbers);
         self.replied.notify_all();
-        if is_doubtful {
+        if needs_cleanup {
             self.wake.notify_all();
         }
         result.map(|reply| (number, reply))
@@ -778,10 +781,10 @@ impl SessionInner {
         };
         let result = send_encoded(&self.cluster, &request.command, encode, deadline);
         match result {
-            Ok(_) => drop(
-                self.alive_until_ms
-                    .fetch_max((sent + self.ttl).as_millis() as u64, Ordering::Relaxed),
-            ),
+            Ok(_) => {
+                let expiry_ms = (sent + self.ttl).as_millis() as u64;
+                self.alive_until_ms.fetch_max(expiry_ms, Ordering::Relaxed);
+            }
             // This may be about the other session. If not, the next heartbeat gets the same reply.
             Err(Error::Metadata {
                 status: Status::NoSession,
@@ -934,9 +937,10 @@ impl Lock {
     }
 
     fn release(&mut self) -> Result<(), Error> {
-        if !std::mem::take(&mut self.is_held) {
+        if !self.is_held {
             return Ok(());
         }
+        self.is_held = false;
         let unlock = Command::Unlock {
             name: self.name.clone(),
             taken_by: self.number,

@@ -116,16 +116,19 @@ impl Cluster {
 /// Rejects ranges that do not consist of whole, aligned elements.
 fn check_elements(
     element: ElementType,
-    mut ranges: impl Iterator<Item = (u64, usize)>,
+    ranges: impl Iterator<Item = (u64, usize)>,
 ) -> Result<(), Error> {
     let size = element.size();
-    match ranges.find(|(addr, len)| (addr | *len as u64) & (size - 1) != 0) {
-        None => Ok(()),
-        Some((addr, _)) if !addr.is_multiple_of(size) => {
-            Err(Error::Unaligned { addr, align: size })
+    let mask = size - 1;
+    for (addr, len) in ranges {
+        if addr & mask != 0 {
+            return Err(Error::Unaligned { addr, align: size });
         }
-        Some((_, len)) => Err(Error::Usage(format!(
-            "{len} bytes end within an element of type {element}: use a multiple of {size}"
-        ))),
+        if len as u64 & mask != 0 {
+            return Err(Error::Usage(format!(
+                "{len} bytes end within an element of type {element}: use a multiple of {size}"
+            )));
+        }
     }
+    Ok(())
 }

@@ -50,25 +50,19 @@ impl Cluster {
         new: u128,
     ) -> Result<Exchanged16, Error> {
         let ServerRange { server, addr, .. } = self.locate_atomic(addr, 16)?;
-        self.call(
-            server,
-            OutgoingRequest::new(
-                0,
-                Request::Cas16 {
-                    addr,
-                    expected,
-                    new,
-                },
-            ),
-            |body| {
-                let reply =
-                    Cas16Reply::parse(body).map_err(|error| self.malformed_reply(server, error))?;
-                Ok(Exchanged16 {
-                    swapped: reply.applied,
-                    previous: reply.previous,
-                })
-            },
-        )
+        let request = Request::Cas16 {
+            addr,
+            expected,
+            new,
+        };
+        self.call(server, OutgoingRequest::new(0, request), |body| {
+            let reply =
+                Cas16Reply::parse(body).map_err(|error| self.malformed_reply(server, error))?;
+            Ok(Exchanged16 {
+                swapped: reply.applied,
+                previous: reply.previous,
+            })
+        })
     }
 
     /// Adds `delta`, wrapping around at 2^64. Returns the previous value.

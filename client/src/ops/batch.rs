@@ -264,9 +264,9 @@ impl<'a> Batch<'a> {
             return progress.fail_all(&error);
         }
         send(cluster, reconnect_epoch, &frames, &mut progress);
-        frames
-            .iter()
-            .for_each(|frame| frame.confirm_handles(&handles, &progress));
+        for frame in &frames {
+            frame.confirm_handles(&handles, &progress);
+        }
         progress.finish(cluster)
     }
 
@@ -313,14 +313,17 @@ impl<'a> Batch<'a> {
 
     /// Adds an item whose parts are put into frames by `push`, which returns the frame.
     #[inline(always)]
-    fn add_parts(
+    fn add_parts<P>(
         &mut self,
         (addr, len): (u64, u64),
         outcome: BatchOutcome,
         buffer: &'a mut [u8],
         max_len: u64,
-        push: impl for<'f> Fn(&'f mut Frames<'a>, usize, u64, ServerRange) -> &'f mut BatchFrame<'a>,
-    ) -> &mut Self {
+        push: P,
+    ) -> &mut Self
+    where
+        P: for<'f> Fn(&'f mut Frames<'a>, usize, u64, ServerRange) -> &'f mut BatchFrame<'a>,
+    {
         match self.handles.locate(addr, len) {
             Ok(range) => {
                 let item = self.progress.add(outcome, len, buffer);
@@ -393,16 +396,18 @@ fn send(
     let mut pipelines = Vec::new();
     let mut shares = Vec::new();
     for share in frames.chunk_by(|a, b| a.server() == b.server()) {
-        match cluster.note_result(
-            reconnect_epoch,
-            cluster.checkout(share[0].server(), reconnect_epoch),
-        ) {
+        let connection = cluster.checkout(share[0].server(), reconnect_epoch);
+        match cluster.note_result(reconnect_epoch, connection) {
             Ok(connection) => {
                 let requests = share.iter().zip(0..).map(|(frame, tag)| frame.request(tag));
                 pipelines.push(Pipeline::new(connection, requests));
                 shares.push(share);
             }
-            Err(error) => share.iter().for_each(|frame| frame.fail(progress, &error)),
+            Err(error) => {
+                for frame in share {
+                    frame.fail(progress, &error);
+                }
+            }
         }
     }
     run_pipelines(
@@ -415,12 +420,10 @@ fn send(
     );
     cluster.note_failures(reconnect_epoch, &pipelines);
     for (pipeline, share) in pipelines.iter().zip(shares) {
-        for (frame, index) in share
-            .iter()
-            .zip(0..)
-            .filter(|(frame, _)| !frame.has_reply())
-        {
-            frame.fail(progress, &pipeline.failure_of(index, frame.modifies()));
+        for (frame, index) in share.iter().zip(0..) {
+            if !frame.has_reply() {
+                frame.fail(progress, &pipeline.failure_of(index, frame.modifies()));
+            }
         }
     }
 }
@@ -479,18 +482,17 @@ fn send_to_replicas(
     for &RetryPart { index, status } in &retries {
         // An item with an expired id gets a new one, unless an earlier replica may have executed
         // the item.
-        let retry_id = whole
-            .retry_id
-            .filter(|_| status != Status::RetryExpired || may_be_done);
+        let needs_new_id = status == Status::RetryExpired && !may_be_done;
+        let retry_id = if needs_new_id { None } else { whole.retry_id };
         let mut reply = Vec::new();
         let mut request = frame.request_of_part(index, retry_id);
         let may_be_done = may_be_done || status == Status::Unknown;
         let blocker = if has_timed_out {
             Some("no majority of the replicas replied in time for an earlier item of the batch")
+        } else if frame.is_overtaken(index, &retries) {
+            Some("a later item of the batch has written these bytes first")
         } else {
-            frame
-                .is_overtaken(index, &retries)
-                .then_some("a later item of the batch has written these bytes first")
+            None
         };
         if let Some(blocker) = blocker {
             let error = label.unavailable(blocker);

@@ -44,16 +44,13 @@ impl Cluster {
             }
             for step in copy_steps(self.k(), self.max_change_len(), addresses) {
                 let at = at + (step.from - addresses.from);
-                source
-                    .copy_step(from + at, &target, to + at, step)
-                    .map_err(|error| match is_partly_done {
-                        true => target
-                            .pool(target.home_server(to + at))
-                            .label()
-                            .partly_done(error),
-                        false => error,
-                    })?;
-                is_partly_done = true;
+                match source.copy_step(from + at, &target, to + at, step) {
+                    Ok(()) => is_partly_done = true,
+                    Err(error) if is_partly_done => {
+                        return Err(target.partly_done_at(to + at, error));
+                    }
+                    Err(error) => return Err(error),
+                }
             }
         }
         Ok(())
@@ -165,6 +162,9 @@ fn copy_steps(
     let backward = to > from && to - from < len;
     let mut left = if from == to { 0 } else { len };
     std::iter::from_fn(move || {
+        if left == 0 {
+            return None;
+        }
         let done = len - left;
         let to_server_end = |addr: u64| {
             if backward {
@@ -173,14 +173,12 @@ fn copy_steps(
                 k - (addr + done) % k
             }
         };
-        let same_server = |a: u64, b: u64| a / k == b / k;
-        if left == 0 {
-            return None;
-        }
+
         let available = left.min(to_server_end(from)).min(to_server_end(to));
         let offset_of = |step: u64| if backward { left - step } else { done };
         let offset = offset_of(available);
-        let max_step = if same_server(from + offset, to + offset) {
+        let is_on_one_server = (from + offset) / k == (to + offset) / k;
+        let max_step = if is_on_one_server {
             max_len
         } else {
             MAX_BUFFERED
@@ -205,11 +203,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn steps_move_like_memmove(k in 1u64..40, from in 0u64..200, to in 0u64..200, len in 0u64..200) {
+        fn steps_move_like_memmove(
+            k in 1u64..40,
+            from in 0u64..200,
+            to in 0u64..200,
+            len in 0u64..200,
+        ) {
             let mut memory: Vec<u16> = (0..400).collect();
             let mut expected = memory.clone();
             expected.copy_within(from as usize..(from + len) as usize, to as usize);
-            for CopyStep { from, to, len } in copy_steps(k, limits::MAX_SPAN, CopyStep { from, to, len }) {
+            let whole = CopyStep { from, to, len };
+            for CopyStep { from, to, len } in copy_steps(k, limits::MAX_SPAN, whole) {
                 prop_assert!(len > 0);
                 prop_assert_eq!(from / k, (from + len - 1) / k);
                 prop_assert_eq!(to / k, (to + len - 1) / k);

@@ -82,10 +82,10 @@ impl Plan {
     /// The frames of READV or WRITEV for all servers that have parts, in rising order of servers.
     pub(crate) fn shares(&self) -> Vec<Share<'_>> {
         let mut shares = Vec::new();
-        for (server, parts) in (0..)
-            .zip(&self.parts)
-            .filter(|(_, parts)| !parts.is_empty())
-        {
+        for (server, parts) in (0..).zip(&self.parts) {
+            if parts.is_empty() {
+                continue;
+            }
             let mut rest = &parts[..];
             let mut frames = Vec::new();
             while !rest.is_empty() {
@@ -127,7 +127,10 @@ impl<'p> Frame<'p> {
         let mut blocks = 0;
         let mut last_block = None;
         for (count, part) in (1..=max_ranges).zip(*parts) {
-            blocks += usize::from(last_block.replace(part.block()) != Some(part.block()));
+            if last_block != Some(part.block()) {
+                last_block = Some(part.block());
+                blocks += 1;
+            }
             let longer = Frame {
                 parts: &parts[..count],
                 total: frame.total + part.len,

@@ -25,7 +25,10 @@ impl Cluster {
             None if buffer.is_empty() => Ok(()),
             None => self.read_parts(range, buffer, reconnect_epoch),
         };
-        read.inspect_err(|_| self.discard_read(buffer))
+        if read.is_err() {
+            self.discard_read(buffer);
+        }
+        read
     }
 
     /// Zeroes the buffer of a read through a handle that has failed. It may have bytes of the
@@ -81,11 +84,8 @@ impl Cluster {
     ) -> Result<Vec<(u64, ServerRange)>, Error> {
         let mut missing = Vec::new();
         for (at, part) in range.placed_pieces(MAX_PART) {
-            if !self.read_segment(
-                part.server,
-                part.addr,
-                &mut buffer[at as usize..][..part.len as usize],
-            )? {
+            let target = &mut buffer[at as usize..][..part.len as usize];
+            if !self.read_segment(part.server, part.addr, target)? {
                 missing.push((at, part));
             }
         }
@@ -104,9 +104,8 @@ impl Cluster {
         let Some(ended) = self.copy_from_segment(server, addr, buffer) else {
             return Ok(false);
         };
-        if let Some(handle) = self
-            .handle()
-            .filter(|handle| !handle.is_confirmed(server, ended))
+        if let Some(handle) = self.handle()
+            && !handle.is_confirmed(server, ended)
         {
             self.confirm_read(handle, server, addr, ended)?;
         }

@@ -102,14 +102,11 @@ impl Cluster {
             return counters.call(counter.server, request, |body| result_of_batch(body, label))?;
         }
         write(&cluster)?;
-        let added = counters.fetch_add(signal.addr, 1).map(drop);
-        added.map_err(|error| {
-            if data.is_empty() {
-                error
-            } else {
-                label.partly_done(error)
-            }
-        })
+        match counters.fetch_add(signal.addr, 1) {
+            Ok(_) => Ok(()),
+            Err(error) if data.is_empty() => Err(error),
+            Err(error) => Err(label.partly_done(error)),
+        }
     }
 
     /// Whether one batch can have ordered requests of both handles.

@@ -118,13 +118,11 @@ impl Cluster {
             Ok::<(), Error>(())
         })?;
         write_result?;
-        read_result.map(|()| read).map_err(|error| {
-            if written > 0 {
-                self.partly_done_at(addr, error)
-            } else {
-                error
-            }
-        })
+        match read_result {
+            Ok(()) => Ok(read),
+            Err(error) if written > 0 => Err(self.partly_done_at(addr, error)),
+            Err(error) => Err(error),
+        }
     }
 
     /// Copies the `len` bytes from `addr` on to `writer`, and returns `len`.
@@ -248,9 +246,10 @@ impl Chunks {
             .len()
             .min(self.ahead_at.saturating_add(self.chunk_len as usize));
         // A single chunk is returned without a copy.
-        let chunk = match (self.ahead_at, end == self.ahead.len()) {
-            (0, true) => std::mem::take(&mut self.ahead),
-            (at, _) => self.ahead[at..end].to_vec(),
+        let chunk = if self.ahead_at == 0 && end == self.ahead.len() {
+            std::mem::take(&mut self.ahead)
+        } else {
+            self.ahead[self.ahead_at..end].to_vec()
         };
         self.ahead_at = if self.ahead.is_empty() { 0 } else { end };
         self.cluster.reconnect_epoch()?;

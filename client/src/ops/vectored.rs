@@ -124,19 +124,17 @@ impl Cluster {
         let mut plan = Plan::default();
         for (addr, buffer, bytes) in ranges {
             let mut at = bytes.start;
-            for ServerRange { server, addr, len } in
-                self.locate(addr, bytes.len() as u64)?.pieces(MAX_PART)
-            {
-                plan.push(
-                    server,
-                    Part {
-                        addr,
-                        len: len as usize,
-                        buffer,
-                        at,
-                    },
-                );
-                at += len as usize;
+            let range = self.locate(addr, bytes.len() as u64)?;
+            for ServerRange { server, addr, len } in range.pieces(MAX_PART) {
+                let len = len as usize;
+                let part = Part {
+                    addr,
+                    len,
+                    buffer,
+                    at,
+                };
+                plan.push(server, part);
+                at += len;
             }
         }
         Ok(plan)
@@ -148,11 +146,12 @@ impl Cluster {
             .read_from_segments(&mut plan, buffers)
             .and_then(|()| self.read_from_servers(plan, buffers))
             .and_then(|()| self.check_epoch(reconnect_epoch));
-        read.inspect_err(|_| {
-            buffers
-                .iter_mut()
-                .for_each(|(_, buffer)| self.discard_read(buffer))
-        })
+        if read.is_err() {
+            for (_, buffer) in buffers {
+                self.discard_read(buffer);
+            }
+        }
+        read
     }
 
     /// Reads the parts that segments on this machine hold, and removes them from the plan.
@@ -166,11 +165,8 @@ impl Cluster {
                 continue;
             }
             for part in std::mem::take(parts) {
-                if !self.read_segment(
-                    server,
-                    part.addr,
-                    &mut buffers[part.buffer].1[part.bytes()],
-                )? {
+                let target = &mut buffers[part.buffer].1[part.bytes()];
+                if !self.read_segment(server, part.addr, target)? {
                     parts.push(part);
                 }
             }
@@ -218,7 +214,8 @@ impl Cluster {
         self.check_mutable()?;
         let frames = plan.shares();
         let needs_rounds = |share: &Share<'_>| {
-            has_scattered_frame(share) || share.1.len() > 1 && has_overlap(&share.1)
+            let (_, frames) = share;
+            has_scattered_frame(share) || (frames.len() > 1 && has_overlap(frames))
         };
         if self.replicas() == 1 || !frames.iter().any(needs_rounds) {
             return self.write_frames(&frames, buffers);

@@ -78,10 +78,12 @@ impl Cluster {
                 match cluster.read_word(addr) {
                     Ok(value) if until.is_met_by(value) || left().is_zero() => return Ok(value),
                     Ok(_) => down_since = None,
-                    Err(Error::Unavailable(_) | Error::Busy(_))
-                        if !left().is_zero()
-                            && down_since.get_or_insert_with(Instant::now).elapsed()
-                                < pool.timeout() => {}
+                    Err(error @ (Error::Unavailable(_) | Error::Busy(_))) => {
+                        let since = *down_since.get_or_insert_with(Instant::now);
+                        if left().is_zero() || since.elapsed() >= pool.timeout() {
+                            return Err(error);
+                        }
+                    }
                     Err(error) => return Err(error),
                 }
             }
@@ -90,9 +92,16 @@ impl Cluster {
             }
             match cluster.sleep_at_server(place, until, left()) {
                 Ok(value) if until.is_met_by(value) || left().is_zero() => return Ok(value),
-                Ok(_) => (must_read, has_failed, down_since) = (false, false, None),
+                Ok(_) => {
+                    must_read = false;
+                    has_failed = false;
+                    down_since = None;
+                }
                 Err(cancelled @ Error::Cancelled(_)) => return Err(cancelled),
-                Err(_) => (must_read, has_failed) = (true, true),
+                Err(_) => {
+                    must_read = true;
+                    has_failed = true;
+                }
             }
             cluster.cancellation().check()?;
         }

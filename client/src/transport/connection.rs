@@ -75,12 +75,12 @@ pub(crate) struct RequestPrefix {
 impl RequestPrefix {
     pub(crate) fn new(fence: Option<Fence>, generation: Option<Generation>) -> RequestPrefix {
         let mut prefix = RequestPrefix::default();
-        fence
-            .into_iter()
-            .for_each(|fence| prefix.push(flags::FENCED, &fence.emit()));
-        generation
-            .into_iter()
-            .for_each(|generation| prefix.push(flags::OWNED, &generation.emit()));
+        if let Some(fence) = fence {
+            prefix.push(flags::FENCED, &fence.emit());
+        }
+        if let Some(generation) = generation {
+            prefix.push(flags::OWNED, &generation.emit());
+        }
         prefix
     }
 
@@ -226,9 +226,8 @@ impl SessionConnection {
             };
             // Flushed at once, so that the server copies these bytes while this thread stages the
             // next ones.
-            return self
-                .send_frame(id, &OutgoingRequest::new(request.tag, staged))
-                .and_then(|()| self.flush());
+            self.send_frame(id, &OutgoingRequest::new(request.tag, staged))?;
+            return self.flush();
         }
         self.send_frame(id, request)
     }
@@ -249,7 +248,9 @@ impl SessionConnection {
             return Ok(None);
         };
         let at = buffer.find_space(addr, data.len());
-        at.into_iter().for_each(|at| buffer.put(id, at, data));
+        if let Some(at) = at {
+            buffer.put(id, at, data);
+        }
         Ok(at)
     }
 
@@ -307,10 +308,10 @@ impl SessionConnection {
             RequestPrefix::default()
         };
         header.flags |= own.flags;
-        let retry_id = request
-            .retry_id
-            .filter(|_| request.kind.is_data())
-            .map(RetryId::emit);
+        let retry_id = match request.retry_id {
+            Some(retry_id) if request.kind.is_data() => Some(RetryId::emit(retry_id)),
+            _ => None,
+        };
         if retry_id.is_some() {
             header.flags |= if request.is_repeated {
                 flags::RETRY_ID | flags::REPEATED
@@ -408,7 +409,8 @@ impl SessionConnection {
         let is_error = header.kind == Kind::Error as u8;
         let is_staged = kind == Kind::Write && header.kind == Kind::WriteStaged as u8;
         let is_of_kind = is_staged || header.kind == kind as u8;
-        if !is_error && (header.request_id != id || !is_of_kind || header.has_more()) {
+        let is_expected = header.request_id == id && is_of_kind && !header.has_more();
+        if !is_error && !is_expected {
             self.broken = true;
             return Err(CallError::BadReply(format!(
                 "expected {kind} {id}, got {header}"
@@ -425,8 +427,8 @@ impl SessionConnection {
             status => {
                 self.is_moved |= status == Status::Moved;
                 let mut body = self.socket.body(&received);
-                if let (Status::RetryExpired, Some((clock, rest))) =
-                    (status, body.split_first_chunk())
+                if status == Status::RetryExpired
+                    && let Some((clock, rest)) = body.split_first_chunk()
                 {
                     self.block_clock = self.block_clock.max(u64::from_le_bytes(*clock));
                     body = rest;

@@ -34,7 +34,7 @@ impl Connector {
             replicas,
             ..
         } = &self.options;
-        let features = wanted | features::CLUSTER_ID | replicas << features::REPLICAS_SHIFT;
+        let features = wanted | features::CLUSTER_ID | (replicas << features::REPLICAS_SHIFT);
         Hello {
             features,
             ..Hello::new(cluster, *role, server, space.k())
@@ -54,17 +54,17 @@ impl Connector {
     ) -> Result<Connection, ConnectError> {
         let used = self.credentials.current();
         let connected = self.open_with(&used, address, hello, timeout);
-        if matches!(
+        let is_denied = matches!(
             connected,
             Err(ConnectError::Rejected {
                 status: Status::Denied,
                 ..
             })
-        ) && let Some(new) = ClientCredentials::read_changed(&self.options, &used)
-        {
-            return self
-                .open_with(&new, address, hello, timeout)
-                .inspect(|_| self.credentials.replace(new));
+        );
+        if is_denied && let Some(new) = ClientCredentials::read_changed(&self.options, &used) {
+            let connection = self.open_with(&new, address, hello, timeout)?;
+            self.credentials.replace(new);
+            return Ok(connection);
         }
         connected
     }
@@ -80,9 +80,11 @@ impl Connector {
         let server = hello.server;
         // The segment and the Unix socket of a server have the name of its cluster.
         let has_name = !hello.cluster.is_empty();
-        let owner = has_name
-            .then(|| segment_owner(&hello.cluster, server))
-            .flatten();
+        let owner = if has_name {
+            segment_owner(&hello.cluster, server)
+        } else {
+            None
+        };
         let server_users: Vec<u32> = options.server_user.into_iter().chain(owner).collect();
         let dialer = Dialer {
             hello: Hello {

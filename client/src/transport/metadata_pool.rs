@@ -48,10 +48,9 @@ impl Default for MetadataPool {
 impl MetadataPool {
     /// After a fork, closes this process's copies of the idle connections.
     pub(crate) fn close_copies(&self) {
-        self.idle
-            .try_lock()
-            .into_iter()
-            .for_each(|mut idle| idle.clear());
+        if let Some(mut idle) = self.idle.try_lock() {
+            idle.clear();
+        }
     }
 
     /// Takes an idle connection to `server`, if there is one. Discards a stale one.
@@ -155,12 +154,10 @@ impl SingleFlight {
         // A cancelled request says nothing about the server, so another waiter repeats it.
         let is_for_all = !matches!(result, Err(Error::Cancelled(_)));
         // Waiters that have a result belong to the previous request and have not woken up yet.
-        for waiter in queue
-            .waiting
-            .values_mut()
-            .filter(|waiter| is_for_all && waiter.result.is_none() && waiter.index <= latest)
-        {
-            waiter.result = Some(result.clone());
+        for waiter in queue.waiting.values_mut() {
+            if is_for_all && waiter.result.is_none() && waiter.index <= latest {
+                waiter.result = Some(result.clone());
+            }
         }
         drop(queue);
         self.request_ended.notify_all();
@@ -170,8 +167,9 @@ impl SingleFlight {
 
 impl WaitQueue {
     fn take_result(&mut self, ticket: u64) -> Option<Result<(), Error>> {
-        self.waiting.get(&ticket)?.result.as_ref()?;
-        self.waiting.remove(&ticket)?.result
+        let result = self.waiting.get_mut(&ticket)?.result.take()?;
+        self.waiting.remove(&ticket);
+        Some(result)
     }
 }
 

@@ -197,8 +197,13 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         if self.is_abandoned {
             return None;
         }
-        let new = self.next.as_ref().filter(|_| self.moved.is_empty());
-        self.to_resend.front().map(|entry| &entry.request).or(new)
+        if let Some(entry) = self.to_resend.front() {
+            return Some(&entry.request);
+        }
+        if !self.moved.is_empty() {
+            return None;
+        }
+        self.next.as_ref()
     }
 
     fn take_next_to_send(&mut self) -> Option<InFlight<'a>> {
@@ -221,21 +226,17 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
 
     /// Sends requests until the window is full or [`MAX_TURN`] is reached.
     pub(crate) fn send_turn(&mut self) {
-        if self.send_error.is_some()
-            || self
-                .paused_above
-                .is_some_and(|max| self.in_flight.len() > max)
-        {
+        let is_paused = self
+            .paused_above
+            .is_some_and(|max| self.in_flight.len() > max);
+        if self.send_error.is_some() || is_paused {
             return;
         }
         self.paused_above = None;
         let mut sent = 0;
-        while let Some((request_len, reply_len)) =
-            self.next_to_send().map(OutgoingRequest::frame_lens)
-        {
-            let has_space = self
-                .next_to_send()
-                .is_some_and(|request| self.connection.has_space_for(request));
+        while let Some(request) = self.next_to_send() {
+            let (request_len, reply_len) = request.frame_lens();
+            let has_space = self.connection.has_space_for(request);
             if !self.window.admits(request_len, reply_len) || !has_space {
                 self.paused_above = Some(self.in_flight.len() / 2);
                 break;
@@ -298,11 +299,13 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     pub(crate) fn receive_one(&mut self, index: usize, sink: &mut impl ReplySink) {
         let deadline = self.deadline();
         let Some(first) = self.in_flight.front() else {
-            let moved = (!self.moved.is_empty()).then(moved_error);
-            return moved
-                .or(self.send_error.take())
-                .into_iter()
-                .for_each(|error| self.reconnect_and_resend(error));
+            let send_error = self.send_error.take();
+            if !self.moved.is_empty() {
+                self.reconnect_and_resend(moved_error());
+            } else if let Some(error) = send_error {
+                self.reconnect_and_resend(error);
+            }
+            return;
         };
         match self
             .connection
@@ -377,7 +380,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
 
     /// Handles the rejection of an accumulation, which is alone in flight. A server that has just
     /// started may accept it soon.
-    fn resend_or_fail(&mut self, error: Error) {
+    fn resend_or_fail(&mut self, mut error: Error) {
         let pool = self.pool();
         let entry = self
             .in_flight
@@ -385,19 +388,19 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             .expect("a reply belongs to a request in flight");
         self.window = SendWindow::default();
         let deadline = *self.broken_since.get_or_insert_with(Instant::now) + pool.timeout();
-        let error = match error
-            .is_passing()
-            .then(|| pause(deadline, pool.cancellation()))
-        {
-            Some(Ok(true)) => {
-                return self.to_resend.push_front(InFlight {
-                    is_sent: false,
-                    ..entry
-                });
+        if error.is_passing() {
+            match pause(deadline, pool.cancellation()) {
+                Ok(true) => {
+                    self.to_resend.push_front(InFlight {
+                        is_sent: false,
+                        ..entry
+                    });
+                    return;
+                }
+                Ok(false) => {}
+                Err(cancelled) => error = cancelled.into(),
             }
-            Some(Err(cancelled)) => cancelled.into(),
-            Some(Ok(false)) | None => error,
-        };
+        }
         // An earlier server may have finished some parts.
         self.fail(if entry.may_be_done {
             error.into_unknown(pool.label())
@@ -412,10 +415,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     /// time to receive it.
     fn deadline(&self) -> Instant {
         let mut timeout = self.pool().timeout();
-        if let Some(first) = self
-            .in_flight
-            .front()
-            .filter(|_| self.pool().is_replicated())
+        if self.pool().is_replicated()
+            && let Some(first) = self.in_flight.front()
         {
             timeout = timeout.min(replica_timeout(&first.request));
         }
@@ -472,13 +473,15 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
         let is_undone = is_leaving(&error);
         while let Some(mut entry) = self.in_flight.pop_back() {
-            entry.may_be_done |= std::mem::take(&mut entry.is_sent) && !is_undone;
+            if entry.is_sent && !is_undone {
+                entry.may_be_done = true;
+            }
+            entry.is_sent = false;
             self.to_resend.push_front(entry);
         }
-        self.moved
-            .drain(..)
-            .rev()
-            .for_each(|entry| self.to_resend.push_front(entry));
+        while let Some(entry) = self.moved.pop() {
+            self.to_resend.push_front(entry);
+        }
         if let Err(error) = self.reconnect(error) {
             self.to_resend.clear();
             // An unknown outcome replaces an earlier failure.
@@ -531,10 +534,12 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             .all(|entry| entry.request.is_resumable());
         let needs_record = is_resumable && self.connection.has_progress_record();
         let is_moved = is_moved(&error);
-        let how = match may_be_done {
-            true if !needs_record => Reopen::SameProcess,
-            false if is_moved => Reopen::NewSession,
-            _ => Reopen::SameSession,
+        let how = if may_be_done && !needs_record {
+            Reopen::SameProcess
+        } else if !may_be_done && is_moved {
+            Reopen::NewSession
+        } else {
+            Reopen::SameSession
         };
         let mut last = pool.label().no_reply(error, may_be_done, timeout);
         // Measured from the first break: a server that accepts the request and closes the

@@ -140,10 +140,10 @@ impl Pool {
 
     /// After a fork, closes this process's copies of the idle connections and unmaps the segment.
     fn close_copies(&self) {
-        drop((
-            self.thread_cache.take_all().collect::<Vec<_>>(),
-            self.segment.swap(None),
-        ));
+        for idle in self.thread_cache.take_all() {
+            drop(idle);
+        }
+        self.segment.store(None);
         if let Some(mut state) = self.state.try_lock() {
             state.idle.clear();
             state.offer = None;
@@ -284,8 +284,10 @@ impl Pool {
 
     #[inline(never)]
     fn attach_and_read(&self, addr: u64, buffer: &mut [u8]) -> Option<u64> {
-        self.attach_segment()
-            .then(|| self.read_local(addr, buffer))?
+        if !self.attach_segment() {
+            return None;
+        }
+        self.read_local(addr, buffer)
     }
 
     /// Whether reads can use a segment on this machine.
@@ -364,13 +366,15 @@ impl Pool {
         // Closed and unmapped without the lock.
         drop((offer, segment));
         self.reserved.notify_all();
-        idle.into_iter().for_each(|idle| idle.connection.close());
+        for idle in idle {
+            idle.connection.close();
+        }
         // A thread that caches an old connection after this fence sees the new epoch; see
         // `Pool::put_back`.
         fence(Ordering::SeqCst);
-        self.thread_cache
-            .take_all()
-            .for_each(|idle| self.put_in_list(idle));
+        for idle in self.thread_cache.take_all() {
+            self.put_in_list(idle);
+        }
     }
 
     /// Whether a connection outside the pool reaches the memory of the connections since the last
@@ -482,7 +486,9 @@ impl Drop for Pool {
                 "connections were lost, or counted twice"
             );
         }
-        idle.into_iter().for_each(|idle| idle.connection.close());
+        for idle in idle {
+            idle.connection.close();
+        }
     }
 }
 

@@ -67,7 +67,7 @@ impl ReconnectEpoch {
 }
 
 fn pack(epoch: u32, server: u32) -> u64 {
-    u64::from(epoch) << 32 | u64::from(server)
+    (u64::from(epoch) << 32) | u64::from(server)
 }
 
 fn unpack(word: u64) -> (u32, u32) {

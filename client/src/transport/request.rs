@@ -215,7 +215,11 @@ impl<'a> OutgoingRequest<'a> {
         match &self.body {
             RequestBody::Request(request) => request.emit(out),
             RequestBody::Bytes(bytes) => out.extend_from_slice(bytes),
-            RequestBody::Parts(parts) => parts.iter().for_each(|part| out.extend_from_slice(part)),
+            RequestBody::Parts(parts) => {
+                for part in parts.iter() {
+                    out.extend_from_slice(part);
+                }
+            }
         }
     }
 }

@@ -152,10 +152,10 @@ impl ServerList {
         address: &ServerAddress,
         welcome: &Welcome,
     ) -> Result<(), Error> {
-        let Some(checksum) = welcome
-            .address_checksum()
-            .filter(|_| !self.options().has_fixed_servers)
-        else {
+        if self.options().has_fixed_servers {
+            return Ok(());
+        }
+        let Some(checksum) = welcome.address_checksum() else {
             return Ok(());
         };
         if self.options().replicas == 1 && address.has_restarted(welcome.incarnation) {
@@ -267,13 +267,15 @@ impl ServerList {
     ) -> Result<(), NoList> {
         let mut lists = 0;
         let mut failure = None;
-        let mut groups = match self.is_bound.load(Relaxed) {
-            true => self.later_groups(order),
-            false => self.first_groups(order),
+        let mut groups = if self.is_bound.load(Relaxed) {
+            self.later_groups(order)
+        } else {
+            self.first_groups(order)
         };
         while let Some(group) = groups.next_after(lists) {
-            lists += self.adopt(self.ask_group(&group, &mut failure)?)?;
-            if lists >= ENOUGH_LISTS || lists > 0 && is_enough(&self.records()) {
+            let replies = self.ask_group(&group, &mut failure)?;
+            lists += self.adopt(replies)?;
+            if lists >= ENOUGH_LISTS || (lists > 0 && is_enough(&self.records())) {
                 break;
             }
         }
@@ -362,14 +364,10 @@ impl ServerList {
         let timeout = SEED_TIMEOUT.min(self.options().timeout / 4);
         let ask = |seed: &Seed| seed.ask(connector, &seed.hello(connector), timeout);
         let mut replies = Vec::new();
-        for (seed, result) in seeds
-            .iter()
-            .zip(ask_all(seeds, &self.options().cancellation, ask))
-        {
-            if let Some(address) = self
-                .records()
-                .listed(seed.server)
-                .filter(|at| at.as_str() == seed.address)
+        let results = ask_all(seeds, &self.options().cancellation, ask);
+        for (seed, result) in seeds.iter().zip(results) {
+            if let Some(address) = self.records().listed(seed.server)
+                && address.as_str() == seed.address
             {
                 address.record_attempt(result.is_ok());
             }
@@ -452,7 +450,7 @@ impl ServerList {
     /// Whether a server with this id may belong to the program's cluster. A server has no id before
     /// it has a log.
     fn is_own(&self, records: &Records, cluster_id: Option<u64>) -> bool {
-        cluster_id.is_none() || self.is_bound.load(Relaxed) && records.cluster_id == cluster_id
+        cluster_id.is_none() || (self.is_bound.load(Relaxed) && records.cluster_id == cluster_id)
     }
 
     fn bind(&self, cluster_id: Option<u64>) {

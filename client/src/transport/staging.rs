@@ -44,9 +44,10 @@ impl StagingBuffer {
             (at + len <= free.end).then_some(at)
         };
         let end = self.buffer.len_bytes();
-        let (Some((_, first)), Some((_, last))) = (self.used.front(), self.used.back()) else {
+        let Some((_, first)) = self.used.front() else {
             return fits(0..end);
         };
+        let (_, last) = self.used.back().expect("the queue is not empty");
         // The buffer is a ring: used ranges wrap around.
         if first.start < last.end {
             fits(last.end..end).or_else(|| fits(0..first.start))

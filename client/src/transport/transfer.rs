@@ -31,7 +31,9 @@ pub(crate) fn run_pipelines<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
     sink: &mut impl ReplySink,
 ) {
     while pipelines.iter().any(Pipeline::is_open) {
-        pipelines.iter_mut().for_each(Pipeline::send_turn);
+        for pipeline in pipelines.iter_mut() {
+            pipeline.send_turn();
+        }
         for (index, pipeline) in pipelines.iter_mut().enumerate() {
             if pipeline.must_wait() {
                 pipeline.receive_one(index, sink);
@@ -42,7 +44,9 @@ pub(crate) fn run_pipelines<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
                 .iter()
                 .any(|pipeline| pipeline.failure().is_some())
         {
-            pipelines.iter_mut().for_each(Pipeline::stop);
+            for pipeline in pipelines.iter_mut() {
+                pipeline.stop();
+            }
         }
     }
 }
@@ -92,28 +96,25 @@ pub(crate) fn run_single(
 ) -> Result<(), Error> {
     let pool = connection.pool();
     let id = connection.next_id();
-    let mut is_sent = false;
-    let received = connection
+    let sent = connection
         .send(id, &request)
-        .and_then(|()| connection.flush())
-        .and_then(|()| {
-            is_sent = true;
-            connection.receive_into(id, &request, Instant::now() + pool.timeout(), sink)
-        });
+        .and_then(|()| connection.flush());
+    let is_sent = sent.is_ok();
+    let received = sent.and_then(|()| {
+        connection.receive_into(id, &request, Instant::now() + pool.timeout(), sink)
+    });
     match received {
         Ok(None) => Ok(()),
         Ok(Some(received)) => {
-            let delivered = deliver(pool, &request, connection.body(&received), sink);
-            if delivered.is_err() {
-                connection.mark_broken();
+            let Err(error) = deliver(pool, &request, connection.body(&received), sink) else {
+                return Ok(());
+            };
+            connection.mark_broken();
+            if request.modifies {
+                Err(pool.label().unknown(error.to_string()))
+            } else {
+                Err(error)
             }
-            delivered.map_err(|error| {
-                if request.modifies {
-                    pool.label().unknown(error.to_string())
-                } else {
-                    error
-                }
-            })
         }
         Err(CallError::Rejected { status, message })
             if !connection.is_broken() && status != Status::Moved =>

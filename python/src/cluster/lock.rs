@@ -42,6 +42,9 @@ impl Lock {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .take();
-        lock.map_or(Ok(()), |lock| call(py, || lock.unlock()))
+        match lock {
+            Some(lock) => call(py, || lock.unlock()),
+            None => Ok(()),
+        }
     }
 }

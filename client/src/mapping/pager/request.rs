@@ -68,9 +68,11 @@ impl PagerRequest {
             cache_bytes,
         } = control::decode(&bytes).map_err(|_| invalid())?;
         let space = Space::new(k, servers.len() as u32).ok_or_else(invalid)?;
-        let checksum = checksum.map_or(Checksum::Auto, |is_on| {
-            if is_on { Checksum::On } else { Checksum::Off }
-        });
+        let checksum = match checksum {
+            None => Checksum::Auto,
+            Some(true) => Checksum::On,
+            Some(false) => Checksum::Off,
+        };
         // The first use of the file reports a path that leads nowhere.
         let resolve = |path: PathBuf| absolute(&path).unwrap_or(path);
         let secret_file = secret_file.map(resolve);
@@ -116,7 +118,11 @@ impl PagerRequest {
             ..
         } = options;
         let k = space.k();
-        let checksum = (checksum != Checksum::Auto).then_some(checksum == Checksum::On);
+        let checksum = match checksum {
+            Checksum::Auto => None,
+            Checksum::On => Some(true),
+            Checksum::Off => Some(false),
+        };
         let tls = tls.map(|TlsFiles { ca, cert, key }| [ca, cert, key]);
         control::encode(&EncodedRequest {
             name,

@@ -13,10 +13,10 @@ use mcomp_wire::{
 
 use super::handles::{BatchHandles, HandleIndex};
 use super::{BatchProgress, INITIAL_CAPACITY};
+use crate::Error;
 use crate::error::ServerLabel;
 use crate::transport::pipeline::is_for_other_replica;
 use crate::transport::request::{BodyParts, MAX_COPIED, OutgoingRequest, is_copied};
-use crate::{Cluster, Error};
 
 /// Frames of a batch, in the order in which they were begun.
 #[derive(Debug, Default)]
@@ -273,9 +273,9 @@ impl<'a> BatchFrame<'a> {
     ) {
         let part = self.parts.last_mut().expect("a request was added");
         part.handle = handle;
-        generation
-            .into_iter()
-            .for_each(|generation| emit_item_generation(generation, part.at, &mut self.body));
+        if let Some(generation) = generation {
+            emit_item_generation(generation, part.at, &mut self.body);
+        }
     }
 
     pub(super) fn handle_of(&self, index: usize) -> HandleIndex {
@@ -322,22 +322,25 @@ impl<'a> BatchFrame<'a> {
         handles: &BatchHandles<'_>,
         progress: &mut BatchProgress<'_>,
     ) -> bool {
-        let mut read = |cluster: &Cluster, addr, buffer: &mut [u8]| {
-            let Some(ended) = cluster.copy_from_segment(self.server, addr, buffer) else {
-                return false;
-            };
-            self.ended = cluster
-                .handle()
-                .filter(|handle| !handle.is_confirmed(self.server, ended))
-                .map(|_| ended);
-            self.ended.is_none()
-        };
-        let is_read = |part: &&ItemPart| {
+        let mut count = 0;
+        for part in &self.parts {
+            let Some(addr) = part.read_from else { break };
             let cluster = handles.get(part.handle);
-            part.read_from
-                .is_some_and(|addr| progress.read_part(part, |buffer| read(cluster, addr, buffer)))
-        };
-        let count = self.parts.iter().take_while(is_read).count();
+            let is_read = progress.read_part(part, |buffer| {
+                let Some(ended) = cluster.copy_from_segment(self.server, addr, buffer) else {
+                    return false;
+                };
+                let is_confirmed = cluster
+                    .handle()
+                    .is_none_or(|handle| handle.is_confirmed(self.server, ended));
+                self.ended = if is_confirmed { None } else { Some(ended) };
+                is_confirmed
+            });
+            if !is_read {
+                break;
+            }
+            count += 1;
+        }
         if count < self.parts.len() {
             self.remove_first(count);
             return false;
@@ -360,13 +363,15 @@ impl<'a> BatchFrame<'a> {
     /// Removes the first `count` parts, which are reads.
     fn remove_first(&mut self, count: usize) {
         let start = self.parts[count].at;
-        self.reply_len -= self
-            .parts
-            .drain(..count)
-            .map(|part| ITEM_HEADER + part.reply_len)
-            .sum::<usize>();
-        self.parts.iter_mut().for_each(|part| part.at -= start);
-        self.large.iter_mut().for_each(|(part, _)| *part -= count);
+        for part in self.parts.drain(..count) {
+            self.reply_len -= ITEM_HEADER + part.reply_len;
+        }
+        for part in &mut self.parts {
+            part.at -= start;
+        }
+        for (index, _) in &mut self.large {
+            *index -= count;
+        }
         self.body.drain(..start);
     }
 
@@ -470,18 +475,20 @@ impl<'a> BatchFrame<'a> {
     /// reverse the two. `retries` has the parts that it has not executed, in their order.
     pub(super) fn is_overtaken(&self, index: usize, retries: &[RetryPart]) -> bool {
         let written = |index: usize| self.part(index).access().writes.iter();
-        let is_executed = |later: &usize| {
-            retries
-                .binary_search_by_key(later, |retry| retry.index)
-                .is_err()
-        };
-        let overlaps = |(addr, len): (u64, u64)| {
-            written(index).any(|(own, size)| own < addr + len && addr < own + size)
-        };
-        (index + 1..self.parts.len())
-            .filter(is_executed)
-            .flat_map(written)
-            .any(overlaps)
+        for later in index + 1..self.parts.len() {
+            let is_retried = retries
+                .binary_search_by_key(&later, |retry| retry.index)
+                .is_ok();
+            if is_retried {
+                continue;
+            }
+            for (addr, len) in written(later) {
+                if written(index).any(|(own, own_len)| own < addr + len && addr < own + own_len) {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     fn part(&self, index: usize) -> Request<'_> {
@@ -517,9 +524,9 @@ impl<'a> BatchFrame<'a> {
 
     /// Fails all parts.
     pub(super) fn fail(&self, progress: &mut BatchProgress<'_>, error: &Error) {
-        self.parts
-            .iter()
-            .for_each(|part| progress.fail(part, error.clone()));
+        for part in &self.parts {
+            progress.fail(part, error.clone());
+        }
     }
 }
 

@@ -36,9 +36,10 @@ impl<'a> BatchHandles<'a> {
 
     #[inline]
     pub(super) fn get(&self, index: HandleIndex) -> &Cluster {
-        index
-            .checked_sub(1)
-            .map_or(self.of_batch, |other| &self.others[other as usize])
+        match index {
+            0 => self.of_batch,
+            _ => &self.others[index as usize - 1],
+        }
     }
 
     pub(super) fn select(&mut self, handle: &Cluster) {
@@ -80,8 +81,9 @@ impl<'a> BatchHandles<'a> {
         addr: u64,
         len: u64,
     ) -> Result<Located<'h>, Error> {
-        self.unusable
-            .clone()
-            .map_or_else(|| handle.locate(addr, len), Err)
+        match &self.unusable {
+            Some(error) => Err(error.clone()),
+            None => handle.locate(addr, len),
+        }
     }
 }

@@ -104,7 +104,9 @@ impl<'a> BatchProgress<'a> {
             }
             _ => false,
         };
-        item.open_parts -= usize::from(is_read);
+        if is_read {
+            item.open_parts -= 1;
+        }
         is_read
     }
 
@@ -160,15 +162,20 @@ impl<'a> BatchProgress<'a> {
     /// outcome.
     pub(super) fn fail(&mut self, part: &ItemPart, error: Error) {
         let outcome = &mut self.outcomes[part.item];
-        let first = outcome.as_ref().err().map(Error::outcome);
-        if first.is_none() || (first, error.outcome()) == (Some(Outcome::Fail), Outcome::Unknown) {
+        let replaces = match outcome {
+            Ok(_) => true,
+            Err(first) => first.outcome() == Outcome::Fail && error.outcome() == Outcome::Unknown,
+        };
+        if replaces {
             *outcome = Err(error);
         }
     }
 
     /// Fails all items before any was sent.
     pub(super) fn fail_all(mut self, error: &Error) -> Vec<Result<BatchOutcome, Error>> {
-        self.items.iter_mut().for_each(|item| item.buffer.fill(0));
+        for item in &mut self.items {
+            item.buffer.fill(0);
+        }
         vec![Err(error.clone()); self.len()]
     }
 

@@ -50,10 +50,8 @@ impl Pool {
     /// one that is returned.
     pub(crate) fn checkout(&self, reconnect_epoch: u32) -> Result<PooledConnection<'_>, Error> {
         // A cached connection of this epoch shows that the pool has reached the epoch.
-        if let Some(connection) = self
-            .thread_cache
-            .take()
-            .and_then(|idle| self.use_idle(idle, reconnect_epoch))
+        if let Some(idle) = self.thread_cache.take()
+            && let Some(connection) = self.use_idle(idle, reconnect_epoch)
         {
             return Ok(connection);
         }
@@ -142,10 +140,12 @@ impl Pool {
         } else {
             None
         };
-        displaced
-            .into_iter()
-            .chain(wanted)
-            .for_each(|idle| self.put_in_list(idle));
+        if let Some(displaced) = displaced {
+            self.put_in_list(displaced);
+        }
+        if let Some(wanted) = wanted {
+            self.put_in_list(wanted);
+        }
     }
 
     /// Whether a thread waits for a connection, or the epoch of the connection has ended. Relaxed:
@@ -230,9 +230,11 @@ impl Pool {
             if let Err(error) = self.check_reconnect_epoch(reconnect_epoch) {
                 return Some(Err(error));
             }
-            let is_reserved = state.reserved > 0;
-            state.reserved -= usize::from(is_reserved);
-            is_reserved.then(|| Ok(state.take_available(max)))
+            if state.reserved == 0 {
+                return None;
+            }
+            state.reserved -= 1;
+            Some(Ok(state.take_available(max)))
         })?;
         reserved.unwrap_or_else(|| {
             Err(self
@@ -266,7 +268,9 @@ impl PoolState {
             self.open
         );
         let idle = self.idle.pop();
-        self.open += usize::from(idle.is_none());
+        if idle.is_none() {
+            self.open += 1;
+        }
         idle
     }
 }
@@ -324,9 +328,9 @@ impl Drop for PooledConnection<'_> {
             unusable => {
                 self.pool.discard();
                 // Closed after the lock is released, so that no thread waits for it.
-                unusable
-                    .into_iter()
-                    .for_each(|idle| idle.connection.close());
+                if let Some(idle) = unusable {
+                    idle.connection.close();
+                }
             }
         }
     }

@@ -73,12 +73,12 @@ impl Pool {
             };
             checked.map_err(OpenError::Permanent)?;
             if !address.is_stale() {
-                return Ok((
-                    opened.map_err(|error| self.not_opened(error, timeout))?,
-                    address,
-                ));
+                let socket = opened.map_err(|error| self.not_opened(error, timeout))?;
+                return Ok((socket, address));
             }
-            opened.into_iter().for_each(Connection::close);
+            if let Ok(socket) = opened {
+                socket.close();
+            }
         }
         Err(OpenError::TryLater(
             self.label.unavailable("its address keeps changing"),

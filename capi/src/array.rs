@@ -9,7 +9,7 @@ use mcomp_client::{Cluster, Error};
 
 use crate::arguments::{Out, Text, buffer, required};
 use crate::failure::{code_of, with};
-use crate::label::{Dtype, Layout, MAX_DIMS, Order};
+use crate::label::{ArrayOrder, Dtype, Layout, MAX_DIMS};
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_create_array(
@@ -118,7 +118,7 @@ fn new_layout(dtype: &Text, order: u8, shape: &[u64]) -> Result<Layout, Error> {
 fn parts_of(cluster: &Cluster, layout: &Layout, servers: &[u32]) -> Result<Vec<(u32, u64)>, Error> {
     match (servers, &layout.shape[..], layout.order) {
         ([_], ..) => cluster.split_rows(1, layout.size, servers),
-        (_, [rows, ..], Order::C) => cluster.split_rows(*rows, layout.strides[0], servers),
+        (_, [rows, ..], ArrayOrder::C) => cluster.split_rows(*rows, layout.strides[0], servers),
         _ => Err(Error::Usage(
             "the array has no rows to split: give a dimension and order 'C', or one server"
                 .to_owned(),
@@ -154,7 +154,7 @@ fn check_layout(
     name: &str,
     layout: &Layout,
     dtype: Dtype,
-    order: Order,
+    order: ArrayOrder,
     ndim: usize,
 ) -> Result<(), Error> {
     let Layout { shape, strides, .. } = layout;
@@ -200,14 +200,14 @@ fn dtype_of(text: &Text) -> Result<Dtype, Error> {
     Dtype::parse(text).ok_or_else(unknown)
 }
 
-fn order_of(letter: u8) -> Result<Order, Error> {
+fn order_of(letter: u8) -> Result<ArrayOrder, Error> {
     let unknown = || {
         Error::Usage(format!(
             "{:?} is not an order: use 'C' or 'F'",
             char::from(letter)
         ))
     };
-    Order::parse(&[letter]).ok_or_else(unknown)
+    ArrayOrder::parse(&[letter]).ok_or_else(unknown)
 }
 
 /// Copies numbers to the caller, unless `target` is NULL.

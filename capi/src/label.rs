@@ -115,18 +115,18 @@ impl Dtype {
 
 /// Order of the elements in the memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum ArrayOrder {
     /// The last index runs fastest.
     C,
     /// The first index runs fastest.
     F,
 }
 
-impl Order {
-    pub(crate) fn parse(letter: &[u8]) -> Option<Order> {
+impl ArrayOrder {
+    pub(crate) fn parse(letter: &[u8]) -> Option<ArrayOrder> {
         match letter {
-            b"C" => Some(Order::C),
-            b"F" => Some(Order::F),
+            b"C" => Some(ArrayOrder::C),
+            b"F" => Some(ArrayOrder::F),
             _ => None,
         }
     }
@@ -139,7 +139,7 @@ impl Order {
 pub(crate) struct Layout {
     pub(crate) dtype: Dtype,
     pub(crate) shape: Vec<u64>,
-    pub(crate) order: Order,
+    pub(crate) order: ArrayOrder,
     /// Bytes from one element to the next in each dimension.
     pub(crate) strides: Vec<u64>,
     /// Bytes of all elements, with the padding of rows.
@@ -148,7 +148,7 @@ pub(crate) struct Layout {
 
 impl Layout {
     /// An array without gaps. `None` if NumPy cannot have it.
-    pub(crate) fn dense(dtype: Dtype, shape: &[u64], order: Order) -> Option<Layout> {
+    pub(crate) fn dense(dtype: Dtype, shape: &[u64], order: ArrayOrder) -> Option<Layout> {
         let bound = shape.iter().try_fold(dtype.size, |bytes, length| {
             bytes.checked_mul((*length).max(1))
         })?;
@@ -156,7 +156,7 @@ impl Layout {
             return None;
         }
         let faster = |axis: usize| {
-            if order == Order::C {
+            if order == ArrayOrder::C {
                 &shape[axis + 1..]
             } else {
                 &shape[..axis]
@@ -197,7 +197,7 @@ impl Layout {
     fn parse(text: &str) -> Option<Layout> {
         let mut keys: Map<String, Value> = serde_json::from_str(text).ok()?;
         let dtype = Dtype::parse(keys.remove("dtype")?.as_str()?)?;
-        let order = Order::parse(keys.remove("order")?.as_str()?.as_bytes())?;
+        let order = ArrayOrder::parse(keys.remove("order")?.as_str()?.as_bytes())?;
         let shape: Vec<u64> = serde_json::from_value(keys.remove("shape")?).ok()?;
         let dense = Layout::dense(dtype, &shape, order)?;
         let layout = match keys.remove("row_stride") {
@@ -209,7 +209,7 @@ impl Layout {
 
     /// The same array with padding behind each row.
     fn with_row_stride(mut self, stride: u64) -> Option<Layout> {
-        if self.order != Order::C || stride < *self.strides.first()? {
+        if self.order != ArrayOrder::C || stride < *self.strides.first()? {
             return None;
         }
         self.strides[0] = stride;
@@ -218,7 +218,7 @@ impl Layout {
     }
 
     /// Whether the elements follow each other in this order, without gaps.
-    pub(crate) fn is_dense_in(&self, order: Order) -> bool {
+    pub(crate) fn is_dense_in(&self, order: ArrayOrder) -> bool {
         let dense = Layout::dense(self.dtype, &self.shape, order).expect("the shape has a layout");
         self.size == 0
             || (0..self.shape.len())

@@ -31,7 +31,7 @@ const SLOTS: u64 = 1024;
 /// A slot holds the length of a job in one byte, and the job.
 const SLOT_LEN: u64 = 256;
 /// Time for which a process waits for a job, or for a free slot.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut args = std::env::args().skip(1);
@@ -76,7 +76,7 @@ fn put(queue: &Cluster, job: &str) -> Result<(), Box<dyn Error>> {
     let len = u8::try_from(job.len()).map_err(|_| "a job has at most 255 bytes")?;
     let number = count(queue, PUT)?;
     queue
-        .wait_at_least(TAKEN, (number + 1).saturating_sub(SLOTS), PATIENCE)?
+        .wait_at_least(TAKEN, (number + 1).saturating_sub(SLOTS), TIMEOUT)?
         .ok_or("the queue is full")?;
     // A process that dies before the signal leaves the queue as it was.
     queue.write_and_signal(
@@ -93,7 +93,7 @@ fn put(queue: &Cluster, job: &str) -> Result<(), Box<dyn Error>> {
 fn take(queue: &Cluster) -> Result<String, Box<dyn Error>> {
     let number = count(queue, TAKEN)?;
     queue
-        .wait_at_least(PUT, number + 1, PATIENCE)?
+        .wait_at_least(PUT, number + 1, TIMEOUT)?
         .ok_or("the queue is empty")?;
     let slot = queue.read_vec(slot(number), SLOT_LEN)?;
     let job = String::from_utf8(slot[1..][..usize::from(slot[0])].to_vec())?;

@@ -157,9 +157,9 @@ impl Cluster {
                 return Ok(());
             }
             match renewed {
-                Ok(()) => return Err(ended_with(server)),
+                Ok(()) => return Err(allocation_on_removed_server(server)),
                 Err(NoList::NoReply(error))
-                    if error.is_passing() && pause(deadline, self.cancellation())? => {}
+                    if error.is_transient() && pause(deadline, self.cancellation())? => {}
                 Err(no_list) => return Err(no_list.into_error()),
             }
         }
@@ -639,7 +639,7 @@ impl Cluster {
         let k = self.k();
         match &error {
             Error::Unavailable(about) if about.cause == Cause::Removed => match self.handle() {
-                Some(_) => ended_with(about.server),
+                Some(_) => allocation_on_removed_server(about.server),
                 None => Error::OutOfRange {
                     addr: u64::from(about.server) * k,
                     len: k,
@@ -661,7 +661,7 @@ impl Cluster {
 
 /// Error of an allocation whose server is no member. A server is only removed after its allocations
 /// have ended.
-fn ended_with(server: u32) -> Error {
+fn allocation_on_removed_server(server: u32) -> Error {
     let message = format!(
         "the allocation was on server {server}, which is no member of the cluster: open it again"
     );

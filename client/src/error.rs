@@ -275,7 +275,7 @@ impl Error {
     }
 
     /// Whether the call had no effect, for a reason that ends when a server has started.
-    pub(crate) fn is_passing(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(
             self,
             Error::Unavailable(_) | Error::Busy(_) | Error::Timeout(_)

@@ -143,7 +143,7 @@ pub fn ask_seeds(config: Config, cancellation: &Cancellation) -> Result<Config, 
         cancellation: cancellation.clone(),
         ..Options::from_config(&config)
     })?;
-    let replies = ask_strangers(&connector, config.seeds())?;
+    let replies = ask_for_introductions(&connector, config.seeds())?;
     check_one_cluster(&replies)?;
     let no_log = || {
         replies[0]
@@ -175,7 +175,10 @@ pub fn ask_seeds(config: Config, cancellation: &Cancellation) -> Result<Config, 
 }
 
 /// Asks seeds whose cluster is unknown. The result has at least one reply.
-fn ask_strangers(connector: &Connector, addresses: &[HostPort]) -> Result<Vec<SeedReply>, Error> {
+fn ask_for_introductions(
+    connector: &Connector,
+    addresses: &[HostPort],
+) -> Result<Vec<SeedReply>, Error> {
     /// Time of a first attempt. With it, a dead seed delays the start only briefly.
     const FIRST_TIMEOUT: Duration = Duration::from_millis(500);
     let options = &connector.options;
@@ -210,6 +213,6 @@ fn ask_strangers(connector: &Connector, addresses: &[HostPort]) -> Result<Vec<Se
     Err(results
         .into_iter()
         .filter_map(Result::err)
-        .min_by_key(Error::is_passing)
+        .min_by_key(Error::is_transient)
         .expect("there is a seed"))
 }

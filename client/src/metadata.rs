@@ -167,7 +167,7 @@ impl Cluster {
         let Some(mut allocation) = self.query_allocation(query)? else {
             return Ok(None);
         };
-        match self.await_memory(&mut allocation, allocation::Patience::Full) {
+        match self.await_memory(&mut allocation, allocation::ReadyTimeout::Full) {
             // The memory is down with its only server. The allocation itself is still worth
             // knowing.
             Err((_, Error::Unavailable(_) | Error::Timeout(_))) if self.replicas() == 1 => {}

@@ -48,7 +48,7 @@ pub(crate) struct ServerAddress {
     incarnation: AtomicU64,
     is_stale: AtomicBool,
     /// Time of the first failure since the last handshake, or 0.
-    silent_since_us: AtomicU64,
+    unresponsive_since_us: AtomicU64,
     /// Last checksum of this process for which the list was renewed.
     compared_checksum: AtomicU64,
 }
@@ -195,7 +195,7 @@ impl ServerAddress {
             recorded: recorded.to_owned(),
             incarnation: AtomicU64::new(0),
             is_stale: AtomicBool::new(false),
-            silent_since_us: AtomicU64::new(0),
+            unresponsive_since_us: AtomicU64::new(0),
             compared_checksum: AtomicU64::new(u64::MAX),
         })
     }
@@ -211,20 +211,20 @@ impl ServerAddress {
     }
 
     /// Whether the last attempt to connect has failed.
-    pub(crate) fn is_silent(&self) -> bool {
-        self.silent_since_us.load(Relaxed) != 0
+    pub(crate) fn is_unresponsive(&self) -> bool {
+        self.unresponsive_since_us.load(Relaxed) != 0
     }
 
     /// Notes the result of an attempt to connect. Returns the time of the first failure since the
     /// last success, or 0.
     pub(crate) fn record_attempt(&self, has_replied: bool) -> u64 {
         if has_replied {
-            self.silent_since_us.store(0, Relaxed);
+            self.unresponsive_since_us.store(0, Relaxed);
             return 0;
         }
         let now = now_us();
         match self
-            .silent_since_us
+            .unresponsive_since_us
             .compare_exchange(0, now, Relaxed, Relaxed)
         {
             Ok(_) => now,

@@ -12,7 +12,7 @@ use mcomp_wire::{Kind, ReadReplicaReply, Request, ServerRange, Status, limits};
 
 use crate::error::ServerLabel;
 use crate::transport::pipeline::{
-    PATIENT_TIMEOUT, Pipeline, is_for_other_replica, replica_timeout,
+    Pipeline, SLOW_REPLICA_TIMEOUT, is_for_other_replica, replica_timeout,
 };
 use crate::transport::pool::{Pool, PooledConnection, REPLICA_TIMEOUT};
 use crate::transport::request::{OutgoingRequest, ReplySink};
@@ -44,7 +44,7 @@ enum Attempt {
 impl Cluster {
     /// Whether a server replied to the last request. If not, another thread asks it from time to
     /// time, so that no call waits for it.
-    pub(crate) fn seems_to_reply(&self, server: u32) -> bool {
+    pub(crate) fn is_responsive(&self, server: u32) -> bool {
         let health = self.pool(server).health();
         if health.take_probe() {
             let cluster = self.clone();
@@ -75,7 +75,7 @@ impl Cluster {
     pub(crate) fn replicas_to_try(&self, home: u32) -> Result<Vec<u32>, Error> {
         let (mut servers, avoided): (Vec<u32>, Vec<u32>) = self
             .replicas_of(home)?
-            .partition(|server| self.seems_to_reply(*server));
+            .partition(|server| self.is_responsive(*server));
         servers.extend(avoided);
         Ok(servers)
     }
@@ -135,7 +135,7 @@ impl Cluster {
                         let usual = now + timeout.min(replica_timeout(request));
                         let was_slow = slow_servers.contains(&server);
                         let reply_by = if was_slow {
-                            usual.max(deadline.min(now + PATIENT_TIMEOUT))
+                            usual.max(deadline.min(now + SLOW_REPLICA_TIMEOUT))
                         } else {
                             usual
                         };
@@ -146,7 +146,7 @@ impl Cluster {
                         }
                         attempt
                     }
-                    Err(error) if error.is_passing() => {
+                    Err(error) if error.is_transient() => {
                         pool.health().record_failure();
                         Attempt::NotDone(error)
                     }
@@ -432,7 +432,7 @@ impl Cluster {
                     return Ok(None);
                 }
                 match self.checkout(server, reconnect_epoch) {
-                    Err(error) if error.is_passing() => {
+                    Err(error) if error.is_transient() => {
                         self.pool(server).health().record_failure();
                         // Keeps "busy", because it tells the caller that a later call may succeed.
                         if !matches!(failed, Some(Error::Busy(_))) {
@@ -501,7 +501,7 @@ impl Cluster {
         let reconnect_epoch = self.reconnect_epoch()?;
         let replicas = self.replicas_of(home)?;
         let mut servers: Vec<u32> = replicas
-            .filter(|server| self.seems_to_reply(*server))
+            .filter(|server| self.is_responsive(*server))
             .take(majority)
             .collect();
         if servers.len() < majority {
@@ -514,7 +514,7 @@ impl Cluster {
         for server in servers {
             match self.checkout(server, reconnect_epoch) {
                 Ok(connection) => connections.push(connection),
-                Err(error) if error.is_passing() => {
+                Err(error) if error.is_transient() => {
                     self.pool(server).health().record_failure();
                     return Ok(false);
                 }

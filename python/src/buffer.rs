@@ -145,7 +145,7 @@ impl<T: Send> Drop for Detached<T> {
 pub(crate) struct Mapping {
     mapping: Detached<mcomp_client::Mapping>,
     /// The same memory at the same address, in a child of a fork. A later fork adds to it.
-    of_children: Mutex<Vec<Arc<Detached<mcomp_client::Mapping>>>>,
+    renewed: Mutex<Vec<Arc<Detached<mcomp_client::Mapping>>>>,
     /// Number of buffers that are in use. Relaxed: it guards nothing.
     views: AtomicUsize,
 }
@@ -154,7 +154,7 @@ impl Mapping {
     pub(crate) fn new(mapping: mcomp_client::Mapping) -> Mapping {
         Mapping {
             mapping: Detached::new(mapping),
-            of_children: Mutex::default(),
+            renewed: Mutex::default(),
             views: AtomicUsize::new(0),
         }
     }
@@ -166,7 +166,7 @@ impl Mapping {
         run: impl FnOnce(&mcomp_client::Mapping) -> Result<T, E> + Send,
     ) -> PyResult<T> {
         let renewed = self
-            .of_children
+            .renewed
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .last()
@@ -182,7 +182,7 @@ impl Mapping {
     /// Makes the memory accessible in the child of a fork. Call this in the child.
     fn after_fork(&self, py: Python<'_>) -> PyResult<()> {
         let mapping = self.call(py, mcomp_client::Mapping::renew_after_fork)?;
-        self.of_children
+        self.renewed
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .push(Arc::new(Detached::new(mapping)));

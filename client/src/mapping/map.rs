@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Times for which the child of a fork waits for a server that does not reply, and for one that
 /// does not run.
 const RENEWAL_WAIT_MAX: Duration = Duration::from_secs(600);
-const RESTART_TIME: Duration = Duration::from_secs(10);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between its attempts.
 const RENEWAL_DELAY: Duration = Duration::from_millis(200);
 
@@ -117,10 +117,10 @@ impl Mapping {
     /// As for [`Mapping::sync`].
     pub fn confirm(&self) -> Result<(), MapError> {
         if let Some(reference) = &self.reference
-            && reference.is_doubtful()
+            && reference.is_unconfirmed()
         {
             let deadline = Instant::now() + self.cluster.pool(0).timeout();
-            while reference.is_doubtful() {
+            while reference.is_unconfirmed() {
                 if Instant::now() >= deadline {
                     return Err(MapError::Unconfirmed);
                 }
@@ -189,10 +189,10 @@ impl Mapping {
                 refused_since = Some(Instant::now());
             }
             let is_over = began.elapsed() >= wait_max
-                || refused_since.is_some_and(|at| at.elapsed() >= RESTART_TIME);
+                || refused_since.is_some_and(|at| at.elapsed() >= RESTART_TIMEOUT);
             if is_over || follows_failure {
                 NO_RENEWAL_WAIT_BEFORE
-                    .store((boot_time() + RESTART_TIME).as_secs(), Ordering::Relaxed);
+                    .store((boot_time() + RESTART_TIMEOUT).as_secs(), Ordering::Relaxed);
                 return Err(error);
             }
             if !has_warned {

@@ -26,7 +26,7 @@ const MAX_PUBLISH_BYTES: usize = limits::MAX_CONTROL - 128;
 
 /// Time for which a call waits for a server that is slow to make memory ready.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Patience {
+pub(super) enum ReadyTimeout {
     /// [`SERVER_TIMEOUT`], because the call can use another server.
     Short,
     /// [`Options::timeout`](crate::Options::timeout), and the [time for dead
@@ -49,15 +49,17 @@ impl Session {
             return self.allocate_anywhere(spec);
         }
         let mut allocation = self.allocation_command(Command::Allocate(spec))?;
-        let Err((server, error)) = self.cluster().await_memory(&mut allocation, Patience::Full)
+        let Err((server, error)) = self
+            .cluster()
+            .await_memory(&mut allocation, ReadyTimeout::Full)
         else {
             return Ok(allocation);
         };
-        Err(self.take_back(&allocation, server, error)?)
+        Err(self.undo_allocation(&allocation, server, error)?)
     }
 
     fn allocate_anywhere(&self, mut spec: AllocationSpec) -> Result<Allocation, Error> {
-        let mut patience = Patience::Short;
+        let mut ready_timeout = ReadyTimeout::Short;
         let mut slow = Vec::new();
         loop {
             let result = self.allocation_command(Command::Allocate(spec.clone()));
@@ -68,9 +70,9 @@ impl Session {
                     ..
                 })
             );
-            if is_full && patience == Patience::Short && !slow.is_empty() {
+            if is_full && ready_timeout == ReadyTimeout::Short && !slow.is_empty() {
                 spec.avoid.retain(|server| !slow.contains(server));
-                patience = Patience::Full;
+                ready_timeout = ReadyTimeout::Full;
                 continue;
             }
             if is_full && let Some(&last) = spec.avoid.last() {
@@ -78,11 +80,11 @@ impl Session {
                 return Err(self.cluster().pool(last).label().unavailable(message));
             }
             let mut allocation = result?;
-            let Err((server, error)) = self.cluster().await_memory(&mut allocation, patience)
+            let Err((server, error)) = self.cluster().await_memory(&mut allocation, ready_timeout)
             else {
                 return Ok(allocation);
             };
-            let error = self.take_back(&allocation, server, error)?;
+            let error = self.undo_allocation(&allocation, server, error)?;
             if matches!(error, Error::Timeout(_)) {
                 slow.push(server);
             }
@@ -97,7 +99,7 @@ impl Session {
 
     /// Frees a new allocation whose memory `server` has not made ready, and returns the `error` of
     /// that server. Fails with an unknown outcome if the allocation may remain.
-    fn take_back(
+    fn undo_allocation(
         &self,
         allocation: &Allocation,
         server: u32,
@@ -241,7 +243,7 @@ impl Session {
     ) -> Result<Allocation, Error> {
         let old = self.cluster().peek_allocation_at(addr)?;
         if let Some(old) = old
-            && is_meant(&old, addr, generation)
+            && is_identified_by(&old, addr, generation)
             && is_immutable(&old)
         {
             return Err(immutable(&old));
@@ -298,7 +300,7 @@ impl Session {
         };
         let old = cluster
             .allocation_at(addr)?
-            .filter(|old| is_meant(old, addr, generation))
+            .filter(|old| is_identified_by(old, addr, generation))
             .ok_or_else(missing)?;
         let source = cluster.open_allocation(&old)?;
         let target = cluster.open_allocation(new)?;
@@ -327,7 +329,7 @@ impl Cluster {
 
     /// Like [`Cluster::await_memory`], after a command that has already changed the allocation.
     pub(super) fn await_ready(&self, mut allocation: Allocation) -> Result<Allocation, Error> {
-        let Err((server, error)) = self.await_memory(&mut allocation, Patience::Full) else {
+        let Err((server, error)) = self.await_memory(&mut allocation, ReadyTimeout::Full) else {
             return Ok(allocation);
         };
         match self.listed_pool(server) {
@@ -341,7 +343,7 @@ impl Cluster {
     pub(super) fn await_memory(
         &self,
         allocation: &mut Allocation,
-        patience: Patience,
+        ready_timeout: ReadyTimeout,
     ) -> Result<(), (u32, Error)> {
         let servers = allocation.servers(self.k());
         self.check_listed(allocation)
@@ -350,7 +352,7 @@ impl Cluster {
             return Ok(());
         }
         for server in servers {
-            self.await_server(allocation, server, patience)
+            self.await_server(allocation, server, ready_timeout)
                 .map_err(|error| (server, error))?;
         }
         // After a failure, the first call of a handle repeats both steps and returns the error.
@@ -367,7 +369,7 @@ impl Cluster {
             if handle.is_ready_on(part.server) {
                 continue;
             }
-            self.await_server(handle.allocation(), part.server, Patience::Full)?;
+            self.await_server(handle.allocation(), part.server, ReadyTimeout::Full)?;
             self.confirm_zeroing(handle.allocation())?;
             handle.set_ready_on(part.server);
         }
@@ -406,11 +408,11 @@ impl Cluster {
         &self,
         allocation: &Allocation,
         server: u32,
-        patience: Patience,
+        ready_timeout: ReadyTimeout,
     ) -> Result<(), Error> {
         let index = allocation.ready_at;
         if self.replicas() > 1
-            && !self.seems_to_reply(server)
+            && !self.is_responsive(server)
             && self.await_other_replica(allocation, server, index)
         {
             return Ok(());
@@ -440,7 +442,7 @@ impl Cluster {
         let left = (self.pool(server).timeout() + zeroing).saturating_sub(began.elapsed());
         match ready {
             // A server that cannot be reached has had its time.
-            Err(Error::Timeout(_)) if patience == Patience::Full => {
+            Err(Error::Timeout(_)) if ready_timeout == ReadyTimeout::Full => {
                 self.await_revocations(server, index, left)
             }
             ready => ready,
@@ -472,7 +474,7 @@ impl Cluster {
     pub(super) fn await_end(&self, servers: &[u32], index: u64) {
         let body = control::encode(&AwaitApplied { index, home: None });
         for &server in servers.iter().filter(|server| **server < self.space().n()) {
-            if self.replicas() == 1 || self.seems_to_reply(server) {
+            if self.replicas() == 1 || self.is_responsive(server) {
                 let _ = self.call_outside_pool::<()>(
                     server,
                     Kind::Await,
@@ -542,6 +544,6 @@ impl Cluster {
 }
 
 /// Whether an allocation begins at `addr`, and has the generation if one is given.
-fn is_meant(allocation: &Allocation, addr: u64, generation: Option<u64>) -> bool {
+fn is_identified_by(allocation: &Allocation, addr: u64, generation: Option<u64>) -> bool {
     allocation.addr == addr && generation.is_none_or(|meant| allocation.generation == meant)
 }

@@ -202,7 +202,7 @@ impl Reference {
 
     /// Whether the session may have expired, and the servers have not yet said what became of the
     /// allocation.
-    pub(crate) fn is_doubtful(&self) -> bool {
+    pub(crate) fn is_unconfirmed(&self) -> bool {
         if self.process != process_number() {
             return false;
         }
@@ -256,8 +256,8 @@ impl ReferenceSession {
         // the cost of a call is constant.
         if references.len() == references.capacity() {
             references.retain(|reference| reference.strong_count() > 0);
-            let living = references.len();
-            references.reserve(living);
+            let live = references.len();
+            references.reserve(live);
         }
         references.push(Arc::downgrade(reference));
     }

@@ -37,13 +37,13 @@ impl RenewedSession {
     /// Returns the session of this process. Begins one if there is none, or if the last one is
     /// lost.
     pub fn current(&self) -> Result<Arc<Session>, Error> {
-        if let Some(session) = living(&self.lock()) {
+        if let Some(session) = live_session(&self.lock()) {
             return Ok(session);
         }
         let new = Arc::new(self.cluster.session()?);
         let mut current = self.lock();
         // If two threads have begun a session, both use the first.
-        let session = living(&current).unwrap_or_else(|| Arc::clone(&new));
+        let session = live_session(&current).unwrap_or_else(|| Arc::clone(&new));
         let before = current.replace(Arc::clone(&session));
         drop(current);
         drop(before);
@@ -57,7 +57,7 @@ impl RenewedSession {
     /// unknown. If the servers do not reply soon, the call returns, and the session repeats the
     /// command in the background.
     pub fn discard(&self, label: (String, String)) {
-        let session = living(&self.lock());
+        let session = live_session(&self.lock());
         if let Some(session) = session {
             session.discard(label);
         }
@@ -78,7 +78,7 @@ impl RenewedSession {
     }
 }
 
-fn living(session: &Option<Arc<Session>>) -> Option<Arc<Session>> {
+fn live_session(session: &Option<Arc<Session>>) -> Option<Arc<Session>> {
     session
         .as_ref()
         .filter(|session| !session.is_lost())

@@ -88,7 +88,7 @@ struct SessionInner {
     ended: Mutex<bool>,
     /// Whether the heartbeat thread closes the session. Relaxed: it is set before `ended`, whose
     /// lock orders it.
-    is_left: AtomicBool,
+    closes_in_background: AtomicBool,
     /// Wakes the heartbeat thread.
     wake: Condvar,
 }
@@ -103,7 +103,7 @@ struct CommandNumbers {
     waiting: usize,
     /// Commands that end locks, references and allocations which this program may hold without
     /// knowing it. The heartbeat thread sends them.
-    doubtful: VecDeque<Command>,
+    cleanups: VecDeque<Command>,
 }
 
 impl CommandNumbers {
@@ -180,20 +180,20 @@ impl Cluster {
             lost: AtomicBool::new(false),
             alive_until_ms: AtomicU64::new((sent + ttl).as_millis() as u64),
             ended: Mutex::new(false),
-            is_left: AtomicBool::new(false),
+            closes_in_background: AtomicBool::new(false),
             wake: Condvar::new(),
         });
-        let of_thread = Arc::clone(&inner);
+        let session = Arc::clone(&inner);
         let (end, running) = channel();
         let helpers = HelperThreads::new(self.cancellation());
-        let of_call = helpers.clone();
+        let thread_helpers = helpers.clone();
         let thread = thread::spawn(c"mcomp-session", move || {
-            of_call.join();
-            of_thread.send_heartbeats();
-            if of_thread.lost.load(Ordering::Relaxed) {
+            thread_helpers.join();
+            session.send_heartbeats();
+            if session.lost.load(Ordering::Relaxed) {
                 on_lost();
-            } else if of_thread.is_left.load(Ordering::Relaxed) {
-                of_thread.close_until_expiry();
+            } else if session.closes_in_background.load(Ordering::Relaxed) {
+                session.close_until_expiry();
             }
             drop(end);
         });
@@ -342,7 +342,7 @@ impl Session {
 
     /// Whether the servers have heard of the session so recently that it cannot have expired.
     pub(super) fn is_confirmed(&self) -> bool {
-        !self.is_lost() && self.inner.silence() < self.inner.ttl
+        !self.is_lost() && self.inner.time_since_contact() < self.inner.ttl
     }
 
     /// Extends a lease to `lease_ms` milliseconds from now. Any session that knows the id may do
@@ -464,8 +464,8 @@ impl Session {
         Cancellation::begin_anew();
         let inner = &self.inner;
         let command = Command::Discard { label };
-        inner.numbers.lock().doubtful.push_back(command.clone());
-        let is_pending = || inner.numbers.lock().doubtful.contains(&command);
+        inner.numbers.lock().cleanups.push_back(command.clone());
+        let is_pending = || inner.numbers.lock().cleanups.contains(&command);
         let deadline = Instant::now() + DISCARD_TIMEOUT;
         while is_pending() {
             if Instant::now() >= deadline || inner.send_heartbeat(deadline).is_err() {
@@ -504,7 +504,9 @@ impl Session {
         } else {
             LEAVE_TIMEOUT
         };
-        self.inner.is_left.store(true, Ordering::Relaxed);
+        self.inner
+            .closes_in_background
+            .store(true, Ordering::Relaxed);
         let Some(Heartbeat {
             thread,
             mut running,
@@ -706,10 +708,10 @@ impl SessionInner {
                 _ => None,
             };
             if let Some(cleanup) = cleanup {
-                numbers.doubtful.push_back(cleanup);
+                numbers.cleanups.push_back(cleanup);
             }
         }
-        let needs_cleanup = !numbers.doubtful.is_empty();
+        let needs_cleanup = !numbers.cleanups.is_empty();
         drop(numbers);
         self.replied.notify_all();
         if needs_cleanup {
@@ -720,12 +722,12 @@ impl SessionInner {
 
     /// Gives a command to the heartbeat thread, which repeats it until the servers reply.
     fn send_later(&self, command: Command) {
-        self.numbers.lock().doubtful.push_back(command);
+        self.numbers.lock().cleanups.push_back(command);
         self.wake.notify_all();
     }
 
     /// Time since the last command that has got a reply was sent.
-    fn silence(&self) -> Duration {
+    fn time_since_contact(&self) -> Duration {
         let alive_until = Duration::from_millis(self.alive_until_ms.load(Ordering::Relaxed));
         (boot_time() + self.ttl).saturating_sub(alive_until)
     }
@@ -733,7 +735,8 @@ impl SessionInner {
     /// Whether an earlier command or a heartbeat has waited in vain, so that the next one probably
     /// would too.
     fn is_stalled(&self) -> bool {
-        !self.numbers.lock().doubtful.is_empty() || self.silence() > self.ttl / 3 + LEAVE_TIMEOUT
+        !self.numbers.lock().cleanups.is_empty()
+            || self.time_since_contact() > self.ttl / 3 + LEAVE_TIMEOUT
     }
 
     /// Repeats [`Command::CloseSession`] until the servers reply, or until the session expires by
@@ -853,7 +856,7 @@ impl SessionInner {
         let mut pause = self.ttl / 3;
         while !self.has_ended_after(pause) && !self.lost.load(Ordering::Relaxed) {
             let result = self.send_heartbeat(Instant::now() + timeout);
-            let has_more = !self.numbers.lock().doubtful.is_empty();
+            let has_more = !self.numbers.lock().cleanups.is_empty();
             pause = match result {
                 Ok(()) if has_more => Duration::ZERO,
                 Ok(()) => self.ttl / 3,
@@ -878,7 +881,7 @@ impl SessionInner {
     fn send_heartbeat(&self, deadline: Instant) -> Result<(), Error> {
         let mut numbers = self.numbers.lock();
         let command = numbers
-            .doubtful
+            .cleanups
             .front()
             .cloned()
             .unwrap_or(Command::KeepAlive);
@@ -895,8 +898,8 @@ impl SessionInner {
         numbers.close(number);
         // The servers reject this if the program did not hold the lock.
         let has_reply = matches!(result, Ok(_) | Err(Error::Metadata { .. }));
-        if has_reply && numbers.doubtful.front() == Some(&request.command) {
-            numbers.doubtful.pop_front();
+        if has_reply && numbers.cleanups.front() == Some(&request.command) {
+            numbers.cleanups.pop_front();
         }
         drop(numbers);
         self.replied.notify_all();

@@ -9,7 +9,7 @@ use std::time::Instant;
 use mcomp_pager::mapped_address;
 use mcomp_wire::{AccumulateOp, Accumulation, ElementType, Kind};
 
-use crate::ops::plan::{Frame, Plan, Share};
+use crate::ops::plan::{Frame, Share, TransferPlan};
 use crate::transport::pipeline::pause;
 use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error};
@@ -52,7 +52,7 @@ impl Cluster {
         self.check_mutable()?;
         check_elements(element, lens())?;
         let pinned = self.pin_epoch()?;
-        let plan = pinned.patiently(|| pinned.plan_buffers(lens()))?;
+        let plan = pinned.retry_while_down(|| pinned.plan_buffers(lens()))?;
         pinned.accumulate_planned(Accumulation { op, element }, plan, ranges)
     }
 
@@ -69,7 +69,7 @@ impl Cluster {
         self.check_mutable()?;
         check_elements(element, offsets.iter().map(|offset| (*offset, len)))?;
         let pinned = self.pin_epoch()?;
-        let plan = pinned.patiently(|| pinned.plan_runs(offsets, len, operands.len()))?;
+        let plan = pinned.retry_while_down(|| pinned.plan_runs(offsets, len, operands.len()))?;
         let copy = mapped_address(operands.as_ptr()).map(|_| operands.to_vec());
         pinned.accumulate_planned(
             Accumulation { op, element },
@@ -81,7 +81,7 @@ impl Cluster {
     fn accumulate_planned(
         &self,
         accumulation: Accumulation,
-        plan: Plan,
+        plan: TransferPlan,
         buffers: &[(u64, &[u8])],
     ) -> Result<(), Error> {
         let request = |frame: &Frame<'_>| {
@@ -96,17 +96,17 @@ impl Cluster {
                     .iter()
                     .map(|(server, frames)| (*server, frames.iter().map(request)))
             };
-            self.patiently(|| self.call_many(shares(), &mut |_, _, _: &[u8]| Ok(())))
+            self.retry_while_down(|| self.call_many(shares(), &mut |_, _, _: &[u8]| Ok(())))
         })
     }
 
     /// Repeats a step until the timeout, as long as it has no effect because a server is down or
     /// starts.
-    fn patiently<T>(&self, step: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
+    fn retry_while_down<T>(&self, step: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
         let deadline = Instant::now() + self.pool(0).timeout();
         loop {
             match step() {
-                Err(error) if error.is_passing() && pause(deadline, self.cancellation())? => {}
+                Err(error) if error.is_transient() && pause(deadline, self.cancellation())? => {}
                 result => return result,
             }
         }

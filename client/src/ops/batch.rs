@@ -249,7 +249,7 @@ impl<'a> Batch<'a> {
             frames,
             mut progress,
         } = self;
-        let cluster = handles.of_batch();
+        let cluster = handles.batch_cluster();
         let reconnect_epoch = match cluster.reconnect_epoch() {
             Ok(reconnect_epoch) => reconnect_epoch,
             Err(error) => return progress.fail_all(&error),
@@ -450,7 +450,7 @@ fn send_in_slices(
     frame: &BatchFrame<'_>,
     progress: &mut BatchProgress<'_>,
 ) {
-    let call = handles.of_batch().scattered_calls().begin();
+    let call = handles.batch_cluster().scattered_calls().begin();
     let mut start = 0;
     let count = frame.part_count();
     while start < count {
@@ -469,7 +469,7 @@ fn send_to_replicas(
     frame: &BatchFrame<'_>,
     progress: &mut BatchProgress<'_>,
 ) -> Result<(), Error> {
-    let cluster = handles.of_batch();
+    let cluster = handles.batch_cluster();
     let home = frame.server();
     let label = cluster.pool(frame.server()).label();
     let mut whole = frame.request(0).with_ranges(frame.part_count());
@@ -489,7 +489,7 @@ fn send_to_replicas(
         let may_be_done = may_be_done || status == Status::Unknown;
         let blocker = if has_timed_out {
             Some("no majority of the replicas replied in time for an earlier item of the batch")
-        } else if frame.is_overtaken(index, &retries) {
+        } else if frame.has_later_write(index, &retries) {
             Some("a later item of the batch has written these bytes first")
         } else {
             None

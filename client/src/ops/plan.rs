@@ -1,4 +1,4 @@
-//! [`Plan`]: the ranges of one call, sorted by server and cut into frames.
+//! [`TransferPlan`]: the ranges of one call, sorted by server and cut into frames.
 //!
 //! A range is cut only at the border of a block, so its part in each block stays atomic. A plan
 //! allocates no memory for a single range.
@@ -19,7 +19,7 @@ const MAX_CONTENTS: usize = limits::MAX_BODY - 256;
 
 /// The checked ranges of one call.
 #[derive(Debug, Default)]
-pub(crate) struct Plan {
+pub(crate) struct TransferPlan {
     /// For each server up to the last one with parts, its parts in the order of their execution.
     pub(crate) parts: Vec<Vec<Part>>,
 }
@@ -46,7 +46,7 @@ pub(crate) struct Frame<'p> {
 /// A server and its frames.
 pub(crate) type Share<'p> = (u32, Vec<Frame<'p>>);
 
-impl Plan {
+impl TransferPlan {
     /// Adds a part, or extends the last one of its server.
     #[inline]
     pub(crate) fn push(&mut self, server: u32, part: Part) {

@@ -81,10 +81,10 @@ impl Cluster {
             send_empty_buffers(&empty_sender, len)?;
             let pinned = &pinned;
             let helpers = HelperThreads::new(self.cancellation());
-            let of_writer = helpers.clone();
+            let writer_helpers = helpers.clone();
             let write_result = &mut write_result;
             let writer = move || {
-                of_writer.join();
+                writer_helpers.join();
                 *write_result = pinned.write_buffers(&full, &empty_sender);
             };
             scope.spawn(c"mcomp-copy", writer).map_err(no_thread)?;
@@ -144,9 +144,9 @@ impl Cluster {
         thread::scope(|scope| {
             let (sender, buffers) = sync_channel(BUFFERS - 1);
             let helpers = HelperThreads::new(self.cancellation());
-            let of_reader = helpers.clone();
+            let reader_helpers = helpers.clone();
             let reader = move || {
-                of_reader.join();
+                reader_helpers.join();
                 send_chunks(chunks, &sender);
             };
             scope.spawn(c"mcomp-copy", reader).map_err(no_thread)?;

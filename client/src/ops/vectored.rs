@@ -15,7 +15,7 @@ use mcomp_pager::{is_mapped_read_only, mapped_address};
 use mcomp_wire::{Kind, ServerRange, limits};
 
 use crate::cluster::{MAX_PART, zeros};
-use crate::ops::plan::{Frame, Part, Plan, Share};
+use crate::ops::plan::{Frame, Part, Share, TransferPlan};
 use crate::transport::request::OutgoingRequest;
 use crate::transport::scattered::{ScatteredCall, is_scattered};
 use crate::{Cluster, Error};
@@ -88,7 +88,7 @@ impl Cluster {
         offsets: &[u64],
         len: usize,
         total: usize,
-    ) -> Result<Plan, Error> {
+    ) -> Result<TransferPlan, Error> {
         let count = offsets.len();
         if count.checked_mul(len) != Some(total) {
             let message =
@@ -107,7 +107,7 @@ impl Cluster {
     pub(crate) fn plan_buffers(
         &self,
         ranges: impl Iterator<Item = (u64, usize)>,
-    ) -> Result<Plan, Error> {
+    ) -> Result<TransferPlan, Error> {
         self.plan(
             ranges
                 .enumerate()
@@ -119,9 +119,9 @@ impl Cluster {
     fn plan(
         &self,
         ranges: impl Iterator<Item = (u64, usize, Range<usize>)>,
-    ) -> Result<Plan, Error> {
+    ) -> Result<TransferPlan, Error> {
         self.reconnect_epoch()?;
-        let mut plan = Plan::default();
+        let mut plan = TransferPlan::default();
         for (addr, buffer, bytes) in ranges {
             let mut at = bytes.start;
             let range = self.locate(addr, bytes.len() as u64)?;
@@ -140,7 +140,11 @@ impl Cluster {
         Ok(plan)
     }
 
-    fn read_planned(&self, mut plan: Plan, buffers: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
+    fn read_planned(
+        &self,
+        mut plan: TransferPlan,
+        buffers: &mut [(u64, &mut [u8])],
+    ) -> Result<(), Error> {
         let reconnect_epoch = self.reconnect_epoch()?;
         let read = self
             .read_from_segments(&mut plan, buffers)
@@ -157,7 +161,7 @@ impl Cluster {
     /// Reads the parts that segments on this machine hold, and removes them from the plan.
     fn read_from_segments(
         &self,
-        plan: &mut Plan,
+        plan: &mut TransferPlan,
         buffers: &mut [(u64, &mut [u8])],
     ) -> Result<(), Error> {
         for (server, parts) in (0..).zip(&mut plan.parts) {
@@ -174,7 +178,11 @@ impl Cluster {
         Ok(())
     }
 
-    fn read_from_servers(&self, plan: Plan, buffers: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
+    fn read_from_servers(
+        &self,
+        plan: TransferPlan,
+        buffers: &mut [(u64, &mut [u8])],
+    ) -> Result<(), Error> {
         let frames = plan.shares();
         if self.replicas() == 1 || !frames.iter().any(has_scattered_frame) {
             return self.read_frames(&frames, buffers);
@@ -210,7 +218,7 @@ impl Cluster {
         })
     }
 
-    fn write_planned(&self, plan: Plan, buffers: &[(u64, &[u8])]) -> Result<(), Error> {
+    fn write_planned(&self, plan: TransferPlan, buffers: &[(u64, &[u8])]) -> Result<(), Error> {
         self.check_mutable()?;
         let frames = plan.shares();
         let needs_rounds = |share: &Share<'_>| {
@@ -244,7 +252,7 @@ impl Cluster {
     pub(crate) fn in_rounds(
         &self,
         kind: Kind,
-        mut plan: Plan,
+        mut plan: TransferPlan,
         mut send: impl FnMut(&[Share<'_>]) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let max_ranges = if kind == Kind::Accumulate {

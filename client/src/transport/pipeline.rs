@@ -39,7 +39,7 @@ const MIN_BYTES_PER_SECOND: u64 = 512 << 10;
 ///
 /// Other replicas get the short one, also after many failures. The first one that is back from a
 /// restart may lose each round against a busy home server.
-pub(crate) const PATIENT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const SLOW_REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Requests to one server.
 ///
@@ -388,7 +388,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             .expect("a reply belongs to a request in flight");
         self.window = SendWindow::default();
         let deadline = *self.broken_since.get_or_insert_with(Instant::now) + pool.timeout();
-        if error.is_passing() {
+        if error.is_transient() {
             match pause(deadline, pool.cancellation()) {
                 Ok(true) => {
                     self.to_resend.push_front(InFlight {
@@ -693,7 +693,7 @@ pub(crate) fn replica_timeout(request: &OutgoingRequest<'_>) -> Duration {
     let (request_len, reply_len) = request.frame_lens();
     let is_slow = request.is_scattered || request.kind == Kind::Accumulate;
     let base = if is_slow {
-        PATIENT_TIMEOUT
+        SLOW_REPLICA_TIMEOUT
     } else {
         REPLICA_TIMEOUT
     };

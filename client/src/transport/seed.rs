@@ -110,11 +110,11 @@ pub(crate) fn newest(replies: &[SeedReply]) -> Option<(&SeedReply, &Arc<MembersR
 
 /// Fails if the replies come from two clusters.
 pub(crate) fn check_one_cluster(replies: &[SeedReply]) -> Result<(), Error> {
-    let mut founded = replies.iter().filter(|reply| reply.cluster_id.is_some());
-    let Some(first) = founded.next() else {
+    let mut identified = replies.iter().filter(|reply| reply.cluster_id.is_some());
+    let Some(first) = identified.next() else {
         return Ok(());
     };
-    match founded.find(|other| other.cluster_id != first.cluster_id) {
+    match identified.find(|other| other.cluster_id != first.cluster_id) {
         Some(other) => Err(other.seed.label().other_cluster_than(&first.seed.label())),
         None => Ok(()),
     }

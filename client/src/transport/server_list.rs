@@ -299,7 +299,7 @@ impl ServerList {
             is_first(seed)
                 || records
                     .listed(seed.server)
-                    .is_some_and(|address| !address.is_silent())
+                    .is_some_and(|address| !address.is_unresponsive())
         };
         let (mut responsive, mut last_resort): (Vec<_>, Vec<_>) = self
             .listed_seeds(order)

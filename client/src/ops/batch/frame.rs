@@ -473,7 +473,7 @@ impl<'a> BatchFrame<'a> {
 
     /// Whether a replica has executed a later write to bytes of part `index`, so that a retry would
     /// reverse the two. `retries` has the parts that it has not executed, in their order.
-    pub(super) fn is_overtaken(&self, index: usize, retries: &[RetryPart]) -> bool {
+    pub(super) fn has_later_write(&self, index: usize, retries: &[RetryPart]) -> bool {
         let written = |index: usize| self.part(index).access().writes.iter();
         for later in index + 1..self.parts.len() {
             let is_retried = retries
@@ -570,7 +570,7 @@ mod tests {
             status: Status::RetryExpired,
         });
         assert_eq!(
-            [0, 1, 2, 4].map(|index| frame.is_overtaken(index, &retries)),
+            [0, 1, 2, 4].map(|index| frame.has_later_write(index, &retries)),
             [false, true, false, false]
         );
     }

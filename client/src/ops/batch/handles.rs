@@ -14,7 +14,7 @@ pub(super) type HandleIndex = u32;
 /// The cluster of a batch, and the handles that [`Batch::on`](super::Batch::on) has selected.
 #[derive(Debug)]
 pub(super) struct BatchHandles<'a> {
-    of_batch: &'a Cluster,
+    batch_cluster: &'a Cluster,
     /// They have the fencing token of the batch. New items use the last one.
     others: Vec<Cluster>,
     /// Reason why the selected handle cannot be used.
@@ -22,33 +22,34 @@ pub(super) struct BatchHandles<'a> {
 }
 
 impl<'a> BatchHandles<'a> {
-    pub(super) fn new(of_batch: &'a Cluster) -> BatchHandles<'a> {
+    pub(super) fn new(batch_cluster: &'a Cluster) -> BatchHandles<'a> {
         BatchHandles {
-            of_batch,
+            batch_cluster,
             others: Vec::new(),
             unusable: None,
         }
     }
 
-    pub(super) fn of_batch(&self) -> &'a Cluster {
-        self.of_batch
+    pub(super) fn batch_cluster(&self) -> &'a Cluster {
+        self.batch_cluster
     }
 
     #[inline]
     pub(super) fn get(&self, index: HandleIndex) -> &Cluster {
         match index {
-            0 => self.of_batch,
+            0 => self.batch_cluster,
             _ => &self.others[index as usize - 1],
         }
     }
 
     pub(super) fn select(&mut self, handle: &Cluster) {
         self.unusable = self
-            .of_batch
+            .batch_cluster
             .check_same_client(handle)
             .and_then(|()| handle.reconnect_epoch())
             .err();
-        self.others.push(handle.with_fence(self.of_batch.fence()));
+        self.others
+            .push(handle.with_fence(self.batch_cluster.fence()));
     }
 
     /// The selected handle and its generation, unless new items use the cluster of the batch.
@@ -62,14 +63,17 @@ impl<'a> BatchHandles<'a> {
     /// Rejects a new item that would change an immutable allocation.
     #[inline]
     pub(super) fn check_mutable(&self) -> Result<(), Error> {
-        self.others.last().unwrap_or(self.of_batch).check_mutable()
+        self.others
+            .last()
+            .unwrap_or(self.batch_cluster)
+            .check_mutable()
     }
 
     /// Checks the range of a new item, and returns its addresses in the cluster.
     #[inline(always)]
     pub(super) fn locate(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {
         match self.others.last() {
-            None => self.of_batch.locate(addr, len),
+            None => self.batch_cluster.locate(addr, len),
             Some(handle) => self.locate_in(handle, addr, len),
         }
     }

@@ -22,10 +22,10 @@ impl HandshakeServer {
         let address = socket.local_addr().unwrap().to_string();
         drop(socket);
         let listener = Arc::new(Listener::bind(&Endpoint::Tcp(address.clone())).unwrap());
-        let of_thread = Arc::clone(&listener);
+        let session = Arc::clone(&listener);
         let thread = std::thread::spawn(move || {
             let mut streams = Vec::new();
-            while let Ok(stream) = of_thread.accept() {
+            while let Ok(stream) = session.accept() {
                 streams.push(shake_hands(stream));
             }
         });

@@ -44,7 +44,7 @@ impl Text {
 
     pub(crate) fn required(&self, name: &str) -> Result<&str, Error> {
         str::from_utf8(required(self.bytes(), name)?)
-            .map_err(|error| Error::Usage(format!("the argument `{name}` has an {error}")))
+            .map_err(|error| Error::Usage(format!("the argument `{name}` is not UTF-8: {error}")))
     }
 }
 

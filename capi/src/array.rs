@@ -108,7 +108,8 @@ unsafe extern "C" fn mcomp_describe_array(
 fn new_layout(dtype: &Text, order: u8, shape: &[u64]) -> Result<Layout, Error> {
     let too_large = || {
         Error::Usage(format!(
-            "the shape {shape:?} is too large: use at most {MAX_DIMS} smaller lengths"
+            "the shape {shape:?} is too large: use smaller lengths, and at most {MAX_DIMS} \
+             dimensions"
         ))
     };
     Layout::dense(dtype_of(dtype)?, shape, order_of(order)?).ok_or_else(too_large)
@@ -120,7 +121,8 @@ fn parts_of(cluster: &Cluster, layout: &Layout, servers: &[u32]) -> Result<Vec<(
         ([_], ..) => cluster.split_rows(1, layout.size, servers),
         (_, [rows, ..], ArrayOrder::C) => cluster.split_rows(*rows, layout.strides[0], servers),
         _ => Err(Error::Usage(
-            "the array has no rows to split: give a dimension and order 'C', or one server"
+            "the array has no rows to split: use order 'C' with at least one dimension, or a \
+             single server"
                 .to_owned(),
         )),
     }
@@ -160,19 +162,19 @@ fn check_layout(
     let Layout { shape, strides, .. } = layout;
     let problem = if layout.dtype != dtype {
         format!(
-            "has dtype {:?}, not {:?}: open it with that one",
+            "has dtype {:?}, not {:?}: open it with its own dtype",
             layout.dtype.name, dtype.name
         )
     } else if shape.len() != ndim {
         format!(
-            "has the shape {shape:?}, not {ndim} dimensions: open it with {}",
+            "has shape {shape:?}, not {ndim} dimensions: open it with ndim {}",
             shape.len()
         )
     } else if layout.is_dense_in(order) {
         return Ok(());
     } else if layout.is_dense_in(layout.order) {
         format!(
-            "has order {:?}, not {order:?}: open it with that one, and reverse the indices",
+            "has order {:?}, not {order:?}: open it with its own order, and reverse the indices",
             layout.order
         )
     } else {
@@ -185,8 +187,9 @@ fn check_layout(
 }
 
 fn layout_of(handle: &Cluster) -> Result<Layout, Error> {
-    let no_handle =
-        || Error::Usage("the whole cluster is no array: pass a result of mcomp_open".to_owned());
+    let no_handle = || {
+        Error::Usage("the whole cluster is not an array: pass a handle from mcomp_open".to_owned())
+    };
     Layout::of(handle.allocation().ok_or_else(no_handle)?)
 }
 
@@ -194,7 +197,7 @@ fn dtype_of(text: &Text) -> Result<Dtype, Error> {
     let text = text.required("dtype")?;
     let unknown = || {
         Error::Usage(format!(
-            "{text:?} is not a dtype of numbers: use one like \"float64\" or \"i4\""
+            "{text:?} is not a dtype that C can use: try a name like \"float64\" or \"i4\""
         ))
     };
     Dtype::parse(text).ok_or_else(unknown)

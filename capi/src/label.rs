@@ -178,7 +178,7 @@ impl Layout {
         let name = allocation.name.as_deref().unwrap_or_default();
         let Some((_, text)) = allocation.labels.iter().find(|(key, _)| key == KEY) else {
             return Err(Error::Usage(format!(
-                "{name:?} is no array: mcomp_open gives its bytes"
+                "{name:?} is not an array: use mcomp_open to access its bytes"
             )));
         };
         match Layout::parse(text) {
@@ -188,8 +188,8 @@ impl Layout {
                 allocation.size
             ))),
             None => Err(Error::Usage(format!(
-                "the label {text} of {name:?} describes no array of plain numbers: mcomp_open \
-                 gives its bytes"
+                "the label {text} of {name:?} does not describe an array of plain numbers: use \
+                 mcomp_open to access its bytes"
             ))),
         }
     }

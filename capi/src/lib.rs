@@ -355,7 +355,7 @@ extern "C" fn mcomp_map_at(
 ) -> c_int {
     let start = || {
         NonZeroUsize::new(start)
-            .ok_or_else(|| Error::Usage("start is NULL: give an address".to_owned()))
+            .ok_or_else(|| Error::Usage("start is NULL: pass an address".to_owned()))
     };
     let map_range = |cluster: &Cluster, addr, len| cluster.map_range_at(addr, len, start()?);
     map_with(

@@ -27,9 +27,10 @@ unsafe extern "C" fn mcomp_alloc_on(
         };
         let n = space.n();
         if count > n as usize {
-            return Err(
-                Error::Usage(format!("{count} servers are listed: this cluster has {n}")).into(),
-            );
+            return Err(Error::Usage(format!(
+                "{count} servers are listed, but this cluster has only {n}"
+            ))
+            .into());
         }
         let first = if count == 0 {
             NonNull::dangling()

@@ -42,8 +42,8 @@ static void open_and_describe(void) {
     REJECTED(mcomp_open_array(cluster, "py/matrix", "f8", 'F', 2, shape, &array), "order C");
     REJECTED(mcomp_open_array(cluster, "py/aligned", "f8", 'C', 2, shape, &array), "padded");
     REJECTED(mcomp_open_array(cluster, "py/swapped", "f8", 'C', 1, shape, &array), "plain numbers");
-    REJECTED(mcomp_open_array(cluster, "py/bytes", "u1", 'C', 1, shape, &array), "no array");
-    REJECTED(mcomp_describe_array(cluster, NULL, NULL, NULL, NULL), "no array");
+    REJECTED(mcomp_open_array(cluster, "py/bytes", "u1", 'C', 1, shape, &array), "not an array");
+    REJECTED(mcomp_describe_array(cluster, NULL, NULL, NULL, NULL), "not an array");
 
     CHECK(!mcomp_open(cluster, "py/aligned", &array) && !mcomp_describe_array(array, &dtype, &ndim, shape, strides));
     CHECK(!strcmp(dtype, "float64") && ndim == 2 && shape[0] == 4 && shape[1] == 3 && strides[0] == 32 && strides[1] == 8);

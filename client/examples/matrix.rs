@@ -30,9 +30,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let (worker, workers) = match numbers[..] {
         [worker, workers] if worker < workers => (worker, workers),
         _ => {
-            return Err(
-                "give the number of this worker, from 0, and the number of all workers".into(),
-            );
+            return Err("usage: matrix WORKER WORKERS, with WORKER counted from 0".into());
         }
     };
     let cluster = Cluster::connect(&Config::load(&Search::of_process(None))?)?;

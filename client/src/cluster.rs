@@ -662,9 +662,8 @@ impl Cluster {
 /// Error of an allocation whose server is no member. A server is only removed after its allocations
 /// have ended.
 fn allocation_on_removed_server(server: u32) -> Error {
-    let message = format!(
-        "the allocation was on server {server}, which is no member of the cluster: open it again"
-    );
+    let message =
+        format!("the allocation was on server {server}, which has left the cluster: open it again");
     Error::Metadata {
         status: Status::NotFound,
         message,

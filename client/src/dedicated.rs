@@ -216,7 +216,8 @@ impl DedicatedConnection {
 
     fn connection(&mut self) -> Result<&mut SessionConnection, Error> {
         if self.process != process_number() {
-            let message = "the connection belongs to the process that was forked: open a new one";
+            let message =
+                "the connection belongs to the parent of this forked process: open a new one";
             return Err(Error::Usage(message.to_owned()));
         }
         Ok(self.connection.as_mut().expect("present until drop"))

@@ -63,7 +63,7 @@ pub enum Error {
     },
     /// The range is larger than this machine or the protocol allows in one call. Use smaller
     /// ranges; nothing was sent.
-    #[error("{len} bytes are more than one call can hold, at most {max}: use smaller ranges")]
+    #[error("{len} bytes are too many for one call (at most {max}): use smaller ranges")]
     TooLarge {
         /// Requested length in bytes.
         len: u64,
@@ -530,7 +530,7 @@ impl ServerLabel {
     pub(crate) fn removed(&self) -> Error {
         Error::Unavailable(self.error_with(
             Cause::Removed,
-            "it is no member of the cluster: see `mcomp member ls`",
+            "it is not a member of the cluster: see `mcomp member ls`",
         ))
     }
 
@@ -539,7 +539,7 @@ impl ServerLabel {
         let server = other.server;
         let address = other.address();
         let message = format!(
-            "the cluster of server {server} at {address} is another one with the same name: \
+            "server {server} at {address} is in a different cluster with the same name: \
              correct the addresses in mcomp.cfg"
         );
         self.rejected(Status::WrongCluster, message)

@@ -67,7 +67,7 @@ impl Layout {
         } = *allocation;
         if generation == 0 || size > capacity || !are_extents(extents, addr, size, capacity) {
             return Err(Error::Usage(format!(
-                "no server has returned this allocation: {allocation:?}"
+                "invalid allocation, which cannot have come from a server: {allocation:?}"
             )));
         }
         let mut placed = Vec::new();

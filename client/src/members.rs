@@ -149,7 +149,7 @@ pub fn ask_seeds(config: Config, cancellation: &Cancellation) -> Result<Config, 
         replies[0]
             .seed
             .label()
-            .unavailable("it is no member of a cluster yet: name another seed")
+            .unavailable("it has not joined a cluster yet: use another seed")
     };
     let (reply, report) = newest(&replies).ok_or_else(no_log)?;
     let locations = report
@@ -170,7 +170,7 @@ pub fn ask_seeds(config: Config, cancellation: &Cancellation) -> Result<Config, 
         reply
             .seed
             .label()
-            .protocol(format!("its cluster is impossible: {cluster:?}"))
+            .protocol(format!("it describes an invalid cluster: {cluster:?}"))
     })
 }
 

@@ -264,7 +264,7 @@ impl Cluster {
     pub(crate) fn unexpected_reply(&self) -> Error {
         self.pool(0)
             .label()
-            .protocol("the reply to a metadata request has another type than expected")
+            .protocol("the reply to a metadata request has an unexpected type")
     }
 
     /// Tries one server after the other until one replies. A server that was reached but did not

@@ -334,7 +334,7 @@ impl Unbuffered {
         // SAFETY: `view` is valid. The protocol demands a null object after a failure.
         unsafe { (*view).obj = ptr::null_mut() };
         Err(PyTypeError::new_err(
-            "a shared array has no buffer: use that of read() or map()",
+            "a shared array has no buffer: use the result of read() or map()",
         ))
     }
 }

@@ -96,7 +96,7 @@ pub(crate) fn duration(seconds: f64) -> PyResult<Duration> {
     // Infinity is a valid time to wait.
     let longest = Duration::from_secs(u64::from(u32::MAX));
     Duration::try_from_secs_f64(seconds.clamp(f64::MIN, longest.as_secs_f64())).map_err(|_| {
-        PyValueError::new_err(format!("{seconds} is not a time: give seconds, at least 0"))
+        PyValueError::new_err(format!("{seconds} is not a time: pass at least 0 seconds"))
     })
 }
 

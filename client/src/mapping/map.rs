@@ -368,7 +368,7 @@ impl Cluster {
         }
         if len == 0 {
             return Err(Error::Usage(
-                "an empty range cannot be mapped: give at least one byte".to_owned(),
+                "an empty range cannot be mapped: map at least one byte".to_owned(),
             ));
         }
         let job_pager = self.pool(0).options().job_pager_name();
@@ -449,7 +449,7 @@ impl Cluster {
         if let Some(limit) = mapping.userfault_level().limit()
             && !HAS_WARNED.swap(true, Ordering::Relaxed)
         {
-            tracing::warn!("{limit}: `mcomp doctor` gives the remedy");
+            tracing::warn!("{limit}: run `mcomp doctor` for the remedy");
         }
         Ok(mapping)
     }

@@ -188,8 +188,8 @@ impl Session {
             return Ok(());
         }
         Err(Error::Usage(format!(
-            "{} names with their labels need {bytes} bytes, and one command has \
-             {MAX_PUBLISH_BYTES}: take fewer names at a time",
+            "{} names and their labels need {bytes} bytes, but one command holds at most \
+             {MAX_PUBLISH_BYTES}: publish fewer names at a time",
             publications.len()
         )))
     }

@@ -665,8 +665,8 @@ impl SessionInner {
         if self.process == process_number() {
             return Ok(());
         }
-        let message =
-            "the session and its locks belong to the process that was forked: begin a new session";
+        let message = "the session and its locks belong to the parent of this forked process: \
+                       begin a new session";
         Err(Error::Usage(message.to_owned()))
     }
 

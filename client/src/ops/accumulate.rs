@@ -126,7 +126,7 @@ fn check_elements(
         }
         if len as u64 & mask != 0 {
             return Err(Error::Usage(format!(
-                "{len} bytes end within an element of type {element}: use a multiple of {size}"
+                "{len} bytes are not a whole number of {element} elements: use a multiple of {size}"
             )));
         }
     }

@@ -91,8 +91,9 @@ impl Cluster {
     ) -> Result<TransferPlan, Error> {
         let count = offsets.len();
         if count.checked_mul(len) != Some(total) {
-            let message =
-                format!("the buffer has {total} bytes: it needs {count} runs of {len} bytes");
+            let message = format!(
+                "the buffer has {total} bytes, but must hold {count} ranges of {len} bytes"
+            );
             return Err(Error::Usage(message));
         }
         self.plan(

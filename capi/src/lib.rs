@@ -197,8 +197,8 @@ unsafe extern "C" fn mcomp_read(
     into: Option<NonNull<u8>>,
     len: usize,
 ) -> c_int {
-    // SAFETY: the caller leaves `len` bytes at `into` to this call.
     with(cluster, |cluster| {
+        // SAFETY: the caller leaves `len` bytes at `into` to this call.
         cluster.read_at(addr, unsafe { buffer(into, len, "into")?.as_mut() })
     })
 }
@@ -210,9 +210,9 @@ unsafe extern "C" fn mcomp_write(
     data: Option<NonNull<u8>>,
     len: usize,
 ) -> c_int {
-    // SAFETY: the caller keeps `len` bytes at `data` during this call. Mapped bytes are copied
-    // before the call changes them.
     with(cluster, |cluster| {
+        // SAFETY: the caller keeps `len` bytes at `data` during this call. Mapped bytes are copied
+        // before the call changes them.
         cluster.write_at(addr, unsafe { buffer(data, len, "data")?.as_ref() })
     })
 }

@@ -202,12 +202,8 @@ fn no_descriptor_takes_the_place_of_stdout_or_survives_an_exec() {
             .filter(|number| !before.contains(number))
         {
             // SAFETY: the call only reads the flags.
-            assert_eq!(
-                unsafe { libc::fcntl(number, libc::F_GETFD) },
-                libc::FD_CLOEXEC,
-                "{:?}",
-                file_of(number)
-            );
+            let flags = unsafe { libc::fcntl(number, libc::F_GETFD) };
+            assert_eq!(flags, libc::FD_CLOEXEC, "{:?}", file_of(number));
         }
         socket.check()
     });

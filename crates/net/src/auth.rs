@@ -19,5 +19,5 @@ mod mac;
 pub use file::SecretError;
 pub use handshake::ClientProof;
 pub(crate) use handshake::ServerProof;
-pub use keyring::{BadSecret, Key, Keyring, MAX_KEYS};
+pub use keyring::{BadSecret, Key, Keyring, MAX_KEYS, SecretProblem};
 pub use mac::{FrameSigner, FrameVerifier, MAC_LEN};

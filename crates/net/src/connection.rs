@@ -252,12 +252,12 @@ impl Connection {
         self.await_with_mac()?;
         self.input.set_verifier(verifier);
         let (header, welcome) = self.next_reply()?;
-        match (header.kind, header.request_id) == (Kind::Prove as u8, id) {
-            true => Ok(control::decode(welcome)?),
-            false => Err(CallError::BadReply(format!(
+        if header.kind != Kind::Prove as u8 || header.request_id != id {
+            return Err(CallError::BadReply(format!(
                 "expected a welcome, got {header}"
-            ))),
+            )));
         }
+        Ok(control::decode(welcome)?)
     }
 
     /// Waits until the reply to PROVE begins to arrive.
@@ -483,7 +483,7 @@ impl Connection {
             }) {
                 Ok(0) => return Err(closed().into()),
                 Ok(_) => {}
-                Err(error) => self.go_on_after(error, deadline)?,
+                Err(error) => self.resume_after(error, deadline)?,
             }
         }
     }
@@ -539,7 +539,7 @@ impl Connection {
                     };
                 }
                 Ok(FillResult::End) => return Err(closed().into()),
-                Err(error) => self.go_on_after(error, deadline)?,
+                Err(error) => self.resume_after(error, deadline)?,
             }
         }
     }
@@ -577,7 +577,7 @@ impl Connection {
                 Ok(FillResult::Buffer) => {}
                 Ok(FillResult::Body { .. }) => return Ok(None),
                 Ok(FillResult::End) => return Err(closed().into()),
-                Err(error) => self.go_on_after(error, deadline)?,
+                Err(error) => self.resume_after(error, deadline)?,
             }
         };
         if !is_last(&received.header) {
@@ -611,7 +611,7 @@ impl Connection {
         {
             Ok(0) => Err(closed().into()),
             Ok(_) => Ok(()),
-            Err(error) => self.go_on_after(error, deadline),
+            Err(error) => self.resume_after(error, deadline),
         }
     }
 
@@ -624,7 +624,7 @@ impl Connection {
                 Ok(0) => return Err(closed().into()),
                 Ok(count) => at += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => self.go_on_after(error, deadline)?,
+                Err(error) => self.resume_after(error, deadline)?,
             }
         }
         Ok(())
@@ -672,8 +672,8 @@ impl Connection {
     ///
     /// If the program can cancel, the socket has a shorter timeout than the request.
     #[cold]
-    fn go_on_after(&self, error: io::Error, deadline: Instant) -> Result<(), CallError> {
-        go_on_after(error, &self.cancellation, self.timeouts.request, deadline)
+    fn resume_after(&self, error: io::Error, deadline: Instant) -> Result<(), CallError> {
+        resume_after(error, &self.cancellation, self.timeouts.request, deadline)
     }
 }
 
@@ -687,7 +687,7 @@ impl Drop for Connection {
 
 /// Decides after an error of the socket whether to go on until `deadline`: only after a timeout of
 /// the socket that is shorter than that of the request.
-fn go_on_after(
+fn resume_after(
     error: io::Error,
     cancellation: &Cancellation,
     timeout: Duration,
@@ -730,7 +730,7 @@ fn write_all(
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
                 let deadline = *deadline.get_or_insert_with(|| Instant::now() + timeout);
-                go_on_after(error, cancellation, timeout, deadline)?;
+                resume_after(error, cancellation, timeout, deadline)?;
             }
         }
     }

@@ -99,9 +99,9 @@ impl<'a> Dialer<'a> {
         }
         if self.sockets == Sockets::UnixIfLocal && address.is_local() {
             let now = Instant::now();
-            let patience = FULL_QUEUE_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
-            let (stream, endpoint) = self.connect_unix(address, now + patience);
-            if !stream.as_ref().is_err_and(leaves_tcp) {
+            let timeout = FULL_QUEUE_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
+            let (stream, endpoint) = self.connect_unix(address, now + timeout);
+            if !stream.as_ref().is_err_and(should_try_tcp) {
                 match self.shake_hands(stream, &endpoint, &self.hello, deadline) {
                     // The proof has shown that the listener may be a relay.
                     Err(error) if error.has_no_listener() => {}
@@ -109,7 +109,10 @@ impl<'a> Dialer<'a> {
                 }
             }
         }
-        let found = found.map_or_else(|| self.look_up(address, deadline), Ok)?;
+        let found = match found {
+            Some(found) => found,
+            None => self.look_up(address, deadline)?,
+        };
         self.open_tcp(address, found, deadline)
     }
 
@@ -147,10 +150,10 @@ impl<'a> Dialer<'a> {
         found: Vec<SocketAddr>,
         deadline: Instant,
     ) -> Result<Connection, ConnectError> {
-        let features = self
-            .network_features
-            .filter(|_| !address.is_loopback())
-            .unwrap_or(self.hello.features);
+        let features = match self.network_features {
+            Some(features) if !address.is_loopback() => features,
+            _ => self.hello.features,
+        };
         let stream = dial::tcp(found, deadline, &self.cancellation)
             .map(Arc::new)
             .map(Stream::Tcp);
@@ -192,7 +195,7 @@ impl<'a> Dialer<'a> {
 
 /// Whether TCP may work after this error of a Unix socket. SELinux and AppArmor can forbid abstract
 /// sockets between containers.
-fn leaves_tcp(error: &io::Error) -> bool {
+fn should_try_tcp(error: &io::Error) -> bool {
     [
         ErrorKind::ConnectionRefused,
         ErrorKind::WouldBlock,

@@ -181,9 +181,10 @@ impl ReceiveBuffer {
         let mac = self.buffer[body.end..]
             .first_chunk::<MAC_LEN>()
             .expect("the frame is complete");
-        match verifier.open(header, &self.buffer[body], mac) {
-            true => Ok(()),
-            false => Err(FrameError::Mac("is wrong")),
+        if verifier.open(header, &self.buffer[body], mac) {
+            Ok(())
+        } else {
+            Err(FrameError::Mac("is wrong"))
         }
     }
 
@@ -368,13 +369,16 @@ impl ReceiveBuffer {
     fn make_room(&mut self) {
         let wanted = self.wanted();
         let target_len = self.target_len();
-        let is_other = self.start == self.end || target_len > self.buffer.len();
+        let is_empty_or_grown = self.start == self.end || target_len > self.buffer.len();
         if self.start == self.end && self.buffer.len() < target_len {
             self.buffer = vec![0; target_len];
         } else if self.buffer.len() != target_len {
             self.buffer.resize(target_len, 0);
         }
-        if is_other || self.end == self.buffer.len() || self.start + wanted > self.buffer.len() {
+        if is_empty_or_grown
+            || self.end == self.buffer.len()
+            || self.start + wanted > self.buffer.len()
+        {
             let unread = self.end - self.start;
             let front = self.front().min(self.buffer.len() - unread);
             if unread > 0 {
@@ -509,9 +513,9 @@ mod tests {
     impl Read for Trickle<'_> {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
             let max = self.1.min(buffer.len()).min(self.0.len());
-            (&self.0[..max])
-                .read(buffer)
-                .inspect(|&read| self.0 = &self.0[read..])
+            let read = (&self.0[..max]).read(buffer)?;
+            self.0 = &self.0[read..];
+            Ok(read)
         }
 
         fn read_vectored(&mut self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {

@@ -36,11 +36,11 @@ pub fn set(contents: Contents) {
 /// # Errors
 /// Those of [`Keyring::load`], if none is set.
 pub fn keyring(path: &Path) -> Result<Keyring, SecretError> {
-    let found = IN_EFFECT
-        .get()
-        .and_then(|set| lock(set).secret.clone())
-        .filter(|(of, _)| of == path);
-    found.map_or_else(|| Keyring::load(path), |(_, keyring)| Ok(keyring))
+    let secret = IN_EFFECT.get().and_then(|set| lock(set).secret.clone());
+    match secret {
+        Some((set_path, keyring)) if set_path == path => Ok(keyring),
+        _ => Keyring::load(path),
+    }
 }
 
 /// The certificates in effect for these files.
@@ -48,11 +48,11 @@ pub fn keyring(path: &Path) -> Result<Keyring, SecretError> {
 /// # Errors
 /// Those of [`Tls::load`], if none are set.
 pub fn tls(ca: &Path, cert: &Path, key: &Path) -> Result<Tls, TlsError> {
-    let found = IN_EFFECT
-        .get()
-        .and_then(|set| lock(set).tls.clone())
-        .filter(|(of, _)| of == cert);
-    found.map_or_else(|| Tls::load(ca, cert, key), |(_, tls)| Ok(tls))
+    let tls = IN_EFFECT.get().and_then(|set| lock(set).tls.clone());
+    match tls {
+        Some((set_path, tls)) if set_path == cert => Ok(tls),
+        _ => Tls::load(ca, cert, key),
+    }
 }
 
 impl Tls {

@@ -54,25 +54,46 @@ impl PeerProcess {
     }
 }
 
-/// Checks whether a peer that proves no key may have `role`. The error is a sentence for the peer.
+/// An unauthenticated peer asked for a role that its user must not have. The message is sent to the
+/// peer, so "this process" means the peer.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "without a secret, the role {role} is for user {owner}, the owner of the server, and {peer}: \
+     run it as that user, or create a secret with `mcomp secret create`"
+)]
+pub(crate) struct RoleDenied {
+    role: Role,
+    owner: u32,
+    peer: UntrustedPeer,
+}
+
+/// Why we don't trust an unauthenticated peer.
+#[derive(Debug, thiserror::Error)]
+enum UntrustedPeer {
+    #[error("this process belongs to user {0}")]
+    OtherUser(u32),
+    #[error("this process is on another machine")]
+    OtherMachine,
+    #[error("the user of this process is unknown: {0}")]
+    UnknownUser(io::Error),
+}
+
+/// Checks whether a peer that proves no key may have `role`.
 ///
 /// Nodes and admins can read and replace all memory. Without a secret, only root and the user of
 /// this process can do that.
-pub(crate) fn check_role_without_secret(stream: &Stream, role: Role) -> Result<(), String> {
+pub(crate) fn check_role_without_secret(stream: &Stream, role: Role) -> Result<(), RoleDenied> {
     if role == Role::Client {
         return Ok(());
     }
-    let ours = own_user();
-    let found = match peer_user(stream) {
-        Ok(Some(user)) if user == ours || user == ROOT => return Ok(()),
-        Ok(Some(user)) => format!("this process belongs to user {user}"),
-        Ok(None) => "this process is on another machine".to_owned(),
-        Err(error) => format!("the user of this process is unknown: {error}"),
+    let owner = own_user();
+    let peer = match peer_user(stream) {
+        Ok(Some(user)) if user == owner || user == ROOT => return Ok(()),
+        Ok(Some(user)) => UntrustedPeer::OtherUser(user),
+        Ok(None) => UntrustedPeer::OtherMachine,
+        Err(error) => UntrustedPeer::UnknownUser(error),
     };
-    Err(format!(
-        "without a secret, the role {role} is for user {ours}, the owner of the server, and \
-         {found}: run it as that user, or create a secret with `mcomp secret create`"
-    ))
+    Err(RoleDenied { role, owner, peer })
 }
 
 /// User of the process at the other end of a connection. `None` if that process is not on this
@@ -86,13 +107,13 @@ fn peer_user(stream: &Stream) -> io::Result<Option<u32>> {
     if !is_same_machine(local, peer) {
         return Ok(None);
     }
-    let user = socket_table::peer_user(local, peer)?;
-    user.map(Some).ok_or_else(|| {
-        io::Error::new(
+    match socket_table::peer_user(local, peer)? {
+        Some(user) => Ok(Some(user)),
+        None => Err(io::Error::new(
             io::ErrorKind::NotFound,
             "no process of this machine has its socket",
-        )
-    })
+        )),
+    }
 }
 
 /// User of the peer of a TCP connection, if it is on this machine and is neither root nor the user
@@ -225,7 +246,9 @@ mod tests {
         let far = Stream::from(listener.accept().unwrap().0);
         check_role_without_secret(&far, Role::Admin).unwrap();
         drop(near);
-        let message = check_role_without_secret(&far, Role::Node).unwrap_err();
+        let message = check_role_without_secret(&far, Role::Node)
+            .unwrap_err()
+            .to_string();
         assert!(
             message.contains("the user of this process is unknown"),
             "{message}"
@@ -240,7 +263,9 @@ mod tests {
         };
         let _near = std::thread::scope(|scope| scope.spawn(connect).join().unwrap());
         let far = Stream::from(listener.accept().unwrap().0);
-        let message = check_role_without_secret(&far, Role::Admin).unwrap_err();
+        let message = check_role_without_secret(&far, Role::Admin)
+            .unwrap_err()
+            .to_string();
         assert!(
             message.contains("this process belongs to user 7"),
             "{message}"

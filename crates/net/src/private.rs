@@ -149,15 +149,20 @@ pub fn check_own(metadata: &Metadata) -> Result<(), UnsafeFile> {
     let owner = metadata.uid();
     let ours = rustix::process::geteuid().as_raw();
     let mode = metadata.mode() & 0o7777;
-    match () {
-        () if !metadata.is_file() => Err(UnsafeFile::NotAFile),
-        () if owner != ours => Err(UnsafeFile::Foreign { owner, ours }),
-        () if metadata.nlink() > 1 => Err(UnsafeFile::Linked {
-            links: metadata.nlink(),
-        }),
-        () if mode & 0o022 != 0 => Err(UnsafeFile::Exposed { mode }),
-        () => Ok(()),
+    if !metadata.is_file() {
+        return Err(UnsafeFile::NotAFile);
     }
+    if owner != ours {
+        return Err(UnsafeFile::Foreign { owner, ours });
+    }
+    let links = metadata.nlink();
+    if links > 1 {
+        return Err(UnsafeFile::Linked { links });
+    }
+    if mode & 0o022 != 0 {
+        return Err(UnsafeFile::Exposed { mode });
+    }
+    Ok(())
 }
 
 /// Fails if another user has put `path`, or the target of that link, into a folder such as /tmp.
@@ -171,9 +176,10 @@ pub fn check_not_planted(path: &Path) -> io::Result<()> {
         .into_iter()
         .flatten()
     {
-        let (Ok(file), Some(Ok(folder))) =
-            (path.symlink_metadata(), path.parent().map(Path::metadata))
-        else {
+        let Ok(file) = path.symlink_metadata() else {
+            continue;
+        };
+        let Some(Ok(folder)) = path.parent().map(Path::metadata) else {
             continue;
         };
         let owner = file.uid();
@@ -204,11 +210,11 @@ pub fn inherit_access(new: &File, old: &Path) -> io::Result<()> {
     check_not_planted(old)?;
     let owner = wanted.uid();
     let group = wanted.gid();
-    let present = new.metadata()?;
+    let current = new.metadata()?;
     // After `chown USER FILE`, the owner is not in the group of the file. That matters only if the
     // group has its own rights.
-    let needs_chown = present.uid() != owner || (wanted.mode() >> 3) & 0o7 != wanted.mode() & 0o7;
-    if (present.uid(), present.gid()) != (owner, group)
+    let needs_chown = current.uid() != owner || (wanted.mode() >> 3) & 0o7 != wanted.mode() & 0o7;
+    if (current.uid(), current.gid()) != (owner, group)
         && let Err(error) = fchown(new, Some(owner), Some(group))
         && needs_chown
     {

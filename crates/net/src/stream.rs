@@ -206,7 +206,11 @@ impl Stream {
         }
         let deadline = Instant::now() + LINGER;
         let mut unread = [0; 4096];
-        while Instant::now() < deadline && self.discard(&mut unread).is_ok_and(|count| count > 0) {}
+        while Instant::now() < deadline {
+            if let Ok(0) | Err(_) = self.discard(&mut unread) {
+                break;
+            }
+        }
     }
 
     /// Receives and discards bytes. Do not read frames after this.
@@ -367,7 +371,9 @@ impl Stream {
         let received = received.map_err(|errno| receive_error(socket, errno))?;
         for message in with.drain() {
             if let RecvAncillaryMessage::ScmRights(files) = message {
-                files.for_each(|received| *file = Some(received));
+                for received in files {
+                    *file = Some(received);
+                }
             }
         }
         Ok(received.bytes)

@@ -46,7 +46,7 @@ impl Progress {
             self.request <= Progress::MAX_REQUEST && parts <= Progress::MAX_PARTS,
             "{parts} parts of {self:?}"
         );
-        self.request << PART_BITS | parts as u64
+        (self.request << PART_BITS) | parts as u64
     }
 }
 
@@ -54,8 +54,11 @@ impl Segment {
     /// Number of finished parts of a request. `None` if a later request has replaced that number.
     pub fn finished_parts(&self, progress: Progress) -> Option<usize> {
         let word = self.map.progress(progress.record).word.load(Relaxed);
-        (word >> PART_BITS <= progress.request)
-            .then(|| word.saturating_sub(progress.word(0)) as usize)
+        let newest_request = word >> PART_BITS;
+        if newest_request > progress.request {
+            return None;
+        }
+        Some(word.saturating_sub(progress.word(0)) as usize)
     }
 
     /// Changes the spans in order, and skips the parts that `progress` has finished. `operands` has
@@ -79,18 +82,21 @@ impl Segment {
         progress: Option<Progress>,
         combine: impl Fn(&mut [u8], &[u8]),
     ) -> Result<(), BlockError> {
-        let finished = progress.map_or(0, |progress| {
-            self.finished_parts(progress).unwrap_or(usize::MAX)
-        });
+        let finished = match progress {
+            Some(progress) => self.finished_parts(progress).unwrap_or(usize::MAX),
+            None => 0,
+        };
         let slot = RedoSlot::lock(&self.map);
         let mut page = [0; BLOCK_BYTES];
         for (count, part) in (1..).zip(spans.iter().flat_map(|span| span.block_spans())) {
-            let own = operands
+            let part_operands = operands
                 .split_off(..part.len_bytes)
                 .expect("operands for each span");
             if count > finished {
                 let next = progress.map(|progress| (progress.record, progress.word(count)));
-                self.accumulate_part(&slot, part, &mut page, next, |bytes| combine(bytes, own))?;
+                self.accumulate_part(&slot, part, &mut page, next, |bytes| {
+                    combine(bytes, part_operands)
+                })?;
             }
         }
         Ok(())

@@ -64,10 +64,10 @@ impl Segment {
     /// Raises the index of [`Segment::ended_index`]. Call it before the memory of that allocation
     /// is zeroed.
     pub fn raise_ended_index(&self, log: u64, index: u64) {
-        self.header().ended.store(
-            log << INDEX_BITS | index.max(self.ended_index(log)),
-            Release,
-        );
+        let index = index.max(self.ended_index(log));
+        self.header()
+            .ended
+            .store((log << INDEX_BITS) | index, Release);
     }
 
     /// Path of the log that was applied last, if it was stored.

@@ -48,33 +48,37 @@ const MAX_WAIT_RATIO: u32 = 20;
 /// A thread cannot raise its priority again, so the steps need a thread of their own. If that
 /// thread is starved, the caller continues with the next step.
 pub fn in_background<T: Send>(bytes: u64, mut step: impl FnMut() -> ControlFlow<T> + Send) -> T {
-    let done = scope(|scope| {
-        if bytes < MIN_BYTES {
-            return None;
+    if bytes >= MIN_BYTES
+        && let Some(done) = run_at_low_priority(&mut step)
+    {
+        return done;
+    }
+    loop {
+        if let ControlFlow::Break(done) = step() {
+            return done;
         }
-        let steps = || {
-            step_back();
-            while !is_starved() {
-                if let ControlFlow::Break(done) = step() {
-                    return Some(done);
-                }
+    }
+}
+
+/// Calls `step` on a new low-priority thread. Returns `None` if that thread starves before the work
+/// is done, or cannot be spawned.
+fn run_at_low_priority<T: Send>(mut step: impl FnMut() -> ControlFlow<T> + Send) -> Option<T> {
+    let steps = move || {
+        step_back();
+        while !is_starved() {
+            if let ControlFlow::Break(done) = step() {
+                return Some(done);
             }
-            None
-        };
-        // If no thread can be started, the caller does the work at its own priority.
+        }
+        None
+    };
+    scope(|scope| {
         let thread = Builder::new()
             .name("background".into())
             .stack_size(512 << 10)
             .spawn_scoped(scope, steps)
             .ok()?;
         thread.join().unwrap_or_else(|panic| resume_unwind(panic))
-    });
-    done.unwrap_or_else(|| {
-        loop {
-            if let ControlFlow::Break(done) = step() {
-                return done;
-            }
-        }
     })
 }
 
@@ -87,7 +91,10 @@ fn is_starved() -> bool {
         .split_whitespace()
         .map_while(|time| time.parse().ok())
         .map(Duration::from_nanos);
-    let (Some(ran), Some(waited)) = (times.next(), times.next()) else {
+    let Some(ran) = times.next() else {
+        return true;
+    };
+    let Some(waited) = times.next() else {
         return true;
     };
     waited > MIN_WAIT && waited > ran * MAX_WAIT_RATIO
@@ -172,7 +179,9 @@ mod tests {
             for _ in 0..50 {
                 in_background(MIN_BYTES, || {
                     began_lower |= priority() > usual;
-                    (0..10_000).for_each(|_| spin_loop());
+                    for _ in 0..10_000 {
+                        spin_loop();
+                    }
                     if priority() == usual {
                         ControlFlow::Break(())
                     } else {

@@ -78,7 +78,7 @@ impl Segment {
         SegmentWriter {
             segment: self,
             slot: RedoSlot::lock(&self.map),
-            of_thread: PhantomData,
+            not_send: PhantomData,
         }
     }
 
@@ -125,10 +125,15 @@ impl Segment {
         // A copy to higher addresses begins with the last part, because otherwise it could
         // overwrite bytes that it has not read yet.
         if to.offset() > from.offset() {
-            to.block_spans().rev().try_for_each(copy_part)
+            for part in to.block_spans().rev() {
+                copy_part(part)?;
+            }
         } else {
-            to.block_spans().try_for_each(copy_part)
+            for part in to.block_spans() {
+                copy_part(part)?;
+            }
         }
+        Ok(())
     }
 
     /// Compares the span with `bytes`, which has its length. Returns the first index at which they
@@ -234,7 +239,7 @@ impl Segment {
         let guard = self.lock_whole_block(part.block)?;
         let low = self.map.word(part.block, part.within);
         let high = self.map.word(part.block, part.within + 8);
-        let old = u128::from(low.load(Relaxed)) | u128::from(high.load(Relaxed)) << 64;
+        let old = u128::from(low.load(Relaxed)) | (u128::from(high.load(Relaxed)) << 64);
         if let Some(new) = decide(old) {
             slot.record(&part, &new.to_le_bytes());
             self.change(part.block, &guard, &slot, false, || {
@@ -300,8 +305,10 @@ impl Segment {
     /// As for [`Segment::reject_torn_edges`].
     #[inline]
     pub fn reject_torn(&self, span: Span) -> Result<(), Torn> {
-        span.block_spans()
-            .try_for_each(|part| self.reject_torn_block(part.block))
+        for part in span.block_spans() {
+            self.reject_torn_block(part.block)?;
+        }
+        Ok(())
     }
 
     /// Rejects a span that covers a part of a torn block, because only a write of the whole block
@@ -313,9 +320,12 @@ impl Segment {
     /// result stays valid.
     #[inline]
     pub fn reject_torn_edges(&self, span: Span) -> Result<(), Torn> {
-        span.block_spans()
-            .filter(|part| !part.is_whole())
-            .try_for_each(|part| self.reject_torn_block(part.block))
+        for part in span.block_spans() {
+            if !part.is_whole() {
+                self.reject_torn_block(part.block)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -324,7 +334,7 @@ pub struct SegmentWriter<'a> {
     segment: &'a Segment,
     slot: RedoSlot<'a>,
     /// Prevents a move to another thread: the slot belongs to the thread that has locked it.
-    of_thread: PhantomData<*const ()>,
+    not_send: PhantomData<*const ()>,
 }
 
 impl SegmentWriter<'_> {

@@ -17,7 +17,7 @@
 use crate::copy;
 use crate::error::{BlockError, Torn};
 use crate::layout::{BlockEntry, FLAG_EXCLUSIVE, FLAG_FREED, FLAG_LOST, FLAG_TORN, TORN_AT_CUT};
-use crate::mutant::{self, Mutant};
+use crate::mutant;
 use crate::segment::Segment;
 use crate::semaphore::{self, SemaphoreGuard};
 use crate::slot::RedoSlot;
@@ -154,18 +154,20 @@ impl Segment {
             let cut = self.header().cut.load(SeqCst);
             fence(Release);
             let epoch = cut >> 1;
-            if cut & 1 == 1
-                && entry.shadow_epoch.load(Relaxed) < epoch
-                && self.mutant != Mutant::NaiveCopy
-            {
-                if self.is_change_held(block, epoch) {
+            let is_cut_active = cut & 1 == 1;
+            if is_cut_active {
+                let needs_shadow_page = entry.shadow_epoch.load(Relaxed) < epoch;
+                mutant!(NaiveCopy in self.mutant, needs_shadow_page = false);
+                if needs_shadow_page && self.is_change_held(block, epoch) {
                     // Nothing has changed yet.
                     seq = seq.wrapping_add(1);
                     entry.seq.store(seq, Release);
                     wait_while(&self.header().hold, epoch);
                     continue;
                 }
-                self.save_shadow_page(block, entry, epoch);
+                if needs_shadow_page {
+                    self.save_shadow_page(block, entry, epoch);
+                }
             }
             entry.change_epoch.store(epoch, Relaxed);
             // A pager that returns a block brings stores from before the free.
@@ -181,16 +183,15 @@ impl Segment {
     #[cold]
     fn save_shadow_page(&self, block: u64, entry: &BlockEntry, epoch: u64) {
         let is_torn = entry.flags.load(Relaxed) & FLAG_TORN != 0;
-        let change = entry.change_epoch.load(Relaxed) | if is_torn { TORN_AT_CUT } else { 0 };
+        let torn_bit = if is_torn { TORN_AT_CUT } else { 0 };
+        let change = entry.change_epoch.load(Relaxed) | torn_bit;
         // `end_cut` frees the page only after the `seq` of this block, which is odd now, has
         // changed.
         if !self.write_shadow_page(block) {
             // The write continues without a copy, so the cut is given up. A reader of the changed
             // block sees that, because it sees the new `seq`, which is stored later.
-            let _ =
-                self.header()
-                    .cut
-                    .compare_exchange(epoch << 1 | 1, epoch << 1, Relaxed, Relaxed);
+            let cut = &self.header().cut;
+            let _ = cut.compare_exchange((epoch << 1) | 1, epoch << 1, Relaxed, Relaxed);
             return;
         }
         entry.shadow_change.store(change, Relaxed);

@@ -7,7 +7,7 @@ use crate::block::{self, ReadAttempt};
 use crate::error::{ReadError, Torn};
 use crate::export;
 use crate::layout::{GATE_OPEN, SegmentState};
-use crate::mutant::Mutant;
+use crate::mutant;
 use crate::reader::SegmentReader;
 use crate::span::{BlockSpan, Span};
 use crate::sync::atomic::Ordering::{Acquire, Relaxed};
@@ -66,7 +66,8 @@ impl SegmentReader {
         if self.is_closed() || self.restore_epoch() != restore_epoch {
             return Err(ReadError::Restored);
         }
-        if self.held() != 0 && self.mutant != Mutant::HeldRead {
+        if self.held() != 0 {
+            mutant!(HeldRead in self.mutant, return Ok(self.ended()));
             return Err(ReadError::Held);
         }
         Ok(self.ended())

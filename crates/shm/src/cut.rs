@@ -47,10 +47,14 @@ impl Segment {
         // The hold comes first: a thread that has seen the new epoch, here or in a block, must find
         // its reply withheld.
         self.header().hold.store(epoch, SeqCst);
-        let is_mapped = self.stop_programs().inspect_err(|_| {
-            self.release(epoch);
-        })?;
-        self.header().cut.store(epoch << 1 | 1, SeqCst);
+        let is_mapped = match self.suspend_stores() {
+            Ok(is_mapped) => is_mapped,
+            Err(error) => {
+                self.release(epoch);
+                return Err(error);
+            }
+        };
+        self.header().cut.store((epoch << 1) | 1, SeqCst);
         if is_mapped {
             self.await_changes();
         }
@@ -60,13 +64,9 @@ impl Segment {
     /// Ends the hold of `epoch`. Returns `false` if that epoch is not held: it was released before,
     /// or a newer cut holds.
     pub fn release(&self, epoch: u64) -> bool {
-        let is_released = epoch != 0
-            && self
-                .header()
-                .hold
-                .compare_exchange(epoch, 0, SeqCst, Relaxed)
-                .is_ok();
-        wake_all(&self.header().hold);
+        let hold = &self.header().hold;
+        let is_released = epoch != 0 && hold.compare_exchange(epoch, 0, SeqCst, Relaxed).is_ok();
+        wake_all(hold);
         is_released
     }
 
@@ -107,10 +107,14 @@ impl Segment {
         }
         let was_active = self.header().cut.fetch_and(!1, SeqCst) & 1 == 1;
         self.await_writers();
-        let given_up = (!was_active).then(|| self.shadow_full());
+        let outcome = if was_active {
+            Ok(())
+        } else {
+            Err(self.shadow_full())
+        };
         self.punch_shadow()?;
         shadow.is_in_use = false;
-        given_up.map_or(Ok(()), Err)
+        outcome
     }
 
     /// Waits until all changes in progress have ended. A writer that has seen the active cut had

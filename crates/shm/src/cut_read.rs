@@ -5,7 +5,7 @@ use std::time::Instant;
 use crate::copy;
 use crate::error::CutError;
 use crate::layout::{BLOCK_BYTES, FLAG_TORN, SegmentState, TORN_AT_CUT};
-use crate::mutant::Mutant;
+use crate::mutant;
 use crate::reader::SegmentReader;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, SeqCst};
 use crate::sync::atomic::fence;
@@ -106,7 +106,9 @@ impl SegmentReader {
         fence(SeqCst);
         let shadow_epoch = entry.shadow_epoch.load(Relaxed);
         fence(Acquire);
-        let change = if shadow_epoch == epoch && self.mutant != Mutant::NaiveCopy {
+        let has_shadow_page = shadow_epoch == epoch;
+        mutant!(NaiveCopy in self.mutant, has_shadow_page = false);
+        let change = if has_shadow_page {
             self.read_shadow(block, bytes)?;
             entry.shadow_change.load(Relaxed)
         } else {
@@ -166,7 +168,7 @@ impl SegmentReader {
             return Err(CutError::Retired);
         }
         let word = self.cut_word();
-        if word == epoch << 1 | 1 {
+        if word == (epoch << 1) | 1 {
             return Ok(());
         }
         Err(CutError::Superseded {

@@ -45,7 +45,7 @@ const EXPORTED_TO_SEVERAL: u32 = u32::MAX;
 const GAP_BLOCKS: u64 = 16;
 
 /// Maximum number of blocks that are locked for one call.
-const RUN_BLOCKS: u64 = 1024;
+const BATCH_BLOCKS: u64 = 1024;
 
 /// Page tables of the programs that map the segment.
 pub trait PageTables: Send + Sync {
@@ -127,12 +127,14 @@ impl Segment {
             self.export(blocks.start, mapping);
             // The semaphores stay locked until the pages are writable: a thread that takes a block
             // back comes after that.
-            let more = (blocks.start + 1..blocks.end).map_while(|block| {
-                let guard = semaphore::try_lock(&self.map.entry(block).sem)?;
+            let mut more = Vec::new();
+            for block in blocks.start + 1..blocks.end {
+                let Some(guard) = semaphore::try_lock(&self.map.entry(block).sem) else {
+                    break;
+                };
                 self.export(block, mapping);
-                Some(guard)
-            });
-            let more: Vec<_> = more.collect();
+                more.push(guard);
+            }
             grant(blocks.start..blocks.start + 1 + more.len() as u64);
             drop((first, more));
         } else {
@@ -204,14 +206,16 @@ impl Segment {
     /// Whether the block is exported to this mapping, and no thread is taking it back.
     pub fn stays_exported(&self, block: u64, mapping: u32) -> bool {
         let entry = self.map.entry(block);
-        let is_own =
-            || [EXPORTED + mapping, EXPORTED_TO_SEVERAL].contains(&entry.writer.load(Relaxed));
-        semaphore::try_lock(&entry.sem).is_some_and(|_guard| is_exported(entry) && is_own())
+        let Some(_guard) = semaphore::try_lock(&entry.sem) else {
+            return false;
+        };
+        is_exported(entry)
+            && [EXPORTED + mapping, EXPORTED_TO_SEVERAL].contains(&entry.writer.load(Relaxed))
     }
 
     /// Stops the stores of all programs. Replies are withheld already, so no block is exported
     /// again before the release. Returns whether any block is mapped.
-    pub(crate) fn stop_programs(&self) -> Result<bool, ShmError> {
+    pub(crate) fn suspend_stores(&self) -> Result<bool, ShmError> {
         while self.page_tables.get().is_some() && self.faults.load(SeqCst) != 0 {
             yield_now();
         }
@@ -230,9 +234,9 @@ impl Segment {
             path: self.path().to_owned(),
         };
         let mapped = tables.mapped().map_err(missing)?;
-        mapped
-            .iter()
-            .try_for_each(|blocks| self.take_back_range(blocks.clone()))?;
+        for blocks in &mapped {
+            self.take_back_range(blocks.clone())?;
+        }
         Ok(!mapped.is_empty())
     }
 
@@ -250,7 +254,7 @@ impl Segment {
             // before `seq` is even.
             let mut locked = vec![(first, semaphore::lock(&entry(first).sem))];
             let mut end = first + 1;
-            for block in first + 1..blocks.end.min(first + RUN_BLOCKS) {
+            for block in first + 1..blocks.end.min(first + BATCH_BLOCKS) {
                 if block - end > GAP_BLOCKS {
                     break;
                 }
@@ -328,7 +332,9 @@ impl Segment {
         act: impl FnOnce(&sync::atomic::AtomicU64) -> T,
     ) -> Option<T> {
         let is_word = part.len_bytes == 8 && part.within.is_multiple_of(8);
-        (is_word && is_exported(self.map.entry(part.block)))
-            .then(|| act(self.map.word(part.block, part.within)))
+        if !is_word || !is_exported(self.map.entry(part.block)) {
+            return None;
+        }
+        Some(act(self.map.word(part.block, part.within)))
     }
 }

@@ -112,7 +112,7 @@ impl Segment {
         let changed = self
             .header()
             .gate
-            .fetch_update(SeqCst, SeqCst, |gate| Some(gate & !mask | bits));
+            .fetch_update(SeqCst, SeqCst, |gate| Some((gate & !mask) | bits));
         debug_assert!(changed.is_ok());
     }
 }

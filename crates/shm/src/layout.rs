@@ -409,15 +409,16 @@ impl Regions {
             return None;
         }
         let has_registers = slot_bytes == SLOT_BYTES_WITH_REGISTER;
-        if !(1..=SLOT_COUNT_MAX).contains(&slot_count)
-            || !has_registers && u64::from(slot_bytes) != page
-        {
+        let is_known_slot_size = has_registers || u64::from(slot_bytes) == page;
+        if !(1..=SLOT_COUNT_MAX).contains(&slot_count) || !is_known_slot_size {
             return None;
         }
-        let registers = |count: u64| match has_registers {
-            true => (count * REGISTER_BYTES as u64).next_multiple_of(page),
-            false => 0,
+        let register_bytes = if has_registers {
+            REGISTER_BYTES as u64
+        } else {
+            0
         };
+        let registers = |count: u64| (count * register_bytes).next_multiple_of(page);
         let slot_pages_offset =
             (u64::from(slot_count) * SLOT_RECORD_BYTES as u64).next_multiple_of(page);
         let slot_registers_offset = slot_pages_offset + u64::from(slot_count) * page;

@@ -3,7 +3,7 @@
 
 use crate::layout::{FLAG_TORN, SegmentHeader};
 use crate::map::Map;
-use crate::mutant::{self, Mutant};
+use crate::mutant;
 use crate::slot::{self, RedoOutcome};
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 
@@ -28,9 +28,7 @@ pub(crate) fn recover_blocks(map: &Map, epoch: u64) -> RecoveryReport {
         torn: 0,
         newly_torn: 0,
     };
-    if mutant::active() == Mutant::RedoEven {
-        slot::redo_all(map);
-    }
+    mutant!(RedoEven, slot::redo_all(map));
     for block in 0..map.regions().blocks() {
         let entry = map.entry(block);
         entry.sem.store(0, Relaxed);
@@ -41,7 +39,9 @@ pub(crate) fn recover_blocks(map: &Map, epoch: u64) -> RecoveryReport {
         }
         report.torn += u64::from(entry.flags.load(Relaxed) & FLAG_TORN != 0);
     }
-    (0..map.regions().slot_count).for_each(|slot| map.slot(slot).sem.store(0, Relaxed));
+    for slot in 0..map.regions().slot_count {
+        map.slot(slot).sem.store(0, Relaxed);
+    }
     report
 }
 

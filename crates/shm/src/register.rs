@@ -198,7 +198,8 @@ impl Segment {
         let guard = self.lock_block(block);
         self.change(block, &guard, &slot, true, || {
             store(&self.map, block, register);
-            let (from, to) = (page.as_ptr(), self.map.block(block));
+            let from = page.as_ptr();
+            let to = self.map.block(block);
             // SAFETY: the block is mapped and writable, and `page` has its size.
             let done = mutant::pause_in_copy(BLOCK_BYTES, |half| unsafe {
                 copy::to_shared(from, to, half)

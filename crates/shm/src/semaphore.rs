@@ -71,13 +71,13 @@ fn lock_contended(word: &AtomicU32, me: u32) {
             }
             continue;
         }
-        let marked = seen | WAITERS;
-        if seen == marked
+        let contended = seen | WAITERS;
+        if seen == contended
             || word
-                .compare_exchange(seen, marked, Relaxed, Relaxed)
+                .compare_exchange(seen, contended, Relaxed, Relaxed)
                 .is_ok()
         {
-            sync::futex_wait(word, marked);
+            sync::futex_wait(word, contended);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use std::ptr;
 
 use crate::layout::FLAG_TORN;
-use crate::mutant::Mutant;
+use crate::mutant;
 use crate::segment::Segment;
 use crate::span::{BlockSpan, Span};
 use crate::sync::atomic::Ordering::{Acquire, Relaxed};
@@ -32,18 +32,16 @@ impl Segment {
         fence(Acquire);
         self.send_all(span, head, socket)?;
         fence(Acquire);
-        let is_valid = |(part, before): &(BlockSpan, _)| {
+        mutant!(Uncorrected in self.mutant, return Ok(Vec::new()));
+        let mut changed = Vec::new();
+        for (part, seq_before) in span.block_spans().zip(before) {
             let is_torn = self.map.entry(part.block).flags.load(Acquire) & FLAG_TORN != 0;
-            (before % 2 == 0 && seq(*part) == *before && !is_torn)
-                || self.mutant == Mutant::Uncorrected
-        };
-        let changed = span
-            .block_spans()
-            .zip(before)
-            .filter(|sent| !is_valid(sent));
-        Ok(changed
-            .map(|(part, _)| span.part(part.skip_bytes, part.len_bytes))
-            .collect())
+            let is_unchanged = seq_before % 2 == 0 && seq(part) == seq_before;
+            if !is_unchanged || is_torn {
+                changed.push(span.part(part.skip_bytes, part.len_bytes));
+            }
+        }
+        Ok(changed)
     }
 
     fn send_all(&self, span: Span, mut head: &[u8], socket: BorrowedFd<'_>) -> io::Result<()> {
@@ -52,9 +50,10 @@ impl Segment {
             // The blocks are contiguous in the mapping.
             let block = left.offset() / BLOCK;
             let within = (left.offset() % BLOCK) as usize;
-            let bytes = match left.is_empty() {
-                true => ptr::null_mut(),
-                false => self.map.block(block).wrapping_add(within),
+            let bytes = if left.is_empty() {
+                ptr::null_mut()
+            } else {
+                self.map.block(block).wrapping_add(within)
             };
             let mut parts = [
                 libc::iovec {
@@ -82,9 +81,10 @@ impl Segment {
                     error => return Err(error),
                 }
             };
-            let of_head = sent.min(head.len());
-            head = &head[of_head..];
-            left = left.part(sent - of_head, left.len_bytes() - (sent - of_head));
+            let head_sent = sent.min(head.len());
+            let span_sent = sent - head_sent;
+            head = &head[head_sent..];
+            left = left.part(span_sent, left.len_bytes() - span_sent);
         }
         Ok(())
     }

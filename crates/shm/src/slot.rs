@@ -22,7 +22,7 @@ use crate::layout::{
     SLOT_PROGRESS, SLOT_REGISTER,
 };
 use crate::map::Map;
-use crate::mutant::{self, Mutant};
+use crate::mutant;
 use crate::register;
 use crate::semaphore::{self, SemaphoreGuard};
 use crate::span::BlockSpan;
@@ -141,9 +141,7 @@ impl<'a> RedoSlot<'a> {
 
     #[inline]
     fn describe(&self, part: &BlockSpan, kind: u32, byte: u8) {
-        if mutant::active() == Mutant::NoRecord {
-            return;
-        }
+        mutant!(NoRecord, return);
         compiler_fence(SeqCst);
         let record = self.map.slot(self.index);
         record.kind.store(kind, Relaxed);
@@ -196,11 +194,13 @@ pub(crate) fn redo(map: &Map, block: u64, epoch: u64) -> RedoOutcome {
 }
 
 /// Repeats the writes of all slots, also those of even blocks: a known mistake, see
-/// [`Mutant::RedoEven`].
+/// [`mutant::Mutant::RedoEven`].
 pub(crate) fn redo_all(map: &Map) {
-    (0..map.regions().slot_count)
-        .filter_map(|slot| CheckedRecord::in_slot(map, slot))
-        .for_each(|record| record.apply(map));
+    for slot in 0..map.regions().slot_count {
+        if let Some(record) = CheckedRecord::in_slot(map, slot) {
+            record.apply(map);
+        }
+    }
 }
 
 /// Record of a redo slot, checked because the segment may be damaged.
@@ -236,24 +236,24 @@ impl CheckedRecord {
         if block >= map.regions().blocks() || !fits {
             return None;
         }
-        let from =
-            match (
-                record.kind.load(Relaxed),
-                u8::try_from(record.byte.load(Relaxed)),
-            ) {
-                (SLOT_BYTES_OF_PAGE, _) => RedoSource::Page { slot },
-                (SLOT_PROGRESS, _) => {
-                    let number = record.progress_record.load(Relaxed);
-                    let word = record.progress_word.load(Relaxed);
-                    (number < map.regions().progress_count)
-                        .then_some(RedoSource::PageWithProgress { slot, number, word })?
+        let kind = record.kind.load(Relaxed);
+        let fill_byte = u8::try_from(record.byte.load(Relaxed));
+        let from = match (kind, fill_byte) {
+            (SLOT_BYTES_OF_PAGE, _) => RedoSource::Page { slot },
+            (SLOT_PROGRESS, _) => {
+                let number = record.progress_record.load(Relaxed);
+                let word = record.progress_word.load(Relaxed);
+                if number >= map.regions().progress_count {
+                    return None;
                 }
-                (SLOT_FILL, Ok(byte)) => RedoSource::Byte(byte),
-                (SLOT_REGISTER, _) if map.regions().has_registers() && len_bytes == BLOCK_BYTES => {
-                    RedoSource::Register { slot }
-                }
-                _ => return None,
-            };
+                RedoSource::PageWithProgress { slot, number, word }
+            }
+            (SLOT_FILL, Ok(byte)) => RedoSource::Byte(byte),
+            (SLOT_REGISTER, _) if map.regions().has_registers() && len_bytes == BLOCK_BYTES => {
+                RedoSource::Register { slot }
+            }
+            _ => return None,
+        };
         Some(CheckedRecord {
             part: BlockSpan {
                 block,
@@ -302,9 +302,8 @@ impl CheckedRecord {
         // SAFETY: the part lies inside its block, which is mapped and writable; `bytes` has its
         // length.
         unsafe { copy::to_shared(bytes.as_ptr(), map.block(block).add(within), len_bytes) };
-        if let RedoSource::PageWithProgress { number, word, .. } = self.from
-            && mutant::active() != Mutant::NoProgress
-        {
+        if let RedoSource::PageWithProgress { number, word, .. } = self.from {
+            mutant!(NoProgress, return);
             map.progress(number).word.store(word, Relaxed);
         }
     }

@@ -67,13 +67,8 @@ pub(crate) fn thread_id() -> u32 {
     thread_local!(static ID: Cell<u32> = const { Cell::new(0) });
     ID.with(|id| {
         if id.get() == 0 {
-            id.set(
-                rustix::thread::gettid()
-                    .as_raw_nonzero()
-                    .get()
-                    .unsigned_abs()
-                    & THREAD_ID,
-            );
+            let tid = rustix::thread::gettid().as_raw_nonzero().get();
+            id.set(tid.unsigned_abs() & THREAD_ID);
         }
         id.get()
     })
@@ -85,10 +80,11 @@ pub(crate) fn thread_number() -> u32 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     thread_local!(static MINE: Cell<Option<u32>> = const { Cell::new(None) });
     MINE.with(|mine| {
-        mine.get().unwrap_or_else(|| {
-            let number = NEXT.fetch_add(1, Relaxed);
-            mine.set(Some(number));
-            number
-        })
+        if let Some(number) = mine.get() {
+            return number;
+        }
+        let number = NEXT.fetch_add(1, Relaxed);
+        mine.set(Some(number));
+        number
     })
 }

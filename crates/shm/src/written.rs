@@ -41,7 +41,8 @@ impl Segment {
             BlockUse::Freed => FLAG_FREED,
         };
         let changed = |flags: u32| {
-            Some(flags & !(FLAG_ALLOCATED | FLAG_FREED) | flag).filter(|new| *new != flags)
+            let new = (flags & !(FLAG_ALLOCATED | FLAG_FREED)) | flag;
+            (new != flags).then_some(new)
         };
         // An error means that the block has this flag already.
         let _ = self

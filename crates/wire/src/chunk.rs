@@ -75,13 +75,11 @@ mod tests {
         let mut body = chunk.emit_head().to_vec();
         body.extend_from_slice(chunk.stored);
         let mut expected = [0; 25];
-        (
-            expected[1],
-            expected[9],
-            expected[12],
-            expected[16],
-            expected[24],
-        ) = (0x10, 0x10, 7, 1, b'z');
+        expected[1] = 0x10;
+        expected[9] = 0x10;
+        expected[12] = 7;
+        expected[16] = 1;
+        expected[24] = b'z';
         assert_eq!(body, expected);
         assert_eq!(Chunk::parse(&body), Ok(chunk));
         assert_eq!(Chunk::parse(&body[..23]), Err(Malformed::Short));

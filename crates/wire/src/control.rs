@@ -44,7 +44,8 @@ pub mod features {
 
     /// Number of replicas in the features of a [`Hello`](super::Hello), if the sender tells.
     pub fn replicas(features: u32) -> Option<u32> {
-        Some(features >> REPLICAS_SHIFT & 0b111).filter(|replicas| *replicas != 0)
+        let replicas = (features >> REPLICAS_SHIFT) & 0b111;
+        (replicas != 0).then_some(replicas)
     }
 }
 

@@ -125,7 +125,10 @@ fn fill(f: &mut fmt::Formatter<'_>, template: &str, values: &[&dyn Display]) -> 
     for (value, before) in values.iter().zip(&mut parts) {
         write!(f, "{before}{value}")?;
     }
-    parts.try_for_each(|end| f.write_str(end))
+    for end in parts {
+        f.write_str(end)?;
+    }
+    Ok(())
 }
 
 /// Finds `template` in `text`, and returns the values in the places of its `{}`.

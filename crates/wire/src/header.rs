@@ -253,7 +253,9 @@ impl Header {
         self.length = parts.iter().map(|part| part.len()).sum::<usize>() as u32;
         if checksum {
             let mut hasher = crc32fast::Hasher::new();
-            parts.iter().for_each(|part| hasher.update(part));
+            for part in parts {
+                hasher.update(part);
+            }
             self.flags |= flags::CHECKSUM;
             self.body_crc = hasher.finalize();
         }

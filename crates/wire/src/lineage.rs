@@ -162,13 +162,11 @@ mod tests {
             rollback: None,
         };
         let mut records = SnapshotRecords::default();
-        [made(5), restored(7)]
-            .into_iter()
-            .for_each(|event| records.apply(event));
+        records.apply(made(5));
+        records.apply(restored(7));
         let before = records.clone();
-        [made(4), restored(6)]
-            .into_iter()
-            .for_each(|event| records.apply(event));
+        records.apply(made(4));
+        records.apply(restored(6));
         assert_eq!(records, before);
     }
 }

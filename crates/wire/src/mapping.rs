@@ -229,8 +229,8 @@ impl Transfer {
 
 impl Message for ToHome {
     fn carried_blocks(&self) -> u64 {
-        if let ToHome::Return(give) = self {
-            give.carried_blocks()
+        if let ToHome::Return(returned) = self {
+            returned.carried_blocks()
         } else {
             0
         }
@@ -259,11 +259,12 @@ pub fn parse<M: Message>(body: &[u8]) -> Result<Vec<(M, &[u8])>, Malformed> {
     }
     let (messages, mut rest) =
         postcard::take_from_bytes::<Vec<M>>(body).map_err(|_| Malformed::Short)?;
-    let with_bytes = messages.into_iter().map(|message| {
+    let mut parsed = Vec::with_capacity(messages.len());
+    for message in messages {
         let len = message.carried_blocks().saturating_mul(BLOCK_SIZE) as usize;
-        Ok((message, rest.split_off(..len).ok_or(Malformed::Short)?))
-    });
-    let parsed = with_bytes.collect::<Result<_, Malformed>>()?;
+        let bytes = rest.split_off(..len).ok_or(Malformed::Short)?;
+        parsed.push((message, bytes));
+    }
     if rest.is_empty() {
         Ok(parsed)
     } else {

@@ -46,12 +46,11 @@ impl ServerLocation {
             "localhost"
         } else {
             host.trim_matches(['[', ']'])
-        }
-        .to_owned();
+        };
         ServerLocation {
             address: address.to_owned(),
             snapshot_address: None,
-            zone,
+            zone: zone.to_owned(),
         }
     }
 }

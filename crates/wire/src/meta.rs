@@ -44,10 +44,22 @@ impl CommandRequest {
     /// Decodes the body of a COMMAND. It may end before the nonce, or before the parts of a
     /// [`Command::Allocate`].
     pub fn decode(body: &[u8]) -> Result<CommandRequest, Malformed> {
-        let padded = |zeros: &[u8]| codec::decode::<CommandRequest>(&[body, zeros].concat()).ok();
-        let is_allocation = |request: &CommandRequest| matches!(&request.command, Command::Allocate(spec) if spec.parts.is_empty());
-        let completed = || padded(&[0]).or_else(|| padded(&[0, 0]).filter(is_allocation));
-        codec::decode(body).or_else(|error| completed().ok_or(error))
+        let error = match codec::decode(body) {
+            Ok(request) => return Ok(request),
+            Err(error) => error,
+        };
+        let decode_padded = |zeros: &[u8]| codec::decode::<CommandRequest>(&[body, zeros].concat());
+        // A zero byte encodes both a nonce of 0 and an empty list of parts.
+        if let Ok(request) = decode_padded(&[0]) {
+            return Ok(request);
+        }
+        if let Ok(request) = decode_padded(&[0, 0])
+            && let Command::Allocate(spec) = &request.command
+            && spec.parts.is_empty()
+        {
+            return Ok(request);
+        }
+        Err(error)
     }
 
     /// The request for a command that belongs to no session.

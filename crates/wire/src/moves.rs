@@ -107,14 +107,14 @@ impl CopyPart {
             let has_epoch = (1..=u64::MAX >> 1).contains(&block.change_epoch);
             self.scanned.contains(&block.block) && has_epoch && (block.is_torn || !block.is_lost)
         };
-        let is_run = |run: &HeldRange| {
-            is_inside(&run.blocks, &self.scanned)
-                && (!run.is_exclusive || run.pagers.is_power_of_two())
+        let is_range = |range: &HeldRange| {
+            let has_valid_holders = !range.is_exclusive || range.pagers.is_power_of_two();
+            is_inside(&range.blocks, &self.scanned) && has_valid_holders
         };
-        let are_runs_apart = self
+        let are_disjoint = self
             .held
-            .is_sorted_by(|run, next| run.blocks.end <= next.blocks.start);
-        self.blocks.iter().all(is_block) && self.held.iter().all(is_run) && are_runs_apart
+            .is_sorted_by(|range, next| range.blocks.end <= next.blocks.start);
+        self.blocks.iter().all(is_block) && self.held.iter().all(is_range) && are_disjoint
     }
 }
 
@@ -231,25 +231,21 @@ mod tests {
 
     #[test]
     fn a_part_stays_within_the_remaining_blocks() {
-        let changes: [fn(&mut CopyPart); 9] = [
-            |part| part.scanned.start = 3,
-            |part| part.scanned.end = 7,
-            |part| {
-                *part = CopyPart {
-                    scanned: 2..2,
-                    ..CopyPart::default()
-                }
-            },
-            |part| part.blocks[0].block = 6,
-            |part| part.blocks[0].change_epoch = 0,
-            |part| (part.blocks[0].is_torn, part.blocks[0].is_lost) = (false, true),
-            |part| part.held[0].blocks.end = u64::MAX,
-            |part| part.held[0].pagers = 3,
-            |part| part.held.push(part.held[0].clone()),
-        ];
-        for change in changes {
-            let mut part = a_part();
-            change(&mut part);
+        let mut parts: [CopyPart; 9] = std::array::from_fn(|_| a_part());
+        parts[0].scanned.start = 3;
+        parts[1].scanned.end = 7;
+        parts[2] = CopyPart {
+            scanned: 2..2,
+            ..CopyPart::default()
+        };
+        parts[3].blocks[0].block = 6;
+        parts[4].blocks[0].change_epoch = 0;
+        parts[5].blocks[0].is_torn = false;
+        parts[5].blocks[0].is_lost = true;
+        parts[6].held[0].blocks.end = u64::MAX;
+        parts[7].held[0].pagers = 3;
+        parts[8].held.extend(a_part().held);
+        for part in parts {
             let body = [encode(&part), vec![0; 4096]].concat();
             assert_eq!(
                 CopyPart::parse(&body, 2..6),

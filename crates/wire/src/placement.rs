@@ -35,15 +35,16 @@ impl ClusterSize {
 
     /// Size after the next step of an addition.
     pub fn next(self, replicas: u32) -> ClusterSize {
-        match self.step + 1 < replicas {
-            true => ClusterSize {
+        if self.step + 1 < replicas {
+            ClusterSize {
                 step: self.step + 1,
                 ..self
-            },
-            false => ClusterSize {
+            }
+        } else {
+            ClusterSize {
                 n: self.n + 1,
                 step: 0,
-            },
+            }
         }
     }
 }

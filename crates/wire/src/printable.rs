@@ -12,7 +12,8 @@ use std::fmt::Write;
 /// paragraphs, or a control of the direction. gateway/page/text.js has the same list.
 pub fn is_unsafe(letter: char) -> bool {
     letter.is_control()
-        || matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{206f}')
+        || matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}')
+        || matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{206f}')
 }
 
 /// The text as one line. Unsafe characters become escapes such as `\n` and `\u{202e}`.

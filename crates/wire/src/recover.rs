@@ -133,43 +133,67 @@ pub fn process_of<'a>(
     let processes = || reports.iter().filter(|report| report.server == server);
     let record = list.servers.get(server as usize);
     let is_recorded = |report: &LogReport| list.address(server) == Some(&report.location.address);
-    let known_switch = record.map_or(0, |record| record.switched);
-    let age_of_memory = |LogReport { memory, .. }: &LogReport| {
-        let is_seen = |contents| processes().any(|one| one.memory.contents == contents);
-        let has_won = |attempt| {
-            is_seen(Contents::Gone(attempt))
-                || attempt == known_switch && !is_seen(Contents::Open(attempt))
-        };
-        let attempt = match memory.contents {
-            Contents::Open(attempt) if attempt >= known_switch || memory.removals.is_some() => {
-                attempt
-            }
-            Contents::Copy(attempt) if attempt >= known_switch && has_won(attempt) => attempt,
-            _ => return None,
-        };
-        let is_other_replica = list
-            .members
-            .get(&server)
-            .is_some_and(|member| member.memory != memory.id);
-        let is_stale = is_other_replica && memory.membership_epoch <= list.epoch
-            || list.has_removed(0, memory.id);
-        (!is_stale).then_some((attempt, memory.membership_epoch))
+
+    let with_newest_memory = processes()
+        .filter_map(|report| Some((memory_rank(report, list, reports)?, report)))
+        .max_by_key(|(rank, report)| (*rank, is_recorded(report)));
+    if let Some((_, report)) = with_newest_memory {
+        return Some(report);
+    }
+
+    let Some(record) = record else {
+        let is_closed = |report: &&LogReport| matches!(report.memory.contents, Contents::Closed(_));
+        let is_new = |report: &&LogReport| report.memory.contents == Contents::Empty;
+        return processes()
+            .find(is_closed)
+            .or_else(|| processes().find(is_new));
     };
-    let is_closed = |report: &&LogReport| {
-        record.is_none() && matches!(report.memory.contents, Contents::Closed(_))
+    let has_left = |report: &LogReport| match report.memory.contents {
+        Contents::Gone(attempt) => attempt > record.switched,
+        _ => false,
     };
-    let is_new =
-        |report: &&LogReport| record.is_none() && report.memory.contents == Contents::Empty;
-    let has_left = |report: &LogReport| matches!(report.memory.contents, Contents::Gone(attempt) if attempt > known_switch);
-    let has_disk =
-        |report: &LogReport| record.is_some_and(|record| record.disk == Some(report.former_disk));
-    let with_memory = processes().filter(|report| age_of_memory(report).is_some());
-    with_memory
-        .max_by_key(|report| (age_of_memory(report), is_recorded(report)))
-        .or_else(|| processes().find(|report| is_recorded(report) && !has_left(report)))
-        .or_else(|| processes().find(|report| has_disk(report) && !has_left(report)))
-        .or_else(|| processes().find(is_closed))
-        .or_else(|| processes().find(is_new))
+    let remaining = || processes().filter(|report| !has_left(report));
+    remaining()
+        .find(|report| is_recorded(report))
+        .or_else(|| remaining().find(|report| record.disk == Some(report.former_disk)))
+}
+
+/// Ranks the memory in `report` by its move attempt and then its membership epoch, so that newer
+/// memory compares as greater. Returns `None` if the process holds no current memory of its server.
+fn memory_rank(
+    report: &LogReport,
+    list: &MembersReport,
+    reports: &[LogReport],
+) -> Option<(u64, u64)> {
+    let server = report.server;
+    let memory = &report.memory;
+    let known_switch = list
+        .servers
+        .get(server as usize)
+        .map_or(0, |record| record.switched);
+    let is_seen = |contents| {
+        reports
+            .iter()
+            .any(|other| other.server == server && other.memory.contents == contents)
+    };
+    let has_won = |attempt| {
+        is_seen(Contents::Gone(attempt))
+            || (attempt == known_switch && !is_seen(Contents::Open(attempt)))
+    };
+    let attempt = match memory.contents {
+        Contents::Open(attempt) if attempt >= known_switch || memory.removals.is_some() => attempt,
+        Contents::Copy(attempt) if attempt >= known_switch && has_won(attempt) => attempt,
+        _ => return None,
+    };
+    let is_other_replica = list
+        .members
+        .get(&server)
+        .is_some_and(|member| member.memory != memory.id);
+    let is_superseded = is_other_replica && memory.membership_epoch <= list.epoch;
+    if is_superseded || list.has_removed(0, memory.id) {
+        return None;
+    }
+    Some((attempt, memory.membership_epoch))
 }
 
 impl MemoryReport {
@@ -182,8 +206,10 @@ impl MemoryReport {
     /// Whether it has followed a change of the size that `list` lacks. `index` is the last entry of
     /// the log of `list`.
     pub fn has_later_size(&self, list: &MembersReport, index: u64) -> bool {
+        if list.servers.is_empty() {
+            return true;
+        }
         match self.layout() {
-            _ if list.servers.is_empty() => true,
             Some(layout) => layout > (list.removals, list.shape.n, list.shape.step),
             None => self.applied > index && self.size != list.shape,
         }

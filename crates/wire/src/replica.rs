@@ -33,8 +33,8 @@ impl Envelope {
 
     /// Appends the encoded value.
     pub fn emit(&self, out: &mut Vec<u8>) {
-        let flags = u64::from(self.is_held) | u64::from(self.reads_yours) << 1;
-        put(out, u64::from(self.from) | flags << 32);
+        let flags = u64::from(self.is_held) | (u64::from(self.reads_yours) << 1);
+        put(out, u64::from(self.from) | (flags << 32));
         put(out, self.epoch);
         put(out, self.restore_epoch);
         put(out, self.cut_epoch);
@@ -253,7 +253,7 @@ impl OpResult {
             .emit(),
         );
         bytes[16..32].copy_from_slice(&self.previous.to_le_bytes());
-        bytes[32] = u8::from(self.applied) | u8::from(self.is_fenced) << 1;
+        bytes[32] = u8::from(self.applied) | (u8::from(self.is_fenced) << 1);
         bytes
     }
 
@@ -394,11 +394,13 @@ impl BlockMessage<'_> {
             0,
             0,
         ]));
-        numbers.iter().for_each(|number| head.put(*number));
+        for number in numbers {
+            head.put(*number);
+        }
         if let Some(value) = value {
-            [value.clock, value.expired_up_to, value.generation]
-                .into_iter()
-                .for_each(|number| head.put(number));
+            head.put(value.clock);
+            head.put(value.expired_up_to);
+            head.put(value.generation);
             for BlockFence { id, number } in value.fences {
                 head.put(id);
                 head.put(number);
@@ -517,20 +519,17 @@ impl<'a> BodyReader<'a> {
         let results = usize::from(head[1]);
         let has_page = head[2];
         let added = head[3];
+        let was_allocated = head[4];
         let has_value = matches!(code, ACCEPT | ACCEPT_LAZY | PROMISE | STATE);
         let has_results = has_value
             || matches!(
                 code,
                 ACCEPT_FROM_SEGMENT | ACCEPT_FROM_SEGMENT_LAZY | SHORTCUT
             );
-        let is_unexpected =
-            !has_results && results > 0 || !has_value && (has_page > 0 || added > 0 || head[4] > 0);
-        if head[5..] != [0; 3]
-            || head[4] > 1
-            || has_page > 1
-            || usize::from(added) > results
-            || is_unexpected
-        {
+        let has_value_fields = has_page > 0 || added > 0 || was_allocated > 0;
+        let is_unexpected = (!has_results && results > 0) || (!has_value && has_value_fields);
+        let is_out_of_range = was_allocated > 1 || has_page > 1 || usize::from(added) > results;
+        if head[5..] != [0; 3] || is_out_of_range || is_unexpected {
             return Err(Malformed::Reserved);
         }
         if results > MAX_RESULTS {
@@ -557,7 +556,7 @@ impl<'a> BodyReader<'a> {
                 1 => Some(fields.take(BLOCK_LEN)?.try_into().expect("a page")),
                 _ => None,
             };
-            let was_allocated = head[4] == 1;
+            let was_allocated = was_allocated == 1;
             Ok(BlockValue {
                 clock,
                 expired_up_to,
@@ -735,7 +734,7 @@ mod tests {
         .emit(&mut body);
         let word = |number: u64| number.to_le_bytes();
         let expected = [
-            word(2 | 3 << 32),
+            word(2 | (3 << 32)),
             word(3),
             word(4),
             word(5),

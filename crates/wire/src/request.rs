@@ -199,7 +199,10 @@ impl<'a> Request<'a> {
     /// Parses the body of a request that may be in a batch.
     #[inline]
     pub(crate) fn parse_single(kind: u8, body: &'a [u8]) -> Result<Request<'a>, Malformed> {
-        Request::parse_plain(kind, body).map_or_else(|| Request::parse_any(kind, body), Ok)
+        match Request::parse_plain(kind, body) {
+            Some(request) => Ok(request),
+            None => Request::parse_any(kind, body),
+        }
     }
 
     /// Fast path for a valid read or write. Batches have thousands of them.
@@ -294,7 +297,9 @@ impl<'a> Request<'a> {
                 put(from);
                 put(to);
                 put(len);
-                source.into_iter().for_each(|source| put(source.get()));
+                if let Some(source) = source {
+                    put(source.get());
+                }
             }
             Request::Atomic {
                 addr,
@@ -430,7 +435,8 @@ impl<'a> Request<'a> {
             Request::Cas16 { .. } => Cas16Reply::LEN as u64,
             Request::Batch(batch) => batch.reply_len(),
             Request::ReadReplica { addr, len, bytes } => {
-                8 + 8 * blocks_of(*addr, *len) as u64 + if *bytes { *len } else { 0 }
+                let data_len = if *bytes { *len } else { 0 };
+                8 + 8 * blocks_of(*addr, *len) as u64 + data_len
             }
             _ => 0,
         }
@@ -526,7 +532,9 @@ impl<'a> ReadReplicaReply<'a> {
     /// Appends the epoch and the ballots of the range's blocks. The bytes of the range follow.
     pub fn emit(epoch: u64, ballots: impl Iterator<Item = u64>, out: &mut Vec<u8>) {
         out.extend_from_slice(&epoch.to_le_bytes());
-        ballots.for_each(|ballot| out.extend_from_slice(&ballot.to_le_bytes()));
+        for ballot in ballots {
+            out.extend_from_slice(&ballot.to_le_bytes());
+        }
     }
 
     /// Decodes the reply for `len` bytes from `addr` on.
@@ -666,20 +674,18 @@ impl<'a> FieldReader<'a> {
 
     fn copy(mut self) -> Result<Request<'a>, Malformed> {
         let (from, to, len) = self.copied_ranges()?;
-        if self.0.len() < Generation::LEN {
-            return self.end().map(|()| Request::Copy {
-                from,
-                to,
-                len,
-                source: None,
-            });
+        let mut source = None;
+        if self.0.len() >= Generation::LEN {
+            let (generation, rest) = Generation::parse(self.0)?;
+            source = Some(generation);
+            self.0 = rest;
         }
-        let (source, rest) = Generation::parse(self.0)?;
-        FieldReader(rest).end().map(|()| Request::Copy {
+        self.end()?;
+        Ok(Request::Copy {
             from,
             to,
             len,
-            source: Some(source),
+            source,
         })
     }
 

@@ -194,7 +194,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_tile_the_range(k in 1u64..100, n in 1u32..9, a in 0u64..900, l in 0u64..900, max in 1u64..50) {
+        fn pieces_tile_the_range(
+            k in 1u64..100, n in 1u32..9, a in 0u64..900, l in 0u64..900, max in 1u64..50
+        ) {
             let space = Space::new(k, n).unwrap();
             let Ok(range) = space.check(a, l) else { return Ok(()) };
             let mut at = a;

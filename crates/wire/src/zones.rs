@@ -71,13 +71,14 @@ impl ZoneWarning {
             .into_iter()
             .map(|server| zones[server])
             .collect();
-        let remedy = match () {
-            () if groups.len() < MIN_ZONES => ZoneRemedy::ThirdZone,
-            () if is_apart(zones) => ZoneRemedy::OtherVoters,
-            () if is_apart(&order) => {
-                ZoneRemedy::Order(order.into_iter().map(str::to_owned).collect())
-            }
-            () => ZoneRemedy::EqualZones,
+        let remedy = if groups.len() < MIN_ZONES {
+            ZoneRemedy::ThirdZone
+        } else if is_apart(zones) {
+            ZoneRemedy::OtherVoters
+        } else if is_apart(&order) {
+            ZoneRemedy::Order(order.into_iter().map(str::to_owned).collect())
+        } else {
+            ZoneRemedy::EqualZones
         };
         Some(ZoneWarning { majorities, remedy })
     }
@@ -85,9 +86,11 @@ impl ZoneWarning {
     /// The problem for the health of the cluster. There is none if only another zone would help,
     /// because two machines are a valid cluster.
     pub fn problem(&self) -> Option<Problem> {
+        if self.remedy == ZoneRemedy::ThirdZone {
+            return None;
+        }
         let remedy = Remedy::SpreadZones(self.remedy.to_string());
-        (self.remedy != ZoneRemedy::ThirdZone)
-            .then(|| Problem::new(ProblemKind::Zones, self.to_string(), remedy))
+        Some(Problem::new(ProblemKind::Zones, self.to_string(), remedy))
     }
 }
 
@@ -122,8 +125,11 @@ fn majorities(zones: &[&str], replicas: u32, voters: Option<&[u32]>) -> Vec<Zone
     let n = zones.len() as u32;
     let groups = groups(zones);
     let voters = voters.map_or_else(|| best_voters(&groups, n), <[u32]>::to_vec);
-    let placement =
-        ReplicaPlacement::new(ClusterSize { n, step: 0 }, replicas).filter(|_| replicas > 1);
+    let placement = if replicas > 1 {
+        ReplicaPlacement::new(ClusterSize { n, step: 0 }, replicas)
+    } else {
+        None
+    };
     let of_group = |group: &Vec<usize>| {
         let is_inside = |server: &u32| group.contains(&(*server as usize));
         let has_replicas = |home: &u32| {

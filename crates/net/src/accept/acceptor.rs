@@ -118,11 +118,9 @@ pub fn accept(listener: &Listener, host: &impl ConnectionHandler) {
         acceptor.step(listener);
     }
     // Their handshakes may be on the way.
-    acceptor
-        .room
-        .take_all()
-        .into_iter()
-        .for_each(|accepted| acceptor.serve(accepted));
+    for accepted in acceptor.room.take_all() {
+        acceptor.serve(accepted);
+    }
 }
 
 struct Acceptor<'a, H: ConnectionHandler> {
@@ -190,11 +188,11 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
     /// Lets a connection wait, drops it, or gives it a thread.
     fn advance(&mut self, accepted: Accepted<H::Permit>) {
         match accepted.stream.socket_state() {
-            SocketState::Nothing => self
-                .room
-                .enter(accepted)
-                .into_iter()
-                .for_each(|accepted| self.serve(accepted)),
+            SocketState::Nothing => {
+                if let Some(unwatched) = self.room.enter(accepted) {
+                    self.serve(unwatched);
+                }
+            }
             SocketState::Bytes => self.serve(accepted),
             SocketState::End if accepted.watch.overdue().is_some() => self.host.timed_out(),
             SocketState::End => self.note_unused(),
@@ -209,8 +207,10 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
     }
 
     fn note_unused(&mut self) {
-        let before = self.unused_at.replace(Instant::now());
-        self.is_flooded |= before.is_some_and(|before| before.elapsed() < FLOOD_PAUSE);
+        let previous = self.unused_at.replace(Instant::now());
+        if previous.is_some_and(|previous| previous.elapsed() < FLOOD_PAUSE) {
+            self.is_flooded = true;
+        }
     }
 
     fn failed(&mut self, listener: &Listener, error: &io::Error) {
@@ -386,8 +386,12 @@ mod tests {
         let host = Scripted::default();
         let mut acceptor = Acceptor::new(&host);
         let mut peers: Vec<Stream> = (0..20).map(|_| connect(&endpoint)).collect();
-        (0..20).for_each(|_| acceptor.step(&listener));
-        peers.drain(2..).for_each(|peer| peer.shutdown());
+        for _ in 0..20 {
+            acceptor.step(&listener);
+        }
+        for peer in peers.drain(2..) {
+            peer.shutdown();
+        }
         acceptor.step(&listener);
         assert_eq!(host.served.lock().unwrap().len(), 0);
         assert!(acceptor.is_flooded);

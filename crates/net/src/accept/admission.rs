@@ -113,7 +113,7 @@ impl<'k> Admission<'k> {
 /// the user of the peer.
 pub fn admit_without_secret(stream: &Stream, role: Role) -> Result<(), Rejection> {
     check_role_without_secret(stream, role)
-        .map_err(|message| Rejection::denied(RejectionCause::NoProof, message))
+        .map_err(|error| Rejection::denied(RejectionCause::NoProof, error.to_string()))
 }
 
 fn check_proof(

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::Errno;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 
@@ -131,7 +131,9 @@ impl KeptListeners {
             return Listener::bind(&endpoint);
         };
         // If the kept socket has a substitute, the name itself may be free by now.
-        sockets.extend(socket_name::bind_exactly(name).map(|socket| Arc::new(socket.into())));
+        if let Ok(socket) = socket_name::bind_exactly(name) {
+            sockets.push(Arc::new(socket.into()));
+        }
         Listener::new(endpoint, sockets, None)
     }
 
@@ -163,9 +165,9 @@ impl Listener {
         sockets: Vec<Arc<Socket>>,
         tls: Option<Tls>,
     ) -> io::Result<Listener> {
-        sockets
-            .iter()
-            .try_for_each(|socket| socket.set_nonblocking(true))?;
+        for socket in &sockets {
+            socket.set_nonblocking(true)?;
+        }
         let closed = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Listener {
             endpoint,
@@ -235,7 +237,11 @@ impl Listener {
     pub(crate) fn wait(&self, other: Option<BorrowedFd<'_>>, blocks: bool) -> bool {
         let mut events = self.events();
         events.extend(other.map(|other| PollFd::from_borrowed_fd(other, PollFlags::IN)));
-        let timeout = (!blocks).then(Default::default);
+        let timeout = if blocks {
+            None
+        } else {
+            Some(Timespec::default())
+        };
         // After an error, such as an interruption, the caller looks for itself.
         poll(&mut events, timeout.as_ref()) != Ok(0)
     }

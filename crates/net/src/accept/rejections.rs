@@ -210,9 +210,9 @@ mod tests {
             assert_eq!(cause as usize, at, "{cause:?}");
             counters.count_cause(cause);
         }
-        Status::ALL
-            .iter()
-            .for_each(|&status| counters.count_status(status));
+        for &status in Status::ALL {
+            counters.count_status(status);
+        }
         let words: Vec<_> = counters.counts().collect();
         assert!(words.iter().all(|&(_, count)| count == 1), "{words:?}");
         assert_eq!(

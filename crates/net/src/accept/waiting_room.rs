@@ -50,16 +50,11 @@ impl<P> WaitingRoom<P> {
     /// Adds a connection. Returns it if the kernel cannot watch it.
     pub(crate) fn enter(&mut self, accepted: Accepted<P>) -> Option<Accepted<P>> {
         let key = u64::from(accepted.stream.as_fd().as_raw_fd().cast_unsigned());
-        let add = |events| {
-            epoll::add(
-                events,
-                &accepted.stream,
-                EventData::new_u64(key),
-                EventFlags::IN,
-            )
-            .is_ok()
+        let Some(events) = &self.events else {
+            return Some(accepted);
         };
-        if !self.events.as_ref().is_some_and(add) {
+        let data = EventData::new_u64(key);
+        if epoll::add(events, &accepted.stream, data, EventFlags::IN).is_err() {
             return Some(accepted);
         }
         self.waiting.insert(key, accepted);
@@ -68,7 +63,10 @@ impl<P> WaitingRoom<P> {
 
     /// Removes some connections that have bytes, or have ended. Does not wait.
     pub(crate) fn take_ready(&mut self) -> Vec<Accepted<P>> {
-        let Some(events) = self.events.as_ref().filter(|_| !self.waiting.is_empty()) else {
+        if self.waiting.is_empty() {
+            return Vec::new();
+        }
+        let Some(events) = &self.events else {
             return Vec::new();
         };
         let mut buffer = [MaybeUninit::uninit(); BATCH];

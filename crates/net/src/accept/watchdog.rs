@@ -167,21 +167,23 @@ impl Watchdog {
         for (id, one) in &*watched {
             if !one.is_evicted && one.word.phase() == phase {
                 let (count, oldest) = origins.entry(one.origin).or_insert((0, *id));
-                *count = *count + 1;
+                *count += 1;
                 *oldest = *id.min(oldest);
             }
         }
-        let of_newcomer = 1 + origins.get(&newcomer).map_or(0, |(count, _)| *count);
-        let largest = origins
-            .into_values()
-            .max_by_key(|(count, _)| *count)
-            .filter(|(count, _)| *count > of_newcomer);
-        let evicted = largest.and_then(|(_, oldest)| watched.get_mut(&oldest));
-        evicted.is_some_and(|one| {
-            one.is_evicted = true;
-            one.stream.shutdown();
-            true
-        })
+        let newcomer_count = 1 + origins.get(&newcomer).map_or(0, |(count, _)| *count);
+        let Some((count, oldest)) = origins.into_values().max_by_key(|(count, _)| *count) else {
+            return false;
+        };
+        if count <= newcomer_count {
+            return false;
+        }
+        let Some(victim) = watched.get_mut(&oldest) else {
+            return false;
+        };
+        victim.is_evicted = true;
+        victim.stream.shutdown();
+        true
     }
 
     /// Whether a connection is in this phase.
@@ -234,7 +236,7 @@ impl Watch {
         self.count += 1;
         self.word
             .value
-            .store(self.count << PHASE_BITS | phase as u64, Ordering::Relaxed);
+            .store((self.count << PHASE_BITS) | phase as u64, Ordering::Relaxed);
     }
 
     /// The phase that took too long, if the watchdog has cut off this connection.

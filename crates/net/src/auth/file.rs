@@ -100,11 +100,10 @@ impl Keyring {
     /// Like [`Keyring::load`], but root also reads the file of another user, such as that of a
     /// service. This is for commands that maintain the file, and do not rely on its keys.
     pub fn load_for_owner(path: &Path) -> Result<Keyring, SecretError> {
-        let Some(file) = path
-            .metadata()
-            .ok()
-            .filter(|_| rustix::process::geteuid().is_root())
-        else {
+        if !rustix::process::geteuid().is_root() {
+            return Keyring::load(path);
+        }
+        let Ok(file) = path.metadata() else {
             return Keyring::load(path);
         };
         let checked = private::check_not_planted(path).map_err(UnsafeFile::Io);
@@ -123,7 +122,7 @@ impl Keyring {
         let text = String::from_utf8(Part::Secret.or_whole(bytes))
             .map_err(|_| bad("it is not text".into()))?;
         Keyring::parse(&text).map_err(|BadSecret { line, what }| match line {
-            0 => bad(what),
+            0 => bad(what.to_string()),
             line => bad(format!("line {line}: {what}")),
         })
     }
@@ -156,22 +155,23 @@ impl Keyring {
         let opened = rustix::fs::open(&beside, flags, Mode::RUSR | Mode::WUSR);
         let mut file = File::from(opened.map_err(|errno| unwritable(errno.into()))?);
         let text: String = head.lines().map(|line| format!("# {line}\n")).collect();
-        let prepared = if replace {
-            private::inherit_access(&file, path)
-        } else {
-            Ok(())
+        let mut write_and_publish = || -> io::Result<()> {
+            if replace {
+                private::inherit_access(&file, path)?;
+            }
+            file.write_all(format!("{text}{}", self.to_text()).as_bytes())?;
+            file.sync_all()?;
+            if replace {
+                return std::fs::rename(&beside, &target);
+            }
+            // Unlike a rename, a link fails if another process has created the file meanwhile.
+            std::fs::hard_link(&beside, path)?;
+            std::fs::remove_file(&beside)
         };
-        let written = prepared.and_then(|()| file.write_all((text + &self.to_text()).as_bytes()));
-        let written = written.and_then(|()| file.sync_all());
-        let published = written.and_then(|()| match replace {
-            true => std::fs::rename(&beside, &target),
-            // If another process was faster, its file stays.
-            false => std::fs::hard_link(&beside, path).and_then(|()| std::fs::remove_file(&beside)),
-        });
-        published.map_err(|error| {
+        if let Err(error) = write_and_publish() {
             let _ = std::fs::remove_file(&beside);
-            unwritable(error)
-        })?;
+            return Err(unwritable(error));
+        }
         sync_folder_of(&target).map_err(unwritable)
     }
 }
@@ -236,9 +236,10 @@ mod tests {
         assert_eq!(path.metadata().unwrap().mode() & 0o7777, 0o600);
         assert_eq!(Keyring::load(&path).unwrap(), keyring);
         let again = keyring.store(&path, "", false).unwrap_err();
-        assert!(
-            matches!(again, SecretError::Io { ref source, .. } if source.kind() == io::ErrorKind::AlreadyExists)
-        );
+        assert!(matches!(
+            again,
+            SecretError::Io { ref source, .. } if source.kind() == io::ErrorKind::AlreadyExists
+        ));
         let other = keyring.rotated().unwrap();
         other.store(&path, "", true).unwrap();
         assert_eq!(Keyring::load(&path).unwrap(), other);
@@ -264,9 +265,10 @@ mod tests {
         Keyring::random().unwrap().store(&path, "", false).unwrap();
         for mode in [0o640, 0o604, 0o620, 0o777] {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
-            assert!(
-                matches!(Keyring::load(&path), Err(SecretError::Exposed { mode: found, .. }) if found == mode)
-            );
+            assert!(matches!(
+                Keyring::load(&path),
+                Err(SecretError::Exposed { mode: found, .. }) if found == mode
+            ));
         }
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o400)).unwrap();
         Keyring::load(&path).unwrap();

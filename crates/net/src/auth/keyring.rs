@@ -43,7 +43,27 @@ pub struct BadSecret {
     /// Line, counted from 1. It is 0 if the error concerns the whole text.
     pub line: usize,
     /// Description of the error, without any part of a key.
-    pub what: String,
+    pub what: SecretProblem,
+}
+
+/// What is wrong with the text of a secret. The messages never contain key material.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SecretProblem {
+    /// The text contains only comments and blank lines.
+    #[error("it has no key: create a secret with `mcomp secret create`")]
+    NoKey,
+    /// The first word of the line is not a role.
+    #[error("a line must begin with client, node or admin")]
+    UnknownRole,
+    /// The role is not followed by exactly one well-formed key.
+    #[error("after {0} there must be one key of 64 hexadecimal digits")]
+    MalformedKey(Role),
+    /// The key already appears on an earlier line.
+    #[error("the key of {0} is in the file twice: each role must have keys of its own")]
+    DuplicateKey(Role),
+    /// The role has more than [`MAX_KEYS`] keys.
+    #[error("{0} has more than {MAX_KEYS} keys: remove the old ones with `mcomp secret retire`")]
+    TooManyKeys(Role),
 }
 
 impl Key {
@@ -121,38 +141,34 @@ impl Keyring {
                 })?;
             }
         }
-        match keyring.keys.is_empty() {
-            true => Err(BadSecret {
+        if keyring.keys.is_empty() {
+            return Err(BadSecret {
                 line: 0,
-                what: "it has no key: create a secret with `mcomp secret create`".into(),
-            }),
-            false => Ok(keyring),
+                what: SecretProblem::NoKey,
+            });
         }
+        Ok(keyring)
     }
 
-    fn parse_line(&mut self, line: &str) -> Result<(), String> {
+    fn parse_line(&mut self, line: &str) -> Result<(), SecretProblem> {
         let mut words = line.split_whitespace();
         let role = words.next().unwrap_or_default();
-        let key = words.next();
-        let rest = words.next();
+
         let Some(&role) = Role::ALL.iter().find(|known| known.word() == role) else {
-            return Err("a line must begin with client, node or admin".into());
+            return Err(SecretProblem::UnknownRole);
         };
-        let key = key.filter(|_| rest.is_none()).and_then(Key::parse);
-        let key = key.ok_or_else(|| {
-            format!("after {role} there must be one key of 64 hexadecimal digits")
-        })?;
+        let Some(key) = words.next().and_then(Key::parse) else {
+            return Err(SecretProblem::MalformedKey(role));
+        };
+        if words.next().is_some() {
+            return Err(SecretProblem::MalformedKey(role));
+        }
         // A process that knows the key of one role must not know that of another.
         if self.keys.iter().any(|(_, known)| *known == key) {
-            return Err(format!(
-                "the key of {role} is in the file twice: each role must have keys of its own"
-            ));
+            return Err(SecretProblem::DuplicateKey(role));
         }
         if self.of(role).count() == MAX_KEYS {
-            return Err(format!(
-                "{role} has more than {MAX_KEYS} keys: remove the old ones with `mcomp secret \
-                 retire`"
-            ));
+            return Err(SecretProblem::TooManyKeys(role));
         }
         self.keys.push((role, key));
         Ok(())

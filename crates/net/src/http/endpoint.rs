@@ -99,7 +99,14 @@ impl HttpState {
             let mut ready = ready.into_iter();
             exchanges.retain_mut(|exchange: &mut Exchange| {
                 let is_ready = ready.next().unwrap_or(false);
-                now < exchange.deadline && (!is_ready || exchange.advance(self))
+                if now >= exchange.deadline {
+                    return false;
+                }
+                if is_ready {
+                    exchange.advance(self)
+                } else {
+                    true
+                }
             });
             if ready.any(|has_new| has_new) {
                 self.accept(&mut exchanges);
@@ -150,8 +157,12 @@ impl HttpState {
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
                 Err(_) if self.listener.is_closed() => return,
                 // The process may have no free file descriptor.
-                Err(_) if make_room(exchanges) => {}
-                Err(_) => return std::thread::sleep(RETRY_DELAY),
+                Err(_) => {
+                    if !make_room(exchanges) {
+                        std::thread::sleep(RETRY_DELAY);
+                        return;
+                    }
+                }
             }
         }
     }
@@ -159,14 +170,17 @@ impl HttpState {
 
 /// Closes the oldest connection of the address that has most. Returns false if there is none.
 fn make_room(exchanges: &mut VecDeque<Exchange>) -> bool {
-    let of_its_peer = |at: &usize| {
+    let count_from_same_peer = |at: &usize| {
         exchanges
             .iter()
             .filter(|other| other.peer == exchanges[*at].peer)
             .count()
     };
-    let oldest = (0..exchanges.len()).rev().max_by_key(of_its_peer);
-    oldest.and_then(|at| exchanges.remove(at)).is_some()
+    let Some(oldest) = (0..exchanges.len()).rev().max_by_key(count_from_same_peer) else {
+        return false;
+    };
+    exchanges.remove(oldest);
+    true
 }
 
 /// A connection with its only request.
@@ -175,11 +189,11 @@ struct Exchange {
     stream: TcpStream,
     peer: IpAddr,
     deadline: Instant,
-    step: Step,
+    step: ExchangeStep,
 }
 
 #[derive(Debug)]
-enum Step {
+enum ExchangeStep {
     /// Receives the request head, of which these bytes have arrived.
     Receive(Vec<u8>),
     /// Sends the response from this position on.
@@ -194,12 +208,12 @@ impl Exchange {
             stream,
             peer,
             deadline: Instant::now() + timeout,
-            step: Step::Receive(Vec::new()),
+            step: ExchangeStep::Receive(Vec::new()),
         }
     }
 
     fn awaited(&self) -> PollFlags {
-        if matches!(self.step, Step::Send(..)) {
+        if matches!(self.step, ExchangeStep::Send(..)) {
             PollFlags::OUT
         } else {
             PollFlags::IN
@@ -211,7 +225,7 @@ impl Exchange {
         loop {
             match self.advance_once(state) {
                 // A client that sends without end must not keep the thread.
-                Ok(true) if matches!(self.step, Step::Linger) => return true,
+                Ok(true) if matches!(self.step, ExchangeStep::Linger) => return true,
                 Ok(true) => {}
                 Ok(false) => return false,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -223,7 +237,7 @@ impl Exchange {
     fn advance_once(&mut self, state: &HttpState) -> io::Result<bool> {
         let mut bytes = [0; 1024];
         match &mut self.step {
-            Step::Receive(head) => {
+            ExchangeStep::Receive(head) => {
                 let room = bytes.len().min(MAX_HEAD_BYTES - head.len());
                 let count = self.stream.read(&mut bytes[..room])?;
                 head.extend_from_slice(&bytes[..count]);
@@ -235,17 +249,17 @@ impl Exchange {
                     Err(response) => response.bytes(false, false),
                 };
                 self.deadline = Instant::now() + state.timeouts[1];
-                self.step = Step::Send(response, 0);
+                self.step = ExchangeStep::Send(response, 0);
             }
-            Step::Send(response, sent) => {
+            ExchangeStep::Send(response, sent) => {
                 *sent += self.stream.write(&response[*sent..])?;
                 if *sent == response.len() {
                     self.stream.shutdown(Shutdown::Write)?;
                     self.deadline = Instant::now() + LINGER;
-                    self.step = Step::Linger;
+                    self.step = ExchangeStep::Linger;
                 }
             }
-            Step::Linger => return Ok(self.stream.read(&mut bytes)? > 0),
+            ExchangeStep::Linger => return Ok(self.stream.read(&mut bytes)? > 0),
         }
         Ok(true)
     }

@@ -51,9 +51,9 @@ impl Metric<'_> {
 
     /// Writes a sample for each value of one label.
     pub fn by<'l>(mut self, label: &str, samples: impl IntoIterator<Item = (&'l str, u64)>) {
-        samples
-            .into_iter()
-            .for_each(|(word, value)| self.sample("", &[(label, word)], value));
+        for (word, value) in samples {
+            self.sample("", &[(label, word)], value);
+        }
     }
 
     /// Writes the only sample, whose information is in its labels.

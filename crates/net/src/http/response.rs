@@ -30,11 +30,11 @@ impl HttpResponse {
     }
 
     /// A response with a line of plain text.
-    pub fn text(status: u16, sentence: &str) -> HttpResponse {
+    pub fn text(status: u16, message: &str) -> HttpResponse {
         HttpResponse::new(
             status,
             "text/plain; charset=utf-8",
-            format!("{sentence}\n").into_bytes(),
+            format!("{message}\n").into_bytes(),
         )
     }
 

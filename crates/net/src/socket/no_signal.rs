@@ -65,23 +65,19 @@ impl<S: AsFd> Write for NoSignal<S> {
 /// otherwise.
 #[cold]
 pub fn receive_error(socket: impl AsFd, errno: Errno) -> io::Error {
-    if errno == Errno::INTR {
-        finish_wait(socket.as_fd(), Timeout::Recv, PollFlags::IN)
-    } else {
-        errno
+    if errno != Errno::INTR {
+        return errno.into();
     }
-    .into()
+    finish_wait(socket.as_fd(), Timeout::Recv, PollFlags::IN).into()
 }
 
 /// Like [`receive_error`], for a system call that sends.
 #[cold]
 fn send_error(socket: impl AsFd, errno: Errno) -> io::Error {
-    if errno == Errno::INTR {
-        finish_wait(socket.as_fd(), Timeout::Send, PollFlags::OUT)
-    } else {
-        errno
+    if errno != Errno::INTR {
+        return errno.into();
     }
-    .into()
+    finish_wait(socket.as_fd(), Timeout::Send, PollFlags::OUT).into()
 }
 
 fn finish_wait(socket: BorrowedFd<'_>, timeout: Timeout, event: PollFlags) -> Errno {

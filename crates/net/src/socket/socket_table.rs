@@ -145,7 +145,7 @@ fn look_up(local: SocketAddr, remote: SocketAddr) -> Option<SocketEntry> {
         local,
         remote,
         is_listening: state == LISTEN,
-        user: Some(user).filter(|_| inode != 0),
+        user: (inode != 0).then_some(user),
         inode,
     })
 }
@@ -177,7 +177,7 @@ fn parse(line: &str) -> Option<SocketEntry> {
         local,
         remote,
         is_listening: u8::from_str_radix(state, 16) == Ok(LISTEN),
-        user: Some(user).filter(|_| inode != 0),
+        user: (inode != 0).then_some(user),
         inode,
     })
 }
@@ -199,7 +199,7 @@ fn address(text: &str) -> Option<SocketAddr> {
             IpAddr::V6(Ipv6Addr::from_bits(
                 words
                     .iter()
-                    .fold(0, |bits, word| bits << 32 | u128::from(*word)),
+                    .fold(0, |bits, word| (bits << 32) | u128::from(*word)),
             ))
         }
         _ => return None,

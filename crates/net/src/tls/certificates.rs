@@ -15,7 +15,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{CertificateError, ClientConfig, Error, RootCertStore, ServerConfig};
 
-use super::objection::doubt;
+use super::objection::explain;
 use super::{CertificateProblem, TlsError};
 use crate::bundle::{Bundle, Part};
 use crate::private::{self, UnsafeFile};
@@ -128,7 +128,7 @@ impl Tls {
         let at = UnixTime::since_unix_epoch(at.duration_since(UNIX_EPOCH).unwrap_or_default());
         match self.verify(address, at) {
             Ok(()) => None,
-            Err(Error::InvalidCertificate(reason)) => Some(doubt(&reason)),
+            Err(Error::InvalidCertificate(reason)) => Some(explain(&reason)),
             Err(error) => Some(CertificateProblem::Unfit(format!(
                 "cannot be checked: {error}"
             ))),

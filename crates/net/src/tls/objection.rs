@@ -13,9 +13,10 @@ use super::CertificateProblem;
 pub(crate) fn objection(error: &io::Error) -> Option<(Status, String)> {
     let error = error.get_ref()?.downcast_ref::<Error>()?;
     Some(match error {
-        Error::InvalidCertificate(reason) => {
-            (Status::Denied, format!("its certificate {}", doubt(reason)))
-        }
+        Error::InvalidCertificate(reason) => (
+            Status::Denied,
+            format!("its certificate {}", explain(reason)),
+        ),
         Error::NoCertificatesPresented => (Status::Denied, "it has sent no certificate".into()),
         Error::AlertReceived(alert) if is_about_own_certificate(*alert) => (
             Status::Denied,
@@ -34,13 +35,13 @@ pub(crate) fn objection(error: &io::Error) -> Option<(Status, String)> {
 /// The reason, if `error` says that this side has rejected the certificate of its peer.
 pub(crate) fn problem_of_peer(error: &io::Error) -> Option<CertificateProblem> {
     match error.get_ref()?.downcast_ref::<Error>()? {
-        Error::InvalidCertificate(reason) => Some(doubt(reason)),
+        Error::InvalidCertificate(reason) => Some(explain(reason)),
         _ => None,
     }
 }
 
 /// Explains why a certificate is rejected.
-pub(super) fn doubt(reason: &CertificateError) -> CertificateProblem {
+pub(super) fn explain(reason: &CertificateError) -> CertificateProblem {
     use CertificateError as Reason;
     match reason {
         // Two authorities may have the same name, so a wrong signature also means an unknown

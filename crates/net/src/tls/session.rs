@@ -102,11 +102,11 @@ impl Tls {
         };
         stream.flush()?;
         let mut first = [0];
-        if stream.in_steps(deadline, timeout, cancellation, |stream| {
+        let peeked = stream.in_steps(deadline, timeout, cancellation, |stream| {
             peek(&stream.socket, &mut first)
-        })? == 1
-            && first[0] == MAGIC[0]
-        {
+        })?;
+        let is_plain_frame = peeked == 1 && first[0] == MAGIC[0];
+        if is_plain_frame {
             return Err(stream.plain_reply(deadline, timeout));
         }
         while stream.session.is_handshaking() {
@@ -217,8 +217,8 @@ impl TlsStream {
                 } else {
                     self.waiting.saturating_sub(count)
                 };
-                at = at + count;
-                all = all + count;
+                at += count;
+                all += count;
             }
         }
         Ok(all)
@@ -250,7 +250,9 @@ impl TlsStream {
             let Some(limit) = self.socket.read_timeout()? else {
                 continue;
             };
-            if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + limit) {
+            let now = Instant::now();
+            let deadline = *deadline.get_or_insert(now + limit);
+            if now >= deadline {
                 return Err(io::ErrorKind::TimedOut.into());
             }
         }
@@ -296,7 +298,10 @@ impl TlsStream {
                 .socket
                 .set_read_timeout(Some(time.max(Duration::from_millis(1))))
                 .and_then(|()| read(self));
-            Some(result).filter(|result| !result.as_ref().is_err_and(is_timeout))
+            match result {
+                Err(error) if is_timeout(&error) => None,
+                result => Some(result),
+            }
         })?;
         Ok(result.ok_or(CallError::TimedOut(timeout))??)
     }

@@ -174,9 +174,9 @@ impl SegmentFile {
 
     /// Takes the server's lock of a new file, which other processes hold only for an instant.
     pub(crate) fn wait_for_lock(&self) -> Result<(), ShmError> {
-        let give_up = Instant::now() + LOCK_TIMEOUT;
+        let deadline = Instant::now() + LOCK_TIMEOUT;
         while !self.lock()? {
-            if Instant::now() >= give_up {
+            if Instant::now() >= deadline {
                 return Err(ShmError::io("lock", &self.path, Errno::WOULDBLOCK));
             }
             std::thread::sleep(LOCK_RETRY_DELAY);

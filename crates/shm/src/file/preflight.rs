@@ -203,7 +203,10 @@ fn cgroups_of(membership: &str, controller: &str) -> Vec<PathBuf> {
     let mut folders = Vec::new();
     for line in membership.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else {
+        let Some(controllers) = fields.next() else {
+            continue;
+        };
+        let Some(group) = fields.next() else {
             continue;
         };
         let root = match controllers {

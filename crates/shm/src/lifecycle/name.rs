@@ -44,7 +44,7 @@ impl Segment {
 
     /// Whether the next server cannot get this file. Then its mappings cannot follow the memory.
     pub fn must_move(&self, cluster: &str) -> bool {
-        self.is_deleted() || self.has_lost_name() && self.is_name_taken(cluster).is_err()
+        self.is_deleted() || (self.has_lost_name() && self.is_name_taken(cluster).is_err())
     }
 
     /// Whether the file has no name at all.
@@ -72,11 +72,12 @@ impl Segment {
             });
         }
         let regions = self.map.regions();
-        preflight::check(if regions.has_registers() {
+        let needed_bytes = if regions.has_registers() {
             regions.shadow_offset
         } else {
             HEADER_BYTES as u64
-        })
+        };
+        preflight::check(needed_bytes)
     }
 
     /// Leaves the memory of a segment without its name for the next server. Call it after

@@ -42,10 +42,10 @@ impl Segment {
     /// - [`ShmError::Unfinished`]: another server is creating the segment.
     pub fn open(spec: &SegmentSpec) -> Result<(Segment, Opened), ShmError> {
         spec.check()?;
-        let give_up = Instant::now() + LOCK_TIMEOUT;
+        let deadline = Instant::now() + LOCK_TIMEOUT;
         loop {
             let attempt = match SegmentFile::open(&spec.cluster, spec.id, OpenMode::ReadWrite) {
-                Ok(file) => open_existing(spec, file, give_up)?,
+                Ok(file) => open_existing(spec, file, deadline)?,
                 Err(ShmError::Missing { .. }) => create(spec)?,
                 Err(error) => return Err(error),
             };
@@ -60,10 +60,10 @@ impl Segment {
 fn open_existing(
     spec: &SegmentSpec,
     file: SegmentFile,
-    give_up: Instant,
+    deadline: Instant,
 ) -> Result<Option<(Segment, Opened)>, ShmError> {
     if !file.lock()? {
-        if Instant::now() >= give_up {
+        if Instant::now() >= deadline {
             return Err(error_if_locked(spec, file)?);
         }
         std::thread::sleep(LOCK_RETRY_DELAY);
@@ -199,8 +199,10 @@ fn populate_in_parallel(map: &Map, file: &SegmentFile, end: u64) -> Result<(), S
         let threads: Vec<_> = (0..end).step_by(part as usize).map(start).collect();
         // If a thread cannot be started, the first access to each page of its part causes a fault
         // instead.
-        let mut started = threads.into_iter().flatten();
-        started.try_for_each(|thread| thread.join().expect("populating does not panic"))
+        for thread in threads.into_iter().flatten() {
+            thread.join().expect("populating does not panic")?;
+        }
+        Ok(())
     })
 }
 

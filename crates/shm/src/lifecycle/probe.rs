@@ -48,11 +48,10 @@ pub fn probe(spec: &SegmentSpec) -> Result<SegmentProbe, ShmError> {
         (state, served) => {
             header.verify_for(spec, &file)?;
             let clean = state == SegmentState::Clean;
-            Ok(
-                served.map_or(SegmentProbe::Left { clean }, |pid| SegmentProbe::Served {
-                    pid,
-                }),
-            )
+            match served {
+                Some(pid) => Ok(SegmentProbe::Served { pid }),
+                None => Ok(SegmentProbe::Left { clean }),
+            }
         }
     }
 }

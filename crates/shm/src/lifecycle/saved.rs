@@ -221,8 +221,12 @@ fn write_sparse(file: &File, part: &[u8], offset: u64) -> io::Result<()> {
     let pages = (offset..)
         .step_by(BLOCK_BYTES)
         .zip(part.chunks(BLOCK_BYTES));
-    let mut used = pages.filter(|(_, page)| *page != [0; BLOCK_BYTES]);
-    used.try_for_each(|(offset, page)| file.write_all_at(page, offset))
+    for (offset, page) in pages {
+        if page != [0; BLOCK_BYTES] {
+            file.write_all_at(page, offset)?;
+        }
+    }
+    Ok(())
 }
 
 /// Copies all regions except the header to `target`, and checks the CRC.

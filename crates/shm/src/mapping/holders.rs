@@ -44,7 +44,7 @@ impl Segment {
     /// One bit for each pager that is expired. The caller has the lock under which they change.
     pub fn expired_pagers(&self) -> u128 {
         let [low, high] = &self.header().expired_pagers;
-        u128::from(low.load(Relaxed)) | u128::from(high.load(Relaxed)) << 64
+        u128::from(low.load(Relaxed)) | (u128::from(high.load(Relaxed)) << 64)
     }
 
     /// Whether a block was taken from an expired pager.
@@ -73,17 +73,19 @@ impl Segment {
     /// announced its claims.
     pub fn pager_span(&self, pager: u8) -> Range<u64> {
         let word = self.header().pager_spans[usize::from(pager)].load(Relaxed);
-        word & SPAN_MAX..if word >> 32 == SPAN_MAX {
-            u64::MAX
+        let start = word & SPAN_MAX;
+        let end = word >> 32;
+        if end == SPAN_MAX {
+            start..u64::MAX
         } else {
-            word >> 32
+            start..end
         }
     }
 
     /// Stores that span before the pager learns that a claim is allowed. Beyond 16 TiB it becomes
     /// wider.
     pub fn set_pager_span(&self, pager: u8, blocks: &Range<u64>) {
-        let word = blocks.start.min(SPAN_MAX) | blocks.end.min(SPAN_MAX) << 32;
+        let word = blocks.start.min(SPAN_MAX) | (blocks.end.min(SPAN_MAX) << 32);
         self.header().pager_spans[usize::from(pager)].store(word, Release);
     }
 
@@ -103,7 +105,7 @@ impl Segment {
     /// ballots for that.
     pub fn holders(&self, block: u64) -> u128 {
         let entry = self.map.entry(block);
-        u128::from(entry.promised.load(Relaxed)) | u128::from(entry.accepted.load(Relaxed)) << 64
+        u128::from(entry.promised.load(Relaxed)) | (u128::from(entry.accepted.load(Relaxed)) << 64)
     }
 
     /// Whether a pager may store to the block. Acquire: the bytes that it gave were written before
@@ -169,9 +171,13 @@ impl Segment {
     /// Serves the older bytes of all lost blocks again, except those of expired pagers. Returns the
     /// number of these blocks.
     pub fn accept_lost_blocks(&self) -> u64 {
-        (0..self.blocks())
-            .filter(|block| !self.is_exclusive(*block) && self.unpoison(*block))
-            .count() as u64
+        let mut accepted = 0;
+        for block in 0..self.blocks() {
+            if !self.is_exclusive(block) && self.unpoison(block) {
+                accepted += 1;
+            }
+        }
+        accepted
     }
 
     /// Sets or clears the mark of a lost block, and returns whether it has changed.
@@ -198,15 +204,16 @@ impl Segment {
         let flags = &self.map.entry(block).flags;
         let was_torn = self.is_torn(block);
         self.change(block, &guard, &slot, false, || {
-            match is_lost {
-                true => flags.fetch_or(FLAG_TORN | FLAG_LOST, Release),
-                false => flags.fetch_and(!(FLAG_TORN | FLAG_LOST), Release),
-            };
+            if is_lost {
+                flags.fetch_or(FLAG_TORN | FLAG_LOST, Release);
+            } else {
+                flags.fetch_and(!(FLAG_TORN | FLAG_LOST), Release);
+            }
         });
-        match (was_torn, is_lost) {
-            (false, true) => _ = self.torn.fetch_add(1, Relaxed),
-            (true, false) => _ = self.torn.fetch_sub(1, Relaxed),
-            _ => {}
+        if is_lost && !was_torn {
+            self.torn.fetch_add(1, Relaxed);
+        } else if !is_lost && was_torn {
+            self.torn.fetch_sub(1, Relaxed);
         }
         true
     }
@@ -218,7 +225,8 @@ impl Segment {
     /// # Errors
     /// [`BlockError::Mapped`]; the blocks before that one have been zeroed then.
     pub fn zero(&self, span: Span) -> Result<(), BlockError> {
-        let (slot, zeros) = (RedoSlot::lock(&self.map), [0; BLOCK_BYTES]);
+        let slot = RedoSlot::lock(&self.map);
+        let zeros = [0; BLOCK_BYTES];
         for part in span.block_spans() {
             slot.record_fill(&part, 0);
             let mut guard = self.lock_block(part.block);
@@ -280,17 +288,18 @@ impl Segment {
 }
 
 fn has_bit(words: &[AtomicU64; 2], pager: u8) -> bool {
-    words[usize::from(pager / 64)].load(Relaxed) >> (pager % 64) & 1 == 1
+    let word = words[usize::from(pager / 64)].load(Relaxed);
+    (word >> (pager % 64)) & 1 == 1
 }
 
 fn set_bit(words: &[AtomicU64; 2], pager: u8, is_set: bool) {
     let word = &words[usize::from(pager / 64)];
     let bit = 1 << (pager % 64);
     if is_set {
-        word.fetch_or(bit, Release)
+        word.fetch_or(bit, Release);
     } else {
-        word.fetch_and(!bit, Release)
-    };
+        word.fetch_and(!bit, Release);
+    }
 }
 
 impl SegmentReader {

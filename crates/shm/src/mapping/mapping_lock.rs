@@ -17,7 +17,7 @@ use crate::file::object::SegmentFile;
 use crate::segment::Segment;
 
 /// Numbers that a mapping can have.
-const NUMBERS: u32 = 1 << 20;
+const MAPPING_IDS: u32 = 1 << 20;
 /// Bytes in which one number has the lock of its blocks, one byte for each. The lock of number `n`
 /// is in window `n + 1`.
 const WINDOW: u64 = 1 << 40;
@@ -72,7 +72,8 @@ impl Segment {
             )
         };
         // Each attempt searches all locks, so it begins behind the last number.
-        for number in (0..NUMBERS).map(|_| self.next_mapping.fetch_add(1, Relaxed) % NUMBERS) {
+        for _ in 0..MAPPING_IDS {
+            let number = self.next_mapping.fetch_add(1, Relaxed) % MAPPING_IDS;
             let first = window_of(number).start;
             if take(number.into()..u64::from(number) + 1, false).map_err(failed)?
                 && take(first + blocks.start..first + blocks.end, is_plain).map_err(failed)?
@@ -94,7 +95,7 @@ impl Segment {
     pub fn mappings(&self) -> Result<Vec<LockedMapping>, ShmError> {
         let mut mappings = Vec::new();
         let mut ranges = Vec::new();
-        ranges.push(0..NUMBERS.into());
+        ranges.push(0..MAPPING_IDS.into());
         while let Some(range) = ranges.pop() {
             let Some((found, _)) = find_lock(&self.file, range.clone())? else {
                 continue;
@@ -125,7 +126,7 @@ impl Segment {
 
 /// Whether a program maps the segment.
 pub(crate) fn is_mapped(file: &SegmentFile) -> Result<bool, ShmError> {
-    Ok(find_lock(file, 0..NUMBERS.into())?.is_some())
+    Ok(find_lock(file, 0..MAPPING_IDS.into())?.is_some())
 }
 
 fn window_of(number: u32) -> Range<u64> {
@@ -168,12 +169,13 @@ fn find_lock(
 
 /// A lock of bytes behind the end of the file.
 fn request(end: u64, bytes: &Range<u64>, is_shared: bool) -> libc::flock {
+    let lock_type = if is_shared {
+        libc::F_RDLCK
+    } else {
+        libc::F_WRLCK
+    };
     libc::flock {
-        l_type: if is_shared {
-            libc::F_RDLCK
-        } else {
-            libc::F_WRLCK
-        } as _,
+        l_type: lock_type as _,
         l_whence: libc::SEEK_SET as _,
         l_start: (end + bytes.start).cast_signed(),
         l_len: (bytes.end - bytes.start).cast_signed(),
@@ -184,11 +186,12 @@ fn request(end: u64, bytes: &Range<u64>, is_shared: bool) -> libc::flock {
 /// Returns `false` if another mapping has the lock.
 fn lock(file: RawFd, command: i32, request: &mut libc::flock) -> io::Result<bool> {
     // SAFETY: both commands read and write the structure, and nothing else.
-    match unsafe { libc::fcntl(file, command, std::ptr::from_mut(request)) } {
-        0 => Ok(true),
-        _ => match io::Error::last_os_error() {
-            error if matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EACCES)) => Ok(false),
-            error => Err(error),
-        },
+    if unsafe { libc::fcntl(file, command, std::ptr::from_mut(request)) } == 0 {
+        return Ok(true);
+    }
+    let error = io::Error::last_os_error();
+    match error.raw_os_error() {
+        Some(libc::EAGAIN | libc::EACCES) => Ok(false),
+        _ => Err(error),
     }
 }

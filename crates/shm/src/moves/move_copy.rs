@@ -59,21 +59,13 @@ impl Segment {
         }
         // SAFETY: the block is mapped, and both are one block long.
         unsafe { copy::from_shared(self.map.block(block), bytes.as_mut_ptr(), BLOCK_BYTES) };
-        let change_epoch = self.map.entry(block).change_epoch.load(Relaxed);
-        let (is_torn, is_lost, block_use) = (
-            self.is_torn(block),
-            self.is_lost(block),
-            self.block_use(block),
-        );
-        Some((
-            guard.seq,
-            BlockState {
-                change_epoch,
-                is_torn,
-                is_lost,
-                block_use,
-            },
-        ))
+        let state = BlockState {
+            change_epoch: self.map.entry(block).change_epoch.load(Relaxed),
+            is_torn: self.is_torn(block),
+            is_lost: self.is_lost(block),
+            block_use: self.block_use(block),
+        };
+        Some((guard.seq, state))
     }
 
     /// Replaces a block of a segment that a move has closed.
@@ -82,7 +74,8 @@ impl Segment {
             self.is_closed_by_move(),
             "block {block} arrives in open memory"
         );
-        let (entry, guard) = (self.map.entry(block), self.lock_block(block));
+        let entry = self.map.entry(block);
+        let guard = self.lock_block(block);
         // First, so that `wipe` finds the block after a kill.
         entry.seq.store((guard.seq | 1).wrapping_add(1), SeqCst);
         // SAFETY: the block is mapped and writable, and both are one block long.
@@ -108,9 +101,9 @@ impl Segment {
         let header = self.header();
         let incarnation = header.incarnation.fetch_add(1, SeqCst).wrapping_add(1);
         self.set_life(ReplicaState::Unknown);
-        self.inherited()
-            .skip(INCARNATION + 1)
-            .for_each(|word| word.store(0, SeqCst));
+        for word in self.inherited().skip(INCARNATION + 1) {
+            word.store(0, SeqCst);
+        }
         store_bytes(&header.segment_id, uuid::Uuid::new_v4().as_bytes());
         header.created_unix_ms.store(incarnation, SeqCst);
         header.cut.store(FIRST_EPOCH << 1, SeqCst);
@@ -144,20 +137,22 @@ impl Segment {
     /// # Errors
     /// [`InvalidWords`]; nothing has changed then.
     pub fn inherit(&self, words: &[u64]) -> Result<(), InvalidWords> {
-        let has_epochs = || words[CUT] >> 1 >= FIRST_EPOCH && words[RESTORE_EPOCH] >= FIRST_EPOCH;
-        if words.len() != self.inherited().count() || !has_epochs() || words[CUT] & 1 == 1 {
+        if words.len() != self.inherited().count() {
+            return Err(InvalidWords);
+        }
+        let has_epochs = words[CUT] >> 1 >= FIRST_EPOCH && words[RESTORE_EPOCH] >= FIRST_EPOCH;
+        let is_cut_active = words[CUT] & 1 == 1;
+        if !has_epochs || is_cut_active {
             return Err(InvalidWords);
         }
         let incarnation = self.incarnation().max(words[INCARNATION].saturating_add(1));
         for (at, (word, value)) in self.inherited().zip(words).enumerate() {
-            word.store(
-                if at == INCARNATION {
-                    incarnation
-                } else {
-                    *value
-                },
-                SeqCst,
-            );
+            let value = if at == INCARNATION {
+                incarnation
+            } else {
+                *value
+            };
+            word.store(value, SeqCst);
         }
         Ok(())
     }

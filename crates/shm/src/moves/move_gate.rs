@@ -72,7 +72,7 @@ impl Segment {
         }
         header
             .move_gate
-            .store(gate.attempt << STAGE_BITS | number as u64, SeqCst);
+            .store((gate.attempt << STAGE_BITS) | number as u64, SeqCst);
         if !gate.is_closed() {
             header.gate.fetch_and(!GATE_MOVE, SeqCst);
         }
@@ -84,7 +84,8 @@ impl Segment {
     /// # Errors
     /// The file cannot be removed.
     pub fn unlink_if_replaced(&self, is_replicated: bool) -> Result<(), ShmError> {
-        if !is_replicated && self.move_gate().stage != Stage::Gone || self.has_lost_name() {
+        let is_only_copy = !is_replicated && self.move_gate().stage != Stage::Gone;
+        if is_only_copy || self.has_lost_name() {
             return Ok(());
         }
         self.retire();

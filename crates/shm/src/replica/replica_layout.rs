@@ -56,7 +56,7 @@ impl ReplicaLayout {
             u64::from(self.parts[replica] ^ replica as u8) << (8 + PART_BITS * replica)
         };
         let parts: u64 = (0..PARTS).map(bits).sum();
-        u64::from(self.removals) << 48 | u64::from(self.n) << 32 | parts | u64::from(self.step)
+        (u64::from(self.removals) << 48) | (u64::from(self.n) << 32) | parts | u64::from(self.step)
     }
 }
 
@@ -66,10 +66,10 @@ impl SegmentReader {
     pub fn part_of_replica(&self, replica: u32, replicas: u32) -> Option<u64> {
         let layout = ReplicaLayout::of_word(self.header().replica_layout.load(Acquire), replicas);
         let parts = layout.map_or(ReplicaLayout::FIRST_PARTS, |layout| layout.parts);
-        parts
-            .get(replica as usize)
-            .filter(|_| replica < replicas)
-            .map(|part| u64::from(*part))
+        if replica >= replicas {
+            return None;
+        }
+        parts.get(replica as usize).map(|part| u64::from(*part))
     }
 }
 

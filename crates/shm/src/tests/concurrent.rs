@@ -63,7 +63,7 @@ fn no_update_is_lost() {
                         .unwrap();
                     // Both halves grow by one. If the update were not atomic, a thread would find
                     // them different.
-                    let both = |old: u128| Some(old + (1 << 64 | 1));
+                    let both = |old: u128| Some(old + ((1 << 64) | 1));
                     let old = segment
                         .update16(segment.word16(128).unwrap(), both)
                         .unwrap();

@@ -361,7 +361,8 @@ fn a_cut_has_the_marks_of_its_instant() {
             );
         }
     };
-    [0, 1].into_iter().for_each(|block| segment.lose(block));
+    segment.lose(0);
+    segment.lose(1);
     segment.switch(2).unwrap();
     assert!(segment.unpoison(1) && !segment.unpoison(3));
     segment.lose(2);
@@ -377,7 +378,8 @@ fn zeroing_a_part_of_a_lost_block_keeps_its_mark() {
     let scratch = Scratch::new();
     let segment = scratch.segment(2);
     segment.fill(segment.span(0, 8192).unwrap(), 1).unwrap();
-    [0, 1].into_iter().for_each(|block| segment.lose(block));
+    segment.lose(0);
+    segment.lose(1);
     segment.zero(segment.span(16, 8192 - 16).unwrap()).unwrap();
     assert!(segment.unpoison(0) && !segment.is_torn(1));
     let mut bytes = Vec::new();

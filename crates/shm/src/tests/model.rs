@@ -137,7 +137,11 @@ fn apply(segment: &Segment, model: &mut [u8], op: Op) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 64,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn segment_behaves_like_a_vector(ops in proptest::collection::vec(op(), 1..60)) {

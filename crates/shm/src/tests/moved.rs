@@ -85,13 +85,13 @@ fn a_copy_has_the_state_of_its_source_and_nothing_older() {
             bytes,
         )
     };
-    (0..4).for_each(|block| {
+    for block in 0..4 {
         assert_eq!(
             block_of(&target, block),
             block_of(&source, block),
             "block {block}"
-        )
-    });
+        );
+    }
     assert_eq!(
         (
             target.torn_blocks(),

@@ -19,7 +19,8 @@ thread_local! {
     /// Number of options of the current choice.
     static WAYS: Cell<usize> = const { Cell::new(0) };
     /// shuttle may switch to another thread at each access to this atomic.
-    static POINT: shuttle::sync::atomic::AtomicBool = const { shuttle::sync::atomic::AtomicBool::new(false) };
+    static POINT: shuttle::sync::atomic::AtomicBool =
+        const { shuttle::sync::atomic::AtomicBool::new(false) };
 }
 
 /// Chooses one of so many options.

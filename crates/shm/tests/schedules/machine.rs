@@ -179,7 +179,9 @@ fn die() -> ! {
             .filter_map(|state| state.handle.clone())
             .collect()
     });
-    handles.iter().for_each(shuttle::thread::Thread::unpark);
+    for handle in &handles {
+        handle.unpark();
+    }
     resume_unwind(Box::new(Death))
 }
 

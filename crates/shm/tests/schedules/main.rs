@@ -18,6 +18,8 @@
 // UNSAFETY: the protocol copies through raw pointers. Here they are addresses in an array of this
 // process, which `map` creates and only `copy` accesses.
 
+use mcomp_mutant::mutant;
+
 // The protocol.
 #[path = "../../src/accumulate.rs"]
 mod accumulate;

@@ -95,7 +95,11 @@ pub(crate) fn order_at(
             what: format!("{} {order:?}", what()),
         })
     };
-    SITES.with_borrow_mut(|sites| sites.iter_mut().for_each(|sites| sites.extend(site())));
+    SITES.with_borrow_mut(|sites| {
+        if let Some(sites) = sites {
+            sites.extend(site());
+        }
+    });
     MISTAKE.with_borrow(|mistake| match mistake {
         Some(Mistake::Weaker { sites, to })
             if sites.iter().any(|weak| weak.line == at.line())

@@ -118,9 +118,9 @@ fn deaths_during_a_request_and_its_repetition_change_no_sum() {
             recover(&segment);
         }
         // The earlier request arrives too late, and has no effect.
-        [SECOND, SECOND, FIRST]
-            .into_iter()
-            .for_each(|progress| correct_request(&segment, progress));
+        for progress in [SECOND, SECOND, FIRST] {
+            correct_request(&segment, progress);
+        }
         check_sums(&segment, 1);
     });
 }
@@ -138,9 +138,9 @@ fn sessions_have_separate_progress() {
             });
             recover(&segment);
         }
-        [FIRST, other]
-            .into_iter()
-            .for_each(|progress| correct_request(&segment, progress));
+        for progress in [FIRST, other] {
+            correct_request(&segment, progress);
+        }
         check_sums(&segment, 2);
     });
 }
@@ -201,7 +201,7 @@ fn counts_before_the_change(segment: &Segment, progress: Progress) {
             .map
             .progress(progress.record)
             .word
-            .store(progress.request << 16 | (finished + 1), Relaxed);
+            .store((progress.request << 16) | (finished + 1), Relaxed);
         add(words, operands);
     });
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::explore;
-use crate::machine::{Running, start};
+use crate::machine::start;
 use crate::segment::{Segment, full_of, value_of, words_of};
 
 /// One writer, and a reader with a read-only mapping.
@@ -74,7 +74,9 @@ pub(crate) fn writers_compete() {
     if reader.read_into(segment.block(0), &mut bytes).is_ok() {
         assert_possible(words_of(&bytes));
     }
-    writers.into_iter().for_each(Running::join);
+    for writer in writers {
+        writer.join();
+    }
     segment
         .read_into(segment.block(0), &mut bytes)
         .expect("not torn");

@@ -107,9 +107,9 @@ fn cut_and_check(segment: &Segment, log: &Log, blocks: &[u64]) {
     segment.switch(CUT).expect("newer");
     let ended = machine::now();
     let mut image = [0; 2];
-    blocks
-        .iter()
-        .for_each(|block| image[*block as usize] = cut_block(&reader, *block));
+    for block in blocks {
+        image[*block as usize] = cut_block(&reader, *block);
+    }
     log.check(&image[..segment.blocks() as usize], began, ended);
 }
 
@@ -152,14 +152,9 @@ fn dependent_writes_are_cut() {
             .expect("not torn");
         // The second write depends on the first, so the first counts as ended.
         if value_of(&bytes) == 1 {
-            logged
-                .0
-                .lock()
-                .expect("not poisoned")
-                .iter_mut()
-                .for_each(|write| {
-                    write.ended.get_or_insert(machine::now());
-                });
+            for write in logged.0.lock().expect("not poisoned").iter_mut() {
+                write.ended.get_or_insert(machine::now());
+            }
             logged.write(&second, 1, 1);
         }
     });

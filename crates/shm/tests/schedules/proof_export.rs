@@ -37,7 +37,9 @@ impl PageTables for Tables {
             let protected = pages
                 .iter_mut()
                 .filter(|((program, block), _)| of_mapping(*program) && blocks.contains(block));
-            protected.for_each(|(_, may_store)| *may_store = false);
+            for (_, may_store) in protected {
+                *may_store = false;
+            }
             // The kernel interrupts the cores of the program, so their stores are visible.
             for thread in &*self.threads.lock().expect("not poisoned") {
                 memory::extend_view(machine::me(), &memory::view(*thread));
@@ -102,9 +104,9 @@ impl Program {
                 .serve_fault(self.number, block..block + 1, stores, |blocks| {
                     if machine::access(true) {
                         let mut pages = self.tables.pages.lock().expect("not poisoned");
-                        blocks.for_each(|block| {
-                            *pages.entry((self.number, block)).or_default() |= stores
-                        });
+                        for block in blocks {
+                            *pages.entry((self.number, block)).or_default() |= stores;
+                        }
                     }
                 });
         }
@@ -187,7 +189,9 @@ pub(crate) fn programs_and_requests_add() {
     segment
         .update8(segment.word8(0), |old| Some(old + 1))
         .expect("not torn");
-    added.into_iter().for_each(machine::Running::join);
+    for adder in added {
+        adder.join();
+    }
     assert_eq!(
         segment.update8(segment.word8(0), |_| None),
         Ok(3),
@@ -245,12 +249,12 @@ pub(crate) fn program_copies_between_servers() {
             .expect("not torn")
     });
     let copies = start(move || to.store(0, from.load(0)));
-    servers
-        .iter()
-        .for_each(|segment| segment.switch(CUT).expect("newer"));
-    servers
-        .iter()
-        .for_each(|segment| assert!(segment.release(CUT)));
+    for segment in &servers {
+        segment.switch(CUT).expect("newer");
+    }
+    for segment in &servers {
+        assert!(segment.release(CUT));
+    }
     request.join();
     copies.join();
     let [original, copy] = servers

@@ -43,18 +43,20 @@ fn outcomes<const N: usize>(threads: &'static [fn(&Words)]) -> Outcomes<N> {
             start(move || thread(&words))
         };
         let running: Vec<Running> = threads.iter().map(run).collect();
-        running.into_iter().for_each(Running::join);
+        for thread in running {
+            thread.join();
+        }
         let mut outcome = [0; N];
-        SEEN.take()
-            .into_iter()
-            .for_each(|(place, value)| outcome[place] = value);
+        for (place, value) in SEEN.take() {
+            outcome[place] = value;
+        }
         collected.lock().expect("not poisoned").insert(outcome);
     });
     found.lock().expect("not poisoned").clone()
 }
 
 fn all_but<const N: usize>(forbidden: &[[u64; N]]) -> Outcomes<N> {
-    let every = (0..1 << N).map(|bits: u64| std::array::from_fn(|place| bits >> place & 1));
+    let every = (0..1 << N).map(|bits: u64| std::array::from_fn(|place| (bits >> place) & 1));
     every
         .filter(|outcome| !forbidden.contains(outcome))
         .collect()

@@ -186,7 +186,7 @@ fn mistakes() -> Vec<(&'static str, Mistake, fn())> {
         ),
         (
             "a reader does not check that the cut is active",
-            skipped("cut_read.rs", "cut", proof_cut::CUT << 1 | 1),
+            skipped("cut_read.rs", "cut", (proof_cut::CUT << 1) | 1),
             proof_cut::cut_ends_during_a_read,
         ),
         (
@@ -256,7 +256,12 @@ fn weaker(what: &str) -> Vec<Ordering> {
 /// All sites with a memory order, by file, operation, and number among equal ones.
 fn numbered_sites() -> BTreeMap<(&'static str, String, usize), Site> {
     let mut sites = BTreeMap::new();
-    for site in sites_of(|| MODELS.iter().for_each(|model| explore::sample(400, model))) {
+    let sample_models = || {
+        for model in &MODELS {
+            explore::sample(400, model);
+        }
+    };
+    for site in sites_of(sample_models) {
         let number =
             (1..).find(|number| !sites.contains_key(&(site.file, site.what.clone(), *number)));
         sites.insert(
@@ -319,7 +324,9 @@ fn models_find_every_weaker_memory_order() {
     // Each thread has a machine of its own.
     std::thread::scope(|scope| {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-        (0..cores).for_each(|_| drop(scope.spawn(try_some)));
+        for _ in 0..cores {
+            scope.spawn(try_some);
+        }
     });
     for (file, what, number, _) in NOT_NEEDED {
         assert!(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32 as Plain, Ordering::SeqCst};
 
 use crate::explore;
-use crate::machine::{Running, start};
+use crate::machine::start;
 use crate::semaphore;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::atomic::{AtomicU32, AtomicU64};
@@ -39,7 +39,9 @@ fn threads_compete(count: u64) {
         })
         .collect();
     take(Arc::clone(&shared));
-    started.into_iter().for_each(Running::join);
+    for thread in started {
+        thread.join();
+    }
     assert_eq!(
         shared.guarded.load(Relaxed),
         count,

@@ -61,9 +61,9 @@ impl Segment {
     /// Frees the pages, which contain zeros afterwards. A system call is at least a fence.
     pub(crate) fn punch_shadow(&self) -> Result<(), ShmError> {
         fence(SeqCst);
-        self.map
-            .shadow_words()
-            .for_each(|word| word.store(0, Relaxed));
+        for word in self.map.shadow_words() {
+            word.store(0, Relaxed);
+        }
         IS_ALLOCATED.set(false);
         Ok(())
     }

@@ -105,9 +105,10 @@ mod tests {
     fn integers_wrap_around_and_keep_their_sign() {
         macro_rules! check {
             ($($element:ident $type:ty),*) => {$(
-                let found = results(ElementType::$element, <$type>::MAX.to_le_bytes(), <$type>::to_le_bytes(1));
+                let [min, one, max] = [<$type>::MIN, 1, <$type>::MAX].map(<$type>::to_le_bytes);
+                let found = results(ElementType::$element, max, one);
                 assert_eq!(found.map(<$type>::from_le_bytes), [<$type>::MIN, 1, <$type>::MAX]);
-                let found = results(ElementType::$element, <$type>::MIN.to_le_bytes(), <$type>::MAX.to_le_bytes());
+                let found = results(ElementType::$element, min, max);
                 assert_eq!(found.map(<$type>::from_le_bytes), [!0, <$type>::MIN, <$type>::MAX]);
             )*};
         }

@@ -86,20 +86,20 @@ impl<'a> BatchItems<'a> {
             (reply_bytes, limits::MAX_PAYLOAD as u64),
             (touched_bytes, limits::MAX_SPAN),
         ];
-        match maxima.into_iter().find(|(length, max)| length > max) {
-            Some((length, max)) => Err(Malformed::TooLarge { length, max }),
-            None => {
-                let reply_len = reply_bytes + (count * ITEM_HEADER) as u64;
-                Ok(BatchItems {
-                    bytes: body,
-                    count: count as u32,
-                    reply_len: reply_len as u32,
-                    modifies,
-                    stops,
-                    newest_generation,
-                })
+        for (length, max) in maxima {
+            if length > max {
+                return Err(Malformed::TooLarge { length, max });
             }
         }
+        let reply_len = reply_bytes + (count * ITEM_HEADER) as u64;
+        Ok(BatchItems {
+            bytes: body,
+            count: count as u32,
+            reply_len: reply_len as u32,
+            modifies,
+            stops,
+            newest_generation,
+        })
     }
 
     /// Parses the reply to a batch. It checks only the item headers.
@@ -250,7 +250,7 @@ pub fn emit_reply_item(kind: Kind, out: &mut Vec<u8>, write: impl FnOnce(&mut Ve
 /// Encodes an item header.
 #[inline]
 fn item_head(kind: Kind, status: Status, length: usize) -> [u8; ITEM_HEADER] {
-    (kind as u64 | (status as u64) << 16 | (length as u64) << 32).to_le_bytes()
+    (kind as u64 | ((status as u64) << 16) | ((length as u64) << 32)).to_le_bytes()
 }
 
 /// Calls `see` for each item, and returns their number.
@@ -262,7 +262,7 @@ fn for_each_item<'a>(
     let mut rest = body;
     while !rest.is_empty() {
         let (item, after) = split_item(rest)?;
-        count = count + 1;
+        count += 1;
         rest = after;
         if count > limits::MAX_BATCH {
             return Err(Malformed::TooMany {

@@ -326,9 +326,9 @@ fn a_replica_says_a_ballot_for_each_block() {
 fn a_batch_touches_no_more_than_one_request_may() {
     let batch = |requests: &[Request<'_>]| {
         let mut items = Vec::new();
-        requests
-            .iter()
-            .for_each(|request| emit_item(request, &mut items));
+        for request in requests {
+            emit_item(request, &mut items);
+        }
         BatchItems::parse(&items).map(|batch| Request::Batch(batch).touched_len())
     };
     let half = limits::MAX_SPAN / 2;

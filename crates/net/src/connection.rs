@@ -184,7 +184,7 @@ impl Connection {
                     ref message,
                 } if is_secret_required(message) => denied(
                     "it requires a secret, and this side has none: set security.secret_file to \
-                     that of the cluster",
+                     the cluster's secret",
                 ),
                 error => error,
             }),

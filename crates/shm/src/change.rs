@@ -56,9 +56,10 @@ impl Segment {
     ) -> Result<(), BlockError> {
         let mut guard = self.lock_block(part.block);
         if guard.is_exported() {
-            // SAFETY: the caller's promise, for a part of one word.
             let store = |word: &AtomicU64| {
-                word.store(unsafe { from.cast::<u64>().read_unaligned() }, Relaxed)
+                // SAFETY: the caller's promise, for a part of one word.
+                let value = unsafe { from.cast::<u64>().read_unaligned() };
+                word.store(value, Relaxed);
             };
             if self.in_exported_word(part, store).is_some() {
                 return Ok(());

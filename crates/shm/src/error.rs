@@ -13,11 +13,14 @@ use rustix::io::Errno;
 #[non_exhaustive]
 pub enum ShmError {
     /// No segment can have this specification: correct the configuration.
-    #[error("impossible segment: {0}")]
+    #[error("invalid segment configuration: {0}")]
     Spec(String),
 
     /// The segment belongs to another user. It was neither read nor removed.
-    #[error("{path} belongs to user {owner}, and this process runs as user {ours}: run as that user, or choose another cluster name", path = .path.display())]
+    #[error(
+        "{path} belongs to user {owner}, but this process runs as user {ours}: run as that user, \
+         or choose another cluster name"
+    )]
     Foreign {
         /// Path of the segment's file.
         path: PathBuf,
@@ -28,7 +31,10 @@ pub enum ShmError {
     },
 
     /// Other users have access to the file, so they may have changed the memory.
-    #[error("{path} has mode {mode:04o} instead of 0600, so other users have access: find the cause, then run `chmod 600 {path}`", path = .path.display())]
+    #[error(
+        "{path} has mode {mode:04o} instead of 0600, so other users have access: find the cause, \
+         then run `chmod 600 {path}`"
+    )]
     Exposed {
         /// Path of the segment's file.
         path: PathBuf,
@@ -37,14 +43,14 @@ pub enum ShmError {
     },
 
     /// The path leads to something else than a regular file.
-    #[error("{path} is not a regular file: remove it", path = .path.display())]
+    #[error("{path} is not a regular file: remove it")]
     NotAFile {
         /// Path of the segment's file.
         path: PathBuf,
     },
 
     /// A running server has the segment open.
-    #[error("{path} is being served by process {pid}: stop that server first", path = .path.display())]
+    #[error("{path} is being served by process {pid}: stop that server first")]
     Busy {
         /// Path of the segment's file.
         path: PathBuf,
@@ -53,7 +59,11 @@ pub enum ShmError {
     },
 
     /// The segment has another layout version. It was not changed.
-    #[error("{path} has layout version {found}, and this mcomp knows version {ours}: start the version of mcomp that made it, save the memory with `mcomp snapshot create`, stop that one, run `mcomp purge`, start this version, and run `mcomp restore latest`", path = .path.display())]
+    #[error(
+        "{path} has layout version {found}, but this mcomp requires version {ours}: start the \
+         version of mcomp that created it, save the memory with `mcomp snapshot create`, stop \
+         that version, run `mcomp purge`, start this version, and run `mcomp restore latest`"
+    )]
     Layout {
         /// Path of the segment's file.
         path: PathBuf,
@@ -65,7 +75,10 @@ pub enum ShmError {
 
     /// A field of the header has an unexpected value: the segment has another size, cluster or
     /// boot, or is damaged.
-    #[error("{path} has {what} {found}, and {expected} is expected: use the configuration that made it, or delete the old memory with `mcomp purge`", path = .path.display())]
+    #[error(
+        "{path} has {what} {found} instead of {expected}: use the configuration that created it, \
+         or delete the old memory with `mcomp purge`"
+    )]
     Mismatch {
         /// Path of the segment's file.
         path: PathBuf,
@@ -79,7 +92,7 @@ pub enum ShmError {
 
     /// There is not enough memory. Nothing was allocated.
     #[error(
-        "{needed_bytes} bytes are needed, and {what} has {free_bytes} free of {total_bytes}: \
+        "{needed_bytes} bytes are needed, but {what} has {free_bytes} free of {total_bytes}: \
          {remedy}"
     )]
     Full {
@@ -96,28 +109,34 @@ pub enum ShmError {
     },
 
     /// The segment does not exist. No server has created it since the last boot.
-    #[error("{path} does not exist: its server has not started on this machine, or the file was removed; see `mcomp health`", path = .path.display())]
+    #[error(
+        "{path} does not exist: its server has not started on this machine, or the file was \
+         removed; see `mcomp health`"
+    )]
     Missing {
         /// Path of the segment's file.
         path: PathBuf,
     },
 
     /// The segment is being created, or its creation was interrupted.
-    #[error("{path} is not ready: wait until its server has started", path = .path.display())]
+    #[error("{path} is not ready: wait until its server has started")]
     Unfinished {
         /// Path of the segment's file.
         path: PathBuf,
     },
 
     /// The segment was purged or replaced while it was being opened.
-    #[error("{path} is retired: open the segment again", path = .path.display())]
+    #[error("{path} is retired: open the segment again")]
     Retired {
         /// Path of the segment's file.
         path: PathBuf,
     },
 
     /// The epoch of a new cut is not newer than that of the segment, or impossibly far ahead.
-    #[error("cut epoch {asked} cannot follow epoch {current} of the segment: use {next}", next = .current.saturating_add(1))]
+    #[error(
+        "cut epoch {asked} cannot follow epoch {current} of the segment: use {next}",
+        next = .current.saturating_add(1)
+    )]
     EpochNotNewer {
         /// Requested epoch.
         asked: u64,
@@ -127,8 +146,8 @@ pub enum ShmError {
 
     /// Writers got no more memory for the blocks that they changed during a cut.
     #[error(
-        "the snapshot was given up: blocks that changed meanwhile took {saved_bytes} bytes, and \
-         {what} has {free_bytes} free of {total_bytes}: {remedy}"
+        "the snapshot ran out of memory: copies of the blocks that changed meanwhile took \
+         {saved_bytes} bytes, and {what} has {free_bytes} free of {total_bytes}: {remedy}"
     )]
     CutFull {
         /// Bytes of shadow pages.
@@ -144,7 +163,9 @@ pub enum ShmError {
     },
 
     /// A program maps the segment, and does not answer or has not ended.
-    #[error("a program still maps {path}: continue or end it (`fuser {path}` shows its process id)", path = .path.display())]
+    #[error(
+        "a program still maps {path}: resume or terminate it (`fuser {path}` shows its process id)"
+    )]
     Mapped {
         /// Path of the segment's file.
         path: PathBuf,
@@ -152,7 +173,12 @@ pub enum ShmError {
 
     /// The saved memory cannot be loaded, because another file has the name of the segment. Neither
     /// file was changed.
-    #[error("the memory is saved in {saved}, and another file has the name of its segment: stop any server that uses that file, run `mv {path} {path}.displaced` as its owner or as root, and start again; if that file has newer memory of this server, move the saved memory away instead", saved = .saved.display(), path = .path.display())]
+    #[error(
+        "the memory is saved in {saved}, but another file has the name of its segment: stop any \
+         server that uses that file, run `mv {path} {path}.displaced` as its owner or as root, \
+         and start again; if that file holds newer memory of this server, move the saved memory \
+         away instead"
+    )]
     NameTaken {
         /// Path of the segment's file.
         path: PathBuf,
@@ -161,21 +187,23 @@ pub enum ShmError {
     },
 
     /// The previous server is still saving the memory.
-    #[error("a server that stops is writing {path}: wait for its end, and start again", path = .path.display())]
+    #[error("the previous server is still writing {path}: wait until it exits, and start again")]
     Saving {
         /// Path of the incomplete file.
         path: PathBuf,
     },
 
     /// The saved memory has a wrong size or checksum.
-    #[error("the saved memory {path} is damaged: move it to another folder to start without this memory", path = .path.display())]
+    #[error(
+        "the saved memory {path} is damaged: move it to another folder to start without this memory"
+    )]
     Damaged {
         /// Path of the saved memory.
         path: PathBuf,
     },
 
     /// A system call failed.
-    #[error("cannot {action} {path}: {source}", path = .path.display())]
+    #[error("cannot {action} {path}: {source}")]
     Io {
         /// The action that failed, as a verb.
         action: &'static str,
@@ -204,9 +232,7 @@ pub enum BlockError {
     Torn(#[from] Torn),
     /// A program has stored to the block through its mapping, and has not registered the mapping
     /// since the server restarted. The block had no change.
-    #[error(
-        "block {block} is mapped by a program that does not answer: continue or end that program"
-    )]
+    #[error("block {block} is mapped by an unresponsive program: resume or terminate that program")]
     Mapped {
         /// Index of the block in the segment.
         block: u64,
@@ -218,7 +244,12 @@ pub enum BlockError {
 ///
 /// The operation that returned this had no effect. A write or fill of the whole block repairs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("block {block} (bytes {first} to {last} of the segment) is torn or lost: write the whole block, or see `mcomp health` for other remedies", first = block * 4096, last = block * 4096 + 4095)]
+#[error(
+    "block {block} (bytes {first} to {last} of the segment) is torn or lost: write the whole \
+     block, or see `mcomp health` for other remedies",
+    first = block * 4096,
+    last = block * 4096 + 4095
+)]
 pub struct Torn {
     /// Index of the block in the segment.
     pub block: u64,
@@ -243,7 +274,7 @@ pub enum ReadError {
     #[error("the segment is retired: open it again")]
     Retired,
     /// Replies are withheld because of a cut.
-    #[error("a cut withholds replies: ask the server")]
+    #[error("a snapshot is holding back replies: ask the server")]
     Held,
     /// A restore has begun, or has ended since the client connected.
     #[error("the memory was restored or is being restored: ask the server")]
@@ -255,7 +286,10 @@ pub enum ReadError {
 #[non_exhaustive]
 pub enum CutError {
     /// The cut has ended, or a newer one has begun.
-    #[error("the cut of epoch {asked} is over: the segment is at epoch {current}, {}", if *.active { "in another cut" } else { "and its server has ended the cut" })]
+    #[error(
+        "the cut of epoch {asked} is over: the segment is at epoch {current}, {}",
+        if *.active { "in another cut" } else { "and its server has ended the cut" }
+    )]
     Superseded {
         /// Epoch of the requested cut.
         asked: u64,
@@ -266,7 +300,7 @@ pub enum CutError {
     },
     /// A change of the block did not end before the deadline.
     #[error(
-        "a change of block {block} did not end before the deadline: its server is frozen or dead"
+        "a write to block {block} did not finish before the deadline: its server is frozen or dead"
     )]
     Contended {
         /// Index of the block in the segment.

@@ -91,13 +91,13 @@ pub struct Header {
 #[non_exhaustive]
 pub enum FrameError {
     /// The frame does not start with [`MAGIC`].
-    #[error("not an mcomp frame: it starts with {0:02x?} where \"MCMP\" stands")]
+    #[error("not an mcomp frame: it starts with {0:02x?} instead of \"MCMP\"")]
     Magic([u8; 4]),
     /// The peer uses another protocol version.
-    #[error("protocol version {0}; this side speaks {VERSION}")]
+    #[error("unsupported protocol version {0}; this side speaks {VERSION}")]
     Version(u8),
     /// The checksum of the header is wrong.
-    #[error("header checksum {found:#010x} where {expected:#010x} stands")]
+    #[error("wrong header checksum: computed {found:#010x}, but the frame says {expected:#010x}")]
     HeaderChecksum {
         /// Computed checksum.
         found: u32,
@@ -121,10 +121,10 @@ pub enum FrameError {
     )]
     NotARequest,
     /// The MAC is wrong, missing or unexpected.
-    #[error("the frame's seal {0}")]
+    #[error("the frame's MAC {0}")]
     Mac(&'static str),
     /// The checksum of the body is wrong.
-    #[error("body checksum {found:#010x} where {expected:#010x} stands")]
+    #[error("wrong body checksum: computed {found:#010x}, but the frame says {expected:#010x}")]
     BodyChecksum {
         /// Computed checksum.
         found: u32,

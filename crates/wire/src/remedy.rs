@@ -139,7 +139,7 @@ impl Supervision {
 impl fmt::Display for Remedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const RESTORE: &str =
-            "run `mcomp restore latest`, which takes all servers back to the newest snapshot";
+            "run `mcomp restore latest`, which rolls all servers back to the newest snapshot";
         match self {
             Remedy::Plain(text) => f.write_str(text),
             Remedy::Start(process, by) => {
@@ -169,7 +169,8 @@ impl fmt::Display for Remedy {
             Remedy::RenewCertificate(by, pid) => {
                 write!(
                     f,
-                    "install a new one of the same authority, and run `{}` on its machine",
+                    "install a new certificate from the same authority, and run `{}` on its \
+                     machine",
                     by.reload_command(*pid)
                 )
             }
@@ -198,34 +199,34 @@ impl fmt::Display for Remedy {
             Remedy::RepeatRestore => write!(f, "repeat that restore, or {RESTORE}"),
             Remedy::RecoverMetadata => f.write_str(
                 "put the files of metadata.dir back; or run `mcomp member recover`, which \
-                 continues with the best log that is left, and gives up the entries that no \
+                 continues with the best log that is left, and discards the entries that no \
                  server has",
             ),
             Remedy::AcceptLostBlocks => f.write_str(
-                "write each of them as a whole; `mcomp map accept-loss` accepts the older bytes \
-                 of lost ones",
+                "overwrite each of these blocks completely; `mcomp map accept-loss` accepts the \
+                 older bytes of lost blocks",
             ),
             Remedy::ExpelPagers => f.write_str(
-                "wait for that machine, or run `mcomp map accept-loss`, which gives up the last \
-                 stores of all silent pagers, and ends their programs",
+                "wait for that machine, or run `mcomp map accept-loss`, which expels all expired \
+                 pagers, discards their last stores, and terminates their programs",
             ),
             Remedy::ListMappings => {
-                f.write_str("continue or end the programs: `mcomp map ls` lists them")
+                f.write_str("resume or terminate the programs: `mcomp map ls` lists them")
             }
             Remedy::CreateSnapshot => {
                 f.write_str("run `mcomp snapshot create`, and see the log of the snapshot master")
             }
             Remedy::ReplacePoisonedSnapshot => f.write_str(
                 "run `mcomp snapshot create` when all blocks can be read; `mcomp snapshot ls` \
-                 shows older ones without marks",
+                 shows older snapshots without poisoned blocks",
             ),
             Remedy::AwaitCopies => f.write_str(
-                "wait, because the snapshot process repeats its copies; on its machine, `mcomp \
+                "wait, because the snapshot process retries its copies; on its machine, `mcomp \
                  doctor` tries the backup",
             ),
             Remedy::FreeMemory => f.write_str(
                 "free allocations, or add a server: `mcomp ls` lists them, and `mcomp gc \
-                 --dry-run` those without an owner",
+                 --dry-run` lists those without an owner",
             ),
             Remedy::SpreadZones(remedy) => write!(
                 f,

@@ -62,7 +62,7 @@ pub enum Malformed {
         max: u64,
     },
     /// The data of a vectored write does not have the length of its ranges.
-    #[error("the ranges hold {ranges} bytes and {data} follow")]
+    #[error("the ranges add up to {ranges} bytes, but {data} bytes of data follow")]
     LengthMismatch {
         /// Length of the ranges.
         ranges: usize,

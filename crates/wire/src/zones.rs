@@ -200,14 +200,18 @@ impl fmt::Display for ZoneRemedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ZoneRemedy::Order(zones) => {
-                write!(f, "give the servers the order of zones {}", list(zones))
+                write!(
+                    f,
+                    "arrange the servers in the order of zones {}",
+                    list(zones)
+                )
             }
             ZoneRemedy::OtherVoters => {
                 f.write_str("start all servers, and wait until the leader has chosen other voters")
             }
-            ZoneRemedy::EqualZones => {
-                f.write_str("give each zone the same number of servers, and take the zones in turn")
-            }
+            ZoneRemedy::EqualZones => f.write_str(
+                "give each zone the same number of servers, and alternate between zones",
+            ),
             ZoneRemedy::ThirdZone => f.write_str("only servers in a third zone can change that"),
         }
     }

@@ -312,7 +312,7 @@ fn tcp_address(socket: &Socket) -> Option<SocketAddr> {
 fn bind_unix(name: &str) -> io::Result<Arc<Socket>> {
     let socket = Socket::from(socket_name::listen(name)?);
     if socket.local_addr()?.as_abstract_namespace() != Some(name.as_bytes()) {
-        tracing::warn!("another process has the name @{name}, so this one uses a substitute");
+        tracing::warn!("socket name @{name} is taken by another process: using a substitute");
     }
     Ok(Arc::new(socket))
 }

@@ -20,7 +20,7 @@ const MAX_BYTES: u64 = bundle::MAX_BYTES;
 #[non_exhaustive]
 pub enum SecretError {
     /// The file cannot be read or written.
-    #[error("the secret {path} cannot be {done}: {source}{}", advice(.done, .source), path = path.display())]
+    #[error("the secret {path} cannot be {done}: {source}{}", advice(.done, .source))]
     Io {
         /// Path of the file.
         path: PathBuf,
@@ -32,7 +32,7 @@ pub enum SecretError {
     /// Other users have access to the file.
     #[error(
         "the secret {path} has mode {mode:04o}, so other users have access: create a new one with \
-         `mcomp secret create`, or run `chmod 600 {path}` if no other user can have read it", path = path.display()
+         `mcomp secret create`, or run `chmod 600 {path}` if no other user can have read it"
     )]
     Exposed {
         /// Path of the file.
@@ -42,8 +42,8 @@ pub enum SecretError {
     },
     /// Other users have access to the file, which is a bundle.
     #[error(
-        "the bundle {path} has mode {mode:04o}, so other users have access: run `chmod 600 {path}`, and if another user \
-         may have read it, rotate the secret from which it was made", path = path.display()
+        "the bundle {path} has mode {mode:04o}, so other users have access: run `chmod 600 \
+         {path}`, and if another user may have read it, rotate the secret from which it was made"
     )]
     ExposedBundle {
         /// Path of the file.
@@ -53,8 +53,8 @@ pub enum SecretError {
     },
     /// The file belongs to another user.
     #[error(
-        "the secret {path} belongs to user {owner}, but this process runs as user {ours}: run it as that user, or give it a copy of its own",
-        path = path.display()
+        "the secret {path} belongs to user {owner}, but this process runs as user {ours}: run it \
+         as that user, or give it a copy of its own"
     )]
     Foreign {
         /// Path of the file.
@@ -65,7 +65,7 @@ pub enum SecretError {
         ours: u32,
     },
     /// The path is not a regular file, or its content is not a secret.
-    #[error("the secret {path} is not valid: {what}", path = path.display())]
+    #[error("the secret {path} is not valid: {what}")]
     Bad {
         /// Path of the file.
         path: PathBuf,
@@ -84,7 +84,7 @@ impl SecretError {
 fn advice(done: &str, error: &io::Error) -> &'static str {
     match (done, error.kind()) {
         ("read", io::ErrorKind::NotFound) => {
-            "; copy that of the cluster there, or run `mcomp secret create` if it has none yet"
+            "; copy the cluster's secret there, or run `mcomp secret create` if there is none yet"
         }
         _ => "",
     }

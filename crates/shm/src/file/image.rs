@@ -199,7 +199,7 @@ impl HeaderCopy {
         let slot_bytes = self.u32_at(base + offset_of!(RegionTable, slot_bytes));
         let Some(regions) = Regions::new(self.k_bytes(), slot_count, slot_bytes) else {
             let found = format!("k {}, {slot_count} slots of {slot_bytes}", self.k_bytes());
-            return Err(mismatch(path, "sizes", found, "possible ones"));
+            return Err(mismatch(path, "sizes", found, "valid sizes"));
         };
         let fields = [
             (

@@ -281,7 +281,7 @@ mod tests {
         let message = compare(301, &capacities).unwrap_err().to_string();
         assert!(
             message.starts_with(
-                "301 bytes are needed, and memory cgroup /g has 300 free of 1000: raise "
+                "301 bytes are needed, but memory cgroup /g has 300 free of 1000: raise "
             ),
             "{message}"
         );

@@ -475,7 +475,7 @@ fn error_names_both_values_of_a_mismatch() {
         .unwrap_err()
         .to_string();
     assert!(
-        message.contains("has k times replicas 8192, and 16384 is expected"),
+        message.contains("has k times replicas 8192 instead of 16384"),
         "{message}"
     );
     assert!(message.contains("`mcomp purge`"), "{message}");
@@ -539,7 +539,7 @@ fn other_layout_versions_are_rejected_and_kept() {
             let message = error.to_string();
             assert!(
                 message.contains(&format!(
-                    "layout version {found}, and this mcomp knows version 4"
+                    "layout version {found}, but this mcomp requires version 4"
                 )),
                 "{message}"
             );

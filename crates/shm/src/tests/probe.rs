@@ -66,7 +66,7 @@ fn probe_shows_each_state_of_a_segment() {
 fn probe_and_open_return_the_same_errors() {
     let scratch = Scratch::new();
     drop(scratch.segment(2));
-    assert!(error(&scratch.spec(4)).contains("has k times replicas 8192, and 16384 is expected"));
+    assert!(error(&scratch.spec(4)).contains("has k times replicas 8192 instead of 16384"));
     assert!(
         probe(&SegmentSpec {
             n: 3,

@@ -1,17 +1,18 @@
-//! Accumulation: changes whose result depends on the old bytes, made once even if the server is
-//! killed.
+//! Accumulations: read-modify-write requests, such as adding to an array, that take effect exactly
+//! once even if the server is killed halfway.
 //!
-//! A request is a sequence of parts, one for each block of each span. The word of its session's
-//! progress record has the id of the request and the number of its finished parts.
+//! A request is executed as a sequence of parts, one for each block of each span. The client's
+//! session owns a *progress record* in the segment, in which one word stores the request ID and the
+//! number of finished parts. When the client retries the request, we skip those parts.
 //!
-//! Example: request 7 adds 1 to three words. The second word is 40. The writer locks its block, and
-//! records the result 41 and the progress (7, 2) in its redo slot. It makes `seq` odd, and is
-//! killed. Recovery stores 41 and (7, 2), and makes `seq` even. The client sends request 7 again,
-//! and the next server begins with the third word.
+//! For example, request 7 adds 1 to three words, the second of which is 40. The writer locks that
+//! word's block, and logs the result 41 and the progress (7, 2) in its redo slot. It makes the
+//! block's `seq` odd and is then killed. Recovery stores 41 and (7, 2), and makes `seq` even. When
+//! the client resends request 7, the new server starts at the third word.
 //!
-//! - The slot has the result, and not the operand. So recovery can be repeated.
-//! - The word changes only while `seq` is odd. So after recovery it counts exactly the parts whose
-//!   bytes have changed.
+//! - The redo slot contains the result rather than the operand, so replaying it is idempotent.
+//! - The progress word changes only while `seq` is odd, so after recovery it counts exactly the
+//!   parts that have been applied.
 
 use crate::copy;
 use crate::error::BlockError;
@@ -21,25 +22,26 @@ use crate::slot::RedoSlot;
 use crate::span::{BlockSpan, Span};
 use crate::sync::atomic::Ordering::Relaxed;
 
-/// Low bits of the word, which count parts. The others are the id of the request.
+/// The low bits of a progress word count the finished parts. The high bits hold the request ID.
 const PART_BITS: u32 = 16;
 
-/// A request of the session that owns a progress record. One thread at a time uses the record.
+/// Identifies an accumulation request and the record that tracks how much of it has been applied.
+/// Only one thread at a time may use a given record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// Number of the record.
+    /// Index of the progress record that belongs to the client's session.
     pub record: u32,
-    /// Id of the request, at most [`Progress::MAX_REQUEST`].
+    /// The request ID, at most [`Progress::MAX_REQUEST`].
     pub request: u64,
 }
 
 impl Progress {
-    /// Highest id of a request.
+    /// The highest request ID that fits into a progress record.
     pub const MAX_REQUEST: u64 = u64::MAX >> PART_BITS;
-    /// Maximum number of parts of a request.
+    /// The maximum number of per-block parts in one request.
     pub const MAX_PARTS: usize = (1 << PART_BITS) - 1;
 
-    /// The word after `parts` parts.
+    /// Encodes the progress word which says that the first `parts` parts of this request are done.
     #[inline]
     fn word(self, parts: usize) -> u64 {
         assert!(
@@ -51,7 +53,8 @@ impl Progress {
 }
 
 impl Segment {
-    /// Number of finished parts of a request. `None` if a later request has replaced that number.
+    /// Returns how many parts of the request have already been applied, or `None` if a later
+    /// request has overwritten that count.
     pub fn finished_parts(&self, progress: Progress) -> Option<usize> {
         let word = self.map.progress(progress.record).word.load(Relaxed);
         let newest_request = word >> PART_BITS;
@@ -61,16 +64,19 @@ impl Segment {
         Some(word.saturating_sub(progress.word(0)) as usize)
     }
 
-    /// Changes the spans in order, and skips the parts that `progress` has finished. `operands` has
-    /// the bytes for all spans.
+    /// Applies a read-modify-write operation to each span in order. If `progress` shows that an
+    /// earlier attempt was interrupted, the parts that it finished are skipped. `operands` holds
+    /// the operand bytes for all spans, concatenated.
     ///
-    /// `combine` gets a copy of a part and its operands, and turns the copy into the result. The
-    /// block is locked meanwhile, so `combine` must be short, and must not use the segment.
+    /// For each per-block part, `combine` receives a copy of the current bytes and the matching
+    /// operands, and updates the copy in place. It runs under the block's lock, so it must be quick
+    /// and must not access the segment.
     ///
-    /// Never inlined: its stack frame contains a block.
+    /// This function is never inlined, because it keeps a 4 KiB buffer on the stack.
     ///
     /// # Errors
-    /// [`BlockError`] for the first block that cannot be changed; the parts before it are finished.
+    /// Returns a [`BlockError`] for the first block that can't be changed. The parts before that
+    /// block have been applied.
     ///
     /// # Panics
     /// If `operands` is too short, or if the request exceeds a limit of [`Progress`].
@@ -102,7 +108,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Changes one part. `next` is the number of a progress record, and its word after the change.
+    /// Applies the operation to the bytes within one block. If progress is tracked, `next` holds
+    /// the index of the progress record and the word to store in it together with the result.
     #[inline]
     fn accumulate_part(
         &self,
@@ -114,8 +121,8 @@ impl Segment {
     ) -> Result<(), BlockError> {
         let result = &mut page[..part.len_bytes];
         let guard = self.lock_whole_block(part.block)?;
-        // SAFETY: the part lies inside its block, which is mapped. `result` has its length, and is
-        // borrowed exclusively.
+        // SAFETY: the part lies inside its block, which is mapped. `result` is exactly as long as
+        // the part, and we borrow it exclusively.
         unsafe {
             copy::from_shared(
                 self.map.block(part.block).add(part.within),
@@ -129,7 +136,7 @@ impl Segment {
             None => slot.record(&part, result),
         }
         self.change(part.block, &guard, slot, false, || {
-            // SAFETY: `result` has the part's length, and is private.
+            // SAFETY: `result` is exactly as long as the part, and no other thread can access it.
             unsafe { self.store_part(part, result.as_ptr()) };
             if let Some((record, word)) = next {
                 self.map.progress(record).word.store(word, Relaxed);

@@ -1,10 +1,13 @@
-//! Applied index: how far this memory follows the log of the metadata (Raft).
+//! Header fields that record how much of the metadata log (Raft) has been applied to this memory.
 //!
-//! The server stores the index after it has zeroed the memory for its new owner. After a restart it
-//! does not zero that memory again, to which the owner may have written.
+//! When a log entry allocates memory, the server zeroes that memory and then stores the entry's
+//! index as the *applied index*. A restarted server therefore doesn't zero the memory a second
+//! time, which would destroy what the new owner has written.
 //!
-//! The word `ended` names the last entry that has ended an allocation here. Clients that read the
-//! segment watch it, and a restarted server accepts no generation before it has that entry again.
+//! The header word `ended` holds the index of the last entry that ended an allocation here, for
+//! example by freeing it. Clients that read the segment directly watch this word to notice that
+//! their allocation might be gone. A restarted server accepts no request for an allocation until
+//! its log has caught up with that entry.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -16,22 +19,22 @@ use crate::segment::Segment;
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
-/// Bits of `ended` for the index. The others have a part of the log's id, so that no value returns
-/// with a new log.
+/// The low bits of the header word `ended` hold a log index. The high bits hold part of the log's
+/// ID, so that a new log, whose indices start over, doesn't produce an old value again.
 const INDEX_BITS: u32 = 48;
 
 impl Segment {
-    /// Id of the log that this memory follows, 0 if there is none. It is also the id of the
-    /// cluster.
+    /// Returns the ID of the Raft log that is applied to this memory, or 0 if there is none yet.
+    /// This is also the cluster ID.
     pub fn log_id(&self) -> u64 {
         self.header().applied_log.load(Acquire)
     }
 
-    /// Last entry of the log `log` for which memory with a new owner was zeroed, 0 if there is
-    /// none.
+    /// Returns the index of the last entry of the Raft log `log` whose newly allocated memory has
+    /// been zeroed. Returns 0 if there is no such entry, or if this memory follows a different log.
     pub fn applied_index(&self, log: u64) -> u64 {
-        // One thread of the server writes these words. Acquire: the zeros precede the switch of a
-        // cut that notes the index.
+        // Only one server thread writes these words. The load is Acquire so that a snapshot which
+        // records this index also sees the memory zeroed.
         if self.log_id() == log {
             self.header().applied_index.load(Acquire)
         } else {
@@ -39,12 +42,13 @@ impl Segment {
         }
     }
 
-    /// Stores the applied index. Call it after the memory was zeroed: a server that is killed in
-    /// between zeroes it again.
+    /// Records that the Raft log `log` has been applied up to `index`. Call this only after zeroing
+    /// the newly allocated memory, so that a crash in between makes the next server zero it again.
     pub fn set_applied_index(&self, log: u64, index: u64) {
         let header = self.header();
         if header.applied_log.load(Relaxed) != log {
-            // While both words change, the memory follows no log.
+            // The log ID and the index can't change atomically. Clear the ID first, so that nobody
+            // pairs the index of one log with the ID of the other.
             header.applied_log.store(0, Release);
             header.applied_index.store(index, Release);
             header.applied_log.store(log, Release);
@@ -52,7 +56,8 @@ impl Segment {
         header.applied_index.store(index, Release);
     }
 
-    /// Last entry of the log `log` that has ended an allocation in this memory, 0 if there is none.
+    /// Returns the index of the last entry of the Raft log `log` that ended an allocation in this
+    /// memory, for example by freeing it. Returns 0 if there is none.
     pub fn ended_index(&self, log: u64) -> u64 {
         if self.log_id() == log {
             self.header().ended.load(Relaxed) % (1 << INDEX_BITS)
@@ -61,8 +66,9 @@ impl Segment {
         }
     }
 
-    /// Raises the index of [`Segment::ended_index`]. Call it before the memory of that allocation
-    /// is zeroed.
+    /// Raises [`Segment::ended_index`] to at least `index`. Call this before the memory of the
+    /// ended allocation is zeroed, so that clients which read the segment directly notice the
+    /// reuse.
     pub fn raise_ended_index(&self, log: u64, index: u64) {
         let index = index.max(self.ended_index(log));
         self.header()
@@ -70,38 +76,38 @@ impl Segment {
             .store((log << INDEX_BITS) | index, Release);
     }
 
-    /// Path of the log that was applied last, if it was stored.
+    /// Returns the path of the Raft log file that was last applied to this memory, if known.
     pub fn log_path(&self) -> Option<PathBuf> {
         self.header().log_path()
     }
 
-    /// Stores the path of the log. A path that is too long is not stored.
+    /// Stores the path of the Raft log file. A path that doesn't fit clears the field instead.
     pub fn set_log_path(&self, path: &Path) {
         store_bytes(&self.header().log_path, path.as_os_str().as_bytes());
     }
 
-    /// Text with the addresses of other servers, for a server that has lost its log. It may be
-    /// empty.
+    /// Returns the stored addresses of other servers as text, which may be empty. A server that has
+    /// lost its Raft log uses them to find the cluster again.
     pub fn seeds(&self) -> String {
         load_bytes(&self.header().seeds)
             .and_then(|bytes| String::from_utf8(bytes).ok())
             .unwrap_or_default()
     }
 
-    /// Stores [`Segment::seeds`]. A text above [`SEEDS_MAX_BYTES`](crate::SEEDS_MAX_BYTES) is not
-    /// stored.
+    /// Stores the text that [`Segment::seeds`] returns. A text longer than
+    /// [`SEEDS_MAX_BYTES`](crate::SEEDS_MAX_BYTES) clears the field instead.
     pub fn set_seeds(&self, text: &str) {
         store_bytes(&self.header().seeds, text.as_bytes());
     }
 }
 
 impl SegmentReader {
-    /// As [`Segment::log_id`].
+    /// Returns the ID of the Raft log that is applied to this memory, like [`Segment::log_id`].
     pub fn log_id(&self) -> u64 {
         self.header().applied_log.load(Relaxed)
     }
 
-    /// Path of the log that was applied last, if it was stored.
+    /// Returns the path of the Raft log file that was last applied to this memory, if known.
     pub fn log_path(&self) -> Option<PathBuf> {
         self.header().log_path()
     }
@@ -113,11 +119,12 @@ impl SegmentHeader {
     }
 }
 
-/// Stores bytes behind their length, which is the first word. Too many bytes leave the field empty.
+/// Stores `bytes` in a header field whose first word is the length. If they don't fit, the field is
+/// left empty.
 fn store_bytes(field: &[AtomicU64], bytes: &[u8]) {
     let len_bytes = &field[0];
     let words = &field[1..];
-    // While the bytes change, there are none.
+    // Set the length to 0 first, so that a crash leaves an empty field rather than a garbled one.
     len_bytes.store(0, Release);
     if bytes.len() <= 8 * words.len() {
         for (word, eight) in words.iter().zip(bytes.chunks(8)) {
@@ -129,7 +136,7 @@ fn store_bytes(field: &[AtomicU64], bytes: &[u8]) {
     }
 }
 
-/// The bytes of [`store_bytes`], unless there are none.
+/// Reads a header field that [`store_bytes`] wrote. Returns `None` if the field is empty.
 fn load_bytes(field: &[AtomicU64]) -> Option<Vec<u8>> {
     let len_bytes = usize::try_from(field[0].load(Acquire)).ok()?;
     let bytes: Vec<u8> = field[1..]

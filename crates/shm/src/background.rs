@@ -1,12 +1,12 @@
-//! Background work: threads with low priority that process whole segments for a snapshot.
+//! Low-priority threads for the bulk work of a snapshot.
 //!
-//! A snapshot copies, sends and writes up to all memory, which keeps all cores busy for a while.
-//! With a low priority this hardly delays writers: their p99 is 2 to 3 times that without a
-//! snapshot, instead of 12 to 14 times. The threads that make the cut keep their priority, because
-//! replies are withheld until they have finished.
+//! A snapshot may copy, send and write the entire memory, which keeps all cores busy for a while.
+//! At normal priority, this raises the p99 latency of writes by a factor of 12 to 14. At low
+//! priority, the factor is only 2 to 3. The threads that make the snapshot cut keep their normal
+//! priority, because replies to clients are held back until they finish.
 //!
-//! On a machine without idle time, work of low priority would never end. So a starved thread
-//! continues at normal priority.
+//! On a machine that is never idle, low-priority work would never finish. So when we detect that a
+//! thread is starving, we continue its work at normal priority.
 
 use std::fs;
 use std::mem::size_of;
@@ -15,38 +15,43 @@ use std::panic::resume_unwind;
 use std::thread::{Builder, scope};
 use std::time::Duration;
 
-/// Nice value. On the same core, a thread of normal priority gets about thirty times as much time.
+/// The nice value of background threads. A normal thread on the same core gets about thirty times
+/// as much CPU time.
 const NICE: i32 = 15;
 
-/// Requested time slice, longer than the default of at most 3 ms.
+/// The scheduler time slice that background threads request. It is longer than the default, which
+/// is at most 3 ms.
 ///
-/// A thread that wakes up interrupts a running thread only if its own slice is shorter. Otherwise
-/// it waits for up to a tick of the clock, 4 ms with 250 ticks a second. Linux uses the requested
-/// slice since version 6.12.
+/// A waking thread preempts the running thread only if its own slice is shorter. Otherwise it waits
+/// for up to one timer tick, which is 4 ms at 250 Hz. A long slice therefore lets normal threads
+/// preempt us at once. Linux honors the request since version 6.12.
 const SLICE_NS: u64 = 5_000_000;
 
-/// Bytes that a background thread should move in one system call.
+/// How many bytes a background thread should transfer in one system call.
 ///
-/// Most server kernels finish a system call before another thread gets the core. To send, receive
-/// or write a megabyte takes about a quarter of a millisecond.
+/// Most server kernels don't preempt a system call, so a large transfer would delay other threads
+/// on the same core. Sending, receiving or writing a megabyte takes about a quarter of a
+/// millisecond.
 pub const STEP_BYTES: usize = 64 << 10;
 
-/// Minimum total time that a thread has waited for a core before it counts as starved.
+/// A thread doesn't count as starved until it has waited this long for a core in total.
 const MIN_WAIT: Duration = Duration::from_millis(200);
 
-/// Work on less memory takes a few milliseconds, and keeps its priority.
+/// Jobs smaller than this take only a few milliseconds, so we run them at normal priority.
 const MIN_BYTES: u64 = 16 << 20;
 
-/// Maximum ratio of waiting to running before a thread counts as starved. Background threads also
-/// wait for each other, up to ten times as long as they run if a master and three servers share two
-/// cores. One busy thread of normal priority makes them wait thirty times as long.
+/// A thread counts as starved once it has waited for a core this many times longer than it has run.
+///
+/// The threshold lies between two cases. Background threads that compete only with each other reach
+/// a ratio of up to 10 (with a snapshot master and three servers on two cores). A single busy
+/// thread of normal priority raises the ratio to 30.
 const MAX_WAIT_RATIO: u32 = 20;
 
-/// Calls `step` until it returns a result, in a thread of low priority. All steps together process
-/// `bytes` of memory.
+/// Calls `step` on a low-priority thread until it returns a result. `bytes` is the total amount of
+/// memory that the steps will process; small jobs simply run on the calling thread.
 ///
-/// A thread cannot raise its priority again, so the steps need a thread of their own. If that
-/// thread is starved, the caller continues with the next step.
+/// We need a separate thread because a thread can't raise its priority again. If that thread
+/// starves or can't be spawned, the calling thread runs the remaining steps itself.
 pub fn in_background<T: Send>(bytes: u64, mut step: impl FnMut() -> ControlFlow<T> + Send) -> T {
     if bytes >= MIN_BYTES
         && let Some(done) = run_at_low_priority(&mut step)
@@ -82,10 +87,11 @@ fn run_at_low_priority<T: Send>(mut step: impl FnMut() -> ControlFlow<T> + Send)
     })
 }
 
-/// Whether the calling thread gets almost no time on a core. Without statistics from the kernel,
-/// the result is `true`.
+/// Whether the calling thread is getting almost no CPU time. If the kernel provides no scheduler
+/// statistics, we assume that it is starved.
 fn is_starved() -> bool {
-    // Nanoseconds on a core, and nanoseconds in the run queue.
+    // The file starts with the time spent running and the time spent in the run queue, both in
+    // nanoseconds.
     let times = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let mut times = times
         .split_whitespace()
@@ -100,10 +106,10 @@ fn is_starved() -> bool {
     waited > MIN_WAIT && waited > ran * MAX_WAIT_RATIO
 }
 
-/// Lowers the priority of the calling thread, for ever. Other threads keep theirs, see
+/// Permanently lowers the priority of the calling thread. Other threads are unaffected; see
 /// `sched_setattr(2)`.
 pub fn step_back() {
-    // A sandbox may forbid these calls. Then the thread keeps its priority.
+    // A sandbox may forbid these system calls, in which case the thread just keeps its priority.
     let Ok(nice) = rustix::process::nice(NICE) else {
         return;
     };

@@ -1,14 +1,17 @@
-//! Operations on blocks: read, write, fill, copy, compare and atomics.
+//! The data operations of a segment: read, write, fill, copy, compare and atomic updates.
 //!
-//! - **Atomicity.** Each block's part of an operation is atomic. An operation on several blocks is
-//!   a sequence of such parts.
-//! - **Reads** take no lock: they read `seq`, copy, and read `seq` again. The copy is valid if both
-//!   are the same even number. An acquire fence after the first read of `seq` and one before the
-//!   second keep the copy between them. After [`READ_TRIES`] tries the reader locks the block: the
-//!   scheduler may have suspended the writer.
-//! - **Changes** are in `change`.
-//! - **Lock order:** a redo slot, then one block at a time. Nothing else is locked meanwhile.
-//!   `copy` moves its bytes through the slot, so that it never locks two blocks.
+//! An operation is split at block boundaries into *parts*. Each part is atomic, but the operation
+//! as a whole is not.
+//!
+//! Reads are optimistic, as in a seqlock: we load the block's sequence number `seq`, copy the
+//! bytes, and load `seq` again. The copy is valid if both loads return the same even number.
+//! Acquire fences after the first load and before the second keep the copy between them. After
+//! [`READ_TRIES`] failed attempts, the reader locks the block instead, because the writer may have
+//! been descheduled. The writer's side of the protocol is in the module `change`.
+//!
+//! The lock order is one redo slot, then one block at a time, with no other lock taken meanwhile.
+//! [`Segment::copy`] passes its bytes through the redo slot so that it never has to lock two
+//! blocks.
 
 use std::marker::PhantomData;
 use std::mem::MaybeUninit;
@@ -26,53 +29,56 @@ use crate::sync::atomic::{AtomicU64, fence};
 use crate::sync::{READ_TRIES, spin_loop};
 
 impl Segment {
-    /// Copies the span into `bytes`, which has its length.
+    /// Copies the span into `bytes`.
     ///
     /// # Errors
-    /// [`BlockError`] for the first block that cannot be read; the bytes before it have been
-    /// copied.
+    /// Returns a [`BlockError`] for the first block that can't be read. The bytes before that block
+    /// have been copied.
     ///
     /// # Panics
-    /// If `bytes` has another length than the span, or the span is of a larger segment.
+    /// If `bytes` and the span differ in length, or if the span was created for a larger segment.
     #[inline]
     pub fn read_into(&self, span: Span, bytes: &mut [u8]) -> Result<(), BlockError> {
         assert_eq!(span.len_bytes(), bytes.len(), "buffer of a read");
-        // SAFETY: `bytes` has the span's length, and is borrowed exclusively.
+        // SAFETY: `bytes` is exactly as long as the span, and we borrow it exclusively.
         unsafe { self.read_to(span, bytes.as_mut_ptr()) }
     }
 
-    /// Appends the span to `bytes`, and allocates if the capacity is too small. The new bytes are
-    /// not zeroed first.
+    /// Appends the contents of the span to `bytes`, growing the vector if necessary. This avoids
+    /// zeroing a buffer before reading into it.
     ///
     /// # Errors
-    /// [`BlockError`] for the first block that cannot be read; `bytes` has its old length then.
+    /// Returns a [`BlockError`] for the first block that can't be read, and leaves the length of
+    /// `bytes` unchanged.
     #[inline]
     pub fn read_append(&self, span: Span, bytes: &mut Vec<u8>) -> Result<(), BlockError> {
         bytes.reserve(span.len_bytes());
-        // SAFETY: the spare capacity has the span's length, and is borrowed exclusively.
+        // SAFETY: we just reserved enough spare capacity for the span, and we borrow it
+        // exclusively.
         unsafe { self.read_to(span, bytes.spare_capacity_mut().as_mut_ptr().cast())? };
         // SAFETY: the read has initialised exactly these bytes.
         unsafe { bytes.set_len(bytes.len() + span.len_bytes()) };
         Ok(())
     }
 
-    /// Writes `bytes`, which has the span's length. A torn block that is written completely is no
-    /// longer torn.
+    /// Writes `bytes` to the span. Overwriting a torn (half-written) block completely repairs it.
     ///
     /// # Errors
-    /// [`BlockError::Torn`] if the span covers a part of a torn block. Nothing has been written
-    /// then. After [`BlockError::Mapped`] the blocks before that one have been written.
+    /// - [`BlockError::Torn`] if the span covers only part of a torn block. Nothing has been
+    ///   written.
+    /// - [`BlockError::Mapped`] if an unresponsive program can still store to a block. The blocks
+    ///   before it have been written.
     ///
     /// # Panics
-    /// If `bytes` has another length than the span, or the span is of a larger segment.
+    /// If `bytes` and the span differ in length, or if the span was created for a larger segment.
     #[inline]
     pub fn write(&self, span: Span, bytes: &[u8]) -> Result<(), BlockError> {
         self.writer().write(span, bytes)
     }
 
-    /// Returns a writer for several writes in sequence, which locks the redo slot once. Until the
-    /// writer is dropped, the calling thread must not change the segment in any other way, because
-    /// it would wait for its own slot.
+    /// Returns a writer that locks this thread's redo slot once for a whole series of writes. Until
+    /// the writer is dropped, the thread must not change the segment in any other way, because it
+    /// would deadlock on its own slot.
     #[inline]
     pub fn writer(&self) -> SegmentWriter<'_> {
         SegmentWriter {
@@ -82,33 +88,34 @@ impl Segment {
         }
     }
 
-    /// Sets every byte of the span to `byte`. A torn block that is filled completely is no longer
-    /// torn.
+    /// Sets every byte of the span to `byte`. Filling a torn (half-written) block completely
+    /// repairs it.
     ///
     /// # Errors
-    /// [`BlockError`] as for [`Segment::write`].
+    /// The same as for [`Segment::write`].
     pub fn fill(&self, span: Span, byte: u8) -> Result<(), BlockError> {
         self.reject_torn_edges(span)?;
         let page = [byte; BLOCK_BYTES];
         let slot = RedoSlot::lock(&self.map);
         for part in span.block_spans() {
             slot.record_fill(&part, byte);
-            // SAFETY: no part is longer than a page.
+            // SAFETY: `page` is one block long, and no part is longer than that.
             unsafe { self.write_part(&slot, part, page.as_ptr())? };
         }
         Ok(())
     }
 
-    /// Copies a span to another one of the same length. If they overlap and no other client writes,
-    /// the result is that of `memmove`.
+    /// Copies one span to another of the same length. The spans may overlap: without concurrent
+    /// writes, the result is the same as with `memmove`.
     ///
     /// # Errors
-    /// [`BlockError::Torn`] if a source block is torn, or if the target covers a part of a torn
-    /// block. Nothing has been written then. After [`BlockError::Mapped`] a part of the target may
-    /// have been written.
+    /// - [`BlockError::Torn`] if a source block is torn, or if the target covers only part of a
+    ///   torn block. Nothing has been written.
+    /// - [`BlockError::Mapped`] if an unresponsive program can still store to a block. Some of the
+    ///   target may have been written.
     ///
     /// # Panics
-    /// If the lengths differ, or a span is of a larger segment.
+    /// If the spans differ in length, or if either was created for a larger segment.
     pub fn copy(&self, from: Span, to: Span) -> Result<(), BlockError> {
         assert_eq!(from.len_bytes(), to.len_bytes(), "lengths of a copy");
         self.reject_torn(from)?;
@@ -116,14 +123,14 @@ impl Segment {
         let slot = RedoSlot::lock(&self.map);
         let copy_part = |part: BlockSpan| {
             let bytes = slot.page_at(&part);
-            // SAFETY: the slot is locked, and its page has room for the part at this address.
+            // SAFETY: we hold the redo slot's lock, and its page has room for the part at `bytes`.
             unsafe { self.read_to(from.part(part.skip_bytes, part.len_bytes), bytes)? };
             slot.record_placed(&part);
-            // SAFETY: the read has written these bytes, and the slot is still locked.
+            // SAFETY: the read above initialised `bytes`, and we still hold the redo slot's lock.
             unsafe { self.write_part(&slot, part, bytes) }
         };
-        // A copy to higher addresses begins with the last part, because otherwise it could
-        // overwrite bytes that it has not read yet.
+        // Copy backwards when the target is at a higher address. Otherwise, overlapping spans would
+        // make us overwrite source bytes before we have read them.
         if to.offset() > from.offset() {
             for part in to.block_spans().rev() {
                 copy_part(part)?;
@@ -136,14 +143,13 @@ impl Segment {
         Ok(())
     }
 
-    /// Compares the span with `bytes`, which has its length. Returns the first index at which they
-    /// differ.
+    /// Compares the span with `bytes`, and returns the index of the first difference, if any.
     ///
     /// # Errors
-    /// [`BlockError`] if a block before the first difference cannot be read.
+    /// Returns a [`BlockError`] if a block before the first difference can't be read.
     ///
     /// # Panics
-    /// If `bytes` has another length than the span, or the span is of a larger segment.
+    /// If `bytes` and the span differ in length, or if the span was created for a larger segment.
     pub fn compare(&self, span: Span, bytes: &[u8]) -> Result<Option<u64>, BlockError> {
         assert_eq!(span.len_bytes(), bytes.len(), "bytes of a comparison");
         let mut bounce = BounceBuffer::new();
@@ -162,12 +168,12 @@ impl Segment {
         Ok(None)
     }
 
-    /// Calls `visit` with a private copy of each block's part of the span, in ascending order. Each
-    /// copy is the part at one instant.
+    /// Reads the span block by block in ascending order, and passes each piece to `visit`. Every
+    /// piece is a private copy that was read atomically.
     ///
     /// # Errors
-    /// [`BlockError`] for the first block that cannot be read; `visit` has been called with the
-    /// parts before it.
+    /// Returns a [`BlockError`] for the first block that can't be read. `visit` has already seen
+    /// the blocks before it.
     pub fn for_each_block(
         &self,
         span: Span,
@@ -180,14 +186,14 @@ impl Segment {
         Ok(())
     }
 
-    /// Replaces a word of 8 bytes atomically. `decide` gets the value and returns the new one, or
-    /// `None` to keep the old. Returns the value before the change.
+    /// Atomically updates an 8-byte word and returns its previous value. `decide` receives the
+    /// current value and returns the new one, or `None` to leave the word unchanged.
     ///
-    /// The block is locked while `decide` runs: it must be short, and must not use the segment. It
-    /// runs again if a program that maps the block changes the word meanwhile.
+    /// `decide` runs under the block's lock, so it must be quick and must not access the segment.
+    /// It is called again if a program changes the word concurrently through its own mapping.
     ///
     /// # Errors
-    /// [`BlockError`]; the word is unchanged, and `decide` has not been called.
+    /// Returns a [`BlockError`] without calling `decide` or changing the word.
     #[inline]
     pub fn update8(
         &self,
@@ -213,7 +219,8 @@ impl Segment {
         if let Some(new) = decide(old) {
             slot.record(&part, &new.to_le_bytes());
             self.change(part.block, &guard, &slot, false, || {
-                // Only a program with a plain mapping changes a locked block that is not exported.
+                // A program that maps the block without userfaultfd can store to it despite our
+                // lock. Use a compare-and-swap, so that we don't overwrite such a store.
                 if target.compare_exchange(old, new, Relaxed, Relaxed).is_err() {
                     old = target
                         .fetch_update(SeqCst, SeqCst, &mut decide)
@@ -224,10 +231,10 @@ impl Segment {
         Ok(old)
     }
 
-    /// Replaces a word of 16 bytes atomically, like [`Segment::update8`].
+    /// Atomically updates a 16-byte word, like [`Segment::update8`].
     ///
     /// # Errors
-    /// [`BlockError`]; the word is unchanged.
+    /// Returns a [`BlockError`] without changing the word.
     #[inline]
     pub fn update16(
         &self,
@@ -250,23 +257,28 @@ impl Segment {
         Ok(old)
     }
 
+    /// Copies the span to `bytes`, one block at a time.
+    ///
     /// # Safety
-    /// `bytes` is writable for the span's length, and no other thread uses it.
+    /// `bytes` must be writable for the length of the span, and no other thread may access it.
     #[inline]
     unsafe fn read_to(&self, span: Span, bytes: *mut u8) -> Result<(), BlockError> {
         for part in span.block_spans() {
-            // SAFETY: the lengths of a span's parts add up to its length.
+            // SAFETY: each part lies inside the span, so it also lies inside the caller's buffer.
             unsafe { self.read_part(part, bytes.add(part.skip_bytes))? };
         }
         Ok(())
     }
 
+    /// Atomically copies a range within one block to `bytes`. We first try without a lock, and lock
+    /// the block only if that keeps failing.
+    ///
     /// # Safety
-    /// `bytes` is writable for the part's length, and no other thread uses it.
+    /// `bytes` must be writable for the length of the part, and no other thread may access it.
     #[inline]
     unsafe fn read_part(&self, part: BlockSpan, bytes: *mut u8) -> Result<(), BlockError> {
         for _ in 0..READ_TRIES {
-            // SAFETY: the caller's promise.
+            // SAFETY: the caller guarantees that `bytes` is ours to write for the part's length.
             match unsafe { attempt(&self.map, part, bytes) } {
                 ReadAttempt::Done => return Ok(()),
                 ReadAttempt::Torn => return Err(Torn { block: part.block }.into()),
@@ -274,21 +286,26 @@ impl Segment {
                 ReadAttempt::Changing => spin_loop(),
             }
         }
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller guarantees that `bytes` is ours to write for the part's length.
         unsafe { self.read_part_locked(part, bytes) }
     }
 
+    /// The slow path of [`Segment::read_part`]. It reads under the block's lock, unless it can read
+    /// a single word of a block that programs are storing to.
+    ///
     /// # Safety
-    /// As for [`Segment::read_part`].
+    /// The same as for [`Segment::read_part`].
     #[cold]
     unsafe fn read_part_locked(&self, part: BlockSpan, bytes: *mut u8) -> Result<(), BlockError> {
         if let Some(word) = export::read_word(&self.map, part) {
-            // SAFETY: the part has at most eight bytes; the rest is the caller's promise.
+            // SAFETY: `read_word` succeeds only for parts of at most eight bytes, so `word` is long
+            // enough. The caller guarantees that `bytes` is writable.
             unsafe { std::ptr::copy_nonoverlapping(word.as_ptr(), bytes, part.len_bytes) };
             return Ok(());
         }
         let _guard = self.lock_whole_block(part.block)?;
-        // SAFETY: the part lies inside its block, which is mapped. `bytes` is the caller's promise.
+        // SAFETY: the part lies inside its block, which is mapped. The caller guarantees that
+        // `bytes` is writable.
         unsafe {
             copy::from_shared(
                 self.map.block(part.block).add(part.within),
@@ -299,10 +316,10 @@ impl Segment {
         Ok(())
     }
 
-    /// Rejects a span that touches a torn block.
+    /// Checks that the span doesn't touch any torn (half-written or lost) block.
     ///
     /// # Errors
-    /// As for [`Segment::reject_torn_edges`].
+    /// Returns [`Torn`] for the first such block.
     #[inline]
     pub fn reject_torn(&self, span: Span) -> Result<(), Torn> {
         for part in span.block_spans() {
@@ -311,13 +328,13 @@ impl Segment {
         Ok(())
     }
 
-    /// Rejects a span that covers a part of a torn block, because only a write of the whole block
-    /// repairs it. A request of several writes checks all of them first, so that it is rejected
-    /// without effect.
+    /// Checks that the span doesn't partially cover a torn (half-written or lost) block, since only
+    /// overwriting the whole block can repair it. A request with several writes should check all of
+    /// them up front, so that a rejected request has no effect.
     ///
     /// # Errors
-    /// [`Torn`] for the first such block. No block becomes torn while the server uses it, so the
-    /// result stays valid.
+    /// Returns [`Torn`] for the first such block. No block becomes torn while the server is using
+    /// it, so a successful check stays valid.
     #[inline]
     pub fn reject_torn_edges(&self, span: Span) -> Result<(), Torn> {
         for part in span.block_spans() {
@@ -329,22 +346,23 @@ impl Segment {
     }
 }
 
-/// Writes that share one lock of a redo slot; see [`Segment::writer`].
+/// Performs a series of writes while locking the thread's redo slot only once. See
+/// [`Segment::writer`].
 pub struct SegmentWriter<'a> {
     segment: &'a Segment,
     slot: RedoSlot<'a>,
-    /// Prevents a move to another thread: the slot belongs to the thread that has locked it.
+    /// Makes the writer `!Send`, because the redo slot's lock belongs to the thread that took it.
     not_send: PhantomData<*const ()>,
 }
 
 impl SegmentWriter<'_> {
-    /// Writes `bytes`, like [`Segment::write`].
+    /// Writes `bytes` to the span.
     ///
     /// # Errors
-    /// [`BlockError`] as for [`Segment::write`].
+    /// The same as for [`Segment::write`].
     ///
     /// # Panics
-    /// As [`Segment::write`].
+    /// In the same cases as [`Segment::write`].
     #[inline]
     pub fn write(&self, span: Span, bytes: &[u8]) -> Result<(), BlockError> {
         assert_eq!(span.len_bytes(), bytes.len(), "bytes of a write");
@@ -352,14 +370,14 @@ impl SegmentWriter<'_> {
         for part in span.block_spans() {
             let bytes = &bytes[part.skip_bytes..][..part.len_bytes];
             self.slot.record(&part, bytes);
-            // SAFETY: `bytes` has the part's length.
+            // SAFETY: `bytes` is a borrowed slice that is exactly as long as the part.
             unsafe { self.segment.write_part(&self.slot, part, bytes.as_ptr())? };
         }
         Ok(())
     }
 }
 
-/// The block span of an aligned word, which never covers two blocks.
+/// Locates an aligned word within its block. Such a word never crosses a block boundary.
 #[inline]
 fn part_of_word(span: Span) -> BlockSpan {
     let within = (span.offset() % BLOCK_BYTES as u64) as usize;
@@ -371,20 +389,21 @@ fn part_of_word(span: Span) -> BlockSpan {
     }
 }
 
-/// Result of one try to read a part of a block without a lock.
+/// The outcome of one attempt to read from a block without locking it.
 pub(crate) enum ReadAttempt {
     /// The copy is valid.
     Done,
-    /// The block is torn.
+    /// The block is poisoned, because it was left half-written or its contents were lost.
     Torn,
-    /// A writer changed the block meanwhile: try again.
+    /// The read raced with a writer and must be retried.
     Changing,
 }
 
-/// Tries once to copy a part of a block without a lock. A read-only mapping suffices.
+/// Makes one lock-free (seqlock) attempt to copy `part` to `bytes`. This also works on a read-only
+/// mapping.
 ///
 /// # Safety
-/// `bytes` is writable for the part's length, and no other thread uses it.
+/// `bytes` must be writable for the length of the part, and no other thread may access it.
 #[inline]
 pub(crate) unsafe fn attempt(map: &Map, part: BlockSpan, bytes: *mut u8) -> ReadAttempt {
     let entry = map.entry(part.block);
@@ -393,7 +412,8 @@ pub(crate) unsafe fn attempt(map: &Map, part: BlockSpan, bytes: *mut u8) -> Read
     if seq % 2 == 1 {
         return ReadAttempt::Changing;
     }
-    // SAFETY: the part lies inside its block, which is mapped. `bytes` is the caller's promise.
+    // SAFETY: the part lies inside its block, which is mapped. The caller guarantees that `bytes`
+    // is writable.
     unsafe {
         copy::from_shared(
             map.block(part.block).add(part.within),
@@ -413,8 +433,8 @@ pub(crate) unsafe fn attempt(map: &Map, part: BlockSpan, bytes: *mut u8) -> Read
     }
 }
 
-/// A private page on the stack. It is not zeroed, which would cost four times as much as the read
-/// of a small part.
+/// A page-sized buffer on the stack. We leave it uninitialised, because zeroing it would cost four
+/// times as much as a small read.
 struct BounceBuffer {
     bytes: MaybeUninit<[u8; BLOCK_BYTES]>,
 }
@@ -426,7 +446,7 @@ impl BounceBuffer {
         }
     }
 
-    /// Reads at most a page, which may lie in two blocks.
+    /// Reads a span of at most one page into the buffer. The span may cross a block boundary.
     fn read(&mut self, segment: &Segment, span: Span) -> Result<&[u8], BlockError> {
         assert!(
             span.len_bytes() <= BLOCK_BYTES,
@@ -434,10 +454,11 @@ impl BounceBuffer {
             span.len_bytes()
         );
         let start = self.bytes.as_mut_ptr().cast::<u8>();
-        // SAFETY: the page has room for the span by the assertion, and is borrowed exclusively.
+        // SAFETY: the assertion shows that the span fits into the buffer, which we borrow
+        // exclusively.
         unsafe { segment.read_to(span, start)? };
-        // SAFETY: the read has initialised these bytes, and the borrow of `self` protects them from
-        // changes.
+        // SAFETY: the read initialised these bytes, and they can't change while the result borrows
+        // `self`.
         Ok(unsafe { std::slice::from_raw_parts(start, span.len_bytes()) })
     }
 }

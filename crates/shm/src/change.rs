@@ -1,18 +1,25 @@
-//! Changes of blocks.
+//! The writer's side of the per-block seqlock.
 //!
-//! The writer has recorded the change in its redo slot (`slot`). It locks the block, names the slot
-//! in the block's entry, makes `seq` odd, saves the shadow page if a cut needs it, changes the
+//! The writer first logs the change in its redo slot (see the module `slot`) and locks the block.
+//! It stores the slot's index in the block's `writer` field and makes `seq` odd. If a snapshot
+//! still needs the old contents, it saves them in the block's shadow page. Then it changes the
 //! bytes, makes `seq` even, and unlocks the block.
 //!
-//! | order | reason |
-//! |---|---|
-//! | record and `writer` before the odd `seq` (compiler order) | recovery finds the complete record of every odd block |
-//! | SeqCst swap of `seq`, then SeqCst load of `cut` | either the writer sees a new cut, or the thread that starts or ends the cut sees the odd `seq`. Both accesses of both sides are SeqCst, because otherwise each side could miss the other |
-//! | release fence after these two | a thread that sees a byte of the change or of the shadow page also sees the odd `seq` and the cut word |
-//! | release store of the even `seq` | a thread that sees it also sees the whole change |
+//! These steps must be ordered as follows:
 //!
-//! Between odd and even nothing panics or waits for another thread, because readers cannot use an
-//! odd block. The only system calls save a shadow page, or hide a page from programs (`holders`).
+//! - The redo record and `writer` are stored before `seq` becomes odd, so that recovery finds a
+//!   complete record for every odd block. Compiler ordering is enough for this.
+//! - The swap of `seq` and the following load of the header's `cut` word are both SeqCst, as are
+//!   the opposite accesses of a thread that starts or ends a snapshot cut. So either the writer
+//!   sees the new cut word, or that thread sees the odd `seq`. With weaker orderings, each side
+//!   could miss the other.
+//! - A release fence follows those two accesses, so a thread that sees any byte of the change or of
+//!   the shadow page also sees the odd `seq` and the cut word.
+//! - The even `seq` is stored with Release, so a thread that sees it also sees the whole change.
+//!
+//! While `seq` is odd, the writer must not panic or wait for another thread, because nobody can
+//! read the block. Its only system calls save a shadow page or unmap the page from programs (see
+//! the module `holders`).
 
 use crate::copy;
 use crate::error::{BlockError, Torn};
@@ -26,16 +33,16 @@ use crate::sync::atomic::Ordering::{Relaxed, Release, SeqCst};
 use crate::sync::atomic::{AtomicU64, fence};
 use crate::sync::wait_while;
 
-/// A locked block. At most one change follows.
+/// Holds the lock of a block. Each guard may be used for at most one change.
 pub(crate) struct BlockGuard<'a> {
     _semaphore: SemaphoreGuard<'a>,
-    /// `seq` of the block.
+    /// The block's current sequence number.
     pub(crate) seq: u64,
 }
 
 impl BlockGuard<'_> {
-    /// Whether programs may store to the block. The `seq` of a locked block is odd for no other
-    /// reason.
+    /// Whether the block is exported, which means that programs can store to it through their own
+    /// mappings. Since we hold the lock, that is the only possible reason for an odd `seq`.
     #[inline]
     pub(crate) fn is_exported(&self) -> bool {
         self.seq % 2 == 1
@@ -43,10 +50,11 @@ impl BlockGuard<'_> {
 }
 
 impl Segment {
-    /// Makes the change that `slot` records for `part`. `from` is the address of the new bytes.
+    /// Locks the block and writes the bytes at `from` to `part`. The caller must already have
+    /// logged this write in the redo slot `slot`.
     ///
     /// # Safety
-    /// `from` is readable for the part's length, and no thread changes these bytes.
+    /// `from` must be readable for the length of the part, and no thread may change those bytes.
     #[inline]
     pub(crate) unsafe fn write_part(
         &self,
@@ -57,7 +65,8 @@ impl Segment {
         let mut guard = self.lock_block(part.block);
         if guard.is_exported() {
             let store = |word: &AtomicU64| {
-                // SAFETY: the caller's promise, for a part of one word.
+                // SAFETY: this runs only if the part is exactly eight bytes long, and the caller
+                // guarantees that `from` is readable for that length.
                 let value = unsafe { from.cast::<u64>().read_unaligned() };
                 word.store(value, Relaxed);
             };
@@ -69,31 +78,31 @@ impl Segment {
         if !part.is_whole() {
             self.reject_torn_block(part.block)?;
         }
-        // SAFETY: the caller's promise.
+        // SAFETY: `store_part` has the same requirements for `from` as this function.
         self.change(part.block, &guard, slot, part.is_whole(), || unsafe {
             self.store_part(part, from)
         });
         Ok(())
     }
 
-    /// Copies the new bytes of `part` into its block, during a change.
+    /// Copies the bytes at `from` into the block. Call this only from inside [`Segment::change`].
     ///
     /// # Safety
-    /// As for [`Segment::write_part`].
+    /// The same as for [`Segment::write_part`].
     #[inline]
     pub(crate) unsafe fn store_part(&self, part: BlockSpan, from: *const u8) {
-        // SAFETY: the part lies inside its block by its invariant.
+        // SAFETY: a `BlockSpan` always lies inside its block.
         let to = unsafe { self.map.block(part.block).add(part.within) };
         let done = mutant::pause_in_copy(part.len_bytes, |half| {
-            // SAFETY: `half` is at most the part's length; the rest as below.
+            // SAFETY: `half` is at most the part's length, so this is a prefix of the copy below.
             unsafe { copy::to_shared(from, to, half) }
         });
-        // SAFETY: the part lies inside its block, which is mapped and writable. `from` is the
-        // caller's promise.
+        // SAFETY: the part lies inside its block, which is mapped writably. The caller guarantees
+        // that `from` is readable.
         unsafe { copy::to_shared(from.add(done), to.add(done), part.len_bytes - done) };
     }
 
-    /// Locks a block: no other thread changes it until the guard is dropped.
+    /// Locks a block, so that no other server thread can change it until the guard is dropped.
     #[inline]
     pub(crate) fn lock_block(&self, block: u64) -> BlockGuard<'_> {
         let entry = self.map.entry(block);
@@ -104,7 +113,8 @@ impl Segment {
         }
     }
 
-    /// Locks a block, and takes it back if it is exported. Fails if it is torn.
+    /// Locks a block and makes sure that its contents are stable and valid. This revokes the write
+    /// access of any programs that map the block, and fails if the block is torn.
     #[inline]
     pub(crate) fn lock_whole_block(&self, block: u64) -> Result<BlockGuard<'_>, BlockError> {
         let mut guard = self.lock_block(block);
@@ -115,8 +125,10 @@ impl Segment {
         Ok(guard)
     }
 
-    /// Changes a locked block with `store`, as `slot` records it. `is_whole` says that `store`
-    /// writes the whole block, so that it is no longer torn. `store` must neither panic nor wait.
+    /// Calls `store` to modify a locked block, and keeps the block's `seq` odd meanwhile. `slot`
+    /// must already hold the redo record for this change. `store` must not panic or wait.
+    ///
+    /// Set `is_whole` if `store` overwrites the entire block, which repairs a torn block.
     #[inline]
     pub(crate) fn change(
         &self,
@@ -129,8 +141,8 @@ impl Segment {
         let entry = self.map.entry(block);
         let seq = self.begin_change(block, guard.seq, slot.writer());
         store();
-        // The flags go after the bytes, because a program gets the page without the lock as soon as
-        // they are clear.
+        // Clear the poison flags only after storing the bytes. As soon as the flags are clear, a
+        // program can be given the page without anyone taking the block's lock.
         if is_whole && entry.flags.load(Relaxed) & FLAG_TORN != 0 {
             entry.flags.fetch_and(!(FLAG_TORN | FLAG_LOST), Release);
             self.torn.fetch_sub(1, Relaxed);
@@ -138,8 +150,9 @@ impl Segment {
         entry.seq.store(seq.wrapping_add(1), Release);
     }
 
-    /// Makes the `seq` of a locked block odd and returns it: from now on `writer` may store to the
-    /// block.
+    /// Starts a change of a locked block by making its `seq` odd, and returns the new `seq`. If a
+    /// snapshot still needs the old contents, this saves them first. Afterwards, the redo slot or
+    /// mapping that `writer` identifies is allowed to store to the block.
     #[inline]
     pub(crate) fn begin_change(&self, block: u64, mut seq: u64, writer: u32) -> u64 {
         debug_assert_eq!(
@@ -160,7 +173,8 @@ impl Segment {
                 let needs_shadow_page = entry.shadow_epoch.load(Relaxed) < epoch;
                 mutant!(NaiveCopy in self.mutant, needs_shadow_page = false);
                 if needs_shadow_page && self.is_change_held(block, epoch) {
-                    // Nothing has changed yet.
+                    // A program could see this write before all servers have made the snapshot cut.
+                    // No byte has changed yet, so make `seq` even again and wait for them.
                     seq = seq.wrapping_add(1);
                     entry.seq.store(seq, Release);
                     wait_while(&self.header().hold, epoch);
@@ -171,7 +185,8 @@ impl Segment {
                 }
             }
             entry.change_epoch.store(epoch, Relaxed);
-            // A pager that returns a block brings stores from before the free.
+            // A write to freed memory makes the block count as in use again. The exception is a
+            // write-back from a remote pager, whose stores were made before the free.
             if entry.flags.load(Relaxed) & (FLAG_FREED | FLAG_EXCLUSIVE) == FLAG_FREED {
                 entry.flags.fetch_and(!FLAG_FREED, Relaxed);
             }
@@ -179,18 +194,19 @@ impl Segment {
         }
     }
 
-    /// Saves the block in its shadow page for the cut of `epoch`, before the first change after
-    /// that cut.
+    /// Saves the block's current contents in its shadow page, so that the snapshot of `epoch` can
+    /// still read them. This happens before the block's first change after that snapshot's cut.
     #[cold]
     fn save_shadow_page(&self, block: u64, entry: &BlockEntry, epoch: u64) {
         let is_torn = entry.flags.load(Relaxed) & FLAG_TORN != 0;
         let torn_bit = if is_torn { TORN_AT_CUT } else { 0 };
         let change = entry.change_epoch.load(Relaxed) | torn_bit;
-        // `end_cut` frees the page only after the `seq` of this block, which is odd now, has
-        // changed.
+        // `end_cut` can't free the shadow page while we write it, because it waits for this block's
+        // `seq`, which is odd now, to change.
         if !self.write_shadow_page(block) {
-            // The write continues without a copy, so the cut is given up. A reader of the changed
-            // block sees that, because it sees the new `seq`, which is stored later.
+            // We are out of memory, so abort the snapshot and let the write proceed. A snapshot
+            // reader that sees the changed block also sees the abort, because we store the block's
+            // new `seq` afterwards.
             let cut = &self.header().cut;
             let _ = cut.compare_exchange((epoch << 1) | 1, epoch << 1, Relaxed, Relaxed);
             return;
@@ -199,7 +215,7 @@ impl Segment {
         entry.shadow_epoch.store(epoch, Release);
     }
 
-    /// Rejects a torn block. The flag is cleared only while the block is locked.
+    /// Fails if the block is torn or lost. That flag is only ever cleared under the block's lock.
     #[inline]
     pub(crate) fn reject_torn_block(&self, block: u64) -> Result<(), Torn> {
         let is_torn = self.map.entry(block).flags.load(Relaxed) & FLAG_TORN != 0;

@@ -1,7 +1,7 @@
-//! Reads of a client on the same machine, without the server.
+//! Direct reads by a client on the server's machine, which bypass the server.
 //!
-//! The client copies the bytes first. Then it checks the words of the header that could make them
-//! invalid. If a check fails, the client sends the read to the server.
+//! The client optimistically copies the bytes, and then checks the header words that could
+//! invalidate the copy. If a check fails, the client falls back to sending the read to the server.
 
 use crate::block::{self, ReadAttempt};
 use crate::error::{ReadError, Torn};
@@ -15,21 +15,22 @@ use crate::sync::atomic::fence;
 use crate::sync::{READ_TRIES, spin_loop};
 
 impl SegmentReader {
-    /// Copies the span into `bytes`, which has its length, without a system call. Each block's part
-    /// is the part at one instant. After an error, a part of `bytes` may have changed.
+    /// Copies the span into `bytes` without a system call. The bytes within each block are read
+    /// atomically. After an error, `bytes` may be partially overwritten.
     ///
     /// # Errors
-    /// [`ReadError`]: send the read to the server.
+    /// After any [`ReadError`], send the read to the server instead.
     ///
     /// # Panics
-    /// If `bytes` has another length than the span, or the span is of a larger segment.
+    /// If `bytes` and the span differ in length, or if the span was created for a larger segment.
     #[inline]
     pub fn read_into(&self, span: Span, bytes: &mut [u8]) -> Result<(), ReadError> {
         assert_eq!(span.len_bytes(), bytes.len(), "buffer of a read");
         for part in span.block_spans() {
             self.read_part(part, &mut bytes[part.skip_bytes..][..part.len_bytes])?;
         }
-        // After the copy: a segment that is not retired now was not retired during the copy.
+        // Checking after the copy is enough: a segment that is still valid now wasn't purged or
+        // replaced during the copy.
         if matches!(self.state(), SegmentState::Serving | SegmentState::Clean) {
             Ok(())
         } else {
@@ -37,24 +38,29 @@ impl SegmentReader {
         }
     }
 
-    /// Copies the span like [`SegmentReader::read_into`], for a client that connected in
-    /// `restore_epoch`.
+    /// Copies the span like [`SegmentReader::read_into`], and then checks that the server would
+    /// have served this read too. `restore_epoch` is the value that the client received when it
+    /// connected.
     ///
-    /// All checks follow the copy, in this order:
-    /// * **Restore.** A restore closes the gate, writes, raises the restore epoch and opens the
-    ///   gate. A read that saw one of its bytes finds the gate closed; or it finds the gate open
-    ///   again, and then the new epoch.
-    /// * **Cut.** The hold of a cut begins before the first write of its epoch. A read that saw
-    ///   such a write finds the hold, or the hold has ended.
-    /// * **Owner.** The word `ended` changes before memory is zeroed for another owner. A read that
-    ///   saw a byte of that owner returns the new word. The bytes are those of an allocation if the
-    ///   server has confirmed it after this value was seen.
+    /// Returns the header word `ended`, which changes whenever an allocation in this memory ends.
+    /// The bytes belong to the client's allocation if the server confirmed that allocation after
+    /// the client first saw this value.
+    ///
+    /// We check three things after the copy, in this order:
+    /// * **Restores.** A restore closes the segment's gate, writes the memory, raises the restore
+    ///   epoch and reopens the gate. A read that saw a restored byte therefore finds either a
+    ///   closed gate or the new epoch.
+    /// * **Snapshots.** The server starts holding back replies before the first write after a
+    ///   snapshot cut. A read that saw such a write therefore finds the hold, unless it has already
+    ///   been released.
+    /// * **Reuse.** `ended` changes before memory is zeroed for a new owner, so a read that saw the
+    ///   new owner's bytes returns the new value.
     ///
     /// # Errors
-    /// [`ReadError`]: send the read to the server.
+    /// After any [`ReadError`], send the read to the server instead.
     ///
     /// # Panics
-    /// As [`SegmentReader::read_into`].
+    /// In the same cases as [`SegmentReader::read_into`].
     #[inline]
     pub fn read_as_client(
         &self,
@@ -80,7 +86,7 @@ impl SegmentReader {
             return Err(ReadError::Contended { block: part.block });
         }
         for _ in 0..READ_TRIES {
-            // SAFETY: `bytes` has the part's length, and is borrowed exclusively.
+            // SAFETY: `bytes` is exactly as long as the part, and we borrow it exclusively.
             match unsafe { block::attempt(&self.map, part, bytes.as_mut_ptr()) } {
                 ReadAttempt::Done => return Ok(()),
                 ReadAttempt::Torn => return Err(ReadError::Torn(Torn { block: part.block })),
@@ -96,7 +102,7 @@ impl SegmentReader {
         Err(ReadError::Contended { block: part.block })
     }
 
-    /// State of the segment.
+    /// Returns the current lifecycle state of the segment.
     #[inline]
     pub fn state(&self) -> SegmentState {
         let word = self.header().state.load(Relaxed);
@@ -104,7 +110,8 @@ impl SegmentReader {
         SegmentState::from_word(word)
     }
 
-    /// Whether the server rejects reads, because of a restore or because its memory was lost.
+    /// Whether the server currently rejects reads, for example during a restore or because its
+    /// memory was lost.
     #[inline]
     pub fn is_closed(&self) -> bool {
         let word = self.header().gate.load(Relaxed);
@@ -112,7 +119,8 @@ impl SegmentReader {
         word != GATE_OPEN
     }
 
-    /// Restore epoch: the server rejects requests with another one.
+    /// Returns the restore epoch, which grows each time a snapshot is restored. The server rejects
+    /// requests that carry a different epoch.
     #[inline]
     pub fn restore_epoch(&self) -> u64 {
         let word = self.header().restore_epoch.load(Relaxed);
@@ -120,7 +128,8 @@ impl SegmentReader {
         word
     }
 
-    /// The word that changes whenever an allocation in this memory ends.
+    /// Loads the header word that changes whenever an allocation in this memory ends, for example
+    /// by being freed.
     #[inline]
     fn ended(&self) -> u64 {
         let word = self.header().ended.load(Relaxed);
@@ -128,8 +137,9 @@ impl SegmentReader {
         word
     }
 
-    /// Epoch whose replies are withheld, 0 for none. A client checks it after a read. If it is not
-    /// 0, the client sends the read to the server, which withholds the reply.
+    /// Returns the epoch of the snapshot for which the server is holding back replies, or 0 if it
+    /// isn't. A client checks this after a direct read. If it isn't 0, the client sends the read to
+    /// the server, so that the result is held back like any other reply.
     #[inline]
     pub fn held(&self) -> u64 {
         let word = self.header().hold.load(Relaxed);

@@ -1,35 +1,34 @@
-//! Copies between private memory and memory that other processes may change meanwhile.
+//! Copies to and from memory that other processes may be changing concurrently.
 //!
-//! Such a copy may contain any mix of old and new bytes. The protocol of the blocks discards mixed
-//! copies. Rust has no copy that may race, and an ordinary one would be undefined behaviour. So
-//! bytes are copied with relaxed atomic words, or with inline assembly that uses registers of 32
-//! bytes.
+//! Such a copy can contain any mix of old and new bytes, which the per-block seqlock detects and
+//! discards. A racing `memcpy` would be undefined behaviour in Rust, though. So we copy with
+//! relaxed atomic words, or with inline assembly that uses 32-byte AVX registers. Reading 4 KiB
+//! takes 350 ns with atomics and 130 ns with AVX.
 //!
-//! Inline assembly is outside the memory model, which is the weak point of this crate. It relies on
-//! the documented behaviour of the compiler: assembly is like a call of unknown code, and that code
-//! could be relaxed atomic byte copies. The fences that order a copy are in the callers.
-//!
-//! With the wide registers a read of 4 KiB takes 130 ns, with atomic words 350 ns.
+//! Inline assembly is outside the memory model, which makes it the weak point of this crate. We
+//! rely on the compiler's documented behaviour: it treats assembly like a call to unknown code, and
+//! that code might as well perform relaxed atomic byte copies. The callers provide the fences that
+//! order a copy.
 
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
 
-/// Bytes that one step of the wide copy moves. Shorter copies use words.
+/// Bytes per iteration of the AVX copy loop. Shorter copies use atomic words.
 const WIDE_BYTES: usize = 128;
 
 /// Copies `len_bytes` out of shared memory.
 ///
 /// # Safety
-/// `shared` is readable and `private` writable for `len_bytes`. No Rust reference covers the shared
-/// bytes, and no other thread uses the private ones.
+/// `shared` must be readable and `private` writable for `len_bytes`. No Rust reference may cover
+/// the shared bytes, and no other thread may access the private bytes.
 #[inline]
 pub unsafe fn from_shared(shared: *const u8, private: *mut u8, len_bytes: usize) {
-    // Most small copies are a few whole words. A separate function for all others makes reads of 8
-    // bytes 20 % faster.
+    // Most small copies consist of a few aligned words. Moving all other cases out of line makes
+    // 8-byte reads 20 % faster.
     if is_few_words(shared, len_bytes) {
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller guarantees both ranges, and we just checked the alignment.
         unsafe { words_from_shared(shared, private, 0, len_bytes) }
     } else {
-        // SAFETY: the caller's promise.
+        // SAFETY: `any_from_shared` has the same requirements as this function.
         unsafe { any_from_shared(shared, private, len_bytes) }
     }
 }
@@ -37,46 +36,49 @@ pub unsafe fn from_shared(shared: *const u8, private: *mut u8, len_bytes: usize)
 /// Copies `len_bytes` into shared memory.
 ///
 /// # Safety
-/// `private` is readable and `shared` writable for `len_bytes`. No Rust reference covers the shared
-/// bytes, and no other thread changes the private ones.
+/// `private` must be readable and `shared` writable for `len_bytes`. No Rust reference may cover
+/// the shared bytes, and no other thread may change the private bytes.
 #[inline]
 pub unsafe fn to_shared(private: *const u8, shared: *mut u8, len_bytes: usize) {
     if is_few_words(shared, len_bytes) {
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller guarantees both ranges, and we just checked the alignment.
         unsafe { words_to_shared(private, shared, 0, len_bytes) }
     } else {
-        // SAFETY: the caller's promise.
+        // SAFETY: `any_to_shared` has the same requirements as this function.
         unsafe { any_to_shared(private, shared, len_bytes) }
     }
 }
 
-/// Copies from shared memory to shared memory.
+/// Copies `len_bytes` from one range of shared memory to another.
 ///
 /// # Safety
-/// Both are valid for `len_bytes`, which is a multiple of 8, aligned to 8, and do not overlap. No
-/// Rust reference covers them.
+/// Both ranges must be valid for `len_bytes`, 8-byte aligned and disjoint, and no Rust reference
+/// may cover them. `len_bytes` must be a multiple of 8.
 #[inline]
 pub(crate) unsafe fn between_shared(from: *const u8, to: *mut u8, len_bytes: usize) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that both ranges are valid and disjoint.
     let done = unsafe { copy_wide(from, to, len_bytes) };
     for at in (done..len_bytes).step_by(8) {
-        // SAFETY: the word lies below `len_bytes`, and is aligned.
+        // SAFETY: `at` is a multiple of 8 below `len_bytes`, so both words are aligned and in
+        // bounds.
         unsafe { word_at(to, at).store(word_at(from, at).load(Relaxed), Relaxed) }
     }
 }
 
-/// Whether these are only aligned words, and fewer than the wide copy needs.
+/// Whether the range consists of whole aligned words and is too short for the AVX loop.
 #[inline]
 fn is_few_words(shared: *const u8, len_bytes: usize) -> bool {
     len_bytes < WIDE_BYTES && (shared.addr() | len_bytes).is_multiple_of(8)
 }
 
+/// The general case of [`from_shared`], for any length and alignment.
+///
 /// # Safety
-/// As [`from_shared`].
+/// The same as for [`from_shared`].
 #[inline(never)]
 unsafe fn any_from_shared(shared: *const u8, private: *mut u8, len_bytes: usize) {
-    // SAFETY: the caller's promise, for the first bytes and for the rest. Words begin at the first
-    // multiple of 8 of the shared side, and every index is below `len_bytes`.
+    // SAFETY: the caller guarantees both ranges, and every index is below `len_bytes`. The word
+    // copies start at an 8-byte boundary of the shared range, so they are aligned.
     unsafe {
         let done = copy_wide(shared, private, len_bytes);
         let (words_start, words_end) = words_within(shared, done, len_bytes);
@@ -90,11 +92,14 @@ unsafe fn any_from_shared(shared: *const u8, private: *mut u8, len_bytes: usize)
     }
 }
 
+/// The general case of [`to_shared`], for any length and alignment.
+///
 /// # Safety
-/// As [`to_shared`].
+/// The same as for [`to_shared`].
 #[inline(never)]
 unsafe fn any_to_shared(private: *const u8, shared: *mut u8, len_bytes: usize) {
-    // SAFETY: as in `any_from_shared`.
+    // SAFETY: the caller guarantees both ranges, and every index is below `len_bytes`. The word
+    // copies start at an 8-byte boundary of the shared range, so they are aligned.
     unsafe {
         let done = copy_wide(private, shared, len_bytes);
         let (words_start, words_end) = words_within(shared, done, len_bytes);
@@ -108,7 +113,7 @@ unsafe fn any_to_shared(private: *const u8, shared: *mut u8, len_bytes: usize) {
     }
 }
 
-/// Start and end of the aligned words of `shared` between the indices `start` and `end`.
+/// Shrinks the index range `start..end` of `shared` to the whole, aligned words that it contains.
 #[inline]
 fn words_within(shared: *const u8, start: usize, end: usize) -> (usize, usize) {
     let to_next_word = (shared.addr() + start).wrapping_neg() & 7;
@@ -116,15 +121,16 @@ fn words_within(shared: *const u8, start: usize, end: usize) -> (usize, usize) {
     (words_start, words_start + (end - words_start) / 8 * 8)
 }
 
-/// Copies the words from index `at` to `end`.
+/// Copies the bytes `at..end` out of shared memory, one atomic word at a time.
 ///
 /// # Safety
-/// As [`from_shared`], for `end` bytes; `shared + at` and `end - at` are multiples of 8.
+/// The requirements of [`from_shared`] must hold for `end` bytes. In addition, `shared + at` and
+/// `end - at` must be multiples of 8.
 #[inline]
 unsafe fn words_from_shared(shared: *const u8, private: *mut u8, mut at: usize, end: usize) {
     while at < end {
-        // SAFETY: the word lies below `end` and is aligned on the shared side; the private side may
-        // be unaligned.
+        // SAFETY: the word lies below `end` and is aligned in shared memory. The private buffer may
+        // be unaligned, so we use an unaligned write.
         unsafe {
             private
                 .add(at)
@@ -135,12 +141,16 @@ unsafe fn words_from_shared(shared: *const u8, private: *mut u8, mut at: usize, 
     }
 }
 
+/// Copies the bytes `at..end` into shared memory, one atomic word at a time.
+///
 /// # Safety
-/// As [`words_from_shared`], for [`to_shared`].
+/// The requirements of [`to_shared`] must hold for `end` bytes. In addition, `shared + at` and
+/// `end - at` must be multiples of 8.
 #[inline]
 unsafe fn words_to_shared(private: *const u8, shared: *mut u8, mut at: usize, end: usize) {
     while at < end {
-        // SAFETY: as in `words_from_shared`.
+        // SAFETY: the word lies below `end` and is aligned in shared memory. The private buffer may
+        // be unaligned, so we use an unaligned read.
         unsafe {
             word_at(shared, at).store(private.add(at).cast::<u64>().read_unaligned(), Relaxed)
         };
@@ -148,31 +158,33 @@ unsafe fn words_to_shared(private: *const u8, shared: *mut u8, mut at: usize, en
     }
 }
 
-/// The atomic byte at `base + at`.
+/// Views the byte at `base + at` as an atomic.
 ///
 /// # Safety
-/// The byte is mapped while the result is used, and no Rust reference covers it.
+/// The byte must stay mapped while the result is in use, and no non-atomic reference may cover it.
 #[inline]
 unsafe fn byte_at<'a>(base: *const u8, at: usize) -> &'a AtomicU8 {
-    // SAFETY: the caller's promise; an atomic allows any number of racing accesses.
+    // SAFETY: the caller guarantees that the byte is mapped, and atomics tolerate racing accesses.
     unsafe { AtomicU8::from_ptr(base.add(at).cast_mut()) }
 }
 
-/// The atomic word at `base + at`.
+/// Views the eight bytes at `base + at` as an atomic word.
 ///
 /// # Safety
-/// As [`byte_at`], for eight bytes at a multiple of 8.
+/// The requirements of [`byte_at`] must hold for all eight bytes, and the address must be 8-byte
+/// aligned.
 #[inline]
 pub(crate) unsafe fn word_at<'a>(base: *const u8, at: usize) -> &'a AtomicU64 {
-    // SAFETY: the caller's promise; an atomic allows any number of racing accesses.
+    // SAFETY: the caller guarantees that the word is mapped and aligned, and atomics tolerate
+    // racing accesses.
     unsafe { AtomicU64::from_ptr(base.add(at).cast_mut().cast()) }
 }
 
-/// Copies as many steps of [`WIDE_BYTES`] as fit, and returns how many bytes these are. Without AVX
-/// it copies nothing.
+/// Copies as many whole chunks of [`WIDE_BYTES`] as fit into `len_bytes`, and returns the number of
+/// bytes copied. Copies nothing if the processor lacks AVX.
 ///
 /// # Safety
-/// `from` is readable and `to` writable for `len_bytes`, and they do not overlap.
+/// `from` must be readable and `to` writable for `len_bytes`, and the ranges must not overlap.
 #[cfg(target_arch = "x86_64")]
 #[inline]
 unsafe fn copy_wide(from: *const u8, to: *mut u8, len_bytes: usize) -> usize {
@@ -180,29 +192,30 @@ unsafe fn copy_wide(from: *const u8, to: *mut u8, len_bytes: usize) -> usize {
     if wide_bytes == 0 || !is_x86_feature_detected!("avx") {
         return 0;
     }
-    // SAFETY: the processor has AVX; the rest is the caller's promise.
+    // SAFETY: we checked that AVX is available and that `wide_bytes` is a positive multiple of
+    // `WIDE_BYTES`. The caller guarantees both ranges.
     unsafe { copy_with_avx(from, to, wide_bytes) }
     wide_bytes
 }
 
-/// Copies nothing: other processors use words.
+/// Copies nothing. On other architectures, the callers copy everything with atomic words.
 #[cfg(not(target_arch = "x86_64"))]
 #[inline]
 unsafe fn copy_wide(_from: *const u8, _to: *mut u8, _len_bytes: usize) -> usize {
     0
 }
 
-/// Copies with four registers of 32 bytes.
+/// Copies through four 32-byte AVX registers.
 ///
 /// # Safety
-/// As [`copy_wide`], for a `len_bytes` above 0 that is a multiple of [`WIDE_BYTES`], on a processor
-/// with AVX.
+/// The requirements of [`copy_wide`] must hold. In addition, `len_bytes` must be a positive
+/// multiple of [`WIDE_BYTES`], and the processor must support AVX.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx")]
 unsafe fn copy_with_avx(from: *const u8, to: *mut u8, len_bytes: usize) {
-    // SAFETY: the loop reads and writes exactly the ranges of the caller's promise. The assembly
-    // clobbers memory by default, so the compiler moves no access across it. `vzeroupper` prevents
-    // slow transitions to older instructions.
+    // SAFETY: the loop accesses exactly the two ranges that the caller guarantees. Assembly
+    // clobbers memory by default, so the compiler moves no access across it. `vzeroupper` avoids
+    // the penalty for switching back to SSE instructions.
     unsafe {
         std::arch::asm!(
             "2:",

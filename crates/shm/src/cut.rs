@@ -1,11 +1,15 @@
-//! The server's part of a cut: the instant from which writes belong to the new epoch.
+//! The server's side of a snapshot *cut*: the instant that a snapshot captures. Writes after the
+//! cut belong to a new epoch.
 //!
-//! The order is `switch`, `release` and later `end_cut`. From `switch` on, the first writer of each
-//! block saves the block in its shadow page before it changes it. So a process without any lock can
-//! read the memory as it was at the switch ([`crate::SegmentReader::cut_block`]).
+//! The server calls `switch`, then `release` once all servers have switched, and finally `end_cut`
+//! when the snapshot has been copied. After `switch`, the first writer of each block saves the old
+//! contents in the block's shadow page. Another process can therefore read the memory as of the cut
+//! without taking any lock ([`crate::SegmentReader::cut_block`]).
 //!
-//! Leaves out: the order of these calls on several servers, and withholding replies while
-//! [`Segment::held`] is not 0.
+//! Between `switch` and `release`, the server must hold back its replies. Otherwise a client could
+//! learn of a write after the cut, and then cause a write on another server that is still before
+//! its cut. This module only publishes that state in [`Segment::held`]. Delaying the replies and
+//! coordinating the servers is up to the caller.
 
 use crate::error::ShmError;
 use crate::export;
@@ -14,12 +18,12 @@ use crate::semaphore;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, SeqCst};
 use crate::sync::{wake_all, yield_now};
 
-/// Largest step from one epoch to the next: more than one cut a millisecond needs in a month. It
-/// prevents a message from using up all epochs, after which no cut and no restore would be
-/// possible.
+/// The largest allowed jump from one epoch to the next. Even one snapshot per millisecond for a
+/// month would stay below it. The limit keeps a single bad message from exhausting the epochs,
+/// which would make further snapshots and restores impossible.
 const MAX_EPOCHS_AHEAD: u64 = 1 << 32;
 
-/// Whether `epoch` may come after `current`.
+/// Whether `epoch` is newer than `current`, but not implausibly far ahead.
 pub(crate) fn follows(current: u64, epoch: u64) -> bool {
     epoch
         .checked_sub(current)
@@ -27,16 +31,18 @@ pub(crate) fn follows(current: u64, epoch: u64) -> bool {
 }
 
 impl Segment {
-    /// Makes the cut: later writes belong to `epoch`, and replies are withheld until
-    /// [`Segment::release`]. An active cut is superseded. Programs that map the segment cannot
-    /// store to it until the release.
+    /// Makes a snapshot cut, superseding any active one. Later writes belong to `epoch`, and
+    /// preserve the old contents of their blocks for the snapshot.
+    ///
+    /// Until [`Segment::release`], the server must hold back its replies, and programs that map the
+    /// segment can't store to it.
     ///
     /// # Errors
-    /// [`ShmError::EpochNotNewer`] and [`ShmError::Mapped`]; there is no new cut then.
+    /// [`ShmError::EpochNotNewer`] or [`ShmError::Mapped`]. In both cases, no cut has been made.
     pub fn switch(&self, epoch: u64) -> Result<(), ShmError> {
         let mut shadow = self.lock_shadow();
         let current = self.epoch();
-        // The cut word has 63 bits for the epoch.
+        // The header stores the epoch in 63 bits, next to the flag for an active cut.
         if !follows(current, epoch) || epoch > u64::MAX >> 1 {
             return Err(ShmError::EpochNotNewer {
                 asked: epoch,
@@ -44,8 +50,8 @@ impl Segment {
             });
         }
         shadow.is_in_use = true;
-        // The hold comes first: a thread that has seen the new epoch, here or in a block, must find
-        // its reply withheld.
+        // Start holding back replies before we publish the new epoch. Any thread that sees that
+        // epoch, in the header or in a block, must also see that it can't reply yet.
         self.header().hold.store(epoch, SeqCst);
         let is_mapped = match self.suspend_stores() {
             Ok(is_mapped) => is_mapped,
@@ -61,8 +67,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Ends the hold of `epoch`. Returns `false` if that epoch is not held: it was released before,
-    /// or a newer cut holds.
+    /// Stops holding back replies for the snapshot cut of `epoch`. Returns `false` if that epoch
+    /// was already released, or has been superseded by a newer cut.
     pub fn release(&self, epoch: u64) -> bool {
         let hold = &self.header().hold;
         let is_released = epoch != 0 && hold.compare_exchange(epoch, 0, SeqCst, Relaxed).is_ok();
@@ -70,36 +76,37 @@ impl Segment {
         is_released
     }
 
-    /// Epoch whose replies are withheld, 0 for none. Call it after the operation: if the operation
-    /// saw anything of a new epoch, this call sees the hold.
+    /// Returns the epoch of the snapshot cut for which replies must be held back, or 0 if they can
+    /// be sent. Call this after executing an operation: if the operation saw any effect of the new
+    /// epoch, this call is guaranteed to see it too, until the release.
     #[inline]
     pub fn held(&self) -> u64 {
         self.header().hold.load(Acquire)
     }
 
-    /// Current epoch, to which writes belong.
+    /// Returns the current snapshot epoch, to which new writes belong.
     #[inline]
     pub fn epoch(&self) -> u64 {
         self.cut_word() >> 1
     }
 
-    /// Whether a cut is active: writers save shadow pages.
+    /// Whether a snapshot cut is active, so that writers must preserve the old contents of blocks.
     pub fn is_cutting(&self) -> bool {
         self.cut_word() & 1 == 1
     }
 
-    /// Cut word of the header: epoch × 2 + (1 while a cut is active).
+    /// Returns the raw snapshot state from the header: the epoch × 2, plus 1 while a cut is active.
     #[inline]
     pub fn cut_word(&self) -> u64 {
         self.header().cut.load(SeqCst)
     }
 
-    /// Ends the cut and frees the shadow pages; the epoch stays. Readers of the cut find that it is
-    /// superseded. Without a cut nothing happens.
+    /// Ends the active snapshot cut, if any, and frees its shadow pages. The epoch doesn't change.
+    /// Processes that are still reading the cut will get an error.
     ///
     /// # Errors
-    /// [`ShmError::CutFull`] if the cut was given up, because a writer got no memory for a shadow
-    /// page.
+    /// [`ShmError::CutFull`] if a writer aborted the cut earlier, because there was no memory for a
+    /// shadow page.
     pub fn end_cut(&self) -> Result<(), ShmError> {
         let mut shadow = self.lock_shadow();
         if !shadow.is_in_use {
@@ -117,21 +124,23 @@ impl Segment {
         outcome
     }
 
-    /// Waits until all changes in progress have ended. A writer that has seen the active cut had
-    /// made `seq` odd before, so this thread sees the odd `seq`. Any other writer sees that the cut
-    /// has ended.
+    /// Waits for all writes in progress, so that none of them can still be saving a shadow page.
+    ///
+    /// A writer that saw the snapshot cut as active had made its block's `seq` odd beforehand, so
+    /// we see the odd `seq` and wait for it. Every other writer sees that the cut has ended.
     fn await_writers(&self) {
         for block in 0..self.blocks() {
             let entry = self.map.entry(block);
             let seq = entry.seq.load(SeqCst);
             if export::is_exported(entry) {
-                // It may stay exported for days. Its shadow page is saved while it is locked.
+                // Programs can keep this block writable, and its `seq` odd, for days. Shadow pages
+                // are saved under the block's lock, so waiting for the lock is enough.
                 drop(semaphore::lock(&entry.sem));
                 continue;
             }
             while seq % 2 == 1 && entry.seq.load(Acquire) == seq {
-                // The writer is a thread of this process that copies at most two pages. It may need
-                // this core.
+                // The writer is a thread of this process and copies at most two pages, so the wait
+                // is short. Yield in case it needs our core.
                 yield_now();
             }
         }

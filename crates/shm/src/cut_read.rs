@@ -1,4 +1,8 @@
-//! Reads of a cut: each block as it was at the switch, while writers continue.
+//! The snapshot process's side of a snapshot cut: reading each block as it was at the instant of
+//! the cut, while the server keeps writing.
+//!
+//! If a block has changed since the cut, its old contents are in its shadow page. Otherwise we read
+//! the live block under its seqlock.
 
 use std::time::Instant;
 
@@ -11,26 +15,26 @@ use crate::sync::atomic::Ordering::{Acquire, Relaxed, SeqCst};
 use crate::sync::atomic::fence;
 use crate::sync::{CUT_SPINS, spin_loop, yield_now};
 
-/// Metadata of a block in a cut.
+/// The metadata of a block as of a snapshot cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockMeta {
-    /// Epoch of the block's last change before the cut, 0 if it was never written. The block has
-    /// changed since the cut of epoch P if this is at least P.
+    /// The epoch in which the block last changed before the cut, or 0 if it was never written. The
+    /// block has changed since an earlier snapshot of epoch P if this is at least P.
     pub change_epoch: u64,
-    /// Whether the block was torn or lost at the cut. Its bytes are then the last ones of the
-    /// segment, and not its value.
+    /// Whether the block was torn or lost at the cut. If so, its bytes are merely what the segment
+    /// last contained, and not a valid value.
     pub is_torn: bool,
 }
 
 impl SegmentReader {
-    /// Copies a block as it was at the cut of `epoch`.
+    /// Copies a block as it was at the snapshot cut of `epoch`. If a write is in progress, this
+    /// waits for it until `deadline`, which only a frozen or dead server would miss.
     ///
     /// # Errors
-    /// [`CutError`]: the snapshot fails. `deadline` limits the wait for a change in progress. Only the change of a frozen or
-    /// dead server lasts that long.
+    /// Any [`CutError`] means that the snapshot has failed.
     ///
     /// # Panics
-    /// If the segment has no such block.
+    /// If `block` is out of range.
     pub fn cut_block(
         &self,
         block: u64,
@@ -41,14 +45,14 @@ impl SegmentReader {
         self.cut_with(block, epoch, Some(bytes), deadline)
     }
 
-    /// Metadata of a block at the cut of `epoch`, without its bytes. An incremental snapshot copies
-    /// only blocks whose change epoch is at least the epoch of the parent's cut.
+    /// Returns a block's metadata as of the snapshot cut of `epoch`, without copying its bytes. An
+    /// incremental snapshot uses this to skip the blocks that haven't changed since its parent.
     ///
     /// # Errors
-    /// As [`SegmentReader::cut_block`].
+    /// The same as for [`SegmentReader::cut_block`].
     ///
     /// # Panics
-    /// If the segment has no such block.
+    /// If `block` is out of range.
     pub fn cut_meta(
         &self,
         block: u64,
@@ -84,12 +88,12 @@ impl SegmentReader {
         }
     }
 
-    /// Tries once. Returns the change epoch with the bit `TORN_AT_CUT`, or `None` if a writer
-    /// changed the block meanwhile.
+    /// Makes one attempt to read a block as of the snapshot cut. Returns the epoch of the block's
+    /// last change, with `TORN_AT_CUT` set if it was torn, or `None` if we raced with a writer.
     ///
-    /// `seq` is read before the shadow epoch. In the other order a whole write could fit between
-    /// the two reads: the shadow epoch would say that no page was saved, and the changed block
-    /// would pass for the old one.
+    /// We must load `seq` before the shadow epoch. In the opposite order, a complete write could
+    /// fit between the two loads. We would then see neither a shadow page nor a change of `seq`,
+    /// and mistake the new contents for the old.
     pub(crate) fn cut_attempt(
         &self,
         block: u64,
@@ -100,9 +104,9 @@ impl SegmentReader {
         let seq = entry.seq.load(Relaxed);
         fence(Acquire);
         self.check_cut(epoch)?;
-        // Counterpart of the writer's SeqCst accesses to `seq` and `cut`. A writer that missed this
-        // cut had made `seq` odd before. After this fence, the shadow epoch or the second read of
-        // `seq` shows that writer.
+        // Pairs with the writer's SeqCst accesses to `seq` and `cut`. A writer that missed this cut
+        // had already made `seq` odd. After this fence, we are sure to notice that writer, either
+        // in the shadow epoch or when we reload `seq`.
         fence(SeqCst);
         let shadow_epoch = entry.shadow_epoch.load(Relaxed);
         fence(Acquire);
@@ -117,14 +121,16 @@ impl SegmentReader {
                 None => return Ok(None),
             }
         };
-        // The copy is valid only if the cut is still active after it.
+        // Shadow pages are freed when the snapshot cut ends, so our copy is valid only if the cut
+        // is still active now.
         fence(Acquire);
         self.check_cut(epoch)?;
         Ok(Some(change))
     }
 
-    /// Reads a block that has not changed since the cut. Returns `None` if `seq` is odd, or no
-    /// longer the block's `seq`.
+    /// Reads the live contents of a block that hasn't changed since the snapshot cut. `seq` is the
+    /// sequence number that the caller loaded earlier. Returns `None` if it is odd or has changed
+    /// since.
     fn read_live(
         &self,
         block: u64,
@@ -136,7 +142,7 @@ impl SegmentReader {
         }
         let entry = self.map.entry(block);
         if let Some(bytes) = bytes {
-            // SAFETY: the block is mapped, and both are one block long.
+            // SAFETY: the block is mapped, and `bytes` is exactly one block long.
             unsafe { copy::from_shared(self.map.block(block), bytes.as_mut_ptr(), BLOCK_BYTES) };
         }
         let change_epoch = entry.change_epoch.load(Relaxed);
@@ -162,7 +168,7 @@ impl SegmentReader {
             .map_err(|source| CutError::Shadow { block, source })
     }
 
-    /// Fails unless the cut of `epoch` is active.
+    /// Fails unless the snapshot cut of `epoch` is still active.
     fn check_cut(&self, epoch: u64) -> Result<(), CutError> {
         if !matches!(self.state(), SegmentState::Serving | SegmentState::Clean) {
             return Err(CutError::Retired);
@@ -178,7 +184,7 @@ impl SegmentReader {
         })
     }
 
-    /// Cut word of the header: epoch × 2 + (1 while a cut is active).
+    /// Returns the raw snapshot state from the header: the epoch × 2, plus 1 while a cut is active.
     pub fn cut_word(&self) -> u64 {
         let word = self.header().cut.load(Relaxed);
         fence(Acquire);

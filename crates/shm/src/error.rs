@@ -1,22 +1,22 @@
-//! Errors.
+//! The error types of this crate.
 //!
-//! [`ShmError`] is about a whole segment and usually needs an operator. [`Torn`], [`ReadError`] and
-//! [`CutError`] are about one block.
+//! [`ShmError`] concerns a whole segment and usually needs an operator's attention. [`BlockError`],
+//! [`ReadError`] and [`CutError`] concern individual reads and writes.
 
 use std::io;
 use std::path::PathBuf;
 
 use rustix::io::Errno;
 
-/// Failure to open, create, prepare, list or remove a segment.
+/// A failure that concerns a whole segment, such as opening, creating, listing or removing it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ShmError {
-    /// No segment can have this specification: correct the configuration.
+    /// The [`SegmentSpec`](crate::SegmentSpec) is invalid, so the configuration must be corrected.
     #[error("invalid segment configuration: {0}")]
     Spec(String),
 
-    /// The segment belongs to another user. It was neither read nor removed.
+    /// The segment belongs to another user, so we neither read nor removed it.
     #[error(
         "{path} belongs to user {owner}, but this process runs as user {ours}: run as that user, \
          or choose another cluster name"
@@ -24,13 +24,13 @@ pub enum ShmError {
     Foreign {
         /// Path of the segment's file.
         path: PathBuf,
-        /// User id of the owner.
+        /// User ID of the file's owner.
         owner: u32,
-        /// Effective user id of this process.
+        /// Effective user ID of this process.
         ours: u32,
     },
 
-    /// Other users have access to the file, so they may have changed the memory.
+    /// Other users have access to the file, so they could have tampered with the memory.
     #[error(
         "{path} has mode {mode:04o} instead of 0600, so other users have access: find the cause, \
          then run `chmod 600 {path}`"
@@ -38,11 +38,11 @@ pub enum ShmError {
     Exposed {
         /// Path of the segment's file.
         path: PathBuf,
-        /// Permission bits.
+        /// The file's permission bits.
         mode: u32,
     },
 
-    /// The path leads to something else than a regular file.
+    /// The path refers to something other than a regular file.
     #[error("{path} is not a regular file: remove it")]
     NotAFile {
         /// Path of the segment's file.
@@ -54,11 +54,11 @@ pub enum ShmError {
     Busy {
         /// Path of the segment's file.
         path: PathBuf,
-        /// Process id in the header.
+        /// Process ID of that server, according to the segment's header.
         pid: u32,
     },
 
-    /// The segment has another layout version. It was not changed.
+    /// The segment uses a different layout version. We left it untouched.
     #[error(
         "{path} has layout version {found}, but this mcomp requires version {ours}: start the \
          version of mcomp that created it, save the memory with `mcomp snapshot create`, stop \
@@ -67,14 +67,14 @@ pub enum ShmError {
     Layout {
         /// Path of the segment's file.
         path: PathBuf,
-        /// Layout version of the segment.
+        /// The layout version in the segment's header.
         found: u32,
-        /// Layout version of this crate.
+        /// The layout version that this build supports.
         ours: u32,
     },
 
-    /// A field of the header has an unexpected value: the segment has another size, cluster or
-    /// boot, or is damaged.
+    /// A header field has an unexpected value. The segment either has a different size, belongs to
+    /// another cluster or system boot, or is damaged.
     #[error(
         "{path} has {what} {found} instead of {expected}: use the configuration that created it, \
          or delete the old memory with `mcomp purge`"
@@ -82,33 +82,33 @@ pub enum ShmError {
     Mismatch {
         /// Path of the segment's file.
         path: PathBuf,
-        /// Name of the field.
+        /// Name of the header field.
         what: &'static str,
-        /// Value in the segment.
+        /// The value that the segment contains.
         found: String,
-        /// Value that the configuration or this machine needs.
+        /// The value that the configuration or this machine requires.
         expected: String,
     },
 
-    /// There is not enough memory. Nothing was allocated.
+    /// There is not enough free memory. Nothing was allocated.
     #[error(
         "{needed_bytes} bytes are needed, but {what} has {free_bytes} free of {total_bytes}: \
          {remedy}"
     )]
     Full {
-        /// Bytes that were to be allocated.
+        /// Number of bytes that we needed to allocate.
         needed_bytes: u64,
-        /// Free bytes.
+        /// Free bytes in the exhausted resource.
         free_bytes: u64,
-        /// Size of the exhausted resource.
+        /// Total size of the exhausted resource, in bytes.
         total_bytes: u64,
-        /// Name of the exhausted resource.
+        /// Name of the exhausted resource, such as `/dev/shm` or a memory cgroup.
         what: String,
-        /// Advice to the operator.
+        /// Advice for the operator on how to get more memory.
         remedy: &'static str,
     },
 
-    /// The segment does not exist. No server has created it since the last boot.
+    /// The segment doesn't exist, usually because no server has created it since the last boot.
     #[error(
         "{path} does not exist: its server has not started on this machine, or the file was \
          removed; see `mcomp health`"
@@ -118,7 +118,7 @@ pub enum ShmError {
         path: PathBuf,
     },
 
-    /// The segment is being created, or its creation was interrupted.
+    /// The segment is still being created, or its creation was interrupted.
     #[error("{path} is not ready: wait until its server has started")]
     Unfinished {
         /// Path of the segment's file.
@@ -132,37 +132,40 @@ pub enum ShmError {
         path: PathBuf,
     },
 
-    /// The epoch of a new cut is not newer than that of the segment, or impossibly far ahead.
+    /// The epoch of a new snapshot cut is either not newer than the segment's current epoch, or
+    /// implausibly far ahead.
     #[error(
         "cut epoch {asked} cannot follow epoch {current} of the segment: use {next}",
         next = .current.saturating_add(1)
     )]
     EpochNotNewer {
-        /// Requested epoch.
+        /// The requested epoch.
         asked: u64,
-        /// Epoch of the segment.
+        /// The segment's current epoch.
         current: u64,
     },
 
-    /// Writers got no more memory for the blocks that they changed during a cut.
+    /// A snapshot was aborted, because there was no memory left to preserve the old contents of
+    /// blocks that were being overwritten.
     #[error(
         "the snapshot ran out of memory: copies of the blocks that changed meanwhile took \
          {saved_bytes} bytes, and {what} has {free_bytes} free of {total_bytes}: {remedy}"
     )]
     CutFull {
-        /// Bytes of shadow pages.
+        /// Bytes that the preserved copies (shadow pages) already occupied.
         saved_bytes: u64,
-        /// Free bytes of the resource.
+        /// Free bytes in the exhausted resource.
         free_bytes: u64,
-        /// Total size of the resource.
+        /// Total size of the exhausted resource, in bytes.
         total_bytes: u64,
-        /// The resource.
+        /// Name of the exhausted resource, such as `/dev/shm` or a memory cgroup.
         what: String,
-        /// Advice on more memory.
+        /// Advice for the operator on how to get more memory.
         remedy: &'static str,
     },
 
-    /// A program maps the segment, and does not answer or has not ended.
+    /// The operation is blocked by a program that still maps the segment, or that maps it and
+    /// doesn't respond.
     #[error(
         "a program still maps {path}: resume or terminate it (`fuser {path}` shows its process id)"
     )]
@@ -171,8 +174,8 @@ pub enum ShmError {
         path: PathBuf,
     },
 
-    /// The saved memory cannot be loaded, because another file has the name of the segment. Neither
-    /// file was changed.
+    /// The memory that the previous server saved to disk can't be loaded, because another file
+    /// occupies the segment's path. Neither file was changed.
     #[error(
         "the memory is saved in {saved}, but another file has the name of its segment: stop any \
          server that uses that file, run `mv {path} {path}.displaced` as its owner or as root, \
@@ -182,34 +185,34 @@ pub enum ShmError {
     NameTaken {
         /// Path of the segment's file.
         path: PathBuf,
-        /// Path of the saved memory.
+        /// Path of the file that holds the saved memory.
         saved: PathBuf,
     },
 
-    /// The previous server is still saving the memory.
+    /// The previous server is still saving its memory to disk.
     #[error("the previous server is still writing {path}: wait until it exits, and start again")]
     Saving {
         /// Path of the incomplete file.
         path: PathBuf,
     },
 
-    /// The saved memory has a wrong size or checksum.
+    /// The memory that the previous server saved to disk has the wrong size or checksum.
     #[error(
         "the saved memory {path} is damaged: move it to another folder to start without this memory"
     )]
     Damaged {
-        /// Path of the saved memory.
+        /// Path of the file that holds the saved memory.
         path: PathBuf,
     },
 
     /// A system call failed.
     #[error("cannot {action} {path}: {source}")]
     Io {
-        /// The action that failed, as a verb.
+        /// The action that failed, phrased to complete the message "cannot ...".
         action: &'static str,
         /// Path of the file.
         path: PathBuf,
-        /// Error of the system call.
+        /// The error that the system call returned.
         source: io::Error,
     },
 }
@@ -224,14 +227,15 @@ impl ShmError {
     }
 }
 
-/// Failure of an operation on a block.
+/// The reason why the server can't read or write a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BlockError {
-    /// The block is torn.
+    /// The block is poisoned, because it was left half-written or its contents were lost.
     #[error(transparent)]
     Torn(#[from] Torn),
-    /// A program has stored to the block through its mapping, and has not registered the mapping
-    /// since the server restarted. The block had no change.
+    /// A program can store to the block through its own mapping, but hasn't re-registered that
+    /// mapping since the server restarted. So we can't revoke its write access, and left the block
+    /// unchanged.
     #[error("block {block} is mapped by an unresponsive program: resume or terminate that program")]
     Mapped {
         /// Index of the block in the segment.
@@ -239,10 +243,11 @@ pub enum BlockError {
     },
 }
 
-/// A torn block: its last write was cut off by the death of a server, and recovery could not repeat
-/// it.
+/// The block is poisoned. Either a server crashed while writing it and recovery couldn't replay the
+/// write, or its newest contents were lost with the machine that cached them.
 ///
-/// The operation that returned this had no effect. A write or fill of the whole block repairs it.
+/// The operation that returned this error had no effect. Writing or filling the whole block repairs
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "block {block} (bytes {first} to {last} of the segment) is torn or lost: write the whole \
@@ -255,16 +260,16 @@ pub struct Torn {
     pub block: u64,
 }
 
-/// Failure to read a block from a read-only mapping. After each of these errors, the client sends
-/// the read to the server.
+/// The reason why a client can't read directly from the segment. In every case, the client should
+/// send the read to the server instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// The block is torn.
+    /// The block is poisoned, because it was left half-written or its contents were lost.
     #[error(transparent)]
     Torn(#[from] Torn),
-    /// The block changed during every try, a writer has stopped in the middle of a change, or a
-    /// program may store to it.
+    /// We couldn't get a consistent copy. Either every attempt raced with a write, a writer has
+    /// stalled halfway, or a program has the block mapped writably.
     #[error("block {block} changed during every read: ask the server")]
     Contended {
         /// Index of the block in the segment.
@@ -273,32 +278,33 @@ pub enum ReadError {
     /// The segment was purged or replaced.
     #[error("the segment is retired: open it again")]
     Retired,
-    /// Replies are withheld because of a cut.
+    /// The server is holding back its replies while a snapshot begins.
     #[error("a snapshot is holding back replies: ask the server")]
     Held,
-    /// A restore has begun, or has ended since the client connected.
+    /// A restore is in progress, or has completed since the client connected.
     #[error("the memory was restored or is being restored: ask the server")]
     Restored,
 }
 
-/// Failure to read a block of a cut. The snapshot fails, because another try would fail as well.
+/// The reason why a block can't be read for a snapshot. Retrying wouldn't help, so the snapshot
+/// fails.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CutError {
-    /// The cut has ended, or a newer one has begun.
+    /// The server has ended the snapshot cut that we are reading, or has started a newer one.
     #[error(
         "the cut of epoch {asked} is over: the segment is at epoch {current}, {}",
         if *.active { "in another cut" } else { "and its server has ended the cut" }
     )]
     Superseded {
-        /// Epoch of the requested cut.
+        /// The epoch of the cut that we tried to read.
         asked: u64,
-        /// Epoch of the segment.
+        /// The segment's current epoch.
         current: u64,
-        /// Whether a cut is active now.
+        /// Whether another cut is active now.
         active: bool,
     },
-    /// A change of the block did not end before the deadline.
+    /// A write to the block was still in progress at the deadline.
     #[error(
         "a write to block {block} did not finish before the deadline: its server is frozen or dead"
     )]
@@ -309,12 +315,12 @@ pub enum CutError {
     /// The segment was purged or replaced.
     #[error("the segment is retired: it has no memory to save")]
     Retired,
-    /// The shadow page could not be read.
+    /// Reading the block's shadow page, which holds its contents as of the snapshot, failed.
     #[error("cannot read the shadow page of block {block}: {source}")]
     Shadow {
         /// Index of the block in the segment.
         block: u64,
-        /// Error of the system call.
+        /// The error that the system call returned.
         source: io::Error,
     },
 }

@@ -1,23 +1,26 @@
-//! Exported blocks: programs of this machine have them mapped, and store to them without the
-//! server.
+//! Exported blocks: blocks that programs on this machine write directly through their own mappings,
+//! without involving the server.
 //!
-//! | `seq` | `writer` | state | stores |
+//! Two fields of the block table tell the state of a block:
+//!
+//! | `seq` | `writer` | state | who can store |
 //! |---|---|---|---|
-//! | even | any value | at rest | none |
-//! | odd | redo slot + 1 | changing | by one thread of the server |
-//! | odd | [`EXPORTED`] or more | exported; its semaphore is free | by programs |
+//! | even | any value | idle | nobody |
+//! | odd | redo slot + 1 | being changed | one server thread |
+//! | odd | [`EXPORTED`] or more | exported, and not locked | programs |
 //!
-//! A page is writable in a program only while its block is exported. This is true after each single
-//! step, so also if the server is killed there. The next server leaves such a block exported,
-//! because no redo slot has its bytes. Only plain mappings store without an export, and the
-//! guarantees of cuts do not cover their blocks.
+//! A page is writable in a program only while its block is exported. This invariant holds after
+//! every single step, so it also holds if the server is killed. The next server leaves such a block
+//! exported, because no redo slot has its bytes. The only exception is a *plain* mapping, made
+//! without userfaultfd: we can't intercept its stores, so snapshots of its blocks aren't exact.
 //!
-//! - **Taking back.** A thread that needs the bytes of an exported block locks it, protects the
-//!   page in the programs, and makes `seq` even. One aligned word needs none of that: the processor
-//!   loads, stores or changes it in one step.
-//! - **Cuts.** Programs see memory and not replies. So the switch takes all blocks back. Until the
-//!   release, faults wait, and so do changes of blocks that a program maps. Otherwise a program
-//!   could load a value of the new epoch, and store it on a server that has not switched.
+//! - **Taking a block back.** A server thread that needs an exported block locks it, write-protects
+//!   the page in the programs, and makes `seq` even. Accessing one aligned word needs none of this,
+//!   because the processor does that atomically.
+//! - **Snapshots.** Holding back replies doesn't stop programs that see the memory directly. So a
+//!   snapshot cut takes all blocks back, and page faults wait until the cut is released, as do the
+//!   server's own writes to mapped blocks. Otherwise a program could load a value from after the
+//!   cut and store it on a server that hasn't made its cut yet.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -33,51 +36,55 @@ use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use crate::sync::atomic::fence;
 use crate::sync::{self, yield_now};
 
-/// Lowest value of `writer` for an exported block: this plus the number of the mapping through
-/// which programs store.
+/// Marks a block as exported, which means that a program can store to it directly. The block's
+/// `writer` field holds this constant plus the ID of the program's mapping.
 pub(crate) const EXPORTED: u32 = 1 << 31;
 
-/// Value of `writer` for a block that several mappings may change.
+/// The value of a block's `writer` field if more than one mapping can store to the block.
 const EXPORTED_TO_SEVERAL: u32 = u32::MAX;
 
-/// Blocks between two exported ones that are protected with them. One call for a longer run costs
-/// less than two calls.
+/// When we write-protect many blocks, we bridge gaps of up to this many blocks that don't need it,
+/// because one system call for a longer range is cheaper than two calls.
 const GAP_BLOCKS: u64 = 16;
 
-/// Maximum number of blocks that are locked for one call.
+/// The maximum number of blocks that we lock and write-protect with one system call.
 const BATCH_BLOCKS: u64 = 1024;
 
-/// Page tables of the programs that map the segment.
+/// Controls the page tables of the local programs that map the segment.
 pub trait PageTables: Send + Sync {
-    /// Protects blocks from the stores of one mapping, or of all. When it returns, no such store is
-    /// under way.
+    /// Write-protects `blocks` in the given mapping, or in all mappings if it is `None`. When this
+    /// returns, no store through those mappings is still in flight.
     ///
     /// # Errors
-    /// [`MissingProgram`]: nothing is known of a mapping from the time of an earlier server, which may store to the blocks.
+    /// [`MissingProgram`] if a mapping that predates this server might store to the blocks, but
+    /// hasn't re-registered yet.
     fn protect(&self, mapping: Option<u32>, blocks: Range<u64>) -> Result<(), MissingProgram>;
 
-    /// Blocks that are mapped. Ranges may overlap.
+    /// Returns the ranges of blocks that programs have mapped. The ranges may overlap.
     ///
     /// # Errors
-    /// [`MissingProgram`] as for [`PageTables::protect`].
+    /// [`MissingProgram`], as for [`PageTables::protect`].
     fn mapped(&self) -> Result<Vec<Range<u64>>, MissingProgram>;
 
-    /// Whether a program maps the block.
+    /// Whether any program has mapped the block.
     fn is_mapped(&self, block: u64) -> bool;
 }
 
-/// A program that maps the segment has not registered its mapping with this server.
+/// A program mapped the segment under an earlier server, and hasn't registered its mapping with
+/// this server yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MissingProgram;
 
-/// Whether programs may store to the block.
+/// Whether local programs can currently store to the block through their own mappings.
 #[inline]
 pub(crate) fn is_exported(entry: &BlockEntry) -> bool {
     entry.seq.load(Relaxed) % 2 == 1 && entry.writer.load(Relaxed) >= EXPORTED
 }
 
-/// Reads a part of an exported block that lies in one aligned word. Returns `None` for any other
-/// part, and if the block is not exported all the time.
+/// Reads `part` without a lock from an exported block, to which programs may be storing
+/// concurrently. This is atomic only if the part lies within one aligned word.
+///
+/// Returns `None` for any other part, or if the block wasn't exported throughout the read.
 #[cold]
 pub(crate) fn read_word(map: &Map, part: BlockSpan) -> Option<[u8; 8]> {
     let first = part.within / 8;
@@ -87,7 +94,8 @@ pub(crate) fn read_word(map: &Map, part: BlockSpan) -> Option<[u8; 8]> {
     if first != last || !is_exported(entry) {
         return None;
     }
-    // A thread that sees the writer of an export also sees that the change before it has ended.
+    // Pairs with the release fence in `export`. Having seen that the block is exported, we also see
+    // that the server's previous change is complete.
     fence(Acquire);
     let word = map.word(part.block, first * 8).load(Relaxed);
     fence(Acquire);
@@ -97,11 +105,11 @@ pub(crate) fn read_word(map: &Map, part: BlockSpan) -> Option<[u8; 8]> {
 }
 
 impl Segment {
-    /// Sets the page tables of the programs that map this segment. Without them, no block can be
-    /// exported or taken back.
+    /// Gives the segment control over the page tables of the programs that map it. Until then, it
+    /// can neither grant nor revoke their write access.
     ///
     /// # Panics
-    /// If they are set already.
+    /// If called twice.
     pub fn set_page_tables(&self, tables: Arc<dyn PageTables>) {
         assert!(
             self.page_tables.set(tables).is_ok(),
@@ -109,11 +117,14 @@ impl Segment {
         );
     }
 
-    /// Serves a fault of a mapping at `blocks.start`. `grant` lets it load the given blocks, or
-    /// store to them if `stores` is set. Further blocks of the range are exported as far as no
-    /// other thread uses them.
+    /// Handles a program's page fault on the block `blocks.start`. The rest of `blocks` is
+    /// read-ahead.
     ///
-    /// Waits while a cut withholds replies.
+    /// We call `grant` with the blocks that it should make accessible to the mapping. For a write
+    /// fault (`stores`), we first mark those blocks as exported, and cut the read-ahead short at
+    /// the first block that another thread has locked.
+    ///
+    /// If a snapshot is holding back replies, this waits for its release.
     pub fn serve_fault(
         &self,
         mapping: u32,
@@ -125,8 +136,8 @@ impl Segment {
         if stores {
             let first = semaphore::lock(&self.map.entry(blocks.start).sem);
             self.export(blocks.start, mapping);
-            // The semaphores stay locked until the pages are writable: a thread that takes a block
-            // back comes after that.
+            // Keep the blocks locked until their pages are writable. Otherwise another thread could
+            // write-protect a page just before our grant makes it writable.
             let mut more = Vec::new();
             for block in blocks.start + 1..blocks.end {
                 let Some(guard) = semaphore::try_lock(&self.map.entry(block).sem) else {
@@ -143,8 +154,9 @@ impl Segment {
         self.faults.fetch_sub(1, SeqCst);
     }
 
-    /// Registers a fault. Either the switch of a cut sees it and waits, or it sees the hold and
-    /// waits for the release.
+    /// Counts a page fault as in progress, after waiting for any snapshot that holds back replies.
+    /// Both sides use SeqCst, so either a new snapshot cut sees our count and waits for us, or we
+    /// see its hold and wait for the release.
     fn enter_fault(&self) {
         loop {
             self.faults.fetch_add(1, SeqCst);
@@ -157,12 +169,13 @@ impl Segment {
         }
     }
 
-    /// Exports a locked block. Its page may become writable afterwards.
+    /// Marks a locked block as writable through `mapping`. Only after this may the caller make the
+    /// page writable.
     fn export(&self, block: u64, mapping: u32) {
         let entry = self.map.entry(block);
         let writer = EXPORTED + mapping;
         if !is_exported(entry) {
-            // Counterpart of the first acquire fence in `read_word`.
+            // Pairs with the first acquire fence in `read_word`.
             fence(Release);
             self.begin_change(block, entry.seq.load(Relaxed), writer);
         } else if entry.writer.load(Relaxed) != writer {
@@ -170,10 +183,10 @@ impl Segment {
         }
     }
 
-    /// Takes back a locked block that is exported: programs can load it, and not store to it.
+    /// Revokes the programs' write access to a locked, exported block. They can still read it.
     ///
     /// # Errors
-    /// [`BlockError::Mapped`]; the block is still exported then.
+    /// [`BlockError::Mapped`] if we can't reach a program's mapping. The block then stays exported.
     #[cold]
     pub(crate) fn take_back(
         &self,
@@ -196,14 +209,16 @@ impl Segment {
         Ok(())
     }
 
-    /// Makes the `seq` of an exported block even. Its page is protected.
+    /// Marks a block as no longer exported by making its `seq` even. The caller must already have
+    /// write-protected the page in all programs.
     fn end_export(&self, entry: &BlockEntry) {
         entry
             .seq
             .store(entry.seq.load(Relaxed).wrapping_add(1), Release);
     }
 
-    /// Whether the block is exported to this mapping, and no thread is taking it back.
+    /// Whether `mapping` currently has write access to the block. Returns `false` if the block is
+    /// locked, since another thread might be revoking that access.
     pub fn stays_exported(&self, block: u64, mapping: u32) -> bool {
         let entry = self.map.entry(block);
         let Some(_guard) = semaphore::try_lock(&entry.sem) else {
@@ -213,8 +228,9 @@ impl Segment {
             && [EXPORTED + mapping, EXPORTED_TO_SEVERAL].contains(&entry.writer.load(Relaxed))
     }
 
-    /// Stops the stores of all programs. Replies are withheld already, so no block is exported
-    /// again before the release. Returns whether any block is mapped.
+    /// Revokes the write access of all programs for a snapshot cut, and returns whether any block
+    /// is mapped. The caller has already started the hold, which makes new page faults wait, so no
+    /// block becomes writable again before the release.
     pub(crate) fn suspend_stores(&self) -> Result<bool, ShmError> {
         while self.page_tables.get().is_some() && self.faults.load(SeqCst) != 0 {
             yield_now();
@@ -222,10 +238,10 @@ impl Segment {
         self.take_back_all()
     }
 
-    /// Takes back all blocks. Returns whether any block is mapped.
+    /// Revokes the write access of all programs to all blocks. Returns whether any block is mapped.
     ///
     /// # Errors
-    /// [`ShmError::Mapped`]; some blocks are still exported then.
+    /// [`ShmError::Mapped`] if we can't reach a program's mapping. Some blocks then stay writable.
     pub fn take_back_all(&self) -> Result<bool, ShmError> {
         let Some(tables) = self.page_tables.get() else {
             return Ok(false);
@@ -240,18 +256,19 @@ impl Segment {
         Ok(!mapped.is_empty())
     }
 
-    /// Takes back the exported blocks of a range, with one system call for each run of them.
+    /// Revokes the programs' write access to a range of blocks. Nearby blocks are batched into one
+    /// system call.
     ///
     /// # Errors
-    /// As for [`Segment::take_back_all`].
+    /// The same as for [`Segment::take_back_all`].
     pub fn take_back_range(&self, mut blocks: Range<u64>) -> Result<(), ShmError> {
         let Some(tables) = self.page_tables.get() else {
             return Ok(());
         };
         let entry = |block: u64| self.map.entry(block);
         while let Some(first) = blocks.find(|block| is_exported(entry(*block))) {
-            // All are locked until the end: otherwise a fault could make a page writable again
-            // before `seq` is even.
+            // Keep the whole batch locked until we are done. Otherwise a page fault could make a
+            // page writable again before we have made its block's `seq` even.
             let mut locked = vec![(first, semaphore::lock(&entry(first).sem))];
             let mut end = first + 1;
             for block in first + 1..blocks.end.min(first + BATCH_BLOCKS) {
@@ -280,12 +297,12 @@ impl Segment {
         Ok(())
     }
 
-    /// Marks blocks as changed in the present epoch, because a program stores to them without an
-    /// export.
+    /// Marks blocks as dirty in the current snapshot epoch, so that incremental snapshots include
+    /// them. This is for mappings without userfaultfd, whose stores we can't observe.
     pub fn mark_changed(&self, blocks: Range<u64>) {
         let epoch = self.epoch();
         for block in blocks {
-            // An error means that the block has this epoch already, or a later one.
+            // An error just means that the block is already marked with this epoch or a later one.
             let _ = self
                 .map
                 .entry(block)
@@ -294,8 +311,8 @@ impl Segment {
         }
     }
 
-    /// Waits until no program can see a change of the old epoch that has not ended. Each change
-    /// names its redo slot.
+    /// Waits for the server's writes that were in progress at a snapshot cut, so that no program
+    /// can see one of them half done. We find these writes through the redo slots.
     pub(crate) fn await_changes(&self) {
         for slot in 0..self.map.regions().slot_count {
             let block = self.map.slot(slot).block.load(SeqCst);
@@ -313,18 +330,21 @@ impl Segment {
         }
     }
 
-    /// Whether the first change of a block after the cut of `epoch` must wait for the release.
+    /// Whether the block's first write after the snapshot cut of `epoch` must wait until the cut is
+    /// released. That is the case if a program maps the block, because it would see the write at
+    /// once.
     pub(crate) fn is_change_held(&self, block: u64, epoch: u64) -> bool {
-        // Another epoch: the next switch has begun. It waits for faults, and one of them may wait
-        // for this block. Relaxed: the hold is stored before the cut word, which this thread has
-        // seen.
+        // If `hold` contains another epoch, the next cut has begun, and we must not wait: that cut
+        // waits for page faults, which may in turn be waiting for this block. Relaxed is enough,
+        // because `hold` is stored before the cut word, which we have already seen.
         self.page_tables.get().is_some_and(|tables| {
             self.header().hold.load(Relaxed) == epoch && tables.is_mapped(block)
         })
     }
 
-    /// Executes `act` on an aligned word of a locked block if the block is exported. It stays
-    /// exported.
+    /// Calls `act` on `part` if it is exactly one aligned word of an exported block, and otherwise
+    /// returns `None`. An atomic access to one word lets the programs keep their write access. The
+    /// block must be locked.
     #[inline]
     pub(crate) fn in_exported_word<T>(
         &self,

@@ -1,5 +1,5 @@
-//! The file in `/dev/shm` that holds a segment: its name, its header, and the checks that the
-//! machine has room for it.
+//! The file in `/dev/shm` that holds a segment: opening and locking it, validating its header, and
+//! checking that the machine has room for it.
 
 pub(crate) mod identity;
 pub(crate) mod image;

@@ -1,75 +1,83 @@
-//! Layout of a segment, version 4: header, block table, redo slots, progress records, and the
-//! position of each region.
+//! The format of a segment, version 4: the header, the block table, redo slots and progress
+//! records, and where each region lies in the file.
 //!
-//! `docs/internals/segment.md` describes the same bytes; change both together. All words are
-//! little-endian and naturally aligned. They are atomics, because other processes may access them
-//! at any time, and Rust allows that only for atomics.
+//! `docs/internals/segment.md` specifies the same format, so keep the two in sync. All words are
+//! little-endian and naturally aligned. The fields are atomics because other processes can access
+//! them at any time, which Rust allows for no other type.
 
 use std::mem::{offset_of, size_of};
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
 use crate::error::ShmError;
 
-/// Layout version of this crate. Segments of other versions are rejected.
+/// The segment format that this build reads and writes. Segments with any other version are
+/// rejected.
 pub const LAYOUT_VERSION: u32 = 4;
 
-/// Bytes of a block, the unit of locking and atomicity. Also the page size.
+/// The size of a block, which is the unit of locking and atomicity. It equals the page size.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// Maximum length of a cluster name. With one byte for the length it fills 64 bytes.
+/// The maximum length of a cluster name. Together with a length byte, it fills a 64-byte header
+/// field.
 pub const CLUSTER_NAME_MAX_BYTES: usize = 63;
 
-/// Maximum k, 64 TiB. No sum of regions can overflow.
+/// The maximum size of a segment's data, 64 TiB. It is small enough that adding up region sizes
+/// can't overflow.
 pub const K_MAX_BYTES: u64 = 1 << 46;
 
-/// Maximum length of the stored path of the Raft log, in bytes.
+/// The maximum length of the Raft log's path in the header, in bytes.
 const LOG_PATH_MAX_BYTES: usize = 1024;
 
-/// Maximum length of the stored addresses of other servers, in bytes.
+/// The maximum length of the text in the header that lists other servers' addresses, in bytes.
 pub const SEEDS_MAX_BYTES: usize = 472;
 
-/// "MCOMPSEG". It is written last, so a segment without it is unfinished.
+/// The first eight bytes of a segment. They are written last, so a file without them is incomplete.
 pub(crate) const MAGIC: u64 = u64::from_le_bytes(*b"MCOMPSEG");
 
-/// Bytes of the header page.
+/// The size of the header, which is one page.
 pub(crate) const HEADER_BYTES: usize = 4096;
 
-/// Bytes of an entry of the block table: one cache line, so that two busy blocks do not slow each
-/// other down.
+/// The size of an entry in the block table. It is one cache line, to avoid false sharing between
+/// busy blocks.
 pub(crate) const ENTRY_BYTES: usize = 64;
 
-/// Redo slots of a new segment. Each thread uses the slot of its number; with more threads, some
-/// share a slot and wait for each other.
+/// The number of redo slots in a new segment. Each writing thread is assigned one slot. With more
+/// threads than slots, some threads share a slot and wait for each other.
 pub(crate) const SLOT_COUNT: u32 = 128;
 
-/// Maximum number of redo slots in a header, so that a damaged one cannot overflow a sum.
+/// The largest redo slot count that we accept from a header, so that a damaged header can't
+/// overflow our offset calculations.
 const SLOT_COUNT_MAX: u32 = 1 << 16;
 
-/// Bytes of a redo slot's record. The pages are in a separate array, so that they are aligned.
+/// The size of a redo slot's record, which describes a write. The data of the write goes into a
+/// separate array of pages, so that it stays page-aligned.
 pub(crate) const SLOT_RECORD_BYTES: usize = 64;
 
-/// Progress records of a segment without replicas: as many as the default limit of connections.
+/// The number of progress records in an unreplicated segment. A client session needs one to resume
+/// an accumulation, so this matches the default connection limit.
 pub(crate) const PROGRESS_COUNT: u32 = 4096;
 
-/// Bytes of a progress record: one cache line, because each part of a request changes it.
+/// The size of a progress record. It fills a cache line, because it is written for every block that
+/// an accumulation request touches.
 pub(crate) const PROGRESS_BYTES: usize = 64;
 
-/// Bytes of the register of a replicated block: its ballots and the results of its last operations.
+/// The size of a replicated block's *register*, which holds its Paxos ballots and the results of
+/// its most recent operations.
 pub const REGISTER_BYTES: usize = 512;
 
-/// Bytes of a redo slot's page and register, in a segment with replicated blocks.
+/// The payload size of a redo slot in a replicated segment: one block plus its Paxos state.
 const SLOT_BYTES_WITH_REGISTER: u32 = (BLOCK_BYTES + REGISTER_BYTES) as u32;
 
-/// State of a segment.
+/// The lifecycle state of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SegmentState {
-    /// A server is running on it, or was killed.
+    /// A server is running on the segment, or was killed while it did.
     Serving,
-    /// The server stopped cleanly.
+    /// The last server shut down cleanly.
     Clean,
     /// The segment was purged or replaced. Processes that still map it must stop using it.
     Retired,
-    /// An unknown value, which means the same as [`SegmentState::Retired`].
+    /// An unrecognised value. Treat it like [`SegmentState::Retired`].
     Unknown(u32),
 }
 
@@ -88,43 +96,46 @@ impl SegmentState {
     }
 }
 
-/// The header's `gate` word while the memory is served. Each bit is a reason not to serve it.
+/// The value of the header's `gate` word while the server accepts requests. Each of the following
+/// bits is a reason to reject them.
 pub(crate) const GATE_OPEN: u32 = 0;
 pub(crate) const GATE_RESTORING: u32 = 1;
 pub(crate) const GATE_NEW: u32 = 2;
 pub(crate) const GATE_LOST: u32 = 4;
-/// Only with [`GATE_RESTORING`]: the restore has not written yet.
+/// Set together with [`GATE_RESTORING`] until the restore makes its first write.
 pub(crate) const GATE_UNCHANGED: u32 = 8;
-/// The header's `move_gate` is closed.
+/// The server is moving to another machine. The header's `move_gate` word has the details.
 pub(crate) const GATE_MOVE: u32 = 16;
 pub(crate) const GATE_REMOVAL: u32 = 64;
 
-/// Bit 0 of an entry's `flags`: the block is torn.
+/// Block flag: the block is poisoned and can't be read. It is half-written, unless `FLAG_LOST` is
+/// set too.
 pub(crate) const FLAG_TORN: u32 = 1;
 
-/// Bit 1 of an entry's `flags`: the block was rebuilt after the memory was lost.
+/// Block flag: this replica of the block has been rebuilt since the server lost its memory.
 pub(crate) const FLAG_REBUILT: u32 = 2;
 
-/// Bit 2 of an entry's `flags`: a pager may store to the block.
+/// Block flag: a remote machine's pager has write access, so the bytes here may be stale.
 pub(crate) const FLAG_EXCLUSIVE: u32 = 4;
 
-/// Bit 3 of an entry's `flags`, only together with bit 0: the block is whole, but newer bytes were
-/// lost with a pager.
+/// Block flag, always set together with `FLAG_TORN`: the bytes are intact but may be stale, because
+/// a remote pager with write access has disappeared.
 pub(crate) const FLAG_LOST: u32 = 8;
 
-/// Bit 4 of an entry's `flags`: the bytes of the block are those of a freed allocation.
+/// Block flag: the block contains only leftover bytes of a freed allocation.
 pub(crate) const FLAG_FREED: u32 = 16;
 
-/// Bit 5 of an entry's `flags`: an allocation has a byte of the block.
+/// Block flag: at least one byte of the block belongs to an allocation.
 pub(crate) const FLAG_ALLOCATED: u32 = 32;
 
-/// Bit of an entry's `shadow_change`: the block was torn at the cut. No epoch has this bit.
+/// Set in a block's `shadow_change` field if the block was torn when the snapshot was cut. Epochs
+/// never use this bit.
 pub(crate) const TORN_AT_CUT: u64 = 1 << 63;
 
-/// The header page.
+/// The first page of a segment.
 ///
-/// Every write reads `cut`, so `cut`, `hold` and `ended`, which rarely change, have a cache line of
-/// their own.
+/// Every write loads `cut`, so it shares its cache line only with `hold` and `ended`, which rarely
+/// change either.
 #[repr(C, align(4096))]
 pub(crate) struct SegmentHeader {
     pub(crate) magic: AtomicU64,
@@ -135,7 +146,7 @@ pub(crate) struct SegmentHeader {
     pub(crate) k_bytes: AtomicU64,
     pub(crate) id: AtomicU32,
     pub(crate) n: AtomicU32,
-    /// One byte of length, the name, zeros.
+    /// The cluster name: a length byte, followed by the zero-padded name.
     pub(crate) cluster: [AtomicU64; 8],
     pub(crate) boot_id: [AtomicU64; 2],
     pub(crate) segment_id: [AtomicU64; 2],
@@ -144,49 +155,51 @@ pub(crate) struct SegmentHeader {
     pub(crate) pid: AtomicU32,
     reserved_0: AtomicU32,
     pub(crate) created_unix_ms: AtomicU64,
-    /// Id of the Raft log that was applied to this memory.
+    /// The ID of the Raft log that is applied to this memory.
     pub(crate) applied_log: AtomicU64,
-    /// Last entry of that log for which memory with a new owner was zeroed.
+    /// The index of the last Raft log entry whose newly allocated memory has been zeroed.
     pub(crate) applied_index: AtomicU64,
-    /// Replicated blocks: see [`crate::ReplicaLayout`].
+    /// An encoded [`crate::ReplicaLayout`]. Only replicated segments use it.
     pub(crate) replica_layout: AtomicU64,
-    /// Epoch × 2 + (1 while a cut is active).
+    /// The snapshot epoch × 2, plus 1 while a snapshot cut is active.
     pub(crate) cut: AtomicU64,
-    /// Epoch whose replies are withheld, 0 for none.
+    /// The snapshot epoch for which the server is holding back replies, or 0 if it isn't.
     pub(crate) hold: AtomicU64,
-    /// Last entry that has ended an allocation in this memory, with the id of its log in the upper
-    /// 16 bits.
+    /// The index of the last Raft log entry that ended an allocation in this memory. The top 16
+    /// bits hold part of the log's ID.
     pub(crate) ended: AtomicU64,
     reserved_2: [AtomicU64; 5],
     pub(crate) region_table: RegionTable,
-    /// Replicated blocks: see [`crate::ReplicaState`].
+    /// An encoded [`crate::ReplicaState`].
     pub(crate) replica_state: AtomicU64,
-    /// Replicated blocks: highest membership epoch in which this memory has replied.
+    /// The highest membership epoch in which this replica has replied to a message.
     pub(crate) replica_epoch: AtomicU64,
-    /// Attempt of the last move × 8 + its stage; see `move_gate`.
+    /// The state of the last move to another machine: the attempt number × 8, plus the stage. See
+    /// the module `move_gate`.
     pub(crate) move_gate: AtomicU64,
     reserved_4: [AtomicU64; 15],
-    /// Path of the Raft log: the first word is the length.
+    /// The path of the Raft log file. The first word is its length in bytes.
     pub(crate) log_path: [AtomicU64; 1 + LOG_PATH_MAX_BYTES / 8],
-    /// Token of each pager that may hold blocks, or 0.
+    /// The token that identifies each remote pager that may be caching blocks, indexed by pager ID.
+    /// Unused IDs have the token 0.
     pub(crate) pagers: [AtomicU64; 128],
-    /// Longest lease that one of them may rely on, in milliseconds.
+    /// The longest lease that any remote pager may be relying on, in milliseconds.
     pub(crate) pager_lease_ms: AtomicU64,
-    /// One bit for each of them that is expired.
+    /// A bitmap of the pagers whose lease has expired.
     pub(crate) expired_pagers: [AtomicU64; 2],
-    /// One bit for each expired one from which a block was taken.
+    /// A bitmap of the expired pagers from which the server has since taken a block.
     pub(crate) broken_leases: [AtomicU64; 2],
-    /// Blocks around all claims of each pager: the first one in the lower half, the end in the
-    /// upper one.
+    /// For each pager, a range of blocks that covers all its mappings. The start is in the low 32
+    /// bits and the end in the high 32 bits.
     pub(crate) pager_spans: [AtomicU64; 128],
-    /// One bit for each pager that has not confirmed the end of a mapping of freed memory.
+    /// A bitmap of the pagers that haven't yet confirmed that they have unmapped freed memory.
     pub(crate) uninformed_pagers: [AtomicU64; 2],
-    /// Addresses of other servers, as text: the first word is the length.
+    /// The addresses of other servers, as text. The first word is its length in bytes.
     pub(crate) seeds: [AtomicU64; 1 + SEEDS_MAX_BYTES / 8],
 }
 
-/// Positions of the regions in the header. Each process that opens a segment computes them from k,
-/// and compares.
+/// The offsets and sizes of the file's regions, as stored in the header. A process that opens the
+/// segment recomputes them from the data size and checks that they match.
 #[repr(C)]
 pub(crate) struct RegionTable {
     pub(crate) table_offset: AtomicU64,
@@ -202,64 +215,69 @@ pub(crate) struct RegionTable {
     pub(crate) file_bytes: AtomicU64,
 }
 
-/// An entry of the block table.
+/// The metadata of one block, stored in the block table.
 ///
-/// * `seq` is odd while the bytes of the block may change. Only the owner of `sem` changes `seq`.
-/// * While `seq` is odd, `writer` names the redo slot with the record of the change, or says that
-///   the block is exported (see `export`). While `seq` is even, `writer` has no meaning.
-/// * `shadow_epoch` = e means that the shadow page contains the block as it was at the cut of epoch
-///   e. It never decreases, and it is written after the shadow page.
-/// * `change_epoch` is the epoch of the last change, 0 if the block was never written.
-/// * `shadow_change` is the value of `change_epoch` at that cut, plus `TORN_AT_CUT` if the block
-///   was torn.
+/// * `seq` is the seqlock counter, which is odd while the block's bytes can change. Only the thread
+///   that holds the lock `sem` modifies it.
+/// * While `seq` is odd, `writer` identifies the redo slot that describes the change, or the
+///   program that has write access (see the module `export`). Otherwise `writer` is meaningless.
+/// * `shadow_epoch` names the snapshot whose version of the block is in the block's shadow page. It
+///   never decreases, and is stored only after that page has been written.
+/// * `change_epoch` is the snapshot epoch of the last change, or 0 if the block was never written.
+/// * `shadow_change` is the value that `change_epoch` had when the snapshot `shadow_epoch` was cut,
+///   plus `TORN_AT_CUT` if the block was torn.
 #[repr(C, align(64))]
 pub(crate) struct BlockEntry {
     pub(crate) sem: AtomicU32,
-    /// Redo slot + 1 of the write in progress, or [`crate::export::EXPORTED`] + the number of a
-    /// mapping.
+    /// Who is writing: either the index of a redo slot + 1, or [`crate::export::EXPORTED`] + the ID
+    /// of a program's mapping.
     pub(crate) writer: AtomicU32,
     pub(crate) seq: AtomicU64,
     pub(crate) shadow_epoch: AtomicU64,
     pub(crate) change_epoch: AtomicU64,
     pub(crate) shadow_change: AtomicU64,
-    /// Promised and accepted ballot of a replicated block. Without replicas: the pagers that hold
-    /// the block.
+    /// `promised` and `accepted` are the Paxos ballots of a replicated block. Unreplicated segments
+    /// reuse the two words as a bitmap of the pagers that cache the block.
     pub(crate) promised: AtomicU64,
     pub(crate) accepted: AtomicU64,
     pub(crate) flags: AtomicU32,
-    /// Number + 1 of the last pager that could store to the block, or 0. It only limits reading
-    /// ahead.
+    /// The ID + 1 of the last remote pager that had write access, or 0. This is only a hint that
+    /// limits read-ahead.
     pub(crate) last_pager: AtomicU32,
 }
 
-/// Record of a redo slot: a complete description of the write in progress.
+/// The record in a redo slot. Together with the slot's page, it fully describes the write in
+/// progress.
 ///
-/// * Only the owner of `sem` writes the record and the slot's page, and only while no odd block
-///   names this slot. So recovery finds the complete record of every odd block.
+/// Only the thread that holds `sem` modifies the record and the page, and only while no block with
+/// an odd `seq` refers to this slot. So recovery finds a complete record for every half-written
+/// block.
 #[repr(C, align(64))]
 pub(crate) struct RedoRecord {
     pub(crate) sem: AtomicU32,
-    /// `SLOT_BYTES_OF_PAGE`, `SLOT_FILL`, `SLOT_REGISTER` or `SLOT_PROGRESS`; 0 if the slot was
-    /// never used.
+    /// The kind of write: `SLOT_BYTES_OF_PAGE`, `SLOT_FILL`, `SLOT_REGISTER` or `SLOT_PROGRESS`. It
+    /// is 0 if the slot was never used.
     pub(crate) kind: AtomicU32,
     pub(crate) block: AtomicU64,
-    /// First byte of the change, counted from the start of the block. The bytes have the same
-    /// position in the slot's page.
+    /// The offset of the write within its block. The new bytes are at the same offset in the slot's
+    /// page.
     pub(crate) within: AtomicU32,
     pub(crate) len_bytes: AtomicU32,
-    /// Byte of a fill.
+    /// The value to fill with, if `kind` is `SLOT_FILL`.
     pub(crate) byte: AtomicU32,
-    /// With `SLOT_PROGRESS`: the number of a progress record, and the value of its word after the
-    /// change.
+    /// If `kind` is `SLOT_PROGRESS`: the index of the progress record to update. `progress_word` is
+    /// the value to store there.
     pub(crate) progress_record: AtomicU32,
     pub(crate) progress_word: AtomicU64,
     reserved: [AtomicU64; 3],
 }
 
-/// Progress record of a session; see `accumulate` for `word`, and `progress` for the other fields.
+/// Tracks how much of a client session's last accumulation request has been applied, so that a
+/// retry can resume it. The module `accumulate` uses `word`, and the module `progress` manages the
+/// other fields.
 #[repr(C, align(64))]
 pub(crate) struct ProgressRecord {
-    /// 0 if the record is free.
+    /// The ID of the session that owns the record, or 0 if the record is free.
     pub(crate) session: [AtomicU64; 2],
     pub(crate) origin: [AtomicU64; 2],
     pub(crate) left_at: AtomicU64,
@@ -267,13 +285,13 @@ pub(crate) struct ProgressRecord {
     reserved: [AtomicU64; 2],
 }
 
-/// Kinds of a [`RedoRecord`]: the new bytes are in the slot's page.
+/// A [`RedoRecord`] for an ordinary write, whose new bytes are in the slot's page.
 pub(crate) const SLOT_BYTES_OF_PAGE: u32 = 1;
-/// A fill.
+/// A [`RedoRecord`] for filling a range with one byte value.
 pub(crate) const SLOT_FILL: u32 = 2;
-/// A whole replicated block with its register.
+/// A [`RedoRecord`] for replacing a whole replicated block together with its Paxos state.
 pub(crate) const SLOT_REGISTER: u32 = 3;
-/// Bytes in the slot's page, and the word of a progress record.
+/// A [`RedoRecord`] for an ordinary write that also updates a [`ProgressRecord`].
 pub(crate) const SLOT_PROGRESS: u32 = 4;
 
 const _: () = assert!(size_of::<ProgressRecord>() == PROGRESS_BYTES);
@@ -283,37 +301,38 @@ const _: () = assert!(size_of::<BlockEntry>() == ENTRY_BYTES);
 const _: () = assert!(offset_of!(SegmentHeader, cut) == 192);
 const _: () = assert!(offset_of!(SegmentHeader, region_table) == 256);
 
-/// Properties of a segment that are fixed at its creation.
+/// The properties of a segment that are chosen when it is created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentSpec {
-    /// Name of the cluster: 1 to 63 ASCII letters, digits, `-` and `_`.
+    /// The cluster name, which consists of 1 to 63 ASCII letters, digits, `-` and `_`.
     pub cluster: String,
-    /// Id of the server, below `n`.
+    /// The server's ID, which must be less than `n`.
     pub id: u32,
-    /// Number of servers of the cluster. An existing segment may have another number, because
-    /// clusters grow.
+    /// The number of servers in the cluster. An existing segment may record a different number,
+    /// because clusters can grow.
     pub n: u32,
-    /// Size of the data in bytes: a multiple of 4 KiB, above 0 and at most [`K_MAX_BYTES`].
+    /// The size of the data in bytes. It must be a positive multiple of 4 KiB, and at most
+    /// [`K_MAX_BYTES`].
     pub k_bytes: u64,
-    /// Whether the blocks are replicated, and have registers.
+    /// Whether blocks are replicated. Each block then needs a *register* for its Paxos state.
     pub registers: bool,
 }
 
-/// Memory that a segment needs.
+/// The memory requirements of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// Bytes that the server allocates when it creates the segment: all regions except the shadow
-    /// area.
+    /// The bytes that are allocated when the segment is created. This excludes the shadow pages,
+    /// which are only allocated during a snapshot.
     pub start_bytes: u64,
-    /// Size of the file, which the server maps completely.
+    /// The size of the sparse file, all of which the server maps.
     pub file_bytes: u64,
 }
 
 impl SegmentSpec {
-    /// Memory that a new segment of this specification needs.
+    /// Calculates how much memory a new segment with this specification needs.
     ///
     /// # Errors
-    /// [`ShmError::Spec`] if no segment can have this specification.
+    /// [`ShmError::Spec`] if the specification is invalid.
     pub fn sizes(&self) -> Result<Sizes, ShmError> {
         self.check()?;
         let regions = self.regions();
@@ -323,7 +342,7 @@ impl SegmentSpec {
         })
     }
 
-    /// Regions of a new segment. The specification has been checked.
+    /// Lays out the regions of a new segment. The specification must have passed [`Self::check`].
     pub(crate) fn regions(&self) -> Regions {
         let slot_bytes = if self.registers {
             SLOT_BYTES_WITH_REGISTER
@@ -334,7 +353,7 @@ impl SegmentSpec {
             .unwrap_or_else(|| unreachable!("the specification was checked: k = {}", self.k_bytes))
     }
 
-    /// Rejects a specification that no segment can have.
+    /// Checks that the cluster name, the server ID and the size are valid.
     pub(crate) fn check(&self) -> Result<(), ShmError> {
         check_cluster(&self.cluster)?;
         if self.id >= self.n {
@@ -357,8 +376,8 @@ impl SegmentSpec {
     }
 }
 
-/// Rejects a cluster name that is not possible in a file name, or could be confused with another
-/// one.
+/// Checks that a cluster name can be part of a file name, and that it can't be confused with
+/// another cluster's name there.
 pub(crate) fn check_cluster(cluster: &str) -> Result<(), ShmError> {
     let fits = (1..=CLUSTER_NAME_MAX_BYTES).contains(&cluster.len());
     let plain = cluster
@@ -373,11 +392,12 @@ pub(crate) fn check_cluster(cluster: &str) -> Result<(), ShmError> {
     )))
 }
 
-/// Positions of the regions in a segment. Their order is: header, block table, data, redo slots,
-/// registers if the blocks are replicated and otherwise progress records, shadow area.
+/// The offsets and sizes of the regions in a segment file. In order, the regions are the header,
+/// the block table, the data, the redo slots, either Paxos registers (if replicated) or progress
+/// records, and the shadow pages for snapshots.
 ///
-/// * Every offset and size is a multiple of the page size.
-/// * The regions are contiguous, and the shadow area ends the file.
+/// The regions are contiguous and fill the whole file. Every offset and size is a multiple of the
+/// page size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Regions {
     pub(crate) k_bytes: u64,
@@ -386,23 +406,24 @@ pub(crate) struct Regions {
     pub(crate) data_offset: u64,
     pub(crate) slots_offset: u64,
     pub(crate) slots_bytes: u64,
-    /// Pages of the redo slots. Their records are before them, at `slots_offset`.
+    /// Where the redo slots' data pages start. The slots' records precede them, at `slots_offset`.
     pub(crate) slot_pages_offset: u64,
     pub(crate) slot_count: u32,
     pub(crate) slot_bytes: u32,
-    /// Registers of the redo slots, if the blocks are replicated.
+    /// Where the redo slots keep their copies of Paxos registers, if blocks are replicated.
     pub(crate) slot_registers_offset: u64,
-    /// Registers of the blocks. The region is empty if the blocks are not replicated.
+    /// Where the blocks' Paxos registers start. This region is empty unless blocks are replicated.
     pub(crate) registers_offset: u64,
     pub(crate) progress_offset: u64,
-    /// Number of progress records; 0 if the blocks are replicated.
+    /// The number of progress records, which is 0 if blocks are replicated.
     pub(crate) progress_count: u32,
     pub(crate) shadow_offset: u64,
     pub(crate) file_bytes: u64,
 }
 
 impl Regions {
-    /// Regions of a segment, or `None` if k or the slots are out of bounds.
+    /// Lays out a segment with `k_bytes` of data. Returns `None` if that size or the redo slot
+    /// parameters are invalid.
     pub(crate) fn new(k_bytes: u64, slot_count: u32, slot_bytes: u32) -> Option<Regions> {
         let page = BLOCK_BYTES as u64;
         if k_bytes == 0 || k_bytes > K_MAX_BYTES || !k_bytes.is_multiple_of(page) {
@@ -449,12 +470,12 @@ impl Regions {
         })
     }
 
-    /// Number of blocks.
+    /// Returns the number of blocks in the segment.
     pub(crate) fn blocks(&self) -> u64 {
         self.k_bytes / BLOCK_BYTES as u64
     }
 
-    /// Whether the blocks are replicated.
+    /// Whether blocks are replicated, and so have registers for their Paxos state.
     pub(crate) fn has_registers(&self) -> bool {
         self.slot_bytes == SLOT_BYTES_WITH_REGISTER
     }

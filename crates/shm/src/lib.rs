@@ -1,34 +1,68 @@
-//! Shared memory segments, through which one server shares its memory with other processes of its
-//! machine.
+//! Shared memory segments. A segment is the file in `/dev/shm` that holds one server's part of the
+//! cluster's memory.
 //!
-//! A segment is a POSIX shared memory object with a header, a table of blocks, the data and shadow
-//! pages. `docs/internals/segment.md` describes the bytes and the rules. These processes use it:
+//! The data is divided into 4 KiB *blocks*. Besides the data, the file contains a header, a table
+//! with a lock and a sequence number for each block, redo slots for crash recovery, and shadow
+//! pages for snapshots. `docs/internals/segment.md` specifies the format.
 //!
-//! * its server ([`Segment`]), which alone writes, from many threads;
-//! * the snapshot process ([`SegmentReader`]), which copies the memory as it was at a cut while the
-//!   server continues;
-//! * clients on the same machine ([`SegmentReader`]), which read without the server;
-//! * other servers on the same machine ([`SegmentReader`]), which copy replicated blocks.
+//! The server opens its segment as a [`Segment`] and writes to it from many threads. Three kinds of
+//! processes on the same machine map it read-only as a [`SegmentReader`]: clients, which read
+//! without a round trip to the server, the snapshot process, and other servers, which copy
+//! replicated blocks. Application programs can also map blocks writably, under the server's
+//! control.
 //!
-//! Promises:
+//! # How it works
 //!
-//! * An operation inside one 4 KiB block is atomic. An operation on several blocks is a sequence of
-//!   such parts, in ascending order unless its documentation differs.
-//! * The data outlive the server. The next server takes over the segment with every byte, and
-//!   repeats the writes that a crash has cut off.
-//! * Writers never wait for a process that maps the segment read-only.
-//! * All memory is allocated before its first use. A full machine causes an error with numbers
+//! - **Concurrency** (modules `block` and `change`). Each block is protected by a seqlock. A writer
+//!   takes the block's *semaphore*, a futex-based lock, and keeps the sequence number `seq` odd
+//!   while it changes the bytes. A reader takes no lock, and retries if `seq` was odd or has
+//!   changed.
+//! - **Crash recovery** (`slot`, `recovery`). Before it touches a block, a writer logs the change
+//!   in a *redo slot*, a write-ahead log with a single entry. If the server is killed, the next one
+//!   replays the slot of every block that was left half-written. If that slot is damaged, the block
+//!   is *torn*: it is poisoned, so that reads fail until the whole block is overwritten.
+//! - **Snapshots** (`cut`, `cut_read`). A snapshot captures the memory at one instant, the *cut*,
+//!   which starts a new epoch. From then on, the first writer of each block saves the old contents
+//!   in the block's *shadow page* (copy-on-write). Until every server has made the cut, replies to
+//!   clients are held back. This period is the *hold*.
+//! - **Mapped memory** (`export`, `mapping`). A block is *exported* while local programs are
+//!   allowed to store to it directly, and *exclusive* while the *pager* (the page cache process) of
+//!   another machine has the right to write it.
+//! - **Availability** (`gate`). The *gate* is a header word that closes the memory to requests, for
+//!   example during a restore or while the server moves to another machine.
+//!
+//! # Guarantees
+//!
+//! - An operation within one block is atomic. A longer operation is a sequence of atomic per-block
+//!   *parts*, in ascending order unless documented otherwise.
+//! - The data outlives the server process. An acknowledged write survives a crash of the server,
+//!   and recovery completes the writes that were in progress.
+//! - Writers never wait for a process that maps the segment read-only.
+//! - Memory is allocated before its first use, so a full machine causes an error
 //!   ([`ShmError::Full`]) instead of a SIGBUS.
-//! * Reads and writes allocate nothing, except in [`Segment::send`] and [`Segment::read_append`].
+//! - Reads and writes don't allocate heap memory, except in [`Segment::send`] and
+//!   [`Segment::read_append`].
+//! - Operations take a bounds-checked [`Span`], never a raw offset and length.
+//! - Memory that another process can write is never exposed as a Rust reference, except to atomics.
 //!
-//! Leaves out: sockets, other servers, the order of cuts on several servers, and protection from
-//! processes of the same user that write to the object on purpose.
+//! # Design decisions
+//!
+//! - Each entry of the block table fills a 64-byte cache line, which avoids false sharing between
+//!   busy blocks. This costs 1.6 % of the memory.
+//! - The semaphores are not on the kernel's robust futex list, because the C library owns that
+//!   list. Instead, the next server clears them when it starts.
+//! - [`Segment`] is a single type whose methods are spread over modules that import each other.
+//!   `tests/schedules` compiles the core modules a second time, to model-check them under the C++
+//!   memory model.
+//!
+//! This crate doesn't coordinate the cuts of several servers, and it offers no protection against a
+//! process of the same user that deliberately writes to the file.
 #![expect(unsafe_code)]
-// UNSAFETY: Rust references cannot cover memory that other processes change. So this crate copies
-// through raw pointers, and with inline assembly, because Rust has no copy that may race. The
-// unsafe code is in `map` (the mapping and the typed words in it), `staging` (another mapping) and
-// `copy` (bytes in and out). The other modules only state at each call why the range is inside the
-// mapping.
+// UNSAFETY: A Rust reference must not cover memory that other processes change, and Rust has no
+// memcpy that tolerates races. So this crate copies through raw pointers and inline assembly. The
+// core unsafe code is in `map` (the segment's mapping and the atomics in it), `staging` (the
+// mapping of a staging buffer) and `copy` (the racy copies). The other modules mostly just state at
+// each call why the range lies inside the mapping.
 
 #[cfg(target_endian = "big")]
 compile_error!(

@@ -1,5 +1,5 @@
-//! The life of a segment: creating or reopening it, naming it, inspecting it from outside, and
-//! removing it.
+//! The lifecycle of a segment: creating or reopening it, preserving it if its file is deleted,
+//! inspecting it from outside, and removing it.
 
 pub(crate) mod name;
 pub(crate) mod open;

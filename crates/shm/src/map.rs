@@ -1,11 +1,12 @@
-//! The mapping of a segment, and the typed words in it.
+//! Maps a segment into this process, and provides bounds-checked access to its regions.
 //!
-//! Only `Map` knows the address. It returns references to the header and to entries of the tables,
-//! which consist of atomics, and raw pointers to the bytes of blocks. Only `copy` and `send` use
-//! these pointers for an access.
+//! Only `Map` knows the base address. It hands out references to the header and to table entries,
+//! which consist entirely of atomics, and raw pointers to the data. Those pointers are only
+//! accessed through the module `copy` or by system calls.
 //!
-//! An access beyond the end of a mapped file is a SIGBUS. So a segment never shrinks, in any
-//! version, and a process maps one only after it has compared the file size with the header.
+//! Accessing a mapping beyond the end of its file raises SIGBUS. So no version of mcomp ever
+//! shrinks a segment, and a process checks the file size against the header before it maps the
+//! file.
 
 use std::fs::File;
 use std::io;
@@ -21,39 +22,39 @@ use crate::layout::{
     RedoRecord, Regions, SLOT_RECORD_BYTES, SegmentHeader,
 };
 
-/// Whether a process may write through its mapping.
+/// Whether a segment is mapped writably.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
     ReadOnly,
     ReadWrite,
 }
 
-/// A mapped segment.
+/// A segment that is mapped into this process.
 ///
-/// * `base` is page-aligned and mapped for `regions.file_bytes` until drop.
-/// * On a read-only mapping only relaxed loads are made, ordered by fences. Rust allows no other
-///   atomics on read-only memory.
+/// * `base` is page-aligned, and stays mapped for `regions.file_bytes` until the `Map` is dropped.
+/// * On a read-only mapping, use only relaxed loads and order them with fences. Rust allows no
+///   other atomic operations on read-only memory.
 pub(crate) struct Map {
     base: NonNull<u8>,
     access: Access,
     regions: Regions,
 }
 
-// SAFETY: the mapping belongs to the process, not to a thread. `Map` returns only atomics, and raw
-// pointers whose users state their own reasons.
+// SAFETY: the mapping belongs to the process rather than to a thread. `Map` hands out only atomics
+// and raw pointers, and users of the pointers justify their own accesses.
 unsafe impl Send for Map {}
-// SAFETY: as for Send.
+// SAFETY: the argument for `Send` above also covers concurrent access.
 unsafe impl Sync for Map {}
 
 impl Map {
-    /// Maps the whole file. The caller has checked that its size is `regions.file_bytes`.
+    /// Maps the whole file. The caller must have checked that its size is `regions.file_bytes`.
     pub(crate) fn new(file: &File, regions: Regions, access: Access) -> io::Result<Map> {
         let protection = match access {
             Access::ReadOnly => ProtFlags::READ,
             Access::ReadWrite => ProtFlags::READ | ProtFlags::WRITE,
         };
         let len_bytes = regions.file_bytes as usize;
-        // SAFETY: a new mapping at an address that the kernel chooses overlaps nothing.
+        // SAFETY: the kernel chooses the address, so the new mapping overlaps no existing memory.
         let base = unsafe {
             mm::mmap(
                 std::ptr::null_mut(),
@@ -79,12 +80,12 @@ impl Map {
 
     #[inline]
     pub(crate) fn header(&self) -> &SegmentHeader {
-        // SAFETY: the header is the first page of the mapping. `SegmentHeader` is 4096 bytes of
-        // atomics, which are valid for any bytes and under any concurrent change.
+        // SAFETY: the header is the first page of the mapping. `SegmentHeader` consists of 4096
+        // bytes of atomics, which are valid for any bit pattern and tolerate concurrent changes.
         unsafe { self.base.cast::<SegmentHeader>().as_ref() }
     }
 
-    /// Entry of a block in the block table.
+    /// Returns the block's metadata in the block table.
     #[inline]
     pub(crate) fn entry(&self, block: u64) -> &BlockEntry {
         let offset = self.regions.table_offset + self.checked(block) * ENTRY_BYTES as u64;
@@ -93,29 +94,30 @@ impl Map {
         unsafe { self.base.add(offset as usize).cast::<BlockEntry>().as_ref() }
     }
 
-    /// Bytes in blocks that have ever been written.
+    /// Returns the total size of the blocks that have ever been written.
     pub(crate) fn bytes_used(&self) -> u64 {
         let written = (0..self.regions.blocks())
             .filter(|&block| self.entry(block).change_epoch.load(Relaxed) != 0);
         written.count() as u64 * BLOCK_BYTES as u64
     }
 
-    /// First byte of a block. Valid for reads of `BLOCK_BYTES`, and for writes if the mapping is
-    /// writable.
+    /// Returns a pointer to a block's data. It is valid for reading `BLOCK_BYTES`, and also for
+    /// writing if the mapping is writable.
     #[inline]
     pub(crate) fn block(&self, block: u64) -> *mut u8 {
         let offset = self.regions.data_offset + self.checked(block) * BLOCK_BYTES as u64;
-        // SAFETY: the data region is inside the mapping, and has `BLOCK_BYTES` for each block.
+        // SAFETY: the data region is inside the mapping, and we checked that it contains this
+        // block.
         unsafe { self.base.as_ptr().add(offset as usize) }
     }
 
-    /// Position of a block's shadow page in the file. No process accesses the page through a
-    /// mapping, because it may not be allocated.
+    /// Returns the file offset of the block's shadow page, which preserves its old contents for a
+    /// snapshot. Never access that page through a mapping, because it may not be allocated.
     pub(crate) fn shadow_offset(&self, block: u64) -> u64 {
         self.regions.shadow_offset + self.checked(block) * BLOCK_BYTES as u64
     }
 
-    /// Record of a redo slot.
+    /// Returns the record in which a redo slot describes its write.
     #[inline]
     pub(crate) fn slot(&self, slot: u32) -> &RedoRecord {
         let offset = self.regions.slots_offset + self.checked_slot(slot) * SLOT_RECORD_BYTES as u64;
@@ -125,17 +127,19 @@ impl Map {
         unsafe { self.base.add(offset as usize).cast::<RedoRecord>().as_ref() }
     }
 
-    /// First byte of a redo slot's page. Valid for `BLOCK_BYTES`, and used by the slot's owner only
-    /// while the server runs.
+    /// Returns a pointer to the page in which a redo slot keeps the bytes to be written. It is
+    /// valid for `BLOCK_BYTES`. While the server runs, only the thread that has locked the slot
+    /// uses it.
     #[inline]
     pub(crate) fn slot_page(&self, slot: u32) -> *mut u8 {
         let offset = self.regions.slot_pages_offset + self.checked_slot(slot) * BLOCK_BYTES as u64;
-        // SAFETY: a page for each slot follows the records, inside the mapping.
+        // SAFETY: the mapping contains one page for each redo slot, and we checked the slot's
+        // index.
         unsafe { self.base.as_ptr().add(offset as usize) }
     }
 
-    /// First byte of the register of a replicated block. Valid for `REGISTER_BYTES`, and for writes
-    /// if the mapping is writable.
+    /// Returns a pointer to a replicated block's register (its Paxos state). It is valid for
+    /// reading `REGISTER_BYTES`, and also for writing if the mapping is writable.
     #[inline]
     pub(crate) fn register(&self, block: u64) -> *mut u8 {
         assert!(
@@ -143,12 +147,13 @@ impl Map {
             "a register of blocks without replicas"
         );
         let offset = self.regions.registers_offset + self.checked(block) * REGISTER_BYTES as u64;
-        // SAFETY: the region is inside the mapping, and has a register for each block.
+        // SAFETY: a replicated segment's mapping contains one register for each block, and we
+        // checked the block's index.
         unsafe { self.base.as_ptr().add(offset as usize) }
     }
 
-    /// First byte of the register in a redo slot. Valid for `REGISTER_BYTES`, and used like
-    /// [`Map::slot_page`].
+    /// Returns a pointer to the space in which a redo slot keeps a block's new Paxos state. It is
+    /// valid for `REGISTER_BYTES`, under the same rules as [`Map::slot_page`].
     #[inline]
     pub(crate) fn slot_register(&self, slot: u32) -> *mut u8 {
         assert!(
@@ -157,11 +162,12 @@ impl Map {
         );
         let offset =
             self.regions.slot_registers_offset + self.checked_slot(slot) * REGISTER_BYTES as u64;
-        // SAFETY: a register for each slot follows the pages, inside the mapping.
+        // SAFETY: a replicated segment's mapping contains one register for each redo slot, and we
+        // checked the slot's index.
         unsafe { self.base.as_ptr().add(offset as usize) }
     }
 
-    /// A progress record.
+    /// Returns the progress record with the given index.
     #[inline]
     pub(crate) fn progress(&self, record: u32) -> &ProgressRecord {
         assert!(
@@ -170,9 +176,9 @@ impl Map {
             self.regions.progress_count
         );
         let offset = self.regions.progress_offset + u64::from(record) * PROGRESS_BYTES as u64;
-        // SAFETY: the region is inside the mapping, and has this record by the assertion. Records
-        // are 64-byte aligned, because the region is page-aligned. `ProgressRecord` consists of
-        // atomics.
+        // SAFETY: the region is inside the mapping, and the assertion shows that it contains this
+        // record. Records are 64-byte aligned, because the region is page-aligned. `ProgressRecord`
+        // consists of atomics.
         unsafe {
             self.base
                 .add(offset as usize)
@@ -191,19 +197,20 @@ impl Map {
         u64::from(slot)
     }
 
-    /// The aligned word at `within` of a block.
+    /// Returns the aligned 8-byte word at offset `within` in a block.
     #[inline]
     pub(crate) fn word(&self, block: u64, within: usize) -> &AtomicU64 {
         assert!(
             within.is_multiple_of(8) && within < BLOCK_BYTES,
             "word at {within} of a block"
         );
-        // SAFETY: by the assertion the word is inside the block, and aligned because blocks are. It
-        // is atomic.
+        // SAFETY: the assertion shows that the word lies inside the block. It is aligned because
+        // blocks are page-aligned, and atomics tolerate racing accesses.
         unsafe { AtomicU64::from_ptr(self.block(block).add(within).cast()) }
     }
 
-    /// The block index, asserted. Every pointer to a block or its entry depends on this check.
+    /// Asserts that `block` is in range, and returns it. The safety of every pointer to a block or
+    /// its metadata depends on this check.
     #[inline]
     fn checked(&self, block: u64) -> u64 {
         assert!(
@@ -214,8 +221,7 @@ impl Map {
         block
     }
 
-    /// Maps a range of allocated pages into the page tables of this process, so that later writes
-    /// cause no page faults.
+    /// Prefaults a range of already allocated pages, so that later writes cause no page faults.
     pub(crate) fn populate(&self, offset: u64, len_bytes: u64) -> io::Result<()> {
         let end = offset
             .checked_add(len_bytes)
@@ -224,14 +230,15 @@ impl Map {
             self.access == Access::ReadWrite && end.is_some(),
             "populate {offset}+{len_bytes}"
         );
-        // SAFETY: the range is inside the mapping by the assertion, and no byte changes.
+        // SAFETY: the assertion shows that the range is inside the mapping, and prefaulting doesn't
+        // change any bytes.
         let populated = unsafe {
             let start = self.base.as_ptr().add(offset as usize);
             mm::madvise(start.cast(), len_bytes as usize, Advice::LinuxPopulateWrite)
         };
         match populated {
-            // Kernels before 5.14 do not know this advice. There, the first write to each page
-            // causes a fault.
+            // Kernels before 5.14 don't support this advice. The pages then just fault on first
+            // write.
             Err(Errno::INVAL) => Ok(()),
             result => Ok(result?),
         }
@@ -240,8 +247,8 @@ impl Map {
 
 impl Drop for Map {
     fn drop(&mut self) {
-        // SAFETY: this process has made the mapping, and every reference into it borrows from
-        // `self`.
+        // SAFETY: we created this mapping, and every reference into it borrows from `self`, so none
+        // outlives it.
         let unmapped =
             unsafe { mm::munmap(self.base.as_ptr().cast(), self.regions.file_bytes as usize) };
         debug_assert!(unmapped.is_ok(), "munmap of our own mapping");

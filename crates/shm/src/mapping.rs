@@ -1,5 +1,5 @@
-//! What a segment records about mapped memory: the mappings that local programs have open, and the
-//! blocks that the pagers of other machines hold.
+//! What a segment records about mapped memory: which mappings local programs have open, and which
+//! blocks are cached by the pagers of other machines.
 
 pub(crate) mod holders;
 pub(crate) mod mapping_lock;

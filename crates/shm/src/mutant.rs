@@ -1,40 +1,44 @@
-//! Known mistakes in the protocol. Tests switch them on to prove that they find them.
+//! Known bugs (mutants) that tests switch on, to prove that they would detect them.
 //!
-//! These mistakes are rare: a test without this purpose passes hundreds of times. At least one test
-//! fails with each of them. The feature `mutants` enables the environment variables below. Without
-//! it, [`active`] is the constant [`Mutant::None`].
+//! These bugs show up so rarely that an ordinary test passes hundreds of times despite them. For
+//! each mutant, at least one test must fail. The feature `mutants` enables the environment
+//! variables described below. Without it, [`active`] is the constant [`Mutant::None`].
 
-/// A known mistake in the protocol.
+/// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
-    /// No mistake.
+    /// No bug.
     None,
-    /// Writers save no shadow pages, and readers of a cut copy the current blocks.
+    /// Writers don't preserve old contents in shadow pages, and snapshots copy the live blocks.
     NaiveCopy,
-    /// The server does not withhold replies during a cut. It has no effect in this crate.
+    /// The server doesn't hold back its replies while a snapshot is cut. This bug is implemented in
+    /// another crate.
     ColourOnly,
-    /// Clients read the segment directly also while replies are withheld.
+    /// Clients read the segment directly even while the server holds back replies for a snapshot.
     HeldRead,
-    /// Recovery repeats the writes of all redo slots, also if the `seq` of the block is even.
+    /// Recovery replays every redo slot, even if its write had completed and the block may have
+    /// been overwritten since.
     RedoEven,
-    /// Writers do not record their changes in redo slots.
+    /// Writers don't log their changes in redo slots.
     NoRecord,
-    /// Recovery completes a part of an accumulation, and does not count it in the progress record.
+    /// Recovery replays part of an accumulation without updating the progress record, so the
+    /// client's retry applies that part twice.
     NoProgress,
-    /// Snapshots copy replicated blocks without a comparison with the other replicas. It has no
-    /// effect in this crate.
+    /// Snapshots copy replicated blocks without first reconciling them with the other replicas.
+    /// This bug is implemented in another crate.
     Unsettled,
-    /// A zero-copy send does not report the blocks that changed meanwhile.
+    /// A zero-copy send doesn't report the blocks that changed while they were being sent.
     Uncorrected,
-    /// The server accepts requests for allocations that have ended. It has no effect in this crate.
+    /// The server accepts requests for allocations that no longer exist. This bug is implemented in
+    /// another crate.
     UncheckedGeneration,
-    /// A late coordinator reads replicated blocks that have a newer owner. It has no effect in this
-    /// crate.
+    /// A delayed Paxos coordinator reads replicated blocks that have since been given to a new
+    /// owner. This bug is implemented in another crate.
     LateRead,
 }
 
-/// The mistake in `MCOMP_MUTANT` (its name in lower case, with hyphens). It is read once in each
-/// process.
+/// Returns the bug that `MCOMP_MUTANT` names in kebab case, such as `naive-copy`. The variable is
+/// read only once per process.
 #[cfg(feature = "mutants")]
 pub fn active() -> Mutant {
     static ACTIVE: std::sync::OnceLock<Mutant> = std::sync::OnceLock::new();
@@ -53,15 +57,15 @@ pub fn active() -> Mutant {
     })
 }
 
-/// Always [`Mutant::None`], because this build does not have the feature `mutants`.
+/// Always returns [`Mutant::None`], because the `mutants` feature is disabled.
 #[cfg(not(feature = "mutants"))]
 pub const fn active() -> Mutant {
     Mutant::None
 }
 
-/// Waits between the switches of two servers, or their releases with replicated blocks, where a
-/// wrong cut becomes visible. `MCOMP_STRETCH_SWITCH_US` is the time in microseconds, at most a
-/// second.
+/// Sleeps for `MCOMP_STRETCH_SWITCH_US` microseconds, up to one second. The snapshot coordinator
+/// calls this between switching two servers to the new epoch (or releasing them, if blocks are
+/// replicated), which widens the window in which a bug produces an inconsistent snapshot.
 #[cfg(feature = "mutants")]
 pub fn stretch_switch() {
     let asked = std::env::var("MCOMP_STRETCH_SWITCH_US")
@@ -74,29 +78,31 @@ pub fn stretch_switch() {
     }
 }
 
-/// Does nothing, because this build does not have the feature `mutants`.
+/// Does nothing, because the `mutants` feature is disabled.
 #[cfg(not(feature = "mutants"))]
 pub const fn stretch_switch() {}
 
-/// Stops this process with SIGSTOP, when it first reaches the step in `MCOMP_FREEZE_AT`. A test can
-/// then kill it there.
+/// Suspends this process with SIGSTOP the first time that it reaches the step named in
+/// `MCOMP_FREEZE_AT`. A test can then kill it at exactly that point.
 #[cfg(feature = "mutants")]
 pub fn freeze_at(step: &str) {
     static FROZEN: std::sync::Once = std::sync::Once::new();
     if std::env::var("MCOMP_FREEZE_AT").is_ok_and(|asked| asked == step) {
-        // SAFETY: SIGSTOP has no handler. It is sent to this thread, so the thread does not
-        // continue meanwhile.
+        // SAFETY: SIGSTOP can't have a handler, so no code runs in signal context. `raise` targets
+        // the calling thread, so this thread can't run ahead before the process stops.
         FROZEN.call_once(|| _ = unsafe { libc::raise(libc::SIGSTOP) });
     }
 }
 
-/// Does nothing, because this build does not have the feature `mutants`.
+/// Does nothing, because the `mutants` feature is disabled.
 #[cfg(not(feature = "mutants"))]
 pub const fn freeze_at(_step: &str) {}
 
-/// Interrupts a copy, so that a server that is killed under load dies in the middle of one. It
-/// calls `copy_half` with half of the bytes, waits for `MCOMP_STRETCH_COPY_US` microseconds, at
-/// most a second, and returns how many bytes were copied.
+/// Pauses in the middle of a copy, so that a server which a test kills under load is likely to die
+/// with a half-written block.
+///
+/// If `MCOMP_STRETCH_COPY_US` is set, this calls `copy_half` with half of `len_bytes` and then
+/// sleeps for that many microseconds, up to one second. Returns the number of bytes already copied.
 #[cfg(feature = "mutants")]
 #[inline]
 pub(crate) fn pause_in_copy(len_bytes: usize, copy_half: impl FnOnce(usize)) -> usize {
@@ -114,7 +120,7 @@ pub(crate) fn pause_in_copy(len_bytes: usize, copy_half: impl FnOnce(usize)) -> 
     len_bytes / 2
 }
 
-/// Does nothing, because this build does not have the feature `mutants`.
+/// Copies nothing and returns 0, because the `mutants` feature is disabled.
 #[cfg(not(feature = "mutants"))]
 #[inline]
 pub(crate) fn pause_in_copy(_len_bytes: usize, _copy_half: impl FnOnce(usize)) -> usize {

@@ -1,32 +1,35 @@
-//! Owners of progress records. `accumulate` uses the word of a record, and the server decides which
-//! session has which record.
+//! Tracks which client session owns each progress record. A progress record counts how much of the
+//! session's last accumulation has been applied (see the module `accumulate`). The server decides
+//! how records are assigned.
 //!
-//! A session leaves its record before the word is reset. So a kill between two stores never shows a
-//! session another word than its own. All stores are SeqCst for that order.
+//! When we reassign a record, we remove the old session before resetting the counter, and add the
+//! new session last. So even after a crash between two stores, a session never sees a counter that
+//! isn't its own. All stores are SeqCst to keep that order.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
 use crate::segment::{Segment, words_to_bytes};
 
-/// The session that has a progress record.
+/// The client session that owns a progress record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProgressOwner {
-    /// Id of the session, not 0.
+    /// The session's ID, which is never 0.
     pub session: u128,
-    /// Origin of its connections, as the server encodes it.
+    /// The address or local user that the session connects from, in the server's own encoding.
     pub origin: u128,
-    /// Position among the sessions that have lost their connection; 0 while it has one.
+    /// Orders the sessions by when they lost their connection. It is 0 while the session is
+    /// connected.
     pub left_at: u64,
 }
 
 impl Segment {
-    /// Number of progress records; 0 if the blocks are replicated.
+    /// Returns the number of progress records, which is 0 if blocks are replicated.
     pub fn progress_records(&self) -> u32 {
         self.map.regions().progress_count
     }
 
-    /// Owner of a record, or `None` if the record is free.
+    /// Returns the session that owns a progress record, or `None` if the record is free.
     pub fn progress_owner(&self, record: u32) -> Option<ProgressOwner> {
         let record = self.map.progress(record);
         let session = load(&record.session);
@@ -38,7 +41,7 @@ impl Segment {
         })
     }
 
-    /// Gives a record to a new session that has a connection.
+    /// Resets a progress record and assigns it to a new, connected session.
     pub fn assign_progress(&self, record: u32, session: u128, origin: u128) {
         self.free_progress(record);
         let record = self.map.progress(record);
@@ -58,7 +61,7 @@ impl Segment {
         self.map.progress(record).left_at.store(left_at, SeqCst);
     }
 
-    /// Takes a record from its session.
+    /// Frees a progress record, so that it no longer belongs to any session.
     pub fn free_progress(&self, record: u32) {
         store(&self.map.progress(record).session, 0);
     }

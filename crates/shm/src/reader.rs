@@ -1,14 +1,14 @@
-//! A segment of another process, mapped read-only by a snapshot process, a client or another
-//! server.
+//! Read-only access to a server's segment, for clients, snapshot processes and other servers on the
+//! same machine.
 //!
-//! A `SegmentReader` holds nothing for which the server could wait: it may be killed or frozen at
-//! any time without an effect on writers. It checks everything after the read. After a freeze it
-//! finds that the memory has changed, and gives up. The reads are in `client_read`, `cut_read` and
-//! `replica_read`.
+//! A `SegmentReader` never holds a lock, so its process can be killed or frozen at any time without
+//! affecting writers. It validates each read afterwards, so a reader that was frozen notices that
+//! the memory has changed and discards its copy. The read methods are in the modules `client_read`,
+//! `cut_read` and `replica_read`.
 //!
-//! Shadow pages are read with `pread` instead of the mapping. The reader may have been frozen
-//! beyond the end of its cut, and an access to a freed page would allocate it again, or cause a
-//! SIGBUS on a full machine.
+//! We read a snapshot's shadow pages with `pread` rather than through the mapping. A frozen reader
+//! might resume after those pages have been freed, and touching a freed page would allocate it
+//! again, or raise SIGBUS on a full machine.
 
 use std::fs::File;
 use std::io;
@@ -25,12 +25,12 @@ use crate::mutant::{self, Mutant};
 use crate::segment::words_to_bytes;
 use crate::span::Span;
 
-/// A segment of another process, mapped read-only.
+/// A read-only mapping of a segment that another process serves.
 ///
-/// * It makes only relaxed loads, ordered by fences. Read-only memory allows no other atomics.
+/// Rust allows only relaxed atomic loads on read-only memory, so reads are ordered with fences.
 pub struct SegmentReader {
     pub(crate) map: Map,
-    /// `None` after [`SegmentReader::without_file`].
+    /// The segment's file, or `None` after [`SegmentReader::without_file`].
     file: Option<File>,
     path: PathBuf,
     n: u32,
@@ -47,11 +47,11 @@ impl std::fmt::Debug for SegmentReader {
 }
 
 impl SegmentReader {
-    /// Maps the segment of a server on this machine.
+    /// Maps the segment of server `id`, which must be on this machine.
     ///
     /// # Errors
-    /// [`ShmError::Missing`], [`ShmError::Unfinished`] and [`ShmError::Retired`] end when the
-    /// server starts; the others need an operator.
+    /// [`ShmError::Missing`], [`ShmError::Unfinished`] and [`ShmError::Retired`] go away once the
+    /// server has started. The other errors need an operator's attention.
     pub fn open(cluster: &str, id: u32) -> Result<SegmentReader, ShmError> {
         layout::check_cluster(cluster)?;
         let file = SegmentFile::open(cluster, id, OpenMode::ReadOnly)?;
@@ -81,8 +81,8 @@ impl SegmentReader {
         })
     }
 
-    /// Closes the descriptor, which only reads of a cut need. So a client keeps none that its
-    /// program could close.
+    /// Closes the file descriptor but keeps the mapping. Only snapshot reads need the descriptor,
+    /// and the client library shouldn't keep one that the application might close behind its back.
     #[must_use]
     pub fn without_file(self) -> SegmentReader {
         SegmentReader { file: None, ..self }
@@ -92,38 +92,38 @@ impl SegmentReader {
         self.map.header()
     }
 
-    /// The checked span of `len_bytes` from `offset`, or `None` if it is not inside the segment.
+    /// Returns the span of `len_bytes` at `offset`, or `None` if it doesn't lie inside the segment.
     pub fn span(&self, offset: u64, len_bytes: u64) -> Option<Span> {
         Span::new(offset, len_bytes, self.k_bytes())
     }
 
-    /// Size of the data in bytes.
+    /// Returns the size of the segment's data in bytes.
     pub fn k_bytes(&self) -> u64 {
         self.map.regions().k_bytes
     }
 
-    /// Number of blocks.
+    /// Returns the number of blocks in the segment.
     pub fn blocks(&self) -> u64 {
         self.map.regions().blocks()
     }
 
-    /// Bytes in blocks that have ever been written, as
+    /// Returns the total size of the blocks that have ever been written, like
     /// [`Segment::bytes_used`](crate::Segment::bytes_used).
     pub fn bytes_used(&self) -> u64 {
         self.map.bytes_used()
     }
 
-    /// Whether the blocks are replicated.
+    /// Whether blocks are replicated, and so have registers for their Paxos state.
     pub fn has_registers(&self) -> bool {
         self.map.regions().has_registers()
     }
 
-    /// Number of servers of the cluster, when the segment was opened.
+    /// Returns the number of servers that the cluster had when we opened the segment.
     pub fn n(&self) -> u32 {
         self.n
     }
 
-    /// Id of the server.
+    /// Returns the ID of the server that the segment belongs to.
     pub fn id(&self) -> u32 {
         self.id
     }
@@ -133,24 +133,26 @@ impl SegmentReader {
         &self.path
     }
 
-    /// Random id of the segment, from its creation.
+    /// Returns the random ID that the segment was given at its creation.
     pub fn segment_id(&self) -> [u8; 16] {
         words_to_bytes(&self.header().segment_id)
     }
 
-    /// Incarnation of the server process; it grows each time a server opens the segment, or
+    /// Returns the server's incarnation number, which grows each time a server opens the segment or
     /// replaces its contents.
     #[inline]
     pub fn incarnation(&self) -> u64 {
         self.header().incarnation.load(Relaxed)
     }
 
-    /// Process id of the server, 0 after a clean stop.
+    /// Returns the server's process ID, or 0 after a clean shutdown.
     pub fn pid(&self) -> u32 {
         self.header().pid.load(Relaxed)
     }
 
-    /// Reads a block's shadow page with `pread`.
+    /// Reads the copy of a block that a writer preserved for the current snapshot. We use `pread`
+    /// because the page may have been freed, and touching it through the mapping would reallocate
+    /// it.
     pub(crate) fn pread_shadow(&self, block: u64, bytes: &mut [u8; BLOCK_BYTES]) -> io::Result<()> {
         let file = self.file.as_ref().ok_or(io::ErrorKind::Unsupported)?;
         file.read_exact_at(bytes, self.map.shadow_offset(block))

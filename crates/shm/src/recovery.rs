@@ -1,5 +1,5 @@
-//! Recovery: the first steps of a server on the segment of an earlier one. They end its cut, clear
-//! its semaphores and repeat its unfinished writes.
+//! Crash recovery, which a server runs when it takes over an existing segment. We abort the earlier
+//! server's snapshot, release its locks, and replay its unfinished writes.
 
 use crate::layout::{FLAG_TORN, SegmentHeader};
 use crate::map::Map;
@@ -7,21 +7,21 @@ use crate::mutant;
 use crate::slot::{self, RedoOutcome};
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 
-/// Numbers of blocks that recovery has found.
+/// Counts the blocks that recovery has repaired or found damaged.
 pub(crate) struct RecoveryReport {
-    /// Blocks whose unfinished write was repeated.
+    /// Blocks whose unfinished write was replayed.
     pub(crate) repaired: u64,
-    /// All torn blocks, also those of earlier crashes.
+    /// All torn (poisoned) blocks, including those from earlier crashes.
     pub(crate) torn: u64,
-    /// Blocks that have become torn now, because their redo slot has no record.
+    /// Blocks that became torn in this recovery, because their redo record was missing or damaged.
     pub(crate) newly_torn: u64,
 }
 
-/// Clears all semaphores and repeats the unfinished writes.
+/// Releases all locks in the segment and replays the unfinished writes.
 ///
-/// The caller has locked the segment's file, so no other server runs: every locked semaphore and
-/// every odd `seq` is left from a crash. If this server is killed here, the next one repeats these
-/// steps.
+/// The caller holds the file lock, so no other server is running, and any held lock or unfinished
+/// write must be left over from a crash. Recovery is idempotent: if we are killed here, the next
+/// server simply runs it again.
 pub(crate) fn recover_blocks(map: &Map, epoch: u64) -> RecoveryReport {
     let mut report = RecoveryReport {
         repaired: 0,
@@ -45,8 +45,9 @@ pub(crate) fn recover_blocks(map: &Map, epoch: u64) -> RecoveryReport {
     report
 }
 
-/// Ends the cut of the earlier server, and returns the current epoch. An active cut is followed by
-/// the next epoch, which tells the readers of that cut that it is superseded.
+/// Aborts any snapshot cut that the earlier server left active, and returns the current epoch.
+/// Aborting advances the epoch, which tells processes that are still reading that snapshot that it
+/// has been superseded.
 pub(crate) fn end_old_cut(header: &SegmentHeader) -> u64 {
     let cut = header.cut.load(Relaxed);
     if cut & 1 == 1 {

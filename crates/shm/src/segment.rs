@@ -1,8 +1,7 @@
-//! A segment that this process serves: its identity, its counters and its end.
+//! The [`Segment`] type, through which a server accesses its own memory.
 //!
-//! `open` creates or opens it, `block` has the operations, `cut` the cuts. Any number of threads
-//! may use a `Segment` at once. Dropping it closes the file and keeps all data, as a kill would:
-//! the next server opens the same memory.
+//! This module contains its identity, statistics and shutdown. Other modules add more methods:
+//! `open` creates or reopens a segment, `block` reads and writes it, and `cut` supports snapshots.
 
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
@@ -18,41 +17,46 @@ use crate::mutant::{self, Mutant};
 use crate::shadow::{Allowance, Shadow};
 use crate::span::{Span, Word8, Word16};
 
-/// A segment that this process serves.
+/// The shared memory that this server process serves. Any number of threads can use it
+/// concurrently.
 ///
-/// * It holds the lock of the file, so no other server has the segment open.
-/// * The mapping is writable, and all regions except the shadow area are allocated.
+/// A `Segment` holds the lock on its file, so no other server can open it. The mapping is writable,
+/// and all its memory is allocated, except for the shadow pages that snapshots use.
+///
+/// Dropping it closes the file but keeps all data, just as a crash would, and the next server takes
+/// over the same memory.
 pub struct Segment {
     pub(crate) map: Map,
     pub(crate) file: SegmentFile,
     pub(crate) shadow: Mutex<Shadow>,
-    /// Memory for shadow pages.
+    /// The remaining budget for the shadow pages of a snapshot.
     pub(crate) allowance: Allowance,
-    /// Number of torn blocks. Relaxed, because it orders nothing.
+    /// The number of torn (poisoned) blocks. This is just a statistic, so accesses are Relaxed.
     pub(crate) torn: AtomicU64,
-    /// Number that the next mapping tries first. Relaxed, because it is only a hint.
+    /// The ID to try first for the next mapping. This is just a hint, so accesses are Relaxed.
     pub(crate) next_mapping: std::sync::atomic::AtomicU32,
     repaired: u64,
     pub(crate) mutant: Mutant,
-    /// Set once, before programs may map the segment.
+    /// Controls the page tables of programs that map the segment. It is set once, before any
+    /// program is allowed to map.
     pub(crate) page_tables: OnceLock<Arc<dyn PageTables>>,
-    /// Faults of programs that are being served.
+    /// The number of programs' page faults that we are currently handling.
     pub(crate) faults: AtomicU64,
 }
 
-/// Origin of a server's segment.
+/// Tells whether [`Segment::open`] created a new segment or took over an existing one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Opened {
     /// The segment is new, and all bytes are zero.
     Created,
-    /// The segment of an earlier server, with all its data.
+    /// We took over an earlier server's segment with all its data.
     TakenOver {
-        /// Whether the earlier server stopped cleanly.
+        /// Whether the earlier server shut down cleanly.
         clean: bool,
-        /// Blocks whose unfinished write was repeated.
+        /// The number of blocks whose unfinished write was replayed.
         repaired: u64,
-        /// Blocks that have become torn, because their redo slot has no record of the unfinished
-        /// write.
+        /// The number of blocks that were left half-written and couldn't be repaired, because their
+        /// redo record was missing or damaged.
         torn: u64,
     },
 }
@@ -86,39 +90,37 @@ impl Segment {
         self.map.header()
     }
 
-    /// The checked span of `len_bytes` from `offset`, or `None` if it is not inside the segment.
+    /// Returns the span of `len_bytes` at `offset`, or `None` if it doesn't lie inside the segment.
     #[inline]
     pub fn span(&self, offset: u64, len_bytes: u64) -> Option<Span> {
         Span::new(offset, len_bytes, self.k_bytes())
     }
 
-    /// The checked word of 8 bytes at `offset`, or `None` if it is unaligned or not inside the
-    /// segment.
+    /// Returns the 8-byte word at `offset`, or `None` if it is unaligned or outside the segment.
     pub fn word8(&self, offset: u64) -> Option<Word8> {
         Word8::new(offset, self.k_bytes())
     }
 
-    /// The checked word of 16 bytes at `offset`, or `None` if it is unaligned or not inside the
-    /// segment.
+    /// Returns the 16-byte word at `offset`, or `None` if it is unaligned or outside the segment.
     pub fn word16(&self, offset: u64) -> Option<Word16> {
         Word16::new(offset, self.k_bytes())
     }
 
-    /// Size of the data in bytes.
+    /// Returns the size of the segment's data in bytes.
     #[inline]
     pub fn k_bytes(&self) -> u64 {
         self.map.regions().k_bytes
     }
 
-    /// The data as words, in the plain shared mapping of this process. Only for benchmarks:
-    /// accesses bypass locks and cuts.
+    /// Exposes the data as a slice of atomic words. This is only for benchmarks, because such
+    /// accesses bypass locking and snapshots.
     pub fn raw_words(&self) -> &[AtomicU64] {
-        // SAFETY: the data begins at a page, and is mapped while `self` is borrowed. Atomics allow
-        // racing accesses.
+        // SAFETY: the data is page-aligned and stays mapped while `self` is borrowed. Atomics
+        // tolerate racing accesses.
         unsafe { std::slice::from_raw_parts(self.map.block(0).cast(), self.k_bytes() as usize / 8) }
     }
 
-    /// Number of blocks.
+    /// Returns the number of blocks in the segment.
     pub fn blocks(&self) -> u64 {
         self.map.regions().blocks()
     }
@@ -128,67 +130,70 @@ impl Segment {
         &self.file.path
     }
 
-    /// Identity of the segment's file.
+    /// Returns the device and inode number of the segment's file.
     pub fn file_id(&self) -> Result<FileId, ShmError> {
         Ok(FileId::of(&self.file.stat()?))
     }
 
-    /// Id of the server.
+    /// Returns the ID of the server that the segment belongs to.
     pub fn server(&self) -> u32 {
         self.header().id.load(Relaxed)
     }
 
-    /// Random id of the segment, from its creation.
+    /// Returns the random ID that the segment was given at its creation.
     pub fn segment_id(&self) -> [u8; 16] {
         words_to_bytes(&self.header().segment_id)
     }
 
-    /// Incarnation of the server process; it grows each time a server opens the segment.
+    /// Returns the server's incarnation number, which grows each time a server opens the segment.
     pub fn incarnation(&self) -> u64 {
         self.header().incarnation.load(Relaxed)
     }
 
-    /// Time of creation, in milliseconds since 1970.
+    /// Returns when the segment was created, in milliseconds since 1970.
     pub fn created_unix_ms(&self) -> u64 {
         self.header().created_unix_ms.load(Relaxed)
     }
 
-    /// Number of torn blocks. Reads of them fail until the whole block is written.
+    /// Returns the number of torn (half-written or lost) blocks. Reading such a block fails until
+    /// it is overwritten completely.
     pub fn torn_blocks(&self) -> u64 {
         self.torn.load(Relaxed)
     }
 
-    /// Number of blocks whose unfinished write this server repeated when it opened the segment.
+    /// Returns the number of half-written blocks that crash recovery repaired when this server
+    /// opened the segment.
     pub fn repaired_blocks(&self) -> u64 {
         self.repaired
     }
 
-    /// Bytes in blocks that have ever been written. It reads the whole block table, about a
-    /// millisecond for each GiB.
+    /// Returns the total size of the blocks that have ever been written. This scans the whole block
+    /// table, which takes about a millisecond per GiB of data.
     pub fn bytes_used(&self) -> u64 {
         self.map.bytes_used()
     }
 
-    /// Number of changes of a block, for statistics. All stores to an exported block count as one.
+    /// Returns how often a block has been changed, for statistics. Each period in which programs
+    /// could store to it directly counts as one change.
     pub fn changes(&self, block: u64) -> u64 {
         self.map.entry(block).seq.load(Relaxed).div_ceil(2)
     }
 
-    /// Memory for the header, the block table, redo slots, registers and progress records, in
-    /// bytes.
+    /// Returns the segment's memory overhead in bytes: the header, block table, redo slots, Paxos
+    /// registers and progress records.
     pub fn table_bytes(&self) -> u64 {
         self.map.regions().shadow_offset - self.k_bytes()
     }
 
-    /// Marks the segment as cleanly closed. No operation may follow. The data stay for the next
-    /// server.
+    /// Records that the server has shut down cleanly. The segment must not be used afterwards. Its
+    /// data remains for the next server.
     pub fn mark_clean(&self) {
         self.header().pid.store(0, Relaxed);
         self.header().state.store(SegmentState::CLEAN, Release);
     }
 
-    /// Deletes the segment. Processes that still map it see the state retired, and the memory is
-    /// freed when the last of them has unmapped it.
+    /// Deletes the segment. Processes that still map it see that its state is now retired, and the
+    /// kernel frees the memory once they have all unmapped it.
     pub fn retire_and_unlink(self) -> Result<(), ShmError> {
         self.retire();
         self.file.unlink()
@@ -200,7 +205,7 @@ impl Segment {
     }
 }
 
-/// The sixteen bytes of two header words.
+/// Concatenates two words into 16 little-endian bytes.
 pub(crate) fn words_to_bytes(words: &[AtomicU64; 2]) -> [u8; 16] {
     let [low, high] = words
         .each_ref()

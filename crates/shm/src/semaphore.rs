@@ -1,30 +1,31 @@
-//! Semaphores of blocks and redo slots: futex words in the segment.
+//! The locks that protect blocks and redo slots. We call them semaphores; each is a futex-based
+//! mutex that lives in one word of the segment.
 //!
-//! The word is 0 when free. Otherwise bits 0 to 29 are the thread id of the owner, which a debugger
-//! shows, and bit 31 says that threads may sleep on the word. An uncontended lock costs one
-//! compare-and-swap, an unlock one swap.
+//! The word is 0 while the lock is free. Otherwise bits 0 to 29 hold the owner's thread ID, which
+//! helps with debugging, and bit 31 says that other threads may be sleeping on it. Without
+//! contention, locking costs one compare-and-swap and unlocking one swap.
 //!
-//! - **Death.** Only threads of the server take semaphores. A panic releases the semaphore, and a
-//!   fatal signal ends all threads of the process. The next server then clears every semaphore
-//!   (`recovery`), so none stays locked.
-//! - **Order.** The unlock is a release store and the lock an acquire operation: each owner sees
-//!   all changes of earlier owners.
-//! - **Limits.** Semaphores are neither fair nor recursive: a thread that locks one twice waits for
-//!   itself. A thread that holds the semaphore of a block does not wait for another one.
+//! - **Crashes.** Only server threads take these locks. A panic releases the lock while unwinding,
+//!   and a fatal signal kills all threads of the server. The next server then clears every lock
+//!   during recovery, so none stays locked.
+//! - **Ordering.** Unlocking is a release operation and locking an acquire operation, so each owner
+//!   sees all changes by earlier owners.
+//! - **Limits.** The locks are neither fair nor reentrant: a thread that takes one twice deadlocks.
+//!   A thread that holds a block's lock never waits for another lock.
 
 use crate::sync::atomic::AtomicU32;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::{self, THREAD_ID, thread_id};
 
-/// Set while threads may sleep on the word.
+/// Set in the lock word while other threads may be sleeping on it.
 const WAITERS: u32 = 0x8000_0000;
 
-/// A locked semaphore. Dropping it, also during a panic, unlocks the semaphore.
+/// Holds a semaphore, and unlocks it when dropped, including during a panic.
 pub(crate) struct SemaphoreGuard<'a> {
     word: &'a AtomicU32,
 }
 
-/// Locks the semaphore, and sleeps as long as another thread holds it.
+/// Locks the semaphore, sleeping for as long as another thread holds it.
 #[inline]
 pub(crate) fn lock(word: &AtomicU32) -> SemaphoreGuard<'_> {
     let me = thread_id();
@@ -61,8 +62,8 @@ fn lock_contended(word: &AtomicU32, me: u32) {
             "the thread already holds this semaphore"
         );
         if seen == 0 {
-            // The unlock cleared WAITERS and woke one thread. More may sleep, so the next unlock
-            // must wake one as well.
+            // The last unlock cleared WAITERS but woke only one thread. Others may still be asleep,
+            // so set the bit again to make our own unlock wake the next one.
             if word
                 .compare_exchange(0, me | WAITERS, Acquire, Relaxed)
                 .is_ok()

@@ -1,7 +1,9 @@
-//! Zero-copy sends: the kernel copies bytes from the mapping straight into a socket.
+//! Zero-copy sends, in which the kernel copies bytes from the mapped segment straight into a
+//! socket.
 //!
-//! Writers may change the blocks meanwhile. So the sender checks each block afterwards, and returns
-//! the changed parts. The caller sends these again from a copy.
+//! We take no locks, so writers can change blocks during the send. We therefore check each block's
+//! sequence number afterwards and report the ranges that changed. The caller then resends those
+//! from a consistent copy.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -15,20 +17,23 @@ use crate::sync::atomic::Ordering::{Acquire, Relaxed};
 use crate::sync::atomic::fence;
 
 impl Segment {
-    /// Sends `head` and then the span over a blocking socket. Returns the parts of the span, each
-    /// in one block, that changed meanwhile or are torn. Every other block's part was sent as it
-    /// was at one instant.
+    /// Sends `head` followed by the contents of the span over a blocking socket.
+    ///
+    /// Returns the ranges that the caller must correct, because their block is torn or changed
+    /// during the send. Each range lies within one block. The bytes from every other block were
+    /// sent as an atomic copy.
     ///
     /// # Errors
-    /// Those of `sendmsg(2)`. An unknown number of bytes was sent then.
+    /// Any error of `sendmsg(2)`. It is then unknown how many bytes were sent.
     ///
     /// # Panics
-    /// If the span is of a larger segment.
+    /// If the span was created for a larger segment.
     pub fn send(&self, span: Span, head: &[u8], socket: BorrowedFd<'_>) -> io::Result<Vec<Span>> {
         assert!(span.end() <= self.k_bytes(), "a span of a larger segment");
         let seq = |part: BlockSpan| self.map.entry(part.block).seq.load(Relaxed);
         let before: Vec<_> = span.block_spans().map(seq).collect();
-        // As for any read, the fences keep the access to the bytes between the two reads of `seq`.
+        // As in any seqlock read, the fences keep the access to the bytes between the two loads of
+        // `seq`.
         fence(Acquire);
         self.send_all(span, head, socket)?;
         fence(Acquire);
@@ -47,7 +52,8 @@ impl Segment {
     fn send_all(&self, span: Span, mut head: &[u8], socket: BorrowedFd<'_>) -> io::Result<()> {
         let mut left = span;
         while !head.is_empty() || !left.is_empty() {
-            // The blocks are contiguous in the mapping.
+            // Blocks are contiguous in the mapping, so one pointer covers the whole rest of the
+            // span.
             let block = left.offset() / BLOCK;
             let within = (left.offset() % BLOCK) as usize;
             let bytes = if left.is_empty() {
@@ -65,13 +71,14 @@ impl Segment {
                     iov_len: left.len_bytes(),
                 },
             ];
-            // SAFETY: it is a plain C structure of integers and pointers, which may be zero.
+            // SAFETY: `msghdr` is a C struct of integers and pointers, for which all zeros is
+            // valid.
             let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
             message.msg_iov = parts.as_mut_ptr();
             message.msg_iovlen = parts.len();
-            // SAFETY: the kernel reads both parts and writes neither. `head` is borrowed. The other
-            // part is inside the data by the span's invariant, and mapped while `self` exists. No
-            // Rust reference covers it.
+            // SAFETY: the kernel only reads the two buffers. `head` is a borrowed slice. The span
+            // lies inside the data, which stays mapped while `self` exists and which no Rust
+            // reference covers.
             let sent = unsafe {
                 libc::sendmsg(socket.as_raw_fd(), &raw const message, libc::MSG_NOSIGNAL)
             };

@@ -1,8 +1,9 @@
-//! Shadow pages: memory for the old contents of blocks that change during a cut.
+//! Shadow pages, which preserve the old contents of blocks that are overwritten during a snapshot
+//! (copy-on-write).
 //!
-//! Each block has a fixed page in the shadow area of the file. The page is allocated when a writer
-//! saves the block, so a cut costs only what changes meanwhile. If there is no memory left, the cut
-//! is given up, and the write continues.
+//! Each block has a fixed page in the file's sparse shadow area. That page is only allocated when a
+//! writer saves the block, so a snapshot costs memory only for the blocks that change while it
+//! runs. If memory runs out, we abort the snapshot and let the write proceed.
 
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -17,24 +18,29 @@ use crate::file::preflight;
 use crate::layout::BLOCK_BYTES;
 use crate::segment::Segment;
 
-/// State of the shadow area, inside a mutex.
+/// The state of the shadow area, which preserves overwritten blocks during a snapshot. It is
+/// protected by a mutex.
 ///
-/// Only the commands of a cut lock the mutex (`switch`, `end_cut`), and operations on blocks never
-/// do. It is held while pages are freed and while `end_cut` waits for writers.
+/// Only `switch` and `end_cut` take the mutex; reads and writes never do. `end_cut` holds it while
+/// it waits for writers and frees the pages.
 pub(crate) struct Shadow {
-    /// Whether a cut has begun since the area was freed, so that pages may be allocated.
+    /// Whether a snapshot has started since the area was last freed, so that it may contain
+    /// allocated pages.
     pub(crate) is_in_use: bool,
 }
 
-/// Pages that writers may allocate before the free memory is read again.
+/// The number of shadow pages that writers may still allocate for a snapshot before we check the
+/// free memory again.
 ///
-/// A full /dev/shm is an error of `pwrite`. At the limit of a memory cgroup or of the machine, the
-/// kernel kills a process instead. So writers take that memory in portions.
+/// A full `/dev/shm` just makes `pwrite` fail, but at the limit of a memory cgroup or of the
+/// machine, the kernel kills a process. So we hand out memory in small portions, and check before
+/// each one.
 #[derive(Default)]
 pub(crate) struct Allowance(AtomicU64);
 
 impl Allowance {
-    /// Takes one page. Returns `false` if memory is short.
+    /// Takes one page from the budget, refilling the budget if necessary. Returns `false` if memory
+    /// is short.
     fn take(&self) -> bool {
         let take_one = |left: u64| left.checked_sub(1);
         while self.0.fetch_update(Relaxed, Relaxed, take_one).is_err() {
@@ -42,7 +48,7 @@ impl Allowance {
             if portion == 0 {
                 return false;
             }
-            // Of several threads, one provides the next portion.
+            // If several threads race to refill the budget, only one of them succeeds.
             let _ = self.0.compare_exchange(0, portion, Relaxed, Relaxed);
         }
         true
@@ -50,10 +56,11 @@ impl Allowance {
 }
 
 impl Segment {
-    /// Copies a block to its shadow page. Returns `false` if there is no memory for the page.
+    /// Copies a block to its shadow page, to preserve it for a snapshot. Returns `false` if there
+    /// is no memory for that page.
     ///
-    /// `pwrite` allocates the page and copies in one step. On a full /dev/shm it returns an error,
-    /// where a store to a mapped page would be a SIGBUS.
+    /// `pwrite` allocates the page and copies in one step. It returns an error if `/dev/shm` is
+    /// full, whereas a store through the mapping would raise SIGBUS.
     pub(crate) fn write_shadow_page(&self, block: u64) -> bool {
         if !self.allowance.take() {
             return false;
@@ -70,7 +77,7 @@ impl Segment {
         }
     }
 
-    /// Frees the memory of the shadow area. The file keeps its size.
+    /// Frees all shadow pages by punching a hole in the file. The file's size doesn't change.
     pub(crate) fn punch_shadow(&self) -> Result<(), ShmError> {
         self.allowance.0.store(0, Relaxed);
         let regions = self.map.regions();
@@ -91,12 +98,14 @@ impl Segment {
         }
     }
 
-    /// Error for a cut that was given up, with the numbers from before its pages are freed.
+    /// Builds the error for a snapshot that ran out of memory. Call this before freeing the shadow
+    /// pages, so that the error reports the memory usage at the time of the failure.
     pub(crate) fn shadow_full(&self) -> ShmError {
         preflight::cut_full(self.shadow_bytes())
     }
 
-    /// Memory in shadow pages, in bytes.
+    /// Returns how many bytes are currently allocated to preserve overwritten blocks for a
+    /// snapshot.
     pub fn shadow_bytes(&self) -> u64 {
         let allocated = fs::metadata(self.path()).map_or(0, |file| {
             std::os::unix::fs::MetadataExt::blocks(&file) * 512
@@ -104,7 +113,8 @@ impl Segment {
         allocated.saturating_sub(self.map.regions().shadow_offset)
     }
 
-    /// Ignores poison: a panic leaves at most pages that the next `end_cut` frees.
+    /// Locks the state of the shadow area. We ignore mutex poisoning, because a panic at worst
+    /// leaves some pages allocated, which the next `end_cut` frees.
     pub(crate) fn lock_shadow(&self) -> MutexGuard<'_, Shadow> {
         self.shadow.lock().unwrap_or_else(PoisonError::into_inner)
     }

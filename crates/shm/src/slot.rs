@@ -1,19 +1,19 @@
-//! Redo slots: records of writes in progress, from which the next server repeats a write that a
-//! crash cut off.
+//! Redo slots: per-thread write-ahead records, from which the next server replays a write that a
+//! crash interrupted.
 //!
-//! A writer puts the new bytes and their place into its slot. Only then does it make the `seq` of
-//! the block odd, and name the slot in the block's entry. If the server is killed during the copy,
-//! recovery finds the odd block, makes the change again from the slot, and makes `seq` even.
-//! Recovery may be cut off and repeated as well, because `seq` changes last.
+//! A writer first logs the new bytes and their destination in its slot. Only then does it store the
+//! slot's index in the block's table entry and make the block's `seq` odd. If the server is killed
+//! during the copy, recovery finds the odd `seq`, replays the write from the slot, and makes `seq`
+//! even. Because that comes last, recovery can itself be interrupted and rerun.
 //!
-//! - **Old records.** Recovery ignores a block with an even `seq`. Its writer has finished, and
-//!   other writers may have changed the block since.
-//! - **Complete records.** A killed thread has executed its instructions up to some point and none
-//!   after it. So only the order of the instructions matters, as for a signal handler, and compiler
-//!   fences keep it. A record changes only after the block that it was used for before is even, and
-//!   a block becomes odd only after its record is complete.
-//! - **Lock order.** A thread locks one slot, before the semaphore of any block. It unlocks the
-//!   slot when the last block of its write, or of several writes, is even.
+//! - **Stale records.** Recovery ignores a block whose `seq` is even. The logged write has
+//!   completed, and other writers may have changed the block since.
+//! - **Complete records.** A killed thread has executed all its instructions up to some point, and
+//!   none after it. So, as with a signal handler, only program order matters, and compiler fences
+//!   are enough. We overwrite a record only after its previous block is even again, and we make a
+//!   block odd only after its record is complete.
+//! - **Lock order.** A thread locks one slot, before it locks any block. It unlocks the slot after
+//!   finishing the last block of its write, or of a series of writes.
 
 use crate::copy;
 use crate::export;
@@ -30,7 +30,8 @@ use crate::sync::atomic::Ordering::{Relaxed, Release, SeqCst};
 use crate::sync::atomic::{compiler_fence, fence};
 use crate::sync::thread_number;
 
-/// A redo slot that the calling thread has locked.
+/// A redo slot that the calling thread has locked. The thread logs each write here before applying
+/// it, so that recovery can replay it after a crash.
 pub(crate) struct RedoSlot<'a> {
     map: &'a Map,
     index: u32,
@@ -38,8 +39,8 @@ pub(crate) struct RedoSlot<'a> {
 }
 
 impl<'a> RedoSlot<'a> {
-    /// Locks the slot of the calling thread. Threads share a slot only if there are more threads
-    /// than slots.
+    /// Locks the calling thread's redo slot. This is uncontended unless there are more threads than
+    /// slots.
     #[inline]
     pub(crate) fn lock(map: &'a Map) -> RedoSlot<'a> {
         let index = thread_number() % map.regions().slot_count;
@@ -50,33 +51,35 @@ impl<'a> RedoSlot<'a> {
         }
     }
 
-    /// Value of a block's `writer` word while this slot is used for it.
+    /// Returns the value that identifies this slot in a block's `writer` field.
     #[inline]
     pub(crate) fn writer(&self) -> u32 {
         self.index + 1
     }
 
-    /// Address of the bytes of `part` in the slot's page. They have the same position as in their
-    /// block, because some processors copy slowly between addresses that differ by a few bytes
-    /// modulo a page.
+    /// Returns the address in the slot's page at which the new bytes for `part` belong. We use the
+    /// same offset as in the block, because some processors copy slowly between addresses whose
+    /// page offsets differ by just a few bytes.
     #[inline]
     pub(crate) fn page_at(&self, part: &BlockSpan) -> *mut u8 {
-        // The page changes only after the block that it was used for before is even.
+        // The caller is about to overwrite the page, which recovery needs until our previous write
+        // is complete. Keep the compiler from reordering the two.
         compiler_fence(SeqCst);
         assert!(part.within + part.len_bytes <= BLOCK_BYTES, "{part:?}");
-        // SAFETY: the page has `BLOCK_BYTES`, and the address lies in it by the assertion.
+        // SAFETY: the page is `BLOCK_BYTES` long, and the assertion shows that the address lies
+        // inside it.
         unsafe { self.map.slot_page(self.index).add(part.within) }
     }
 
-    /// Records that `part` will contain `bytes`.
+    /// Logs that `bytes` are about to be written to `part`.
     #[inline]
     pub(crate) fn record(&self, part: &BlockSpan, bytes: &[u8]) {
         self.place(part, bytes);
         self.record_placed(part);
     }
 
-    /// Records that `part` will contain `bytes`, and that the progress record with this number will
-    /// contain `word`.
+    /// Logs that `bytes` are about to be written to `part`, and that the progress record with index
+    /// `number` must be set to `word` in the same atomic step.
     #[inline]
     pub(crate) fn record_with_progress(
         &self,
@@ -95,40 +98,42 @@ impl<'a> RedoSlot<'a> {
     #[inline]
     fn place(&self, part: &BlockSpan, bytes: &[u8]) {
         assert_eq!(part.len_bytes, bytes.len(), "bytes of a part");
-        // SAFETY: the page has room for the part at this address. While the slot is locked, no
-        // other thread uses the page; the next server reads it only after this process has ended.
+        // SAFETY: the slot's page has room for the part at this address. No other thread uses the
+        // page while we hold the slot's lock, and the next server reads it only after this process
+        // has exited.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), self.page_at(part), bytes.len()) };
     }
 
-    /// Records that `part` will contain the bytes that are at [`RedoSlot::page_at`] already.
+    /// Logs a write to `part` whose new bytes the caller has already put at [`RedoSlot::page_at`].
     #[inline]
     pub(crate) fn record_placed(&self, part: &BlockSpan) {
         self.describe(part, SLOT_BYTES_OF_PAGE, 0);
     }
 
-    /// Records that every byte of `part` will be `byte`.
+    /// Logs that `part` is about to be filled with `byte`.
     #[inline]
     pub(crate) fn record_fill(&self, part: &BlockSpan, byte: u8) {
         self.describe(part, SLOT_FILL, byte);
     }
 
-    /// Records the contents and the register of a replicated block.
+    /// Logs the new contents and Paxos state (`register`) of a replicated block.
     pub(crate) fn record_block(
         &self,
         part: &BlockSpan,
         page: &[u8; BLOCK_BYTES],
         register: &[u8; REGISTER_BYTES],
     ) {
-        // SAFETY: as in `record`; both are one page long.
+        // SAFETY: `page` and the slot's page are both one block long, and no other thread uses the
+        // latter while we hold the slot's lock.
         unsafe { std::ptr::copy_nonoverlapping(page.as_ptr(), self.page_at(part), BLOCK_BYTES) };
         self.record_placed_block(part, register);
     }
 
-    /// Records a replicated block whose contents are at [`RedoSlot::page_at`] already, and its
-    /// register.
+    /// Logs the new Paxos state (`register`) of a replicated block, whose new contents the caller
+    /// has already put at [`RedoSlot::page_at`].
     pub(crate) fn record_placed_block(&self, part: &BlockSpan, register: &[u8; REGISTER_BYTES]) {
-        // SAFETY: the slot has `REGISTER_BYTES` beside its page, and no other thread uses them
-        // while the slot is locked.
+        // SAFETY: the slot has `REGISTER_BYTES` of space for a register, and no other thread uses
+        // that space while we hold the slot's lock.
         unsafe {
             std::ptr::copy_nonoverlapping(
                 register.as_ptr(),
@@ -153,26 +158,29 @@ impl<'a> RedoSlot<'a> {
     }
 }
 
-/// Result of recovery for one block.
+/// What crash recovery did with one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RedoOutcome {
-    /// No write was in progress. Programs may store to the block, if it is exported.
+    /// The server wasn't writing to the block, so there was nothing to do. This includes blocks
+    /// that programs are writing through their own mappings.
     Whole,
-    /// The write in progress was repeated from its redo slot.
+    /// An interrupted write was replayed from its redo slot.
     Repaired,
-    /// The redo slot has no record of the write, and the block is marked as torn.
+    /// A write was interrupted, but its redo record is missing or damaged. The block is now
+    /// poisoned.
     Torn,
 }
 
-/// Repeats the write that a crash cut off, if there was one, as a change of `epoch`. No server
-/// thread may run; processes that map the segment read-only may.
+/// Replays the block's interrupted write, if there is one, and dates the change to the snapshot
+/// epoch `epoch`. No other server thread may be running, but read-only processes may be reading
+/// concurrently.
 pub(crate) fn redo(map: &Map, block: u64, epoch: u64) -> RedoOutcome {
     let entry = map.entry(block);
     let seq = entry.seq.load(Relaxed);
     if seq.is_multiple_of(2) || export::is_exported(entry) {
         return RedoOutcome::Whole;
     }
-    // As for any change: a reader that sees a byte written below also sees that `seq` is odd.
+    // As for any write, a reader that sees a byte that we store below must also see the odd `seq`.
     fence(Release);
     let outcome = match CheckedRecord::of(map, block) {
         Some(record) => {
@@ -188,7 +196,8 @@ pub(crate) fn redo(map: &Map, block: u64, epoch: u64) -> RedoOutcome {
             RedoOutcome::Torn
         }
     };
-    // Last, so that the next server finds the block odd if this one is killed before.
+    // Make `seq` even last, so that if we are killed earlier, the next server recovers the block
+    // again.
     entry.seq.store(seq.wrapping_add(1), Release);
     outcome
 }
@@ -203,7 +212,8 @@ pub(crate) fn redo_all(map: &Map) {
     }
 }
 
-/// Record of a redo slot, checked because the segment may be damaged.
+/// A redo record whose fields have been bounds-checked. We can't trust the raw record, because the
+/// segment may be damaged.
 struct CheckedRecord {
     part: BlockSpan,
     from: RedoSource,
@@ -217,13 +227,14 @@ enum RedoSource {
 }
 
 impl CheckedRecord {
-    /// Record of the write that left `block` odd.
+    /// Finds the redo record of the write that was interrupted in `block`, if it is intact.
     fn of(map: &Map, block: u64) -> Option<CheckedRecord> {
         let slot = map.entry(block).writer.load(Relaxed).checked_sub(1)?;
         CheckedRecord::in_slot(map, slot).filter(|record| record.part.block == block)
     }
 
-    /// Record of a slot, if it describes a possible change of this segment.
+    /// Reads the record in a redo slot. Returns `None` unless it describes a valid write to this
+    /// segment.
     fn in_slot(map: &Map, slot: u32) -> Option<CheckedRecord> {
         if slot >= map.regions().slot_count {
             return None;
@@ -275,8 +286,8 @@ impl CheckedRecord {
         let mut page = [0; BLOCK_BYTES];
         let bytes = &mut page[..len_bytes];
         match self.from {
-            // SAFETY: `in_slot` has checked that the part lies inside a page, and the slot's page
-            // is one.
+            // SAFETY: `in_slot` has checked that the range lies within one block, and the slot's
+            // page is one block long.
             RedoSource::Page { slot } | RedoSource::PageWithProgress { slot, .. } => unsafe {
                 copy::from_shared(
                     map.slot_page(slot).add(within),
@@ -287,7 +298,8 @@ impl CheckedRecord {
             RedoSource::Byte(byte) => bytes.fill(byte),
             RedoSource::Register { slot } => {
                 let mut register = [0; REGISTER_BYTES];
-                // SAFETY: the slot's page and register have these sizes.
+                // SAFETY: the slot's page and register have the sizes that we copy, and `in_slot`
+                // has checked that `bytes` is a whole block.
                 unsafe {
                     copy::from_shared(map.slot_page(slot), bytes.as_mut_ptr(), BLOCK_BYTES);
                     copy::from_shared(
@@ -299,8 +311,8 @@ impl CheckedRecord {
                 register::store(map, block, &register);
             }
         }
-        // SAFETY: the part lies inside its block, which is mapped and writable; `bytes` has its
-        // length.
+        // SAFETY: the range lies inside its block, which is mapped writably, and `bytes` is exactly
+        // that long.
         unsafe { copy::to_shared(bytes.as_ptr(), map.block(block).add(within), len_bytes) };
         if let RedoSource::PageWithProgress { number, word, .. } = self.from {
             mutant!(NoProgress, return);

@@ -1,14 +1,13 @@
-//! Checked addresses: a span of bytes, and aligned words.
+//! Bounds-checked addresses in a segment: byte ranges (spans) and aligned words.
 //!
-//! An offset or a length from outside may be wrong. Only the constructors of [`crate::Segment`] and
-//! [`crate::SegmentReader`] turn them into one of these types, which prove that the range is inside
-//! the segment. Operations still assert that the range belongs to a segment of their size.
+//! Offsets and lengths from outside can't be trusted. Only methods of [`crate::Segment`] and
+//! [`crate::SegmentReader`] can turn them into these types, so having such a value proves that the
+//! range lies inside a segment. Operations still assert their bounds, in case the value was created
+//! for a different, larger segment.
 
 use crate::layout::BLOCK_BYTES;
 
-/// A range of bytes in a segment.
-///
-/// * `offset + len_bytes <= k`, without overflow; `len_bytes` may be 0.
+/// A possibly empty byte range that has been checked to lie inside a segment's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     offset: u64,
@@ -23,12 +22,12 @@ impl Span {
         (end <= k_bytes).then_some(Span { offset, len_bytes })
     }
 
-    /// First byte, counted from the start of the segment's data.
+    /// Returns the offset of the span's first byte within the segment's data.
     pub fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// Number of bytes.
+    /// Returns the length of the span in bytes.
     pub fn len_bytes(&self) -> usize {
         self.len_bytes
     }
@@ -38,12 +37,12 @@ impl Span {
         self.len_bytes == 0
     }
 
-    /// First byte after the span.
+    /// Returns the offset just past the span's last byte.
     pub fn end(&self) -> u64 {
         self.offset + self.len_bytes as u64
     }
 
-    /// The parts of the span, one for each block, in ascending order.
+    /// Splits the span at block boundaries, in ascending order.
     #[inline]
     pub(crate) fn block_spans(self) -> BlockSpans {
         BlockSpans {
@@ -53,8 +52,8 @@ impl Span {
         }
     }
 
-    /// The `len_bytes` that follow the first `skip_bytes` of the span. Panics if they are not
-    /// inside.
+    /// Returns the subrange of `len_bytes` that starts `skip_bytes` into the span. Panics if it
+    /// doesn't fit.
     pub(crate) fn part(self, skip_bytes: usize, len_bytes: usize) -> Span {
         assert!(
             skip_bytes
@@ -70,27 +69,26 @@ impl Span {
     }
 }
 
-/// The part of a span that is in one block.
-///
-/// * `within + len_bytes <= BLOCK_BYTES` and `len_bytes > 0`.
+/// The part of a [`Span`] that lies within a single block. It is never empty, and
+/// `within + len_bytes <= BLOCK_BYTES`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockSpan {
     pub(crate) block: u64,
-    /// First byte, counted from the start of the block.
+    /// The offset of the part's first byte within the block.
     pub(crate) within: usize,
     pub(crate) len_bytes: usize,
-    /// Bytes of the span before this part.
+    /// The offset of this part within the whole span.
     pub(crate) skip_bytes: usize,
 }
 
 impl BlockSpan {
-    /// Whether the part is the whole block.
+    /// Whether this part covers its entire block.
     pub(crate) fn is_whole(&self) -> bool {
         self.len_bytes == BLOCK_BYTES
     }
 }
 
-/// Iterator over the parts of a span.
+/// An iterator that splits a span at block boundaries.
 pub(crate) struct BlockSpans {
     offset: u64,
     done_bytes: usize,
@@ -142,7 +140,7 @@ impl DoubleEndedIterator for BlockSpans {
     }
 }
 
-/// Eight bytes at a multiple of 8, inside the segment: a target of atomics.
+/// The address of an aligned 8-byte word inside a segment, for atomic operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Word8 {
     span: Span,
@@ -154,13 +152,14 @@ impl Word8 {
         offset.is_multiple_of(8).then_some(Word8 { span })
     }
 
-    /// The bytes of the word.
+    /// Returns the byte range that the word occupies.
     pub fn span(&self) -> Span {
         self.span
     }
 }
 
-/// Sixteen bytes at a multiple of 16, which are never in two blocks.
+/// The address of an aligned 16-byte word inside a segment. The alignment ensures that it never
+/// crosses a block boundary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Word16 {
     span: Span,
@@ -172,7 +171,7 @@ impl Word16 {
         offset.is_multiple_of(16).then_some(Word16 { span })
     }
 
-    /// The bytes of the word.
+    /// Returns the byte range that the word occupies.
     pub fn span(&self) -> Span {
         self.span
     }

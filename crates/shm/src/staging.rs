@@ -1,13 +1,14 @@
-//! Staging buffers: shared memory through which a client on the same machine sends large writes.
+//! Staging buffers: shared memory through which a client on the same machine passes large writes to
+//! the server.
 //!
-//! The client copies its data into the buffer, and the server copies them from there to its blocks.
-//! A socket would need two more copies. The buffer is an open file without a name, which the server
-//! sends over the Unix socket. Its memory is free when the server unmaps it, even if the client
-//! keeps the file.
+//! The client copies its data into the buffer, and the server copies it from there into the
+//! segment. Going through a socket would take two more copies. The buffer is a memfd that the
+//! server sends to the client over their Unix socket. The server frees the memory when it drops the
+//! buffer, even if the client keeps the file open.
 //!
-//! The file is sealed: neither process can shorten it, which would cause a SIGBUS in the other one.
-//! The client may change the buffer at any time. So the server copies each block's part into a redo
-//! slot first, and then uses only that copy.
+//! The file is sealed, so neither process can truncate it and cause a SIGBUS in the other. The
+//! client can still change the contents at any time. So the server first copies the data for each
+//! block into its redo slot, and then uses only that copy.
 
 use std::fs::File;
 use std::io;
@@ -27,27 +28,29 @@ use crate::segment::Segment;
 use crate::slot::RedoSlot;
 use crate::span::Span;
 
-/// Seals that fix the size for ever.
+/// The memfd seals that permanently fix the file's size.
 const SEALS: SealFlags = SealFlags::SHRINK
     .union(SealFlags::GROW)
     .union(SealFlags::SEAL);
 
-/// Mapping of a staging buffer in one of the two processes.
+/// A mapping of a staging buffer, the shared memory through which a local client passes large
+/// writes to the server.
 ///
-/// * The process that has created the buffer frees its memory at the end.
-/// * `base` is mapped for `len_bytes`, readable and writable, until drop. The file is at least as
-///   long, for ever.
-/// * The other process may write to the buffer at any time, so no Rust reference covers its bytes.
+/// * The process that created the buffer frees its memory on drop.
+/// * `base` is mapped readably and writably for `len_bytes` until drop. The file can never become
+///   shorter than that.
+/// * The other process can write to the buffer at any time, so no Rust reference may cover its
+///   bytes.
 pub struct Staging {
     base: NonNull<u8>,
     len_bytes: usize,
     is_creator: bool,
 }
 
-// SAFETY: the mapping belongs to the process, not to a thread. Its bytes are only copied, with
-// copies that may race.
+// SAFETY: the mapping belongs to the process rather than to a thread, and we access its bytes only
+// with copies that tolerate races.
 unsafe impl Send for Staging {}
-// SAFETY: as for Send.
+// SAFETY: the argument for `Send` above also covers concurrent access.
 unsafe impl Sync for Staging {}
 
 impl std::fmt::Debug for Staging {
@@ -59,10 +62,11 @@ impl std::fmt::Debug for Staging {
 }
 
 impl Staging {
-    /// Creates and allocates a buffer. Returns its mapping, and the file for the other process.
+    /// Creates a buffer and allocates its memory. Returns our mapping of it, and the file to send
+    /// to the other process.
     ///
     /// # Errors
-    /// Those of the system calls, for example if there is not enough memory.
+    /// Fails if a system call fails, for example for lack of memory.
     pub fn create(len_bytes: usize) -> io::Result<(Staging, OwnedFd)> {
         let file = memfd_create(
             "mcomp-staging",
@@ -75,10 +79,10 @@ impl Staging {
         Ok((Staging::map(&file, len_bytes, true)?, file.into()))
     }
 
-    /// Maps a buffer of another process.
+    /// Maps a buffer that another process has created.
     ///
     /// # Errors
-    /// If the buffer is longer than `max_bytes`, is not sealed, or cannot be mapped.
+    /// Fails if the buffer is longer than `max_bytes`, isn't sealed, or can't be mapped.
     pub fn open(file: OwnedFd, max_bytes: usize) -> io::Result<Staging> {
         if !fcntl_get_seals(&file)?.contains(SEALS) {
             return Err(io::Error::new(
@@ -99,7 +103,7 @@ impl Staging {
     fn map(file: &File, len_bytes: usize, is_creator: bool) -> io::Result<Staging> {
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         let flags = MapFlags::SHARED | MapFlags::POPULATE;
-        // SAFETY: a new mapping at an address that the kernel chooses overlaps nothing.
+        // SAFETY: the kernel chooses the address, so the new mapping overlaps no existing memory.
         let base =
             unsafe { mm::mmap(std::ptr::null_mut(), len_bytes, protection, flags, file, 0)? };
         Ok(Staging {
@@ -109,27 +113,29 @@ impl Staging {
         })
     }
 
-    /// Length of the buffer.
+    /// Returns the length of the buffer in bytes.
     pub fn len_bytes(&self) -> usize {
         self.len_bytes
     }
 
-    /// Copies `bytes` to position `at` of the buffer.
+    /// Copies `bytes` into the buffer at offset `at`.
     ///
     /// # Panics
-    /// If they do not fit.
+    /// If the bytes don't fit.
     pub fn put(&self, at: usize, bytes: &[u8]) {
         let to = self
             .address(at, bytes.len())
             .expect("bytes inside the staging buffer");
-        // SAFETY: the target is mapped and writable for these bytes, and `bytes` is borrowed.
+        // SAFETY: `address` has checked that the target lies inside our writable mapping, and
+        // `bytes` is a borrowed slice.
         unsafe { copy::to_shared(bytes.as_ptr(), to, bytes.len()) };
     }
 
-    /// Address of position `at`, or `None` if `len_bytes` from there are not inside the buffer.
+    /// Returns a pointer to offset `at`, or `None` if the `len_bytes` from there don't lie inside
+    /// the buffer.
     fn address(&self, at: usize, len_bytes: usize) -> Option<*mut u8> {
         let end = at.checked_add(len_bytes)?;
-        // SAFETY: the address is inside the mapping, or at its end.
+        // SAFETY: the address is inside the mapping, or just past its end.
         (end <= self.len_bytes).then(|| unsafe { self.base.as_ptr().add(at) })
     }
 }
@@ -137,7 +143,8 @@ impl Staging {
 impl Drop for Staging {
     fn drop(&mut self) {
         if self.is_creator {
-            // SAFETY: the range is mapped, and no Rust reference covers it. Its bytes become zero.
+            // SAFETY: this zeroes the buffer, which is fine because it is our own mapping and no
+            // Rust reference covers it.
             let freed = unsafe {
                 mm::madvise(
                     self.base.as_ptr().cast(),
@@ -150,18 +157,18 @@ impl Drop for Staging {
                 "a shared mapping of memory has removable pages"
             );
         }
-        // SAFETY: this process has made the mapping, and no address of it is left.
+        // SAFETY: we created this mapping, and no pointer into it outlives `self`.
         let unmapped = unsafe { mm::munmap(self.base.as_ptr().cast(), self.len_bytes) };
         debug_assert!(unmapped.is_ok(), "munmap of our own mapping");
     }
 }
 
 impl Segment {
-    /// Writes the bytes of `staging` from position `at` on to the span. Returns `false`, without
-    /// effect, if the buffer is too short.
+    /// Writes to the span, taking the bytes from offset `at` of the client's staging buffer. Does
+    /// nothing and returns `false` if the buffer is too short.
     ///
     /// # Errors
-    /// [`BlockError`] as for [`Segment::write`].
+    /// The same as for [`Segment::write`].
     pub fn write_staged(
         &self,
         span: Span,
@@ -175,11 +182,11 @@ impl Segment {
         let slot = RedoSlot::lock(&self.map);
         for part in span.block_spans() {
             let bytes = slot.page_at(&part);
-            // SAFETY: `from` has the span's length, and the slot's page has room for the part. No
-            // other thread uses the page while the slot is locked.
+            // SAFETY: `from` is readable for the span's length, and the redo slot's page has room
+            // for the part. No other thread uses that page while we hold the slot's lock.
             unsafe { copy::from_shared(from.add(part.skip_bytes), bytes, part.len_bytes) };
             slot.record_placed(&part);
-            // SAFETY: the copy has written these bytes, and the slot is still locked.
+            // SAFETY: the copy above initialised `bytes`, and we still hold the redo slot's lock.
             unsafe { self.write_part(&slot, part, bytes)? };
         }
         Ok(true)

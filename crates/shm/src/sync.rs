@@ -1,8 +1,9 @@
-//! Atomics, the futex and thread ids, as the protocol of blocks and cuts uses them.
+//! The synchronisation primitives that the core of this crate uses: atomics, futexes and thread
+//! IDs.
 //!
-//! The files of the protocol (`accumulate`, `block`, `change`, `client_read`, `cut`, `cut_read`,
-//! `gate`, `recovery`, `semaphore`, `slot`) use the machine only through this module.
-//! `tests/schedules` compiles these files a second time, with a model of the machine in place of
+//! The core modules (`accumulate`, `block`, `change`, `client_read`, `cut`, `cut_read`, `export`,
+//! `gate`, `recovery`, `semaphore` and `slot`) get these primitives only from here. That lets
+//! `tests/schedules` compile them a second time against a simulated memory model, which replaces
 //! this module.
 
 pub(crate) use std::hint::spin_loop;
@@ -14,33 +15,36 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed, Ordering::SeqCs
 
 use rustix::thread::futex::{self, Flags};
 
-/// Tries of a reader without a lock. A running writer causes far fewer; a suspended one was
-/// measured to cause 450,000.
+/// How often a reader retries without a lock before it falls back to a slower path. A running
+/// writer causes far fewer retries than this, whereas a descheduled writer was measured to cause
+/// 450,000.
 pub(crate) const READ_TRIES: u32 = 300;
 
-/// Tries of a reader of a cut that only spin. Later tries yield the core first.
+/// How often a snapshot reader spins on a block that is being written, before it starts yielding
+/// its core between attempts.
 pub(crate) const CUT_SPINS: u32 = 64;
 
-/// Bits of a semaphore for the owner's thread id, as FUTEX_TID_MASK of the kernel.
+/// The bits of a lock word that hold the owner's thread ID. This matches the kernel's
+/// FUTEX_TID_MASK.
 pub(crate) const THREAD_ID: u32 = 0x3fff_ffff;
 
-/// Sleeps while `word` is `seen`. It may return early, so the caller must look again.
+/// Sleeps if `word` still equals `seen`. Wakeups can be spurious, so the caller must recheck.
 ///
-/// The flags leave out PRIVATE, because the word is in shared memory.
+/// We don't pass the PRIVATE flag, because the word is in shared memory.
 pub(crate) fn futex_wait(word: &AtomicU32, seen: u32) {
-    // Every result means the same: look again.
+    // Whatever the result, the caller rechecks the word.
     let _ = futex::wait(word, Flags::empty(), seen, None);
 }
 
 /// Wakes one thread that sleeps on `word`.
 #[cold]
 pub(crate) fn futex_wake_one(word: &AtomicU32) {
-    // It fails only for an unmapped address.
+    // This can only fail for an unmapped address.
     let _ = futex::wake(word, Flags::empty(), 1);
 }
 
-/// Sleeps while `word` is `seen`. Every change must be followed by [`wake_all`], and must differ in
-/// the low half.
+/// Sleeps for as long as `word` equals `seen`. Whoever changes the word must then call
+/// [`wake_all`]. The new value must differ in its low 32 bits, because a futex compares only those.
 #[cold]
 pub(crate) fn wait_while(word: &AtomicU64, seen: u64) {
     while word.load(SeqCst) == seen {
@@ -48,20 +52,20 @@ pub(crate) fn wait_while(word: &AtomicU64, seen: u64) {
     }
 }
 
-/// Wakes all threads in [`wait_while`].
+/// Wakes all threads that are sleeping on `word` in [`wait_while`].
 pub(crate) fn wake_all(word: &AtomicU64) {
     let _ = futex::wake(low_half(word), Flags::empty(), i32::MAX as u32);
 }
 
-/// The futex of a word.
+/// Returns the low 32 bits of `word`, for use as a futex.
 fn low_half(word: &AtomicU64) -> &AtomicU32 {
-    // SAFETY: the low half of a little-endian word has the same address, and is aligned. Only the
-    // kernel reads it.
+    // SAFETY: on a little-endian machine, the low half has the same address as the word, and is
+    // aligned. Only the kernel reads it through this reference.
     unsafe { AtomicU32::from_ptr(word.as_ptr().cast()) }
 }
 
-/// Kernel id of the calling thread. It is cached, because the system call costs more than a
-/// semaphore.
+/// Returns the kernel's ID for the calling thread. We cache it, because the system call costs more
+/// than taking a lock.
 #[inline]
 pub(crate) fn thread_id() -> u32 {
     thread_local!(static ID: Cell<u32> = const { Cell::new(0) });
@@ -74,7 +78,8 @@ pub(crate) fn thread_id() -> u32 {
     })
 }
 
-/// Number of the calling thread: 0 for the first thread that calls this, then 1, 2, 3 …
+/// Returns a small sequential index for the calling thread: 0 for the first thread that calls this,
+/// 1 for the second, and so on.
 #[inline]
 pub(crate) fn thread_number() -> u32 {
     static NEXT: AtomicU32 = AtomicU32::new(0);

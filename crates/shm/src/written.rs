@@ -1,30 +1,31 @@
-//! Written blocks: those whose bytes a program may miss if the segment is dropped.
+//! Tells whether a block holds data that a program could miss if the segment were discarded. We
+//! check this before removing a server from the cluster.
 //!
-//! A free leaves the bytes of an allocation in place, and gives its blocks the flag *freed*. The
-//! next change of a block clears the flag (`change`), and so does a pager's right to store
-//! (`holders`). So the flag tells the remains of an allocation from bytes that were written by
-//! plain addresses. A missing flag only makes a block count as written.
+//! Freeing an allocation leaves its bytes in place, but sets the *freed* flag on its blocks. The
+//! flag is cleared by the block's next write (module `change`), or when a remote pager gets write
+//! access (module `holders`). It thus distinguishes leftovers of an allocation from data that a
+//! program wrote to a raw address. A missing flag is harmless: the block merely counts as written.
 //!
-//! The flag *allocated* lets a server find the frees that it has not seen one by one.
+//! The *allocated* flag lets a server discover frees whose individual log entries it never saw.
 
 use crate::layout::{BLOCK_BYTES, FLAG_ALLOCATED, FLAG_EXCLUSIVE, FLAG_FREED};
 use crate::segment::Segment;
 use crate::sync::atomic::Ordering::Relaxed;
 
-/// Origin of the bytes of a block without replicas.
+/// How an unreplicated block came by its contents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BlockUse {
-    /// Plain addresses, or an unknown one.
+    /// The block was written through raw addresses outside any allocation, or we don't know.
     #[default]
     Plain,
-    /// An allocation.
+    /// The block belongs to a live allocation.
     Allocated,
-    /// An allocation that was freed.
+    /// The block holds only leftovers of a freed allocation.
     Freed,
 }
 
 impl Segment {
-    /// Origin of the bytes of a block.
+    /// Returns whether the block belongs to a live allocation, a freed allocation, or neither.
     pub fn block_use(&self, block: u64) -> BlockUse {
         match self.map.entry(block).flags.load(Relaxed) & (FLAG_ALLOCATED | FLAG_FREED) {
             FLAG_ALLOCATED => BlockUse::Allocated,
@@ -33,7 +34,7 @@ impl Segment {
         }
     }
 
-    /// Sets the origin of the bytes of a block.
+    /// Records whether the block belongs to a live allocation, a freed allocation, or neither.
     pub fn set_block_use(&self, block: u64, block_use: BlockUse) {
         let flag = match block_use {
             BlockUse::Plain => 0,
@@ -44,7 +45,7 @@ impl Segment {
             let new = (flags & !(FLAG_ALLOCATED | FLAG_FREED)) | flag;
             (new != flags).then_some(new)
         };
-        // An error means that the block has this flag already.
+        // An error just means that the flags already have the desired value.
         let _ = self
             .map
             .entry(block)
@@ -52,7 +53,8 @@ impl Segment {
             .fetch_update(Relaxed, Relaxed, changed);
     }
 
-    /// Whether a block may have other bytes than zeros and those of a freed allocation.
+    /// Whether the block might hold data that matters, meaning anything other than zeros or
+    /// leftovers of a freed allocation.
     pub fn is_written(&self, block: u64) -> bool {
         let entry = self.map.entry(block);
         let flags = entry.flags.load(Relaxed);

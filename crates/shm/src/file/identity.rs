@@ -1,4 +1,4 @@
-//! Boot id, time and user id, read from the system.
+//! Queries the operating system for the boot ID, the time and the user ID.
 
 use std::fs;
 use std::path::Path;
@@ -8,8 +8,8 @@ use crate::error::ShmError;
 
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
-/// Random id of the current boot. Shared memory does not survive a boot, so a segment with another
-/// boot id is invalid.
+/// Returns the kernel's random ID for the current boot. Shared memory doesn't survive a reboot, so
+/// a segment with a different boot ID is invalid.
 pub(crate) fn boot_id() -> Result<[u8; 16], ShmError> {
     let unreadable = |source| ShmError::Io {
         action: "read",
@@ -22,7 +22,7 @@ pub(crate) fn boot_id() -> Result<[u8; 16], ShmError> {
     Ok(id.into_bytes())
 }
 
-/// Milliseconds since 1970, 0 if the clock is before that.
+/// Returns the milliseconds since 1970, or 0 if the clock is set to an earlier time.
 pub(crate) fn unix_ms() -> u64 {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -30,7 +30,7 @@ pub(crate) fn unix_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Effective user id, which owns the segments of this process.
+/// Returns the effective user ID of this process, which must own the segments that it opens.
 pub(crate) fn user_id() -> u32 {
     rustix::process::geteuid().as_raw()
 }

@@ -1,8 +1,8 @@
-//! A private copy of the header, which is checked before the file is mapped.
+//! Validates a segment's header before the file is mapped.
 //!
-//! The header is read with `pread`, so a file that is too short is an error instead of a SIGBUS.
-//! Each field is compared with the expected value before it is used. The header has no checksum,
-//! because most fields change while the segment is in use.
+//! We read the header into a private copy with `pread`, so a truncated file causes an error rather
+//! than a SIGBUS. The header has no checksum, because most of its fields change while the segment
+//! is in use. Instead, we compare each field with its expected value before relying on it.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -25,7 +25,8 @@ pub(crate) struct HeaderCopy {
 }
 
 impl HeaderCopy {
-    /// Reads the header. Missing bytes of a short file are zero, so that the header is unfinished.
+    /// Reads the header. If the file is too short, the missing bytes read as zeros, so an empty
+    /// file looks like a segment that is still being created.
     pub(crate) fn read(file: &File) -> io::Result<HeaderCopy> {
         let mut bytes = [0; HEADER_BYTES];
         let mut have = 0;
@@ -40,7 +41,7 @@ impl HeaderCopy {
         Ok(HeaderCopy { bytes })
     }
 
-    /// Reads the header of a segment's file. An error contains the path.
+    /// Like [`HeaderCopy::read`], but adds the file's path to any error.
     pub(crate) fn of(file: &SegmentFile) -> Result<HeaderCopy, ShmError> {
         HeaderCopy::read(&file.file).map_err(|source| ShmError::Io {
             action: "read",
@@ -53,15 +54,16 @@ impl HeaderCopy {
         &self.bytes
     }
 
-    /// This header with the id of the current boot.
+    /// Replaces the boot ID with the current one, so that a header that was saved to disk is valid
+    /// after a reboot.
     pub(crate) fn in_this_boot(mut self) -> Result<HeaderCopy, ShmError> {
         let boot_id = identity::boot_id()?;
         self.bytes[offset_of!(SegmentHeader, boot_id)..][..boot_id.len()].copy_from_slice(&boot_id);
         Ok(self)
     }
 
-    /// Completes a copy of the segment: sets the size of `target`, and writes this header. The
-    /// magic comes last.
+    /// Completes a copy of the segment by setting the size of `target` and writing this header to
+    /// it. The magic number is written last, because it marks the file as complete.
     pub(crate) fn finish(&self, target: &SegmentFile, regions: &Regions) -> Result<(), ShmError> {
         let failure = |source| ShmError::Io {
             action: "write",
@@ -77,7 +79,8 @@ impl HeaderCopy {
         target.file.write_all_at(magic, 0).map_err(failure)
     }
 
-    /// Whether the segment is being created, or its creation was interrupted.
+    /// Whether the magic number is missing, because the segment is still being created or its
+    /// creation was interrupted.
     pub(crate) fn is_unfinished(&self) -> bool {
         self.u64_at(offset_of!(SegmentHeader, magic)) == 0
     }
@@ -86,7 +89,7 @@ impl HeaderCopy {
         SegmentState::from_word(self.u32_at(offset_of!(SegmentHeader, state)))
     }
 
-    /// Process id of the server, 0 after a clean stop.
+    /// The server's process ID, or 0 after a clean shutdown.
     pub(crate) fn pid(&self) -> u32 {
         self.u32_at(offset_of!(SegmentHeader, pid))
     }
@@ -95,7 +98,7 @@ impl HeaderCopy {
         self.u32_at(offset_of!(SegmentHeader, id))
     }
 
-    /// Number of servers of the cluster.
+    /// The number of servers in the cluster.
     pub(crate) fn n(&self) -> u32 {
         self.u32_at(offset_of!(SegmentHeader, n))
     }
@@ -104,8 +107,8 @@ impl HeaderCopy {
         self.u64_at(offset_of!(SegmentHeader, k_bytes))
     }
 
-    /// Checks the header for a server of this specification, and returns the regions. The number of
-    /// servers may differ, because the cluster may have grown.
+    /// Checks that the header matches `spec`, and returns the layout of the file. The number of
+    /// servers is allowed to differ, because the cluster may have grown.
     pub(crate) fn verify_for(
         &self,
         spec: &SegmentSpec,
@@ -114,8 +117,8 @@ impl HeaderCopy {
         self.verify_spec(spec, &file.path, file.file_bytes()?)
     }
 
-    /// Like [`HeaderCopy::verify_for`], for saved memory. Its file has another size than the
-    /// segment.
+    /// Like [`HeaderCopy::verify_for`], but for memory that was saved to disk. That file's size
+    /// differs from the segment's, so we don't check it here.
     pub(crate) fn verify_saved(
         &self,
         spec: &SegmentSpec,
@@ -150,7 +153,8 @@ impl HeaderCopy {
         Ok(regions)
     }
 
-    /// Checks all fields that do not depend on the configuration, and returns the regions.
+    /// Checks everything except the configured size and replication, and returns the layout of the
+    /// file.
     pub(crate) fn verify(
         &self,
         path: &Path,
@@ -173,7 +177,8 @@ impl HeaderCopy {
         self.verify_regions(path, file_bytes)
     }
 
-    /// Checks magic and layout version, which have the same place in every version.
+    /// Checks the magic number and the layout version, which are at the same offsets in every
+    /// version.
     pub(crate) fn verify_layout(&self, path: &Path) -> Result<(), ShmError> {
         same(
             path,
@@ -191,8 +196,8 @@ impl HeaderCopy {
         }
     }
 
-    /// Computes the regions from k and the slots, and compares them with the header and the file
-    /// size.
+    /// Recomputes the file's layout from the data size and the redo slot parameters, and checks it
+    /// against both the offsets in the header and the actual file size.
     fn verify_regions(&self, path: &Path, file_bytes: u64) -> Result<Regions, ShmError> {
         let base = offset_of!(SegmentHeader, region_table);
         let slot_count = self.u32_at(base + offset_of!(RegionTable, slot_count));
@@ -274,7 +279,7 @@ impl HeaderCopy {
     }
 }
 
-/// Rejects a field with another value than the expected one.
+/// Fails unless the header field called `what` has the expected value.
 fn same<T: PartialEq + Display>(
     path: &Path,
     what: &'static str,

@@ -1,13 +1,14 @@
-//! The file of a segment: its name, its owner and its lock.
+//! Opens a segment's file, checks who owns it, and locks it.
 //!
-//! A segment is the POSIX shared memory object `/mcomp.<cluster>.<id>`, on Linux a file in
-//! /dev/shm.
+//! A segment is the POSIX shared memory object `/mcomp.<cluster>.<id>`, which on Linux is a file in
+//! `/dev/shm`.
 //!
-//! An exclusive flock(2) ensures that a segment has one server. Such a lock belongs to the open
-//! file description:
-//! - A second open fails even in the same process.
-//! - Closing another descriptor of the file keeps the lock, unlike a POSIX record lock.
-//! - The lock ends with its last holder, also after a kill, so there are no stale locks.
+//! An exclusive flock(2) ensures that only one server uses a segment. Such a lock belongs to the
+//! open file description, which has three advantages:
+//! - A second attempt to open and lock the file fails even within the same process.
+//! - Closing another descriptor for the file doesn't release the lock, as it would with a POSIX
+//!   record lock.
+//! - The kernel releases the lock when its last holder exits or is killed, so it never goes stale.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -20,29 +21,28 @@ use rustix::io::Errno;
 use crate::error::ShmError;
 use crate::file::identity;
 
-/// Folder of POSIX shared memory objects on Linux.
+/// The folder in which Linux keeps POSIX shared memory objects.
 pub(crate) const FOLDER: &str = "/dev/shm";
 
-/// Maximum wait for the file lock. A server that was just killed holds it until the kernel has
-/// freed its memory, and `list` and `probe` hold it for an instant.
+/// How long we wait for the lock on a segment's file. A server that was just killed holds the lock
+/// until the kernel has freed its memory, and `list` and `probe` also take it briefly.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(250);
-/// Interval between two tries to lock the file. flock(2) has no timeout.
+/// The delay between attempts to lock the file. We have to poll because flock(2) has no timeout.
 pub(crate) const LOCK_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// An open segment file of this user.
-///
-/// * It is a regular file of the effective user, and other users have no access to it.
+/// An open segment file. We have checked that it is a regular file, that the effective user owns
+/// it, and that no other user has access to it.
 pub(crate) struct SegmentFile {
     pub(crate) file: File,
     pub(crate) path: PathBuf,
 }
 
-/// Identity of a file on this machine.
+/// Uniquely identifies a file on this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileId {
-    /// Its file system.
+    /// The device number of the file system.
     pub device: u64,
-    /// Its number there.
+    /// The inode number within that file system.
     pub inode: u64,
 }
 
@@ -55,24 +55,24 @@ impl FileId {
     }
 }
 
-/// Mode of opening a segment's file.
+/// How to open a segment's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OpenMode {
-    /// An existing file, to read.
+    /// Open an existing file for reading.
     ReadOnly,
-    /// An existing file, to serve or remove.
+    /// Open an existing file in order to serve or remove it.
     ReadWrite,
-    /// A new file; fails if it exists.
+    /// Create a new file, and fail if it already exists.
     New,
 }
 
-/// Path of a segment's file.
+/// Returns the path of the segment file for server `id`.
 pub(crate) fn path(cluster: &str, id: u32) -> PathBuf {
     Path::new(FOLDER).join(format!("mcomp.{cluster}.{id}"))
 }
 
-/// Server id in a file name of this cluster, `None` for any other name. Each id has one name,
-/// without leading zeros or sign.
+/// Extracts the server ID from the name of one of this cluster's segment files. Returns `None` for
+/// any other name. Leading zeros and signs are rejected, so that each ID has exactly one name.
 pub(crate) fn parse_id(name: &str, cluster: &str) -> Option<u32> {
     let digits = name
         .strip_prefix("mcomp.")?
@@ -83,8 +83,8 @@ pub(crate) fn parse_id(name: &str, cluster: &str) -> Option<u32> {
 }
 
 impl SegmentFile {
-    /// Opens a segment's file and checks its owner and mode. Symbolic links are not followed,
-    /// because every user can create them in /dev/shm.
+    /// Opens a segment's file and checks its owner and permissions. We don't follow symbolic links,
+    /// because any user can create them in `/dev/shm`.
     pub(crate) fn open(cluster: &str, id: u32, how: OpenMode) -> Result<SegmentFile, ShmError> {
         let path = path(cluster, id);
         let flags = match how {
@@ -93,7 +93,7 @@ impl SegmentFile {
             OpenMode::New => OFlags::RDWR | OFlags::CREATE | OFlags::EXCL,
         };
         let name = format!("/mcomp.{cluster}.{id}");
-        // NONBLOCK: the path may lead to a pipe, and opening it must not wait.
+        // Someone could have put a named pipe at this path. NONBLOCK keeps us from hanging on it.
         let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let flags = rustix::shm::OFlags::from_bits_retain(flags.bits());
         match rustix::shm::open(name, flags, Mode::RUSR | Mode::WUSR) {
@@ -112,8 +112,8 @@ impl SegmentFile {
         }
     }
 
-    /// Opens a file outside of /dev/shm to read it, with the same checks. Returns `None` if it does
-    /// not exist.
+    /// Opens a file outside `/dev/shm` for reading, with the same owner and permission checks as
+    /// for a segment. Returns `None` if the file doesn't exist.
     pub(crate) fn open_path(path: &Path) -> Result<Option<SegmentFile>, ShmError> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = match rustix::fs::open(path, flags, Mode::empty()) {
@@ -158,12 +158,13 @@ impl SegmentFile {
         })
     }
 
-    /// Size of the file.
+    /// Returns the current size of the file.
     pub(crate) fn file_bytes(&self) -> Result<u64, ShmError> {
         Ok(self.stat()?.len())
     }
 
-    /// Takes the server's lock. Returns `false` if another open file holds it.
+    /// Tries to take the exclusive lock that marks us as the segment's server. Returns `false` if
+    /// someone else holds a lock on the file.
     pub(crate) fn lock(&self) -> Result<bool, ShmError> {
         match rustix::fs::flock(&self.file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(true),
@@ -172,7 +173,8 @@ impl SegmentFile {
         }
     }
 
-    /// Takes the server's lock of a new file, which other processes hold only for an instant.
+    /// Takes the exclusive file lock, retrying for up to [`LOCK_TIMEOUT`]. This is meant for new
+    /// files, which other processes lock only briefly to inspect them.
     pub(crate) fn wait_for_lock(&self) -> Result<(), ShmError> {
         let deadline = Instant::now() + LOCK_TIMEOUT;
         while !self.lock()? {
@@ -184,8 +186,8 @@ impl SegmentFile {
         Ok(())
     }
 
-    /// Whether the path still leads to this file. Another process may have replaced the file
-    /// between its open and its lock.
+    /// Whether the path still refers to this file. Another process may have replaced the file after
+    /// we opened it but before we locked it.
     pub(crate) fn is_current(&self) -> Result<bool, ShmError> {
         let mine = self.stat()?;
         match std::fs::symlink_metadata(&self.path) {
@@ -199,8 +201,8 @@ impl SegmentFile {
         }
     }
 
-    /// Removes the path. Processes that have the file open keep it. The caller has the lock, and
-    /// the file is current.
+    /// Unlinks the file. Processes that have it open can keep using it. The caller must hold the
+    /// file lock and know that the path still refers to this file.
     pub(crate) fn unlink(&self) -> Result<(), ShmError> {
         match rustix::fs::unlink(&self.path) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
@@ -209,7 +211,7 @@ impl SegmentFile {
     }
 }
 
-/// Error for a file that this user may not open, with its owner.
+/// Builds the error for a file that we aren't permitted to open, naming its owner.
 fn foreign(path: PathBuf) -> ShmError {
     match std::fs::symlink_metadata(&path) {
         Ok(stat) => ShmError::Foreign {

@@ -1,9 +1,9 @@
-//! Check for free memory before an allocation.
+//! Checks that enough memory is free before we allocate it.
 //!
-//! On a full /dev/shm, `posix_fallocate` fails, but fills the rest first. At the limit of a memory
-//! cgroup or of the machine, the kernel kills a process. So all three limits are checked first.
-//! Other programs may allocate memory after the check; then only the limit of /dev/shm still gives
-//! an error.
+//! Simply trying is not an option. `posix_fallocate` fills up `/dev/shm` before it fails, and at
+//! the limit of a memory cgroup or of the machine, the kernel's OOM killer terminates a process. So
+//! we check all three limits first. Other programs can still use up the memory after our check, and
+//! then only the limit of `/dev/shm` produces a proper error.
 
 use std::fmt;
 use std::fs;
@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 
 use crate::error::ShmError;
 
-/// Free memory of one resource.
+/// The free and total memory under one limit, such as the size of `/dev/shm`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Capacity {
-    /// The resource.
+    /// The resource that imposes this limit.
     pub limiter: Limiter,
     /// Free bytes.
     pub free_bytes: u64,
@@ -22,19 +22,20 @@ pub struct Capacity {
     pub total_bytes: u64,
 }
 
-/// A resource that limits the memory of segments.
+/// A resource that limits how much memory segments can use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Limiter {
-    /// /dev/shm.
+    /// The size of the `/dev/shm` file system.
     Shm,
-    /// Memory and swap of the machine.
+    /// The machine's RAM and swap.
     Machine,
-    /// The memory cgroup of this process or one of its parents, by folder.
+    /// The memory cgroup with this folder, which is either this process's own cgroup or an
+    /// ancestor.
     Cgroup(PathBuf),
 }
 
 impl Limiter {
-    /// Advice to the operator if the resource is too small.
+    /// What an operator can do if this resource is too small.
     fn remedy(&self) -> &'static str {
         match self {
             Limiter::Shm => {
@@ -58,12 +59,12 @@ impl fmt::Display for Limiter {
     }
 }
 
-/// Fails if `needed_bytes` are not free, with the numbers of the smallest resource.
+/// Fails if fewer than `needed_bytes` are free. The error describes the tightest limit.
 pub(crate) fn check(needed_bytes: u64) -> Result<(), ShmError> {
     compare(needed_bytes, &rooms())
 }
 
-/// Error for an allocation that failed after the check had passed.
+/// Builds the error for an allocation that failed even though [`check`] had passed.
 pub(crate) fn full(needed_bytes: u64) -> ShmError {
     compare(needed_bytes, &rooms())
         .err()
@@ -76,11 +77,12 @@ pub(crate) fn full(needed_bytes: u64) -> ShmError {
         })
 }
 
-/// Memory that one server may take for shadow pages before it reads the free memory again, 0 if too
-/// little is free.
+/// Returns how many bytes this server may allocate for a snapshot's shadow pages before it must
+/// check the free memory again. Returns 0 if memory is too short.
 ///
-/// It is a small part of the free memory, because other servers may take as much at the same time.
-/// The limit of /dev/shm does not count: there an allocation fails without harm.
+/// We keep 1/32 of the total in reserve and take only 1/16 of the rest, because other servers on
+/// this machine may be doing the same. We ignore the limit of `/dev/shm`, since hitting it just
+/// makes the allocation fail.
 pub(crate) fn portion_bytes() -> u64 {
     let usable = |capacity: &Capacity| {
         capacity
@@ -96,7 +98,8 @@ pub(crate) fn portion_bytes() -> u64 {
         .unwrap_or(1 << 20)
 }
 
-/// Error for a cut that found no memory after `saved_bytes` of shadow pages.
+/// Builds the error for a snapshot that ran out of memory after allocating `saved_bytes` of shadow
+/// pages.
 pub(crate) fn cut_full(saved_bytes: u64) -> ShmError {
     let smallest = rooms()
         .into_iter()
@@ -132,7 +135,8 @@ fn compare(needed_bytes: u64, capacities: &[Capacity]) -> Result<(), ShmError> {
     }
 }
 
-/// Free memory of all resources on this machine. Resources that cannot be read are left out.
+/// Returns the free memory in `/dev/shm`, on the machine, and in each memory cgroup that limits
+/// this process. Limits that can't be read are omitted.
 pub fn rooms() -> Vec<Capacity> {
     let mut capacities: Vec<Capacity> = shm_capacity()
         .into_iter()
@@ -146,7 +150,8 @@ pub fn rooms() -> Vec<Capacity> {
     capacities
 }
 
-/// Bytes that this process can still take before its machine swaps, or a cgroup reaches its limit.
+/// Returns how many more bytes this process can allocate before the machine starts swapping or a
+/// cgroup reaches its limit.
 pub fn free_memory() -> Option<u64> {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let of_machine = number_after(&meminfo, "MemAvailable:").map(|kib| kib.saturating_mul(1024));
@@ -161,7 +166,7 @@ pub fn free_memory() -> Option<u64> {
 
 fn shm_capacity() -> Option<Capacity> {
     let stat = rustix::fs::statvfs("/dev/shm").ok()?;
-    // A tmpfs with size=0 has no limit, and reports zero blocks.
+    // A tmpfs mounted with size=0 is unlimited, and reports zero blocks.
     (stat.f_blocks > 0).then(|| Capacity {
         limiter: Limiter::Shm,
         free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
@@ -173,7 +178,7 @@ fn machine_capacity() -> Option<Capacity> {
     parse_machine(&fs::read_to_string("/proc/meminfo").ok()?)
 }
 
-/// Free memory of the machine: memory that the kernel can free, and swap.
+/// Parses `/proc/meminfo`. Reclaimable memory and unused swap both count as free.
 fn parse_machine(meminfo: &str) -> Option<Capacity> {
     let bytes = |key| number_after(meminfo, key).map(|kib| kib.saturating_mul(1024));
     Some(Capacity {
@@ -183,14 +188,14 @@ fn parse_machine(meminfo: &str) -> Option<Capacity> {
     })
 }
 
-/// First number after `key` at the start of a line.
+/// Finds the line that starts with `key`, and parses the number that follows.
 fn number_after(text: &str, key: &str) -> Option<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(key))?;
     rest.split_whitespace().next()?.parse().ok()
 }
 
-/// Folders of the cgroups whose limits of `controller`, such as "memory", apply to this process:
-/// its own group and all parents, for cgroup versions 1 and 2.
+/// Returns the folders of all cgroups that can limit this process through `controller`, such as
+/// "memory". These are its own cgroup and all ancestors, in both cgroup v1 and v2.
 pub fn cgroups(controller: &str) -> Vec<PathBuf> {
     cgroups_of(
         &fs::read_to_string("/proc/self/cgroup").unwrap_or_default(),
@@ -198,7 +203,7 @@ pub fn cgroups(controller: &str) -> Vec<PathBuf> {
     )
 }
 
-/// Folders of the cgroups in `membership`, which is the text of /proc/self/cgroup.
+/// Implements [`cgroups`], given the contents of `/proc/self/cgroup` as `membership`.
 fn cgroups_of(membership: &str, controller: &str) -> Vec<PathBuf> {
     let mut folders = Vec::new();
     for line in membership.lines() {
@@ -226,7 +231,7 @@ fn cgroups_of(membership: &str, controller: &str) -> Vec<PathBuf> {
     folders
 }
 
-/// Free memory of a memory cgroup, `None` if it has no limit.
+/// Returns the free memory of a memory cgroup, or `None` if it is unlimited.
 fn cgroup_capacity(folder: &Path) -> Option<Capacity> {
     let text = |name: &str| fs::read_to_string(folder.join(name)).ok();
     let limit = text("memory.max").or_else(|| text("memory.limit_in_bytes"))?;
@@ -239,10 +244,11 @@ fn cgroup_capacity(folder: &Path) -> Option<Capacity> {
     )
 }
 
-/// Free memory of a memory cgroup, from the texts of its files. Cached file pages count as free,
-/// because the kernel drops them before it kills a process. Pages of /dev/shm are in other lists.
+/// Computes a cgroup's free memory from the contents of its control files. Cached file pages count
+/// as free, because the kernel reclaims them before it kills a process. That doesn't include pages
+/// of `/dev/shm`, which the kernel accounts separately.
 fn parse_cgroup(folder: &Path, limit: &str, usage: &str, stat: &str) -> Option<Capacity> {
-    // No limit is "max" in version 2, and a number near 2^63 in version 1.
+    // An unlimited cgroup reports "max" in cgroup v2, and a number close to 2^63 in v1.
     let total_bytes: u64 = limit.trim().parse().ok().filter(|&bytes| bytes < 1 << 62)?;
     let used_bytes: u64 = usage.trim().parse().ok()?;
     let lists = if stat.contains("total_inactive_file ") {

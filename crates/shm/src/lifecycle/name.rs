@@ -1,12 +1,15 @@
-//! The name of a served segment, which a cleaner of /dev/shm or a person may remove or replace.
+//! Preserves the memory when a segment's file is deleted or replaced while its server is running,
+//! for example by an operator or a job that cleans up `/dev/shm`.
 //!
-//! The server continues with the open file, but the memory would end with its process. Linux cannot
-//! link a deleted file again. So a server that stops moves the memory to a new file with the name.
-//! Without the name or the room, it saves the memory on disk.
+//! The server can keep using the open file, but the memory would vanish when the process exits, and
+//! Linux can't relink a deleted file. So at shutdown, the server copies the memory to a new file at
+//! the original path. If that path is unavailable or `/dev/shm` is too full, it saves the memory to
+//! disk instead.
 //!
-//! - The new file is locked, and its magic is written last. Other servers treat it like a segment
-//!   that is being created.
-//! - Another file with the name is never deleted. It gets the suffix `.displaced`.
+//! - The new file is locked, and its magic number is written last, so other servers treat it like a
+//!   segment that is still being created.
+//! - If another file occupies the path, we never delete it, but rename it with the suffix
+//!   `.displaced`.
 
 use std::fs;
 use std::io;
@@ -27,27 +30,30 @@ use crate::lifecycle::saved::{STEP_BYTES, SavedMemory, steps};
 use crate::mapping::mapping_lock::is_mapped;
 use crate::segment::Segment;
 
-/// Place of the memory for the next server.
+/// Where [`Segment::keep`] has left the memory for the next server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kept {
-    /// The path of the segment leads to the memory again.
+    /// The memory is back at the segment's usual path in `/dev/shm`.
     Named,
-    /// The memory is on disk.
+    /// The memory has been saved to disk.
     Saved,
 }
 
 impl Segment {
-    /// Whether the path is known to lead to another file, or to none.
+    /// Whether the segment's path is known to no longer refer to our open file, because the file
+    /// was deleted, renamed or replaced.
     pub fn has_lost_name(&self) -> bool {
         self.file.is_current().is_ok_and(|is_current| !is_current)
     }
 
-    /// Whether the next server cannot get this file. Then its mappings cannot follow the memory.
+    /// Whether the memory will have to be copied to another file for the next server, because our
+    /// file can't get its path back. Programs that map the current file would then be cut off from
+    /// the memory.
     pub fn must_move(&self, cluster: &str) -> bool {
         self.is_deleted() || (self.has_lost_name() && self.is_name_taken(cluster).is_err())
     }
 
-    /// Whether the file has no name at all.
+    /// Whether our open file has been deleted, as opposed to merely renamed.
     fn is_deleted(&self) -> bool {
         self.file
             .file
@@ -55,12 +61,14 @@ impl Segment {
             .is_ok_and(|stat| stat.nlink() == 0)
     }
 
-    /// Checks that the next server would have the name and the memory that it needs, and that no
-    /// mapping would end for it.
+    /// For a segment whose file has lost its path, checks that a restart could put the memory back
+    /// there without invalidating any program's mapping.
     ///
     /// # Errors
-    /// [`ShmError::Foreign`] and [`ShmError::Busy`] for the file that has the name now,
-    /// [`ShmError::Mapped`] for this one, or [`ShmError::Full`].
+    /// - [`ShmError::Foreign`] or [`ShmError::Busy`] if the path is occupied by a file that we
+    ///   can't displace.
+    /// - [`ShmError::Mapped`] if the memory has to be copied while programs still map it.
+    /// - [`ShmError::Full`] if there is no room for the copy.
     pub fn check_regain_name(&self, cluster: &str) -> Result<(), ShmError> {
         self.is_name_taken(cluster)?;
         if !self.is_deleted() {
@@ -80,32 +88,36 @@ impl Segment {
         preflight::check(needed_bytes)
     }
 
-    /// Leaves the memory of a segment without its name for the next server. Call it after
-    /// [`Segment::mark_clean`]; no operation may follow.
+    /// Preserves the memory for the next server after the segment's file has been deleted or
+    /// replaced. We prefer putting it back in `/dev/shm`, and fall back to saving it to disk. Call
+    /// this after [`Segment::mark_clean`], and don't use the segment afterwards.
     ///
     /// # Errors
-    /// That of the disk, if /dev/shm has failed too. The memory is lost then.
+    /// If both fail, the memory is lost and we return the disk's error.
     pub fn keep(&self, cluster: &str, saved: &SavedMemory) -> Result<Kept, ShmError> {
-        // A failed attempt may retire the segment, so the header is read first.
+        // Read the header first, because even a failed attempt can mark the segment as retired.
         let header = HeaderCopy::of(&self.file)?;
         if self.regain_name(cluster, &header, false).is_ok() {
             return Ok(Kept::Named);
         }
         let Err(error) = saved.save(self, &header) else {
-            // Idle readers keep the old file open, and the next server may need its room.
+            // Idle clients may keep the old file open, so free its pages explicitly if the next
+            // server needs the room.
             if self.may_free() {
                 self.free(HEADER_BYTES as u64, self.map.regions().file_bytes);
             }
             return Ok(Kept::Saved);
         };
-        // This comes last, because it loses the memory if another program takes the freed room.
+        // As a last resort, free the old file piece by piece while we copy it. This is risky: if
+        // another program grabs the freed space, we lose the memory.
         self.regain_name(cluster, &header, self.may_free())
             .map_err(|_| error)?;
         Ok(Kept::Named)
     }
 
-    /// Makes the path lead to this memory again. With `frees`, each part is freed before its copy
-    /// is allocated.
+    /// Puts this memory back at the segment's path, by relinking our file or else by copying it. If
+    /// `frees` is set, each chunk of the old file is freed before its copy is allocated, so the
+    /// copy needs no extra room.
     fn regain_name(&self, cluster: &str, header: &HeaderCopy, frees: bool) -> Result<(), ShmError> {
         let path = self.path();
         if self.is_name_taken(cluster)? {
@@ -113,7 +125,7 @@ impl Segment {
             renamed.map_err(|source| self.failure("rename", source))?;
         }
         let own = format!("/proc/self/fd/{}", self.file.file.as_raw_fd());
-        // This succeeds for a file that was only renamed.
+        // Linking works if our file was merely renamed, but not if it was deleted.
         if linkat(CWD, own, CWD, path, AtFlags::SYMLINK_FOLLOW).is_ok() {
             return Ok(());
         }
@@ -121,14 +133,15 @@ impl Segment {
             preflight::check(self.map.regions().shadow_offset)?;
         }
         let target = SegmentFile::open(cluster, self.server(), OpenMode::New)?;
-        // `list` and `probe` hold the lock for an instant.
+        // `list` or `probe` in another process may be holding the lock briefly.
         target.wait_for_lock()?;
         if let Err(error) = self.move_to(&target, header, frees) {
-            // Report the first error. If the file stays, the next server removes it.
+            // Report the original error. If the cleanup fails too, the next server removes the
+            // file.
             let _ = target.unlink();
             return Err(error);
         }
-        // A cleaner may have removed the new file too.
+        // Whatever deleted the old file may have deleted the new one too.
         if target.is_current()? {
             Ok(())
         } else {
@@ -136,7 +149,8 @@ impl Segment {
         }
     }
 
-    /// Whether another file has the name. Fails if that file must keep it.
+    /// Whether another file occupies the segment's path. Fails if we can't move that file aside,
+    /// because it belongs to another user or a running server.
     fn is_name_taken(&self, cluster: &str) -> Result<bool, ShmError> {
         let path = self.path().to_owned();
         let Ok(stat) = fs::symlink_metadata(&path) else {
@@ -144,7 +158,7 @@ impl Segment {
         };
         let owner = stat.uid();
         let ours = identity::user_id();
-        // The folder is sticky, so only root can rename the file of another user.
+        // `/dev/shm` has the sticky bit set, so only root can rename another user's file.
         if owner != ours && ours != 0 {
             return Err(ShmError::Foreign { path, owner, ours });
         }
@@ -181,8 +195,9 @@ impl Segment {
         header.finish(target, regions)
     }
 
-    /// Whether a copy needs the room of this file, and may have it. Mappings and other replicas
-    /// would read zeros.
+    /// Whether we should free this file's pages to make room for a copy of it. We do that only if
+    /// memory is short and the file is deleted, unmapped and unreplicated, because programs and
+    /// other replicas would otherwise start reading zeros.
     fn may_free(&self) -> bool {
         let regions = self.map.regions();
         let is_short = preflight::check(regions.shadow_offset).is_err();
@@ -190,7 +205,8 @@ impl Segment {
         is_short && is_unmapped && self.is_deleted() && !regions.has_registers()
     }
 
-    /// Frees a range of the retired file. After an error, the range only stays allocated.
+    /// Frees a range of our old file by punching a hole. We ignore errors, since the range then
+    /// just stays allocated.
     fn free(&self, offset: u64, len_bytes: u64) {
         let _ = fallocate(
             &self.file.file,

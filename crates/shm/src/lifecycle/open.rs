@@ -1,8 +1,9 @@
-//! Opening a segment to serve it: creation of a new one, or take-over of the one that an earlier
-//! server left.
+//! Opens a segment for a server, either by creating it or by taking over the segment that an
+//! earlier server left behind.
 //!
-//! The server is the process that has locked the file to which the path leads. A step that loses a
-//! race with another server or with a purge returns `None`, and [`Segment::open`] starts again.
+//! A process is the segment's server only if it holds the lock on the file that the path currently
+//! refers to. A step that loses a race with another server or with a purge returns `None`, and
+//! [`Segment::open`] starts over.
 
 use std::time::Instant;
 
@@ -23,23 +24,24 @@ use crate::map::{Access, Map};
 use crate::recovery::{RecoveryReport, end_old_cut, recover_blocks};
 use crate::segment::{Opened, Segment};
 
-/// First epoch of a new segment. 0 means "never written" in the block table.
+/// The first epoch of a new segment. We start at 1 because the block table uses 0 for "never
+/// written".
 pub(crate) const FIRST_EPOCH: u64 = 1;
-/// Minimum memory for one thread that populates pages.
+/// The smallest amount of memory for which we start a thread to prefault pages.
 const MIN_PART_BYTES: u64 = 16 << 20;
 
 impl Segment {
-    /// Opens the segment of this specification to serve it, or creates it.
+    /// Opens the segment described by `spec` in order to serve it, creating it if it doesn't exist.
     ///
-    /// Every field of an existing header is checked before anything changes. Then the unfinished
-    /// writes of a killed server are repeated from their redo slots. A block whose slot is damaged
-    /// becomes torn: it is rejected until it is written completely.
+    /// For an existing segment, we validate the whole header before changing anything. We then
+    /// replay any writes that a crashed server left unfinished. If a block's redo record is
+    /// damaged, the block is marked as torn, and can't be read until it is overwritten completely.
     ///
     /// # Errors
     /// - [`ShmError::Spec`], [`ShmError::Full`], [`ShmError::Layout`] and [`ShmError::Mismatch`]
-    ///   need an operator.
-    /// - [`ShmError::Busy`]: another server has the segment open.
-    /// - [`ShmError::Unfinished`]: another server is creating the segment.
+    ///   need an operator's attention.
+    /// - [`ShmError::Busy`] if another server has the segment open.
+    /// - [`ShmError::Unfinished`] if another server is creating the segment.
     pub fn open(spec: &SegmentSpec) -> Result<(Segment, Opened), ShmError> {
         spec.check()?;
         let deadline = Instant::now() + LOCK_TIMEOUT;
@@ -56,7 +58,8 @@ impl Segment {
     }
 }
 
-/// Opens an existing file. `None` means: start again.
+/// Locks and takes over an existing segment file. Returns `None` if the caller should start over,
+/// for example because the file is still locked or has been replaced.
 fn open_existing(
     spec: &SegmentSpec,
     file: SegmentFile,
@@ -74,8 +77,8 @@ fn open_existing(
     }
     let header = HeaderCopy::of(&file)?;
     if is_leftover(&header, &file)? {
-        // Its creation or removal was interrupted. This process has the lock, so no other one is
-        // working on it.
+        // An earlier process died while creating or removing this file. We hold the lock, so nobody
+        // is still working on it.
         file.unlink()?;
         return Ok(None);
     }
@@ -83,12 +86,12 @@ fn open_existing(
     take_over(file, regions).map(Some)
 }
 
-/// The error for a segment that another process has locked. A mismatch comes first, because
-/// stopping the other process would not fix it.
+/// Builds the error for a segment that another process has locked. A configuration mismatch takes
+/// precedence, because stopping the other process wouldn't fix it.
 fn error_if_locked(spec: &SegmentSpec, file: SegmentFile) -> Result<ShmError, ShmError> {
     let header = HeaderCopy::of(&file)?;
     if header.is_unfinished() {
-        // The creating process has not stored its id yet.
+        // The other process is still creating the segment, and hasn't stored its process ID yet.
         return Ok(ShmError::Unfinished { path: file.path });
     }
     if !is_leftover(&header, &file)? {
@@ -100,8 +103,8 @@ fn error_if_locked(spec: &SegmentSpec, file: SegmentFile) -> Result<ShmError, Sh
     })
 }
 
-/// Whether the file has no memory to serve, because it is unfinished or retired. In an unknown
-/// layout version the state could have another meaning, so that is an error.
+/// Whether the file is debris from an interrupted creation or removal, and so holds no data. An
+/// unknown layout version is an error, because its state field could mean something else.
 fn is_leftover(header: &HeaderCopy, file: &SegmentFile) -> Result<bool, ShmError> {
     if header.is_unfinished() {
         return Ok(true);
@@ -110,10 +113,11 @@ fn is_leftover(header: &HeaderCopy, file: &SegmentFile) -> Result<bool, ShmError
     Ok(header.state() == SegmentState::Retired)
 }
 
-/// Takes over a segment that has passed all checks.
+/// Takes over a validated segment from an earlier server, and recovers its interrupted writes.
 ///
-/// Only the header and the block table are populated, which keeps a restart short for any k. The
-/// first access to a data page costs a soft fault of less than a microsecond.
+/// We prefault only the header and the block table, which keeps restarts fast even for large
+/// segments. The first access to each data page then costs a minor fault of less than a
+/// microsecond.
 fn take_over(file: SegmentFile, regions: Regions) -> Result<(Segment, Opened), ShmError> {
     let map = map_file(&file, regions)?;
     populate(&map, &file, 0, regions.data_offset)?;
@@ -134,7 +138,8 @@ fn take_over(file: SegmentFile, regions: Regions) -> Result<(Segment, Opened), S
     header.pid.store(std::process::id(), Relaxed);
     header.state.store(SegmentState::SERVING, SeqCst);
     let segment = Segment::new(map, file, repaired, torn);
-    // The earlier server may have been killed between the two words of this gate.
+    // The state of a move is spread over two header words, and the earlier server may have been
+    // killed between updating them. Writing the state again makes them consistent.
     segment.set_move_gate(segment.move_gate());
     segment.punch_shadow()?;
     Ok((
@@ -147,7 +152,8 @@ fn take_over(file: SegmentFile, regions: Regions) -> Result<(Segment, Opened), S
     ))
 }
 
-/// Creates the segment. `None` means that another process was faster: start again.
+/// Creates a new segment. Returns `None` if another process got there first, in which case the
+/// caller should start over.
 fn create(spec: &SegmentSpec) -> Result<Option<(Segment, Opened)>, ShmError> {
     let boot_id = identity::boot_id()?;
     let regions = spec.regions();
@@ -167,14 +173,16 @@ fn create(spec: &SegmentSpec) -> Result<Option<(Segment, Opened)>, ShmError> {
             Ok(Some((Segment::new(map, file, 0, 0), Opened::Created)))
         }
         Err(error) => {
-            // Report the first error. If the file stays, the next server removes it.
+            // Report the original error. If the cleanup fails too, the next server removes the
+            // file.
             let _ = file.unlink();
             Err(error)
         }
     }
 }
 
-/// Sets the file's size, allocates all regions except the shadow area, and maps the file.
+/// Allocates and maps a new segment file. The shadow area stays sparse, because only snapshots need
+/// it.
 fn allocate_and_map(file: &SegmentFile, regions: Regions) -> Result<Map, ShmError> {
     allocate(file, 0, regions.shadow_offset)?;
     ftruncate(&file.file, regions.file_bytes)
@@ -184,8 +192,8 @@ fn allocate_and_map(file: &SegmentFile, regions: Regions) -> Result<Map, ShmErro
     Ok(map)
 }
 
-/// Populates the file up to `end`, with one thread for each core. The kernel zeroes the pages,
-/// which is a large part of the time that a creation takes.
+/// Prefaults the file up to `end`, using one thread per core. The kernel has to zero these pages,
+/// which accounts for much of the time that creating a segment takes.
 fn populate_in_parallel(map: &Map, file: &SegmentFile, end: u64) -> Result<(), ShmError> {
     let threads = std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64);
     let part = end.div_ceil(threads).next_multiple_of(MIN_PART_BYTES);
@@ -197,8 +205,7 @@ fn populate_in_parallel(map: &Map, file: &SegmentFile, end: u64) -> Result<(), S
             })
         };
         let threads: Vec<_> = (0..end).step_by(part as usize).map(start).collect();
-        // If a thread cannot be started, the first access to each page of its part causes a fault
-        // instead.
+        // It doesn't matter if a thread failed to spawn. Its pages just fault on first access.
         for thread in threads.into_iter().flatten() {
             thread.join().expect("populating does not panic")?;
         }
@@ -214,8 +221,8 @@ fn map_file(file: &SegmentFile, regions: Regions) -> Result<Map, ShmError> {
     })
 }
 
-/// Allocates memory for a range of the file, or nothing. `ftruncate` alone would succeed on a full
-/// /dev/shm, and the first access would be a SIGBUS.
+/// Reserves memory for a range of the file, either completely or not at all. `ftruncate` alone
+/// would succeed on a full `/dev/shm`, and the first access would then raise SIGBUS.
 pub(crate) fn allocate(file: &SegmentFile, offset: u64, len_bytes: u64) -> Result<(), ShmError> {
     loop {
         match fallocate(&file.file, FallocateFlags::empty(), offset, len_bytes) {
@@ -241,7 +248,8 @@ pub(crate) fn populate(
         })
 }
 
-/// Writes the header of a new segment. The magic comes last: a header with a magic is complete.
+/// Writes the header of a new segment. The magic number goes last, because it marks the header as
+/// complete.
 fn write_header(header: &SegmentHeader, spec: &SegmentSpec, regions: &Regions, boot_id: [u8; 16]) {
     let now_unix_ms = identity::unix_ms();
     header.layout.store(LAYOUT_VERSION, Relaxed);
@@ -277,7 +285,7 @@ fn write_region_table(header: &SegmentHeader, regions: &Regions) {
     table.file_bytes.store(regions.file_bytes, Relaxed);
 }
 
-/// The cluster name as in the header: one byte of length, the name, zeros.
+/// Encodes the cluster name for the header: a length byte, followed by the zero-padded name.
 fn cluster_field(cluster: &str) -> [u8; 64] {
     let mut field = [0; 64];
     field[0] = cluster.len() as u8;
@@ -285,7 +293,7 @@ fn cluster_field(cluster: &str) -> [u8; 64] {
     field
 }
 
-/// Stores `bytes` in words of the same total size.
+/// Stores `bytes` in `words`, which must have exactly the same total size.
 pub(crate) fn store_bytes(words: &[AtomicU64], bytes: &[u8]) {
     let (chunks, rest) = bytes.as_chunks::<8>();
     assert!(

@@ -1,7 +1,8 @@
-//! Inspection of a segment: whether a server could open it now.
+//! Inspects segments from outside, without changing them.
 //!
-//! [`probe`] makes the checks of [`Segment::open`](crate::Segment::open) without its changes. The
-//! result may be stale a moment later, so use it for messages only.
+//! [`probe`] runs the same checks as [`Segment::open`](crate::Segment::open), to tell whether a
+//! server could open a segment now. The answer can be stale a moment later, so use it only for
+//! diagnostics.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -13,29 +14,30 @@ use crate::file::object::{self, FileId, OpenMode, SegmentFile};
 use crate::layout::{self, SegmentSpec, SegmentState};
 use crate::lifecycle::purge::holder_of;
 
-/// State of a segment that a server could open.
+/// The state in which [`probe`] found a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SegmentProbe {
     /// A server is running on the segment.
     Served {
-        /// Process id of that server, 0 if it has not stored its id yet.
+        /// That server's process ID, or 0 if it hasn't stored it yet.
         pid: u32,
     },
-    /// The segment has no server. The next one takes it over with all data.
+    /// No server is running on the segment. The next one will take it over with all its data.
     Left {
-        /// Whether the last server stopped cleanly.
+        /// Whether the last server shut down cleanly.
         clean: bool,
     },
-    /// The creation or removal of the segment was interrupted. The next server creates a new one.
+    /// The segment's creation or removal was interrupted. The next server will create a new
+    /// segment.
     Unfinished,
 }
 
-/// Inspects the segment of this specification. This locks the file in shared mode for an instant; a
-/// server that starts meanwhile waits for the lock.
+/// Inspects the segment described by `spec` without changing it. This briefly takes a shared lock
+/// on the file, which a starting server waits for.
 ///
 /// # Errors
-/// Those of [`Segment::open`](crate::Segment::open), and [`ShmError::Missing`] if there is no
-/// segment.
+/// The same as for [`Segment::open`](crate::Segment::open), plus [`ShmError::Missing`] if the
+/// segment doesn't exist.
 pub fn probe(spec: &SegmentSpec) -> Result<SegmentProbe, ShmError> {
     spec.check()?;
     let file = SegmentFile::open(&spec.cluster, spec.id, OpenMode::ReadOnly)?;
@@ -56,20 +58,21 @@ pub fn probe(spec: &SegmentSpec) -> Result<SegmentProbe, ShmError> {
     }
 }
 
-/// Path of the segment of a server.
+/// Returns the path of the segment file for server `id`.
 pub fn segment_path(cluster: &str, id: u32) -> PathBuf {
     object::path(cluster, id)
 }
 
-/// Owner of the segment of a server, if there is one on this machine.
+/// Returns the ID of the user who owns server `id`'s segment, if that segment exists on this
+/// machine.
 ///
-/// Any user can create a segment for a cluster that has none here. No user can replace that of
-/// another one.
+/// Any user can create a segment under a name that is still unused, but no user can replace another
+/// user's segment.
 pub fn segment_owner(cluster: &str, id: u32) -> Option<u32> {
     segment_file(cluster, id).map(|(_, owner)| owner)
 }
 
-/// Like [`segment_owner`], with the file.
+/// Like [`segment_owner`], but also returns the identity of the segment's file.
 pub fn segment_file(cluster: &str, id: u32) -> Option<(FileId, u32)> {
     let metadata = std::fs::symlink_metadata(object::path(cluster, id)).ok()?;
     metadata
@@ -77,8 +80,8 @@ pub fn segment_file(cluster: &str, id: u32) -> Option<(FileId, u32)> {
         .then(|| (FileId::of(&metadata), metadata.uid()))
 }
 
-/// Names of all clusters with segments on this machine, in order. Segments of other users are
-/// included.
+/// Returns the sorted names of all clusters that have a segment on this machine, including those of
+/// other users.
 pub fn clusters() -> Result<Vec<String>, ShmError> {
     let unreadable = |source| ShmError::Io {
         action: "list",
@@ -93,7 +96,7 @@ pub fn clusters() -> Result<Vec<String>, ShmError> {
     Ok(clusters.into_iter().collect())
 }
 
-/// Cluster name in the name of a segment's file, `None` for any other name.
+/// Extracts the cluster name from a segment's file name. Returns `None` for other files.
 fn cluster_of(name: &str) -> Option<String> {
     let (cluster, _) = name.strip_prefix("mcomp.")?.rsplit_once('.')?;
     layout::check_cluster(cluster).ok()?;

@@ -1,7 +1,7 @@
-//! Listing and removing the segments of a cluster on this machine.
+//! Lists and removes a cluster's segments on this machine.
 //!
-//! File names must match exactly, so a purge of `demo` does not remove segments of `demo2`.
-//! Segments that are in use or belong to another user are reported and stay.
+//! File names must match exactly, so purging `demo` doesn't touch the segments of `demo2`. Segments
+//! that are in use or belong to another user are reported, but not removed.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -15,25 +15,28 @@ use crate::file::object::{self, OpenMode, SegmentFile};
 use crate::layout::{self, SegmentState};
 use crate::mapping::mapping_lock::is_mapped;
 
-/// A segment of a cluster in /dev/shm.
+/// Describes a segment that [`list`] found in `/dev/shm`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentInfo {
-    /// Id of its server.
+    /// The ID of the server that the segment belongs to.
     pub id: u32,
-    /// Path of its file.
+    /// Path of the segment's file.
     pub path: PathBuf,
-    /// User id of the owner.
+    /// User ID of the file's owner.
     pub owner: u32,
-    /// Size of the file.
+    /// The apparent size of the file, which is sparse.
     pub file_bytes: u64,
-    /// Memory in use. It is less than the file size, except during a cut.
+    /// The memory that the file actually occupies. This is normally less than its size, because the
+    /// shadow pages are only allocated during a snapshot.
     pub allocated_bytes: u64,
-    /// Process id of its server, `Some(0)` if that has not stored its id yet. `None` for a segment
-    /// without a server, and for segments of other users, whose lock cannot be tested.
+    /// The process ID of the running server, or `Some(0)` if it hasn't stored its ID yet. This is
+    /// `None` if no server is running, and also for other users' segments, whose lock we can't
+    /// test.
     pub served_by: Option<u32>,
 }
 
-/// All segments of a cluster on this machine, by id. Segments of other users are included.
+/// Lists a cluster's segments on this machine, sorted by server ID. This includes the segments of
+/// other users.
 pub fn list(cluster: &str) -> Result<Vec<SegmentInfo>, ShmError> {
     layout::check_cluster(cluster)?;
     let unreadable = |source| ShmError::Io {
@@ -48,7 +51,7 @@ pub fn list(cluster: &str) -> Result<Vec<SegmentInfo>, ShmError> {
             .file_name()
             .to_str()
             .and_then(|name| object::parse_id(name, cluster));
-        // The file may have been removed since the folder was read.
+        // The file may have been removed since we listed the folder.
         if let (Some(id), Ok(stat)) = (id, std::fs::symlink_metadata(entry.path())) {
             found.push(SegmentInfo {
                 id,
@@ -68,62 +71,62 @@ pub fn list(cluster: &str) -> Result<Vec<SegmentInfo>, ShmError> {
     Ok(found)
 }
 
-/// Process id of a segment's server. This locks the file in shared mode for an instant; a server
-/// that starts meanwhile waits for the lock.
+/// Returns the process ID of the server that is running on a segment, if any. This briefly takes a
+/// shared lock on the file, which a starting server waits for.
 fn server_of(cluster: &str, id: u32) -> Option<u32> {
     holder_of(&SegmentFile::open(cluster, id, OpenMode::ReadOnly).ok()?)
 }
 
-/// Process id of the server that has locked the file, `None` if the file is not locked.
+/// Returns the process ID of the server that has locked the file, or `None` if no server has.
 pub(crate) fn holder_of(file: &SegmentFile) -> Option<u32> {
     let free = rustix::fs::flock(&file.file, FlockOperation::NonBlockingLockShared).is_ok();
     (!free).then(|| pid_of(file))
 }
 
-/// Process id in the header, 0 if it cannot be read.
+/// Reads the server's process ID from the header. Returns 0 if the header can't be read.
 pub(crate) fn pid_of(file: &SegmentFile) -> u32 {
     HeaderCopy::read(&file.file).map_or(0, |header| header.pid())
 }
 
-/// Result of a purge for one segment.
+/// What a purge did with one segment.
 #[derive(Debug)]
 pub struct PurgeResult {
-    /// Id of its server.
+    /// The ID of the server that the segment belongs to.
     pub id: u32,
-    /// Path of its file.
+    /// Path of the segment's file.
     pub path: PathBuf,
-    /// Memory that it used.
+    /// The memory that the segment occupied before the purge.
     pub allocated_bytes: u64,
-    /// Whether it was removed.
+    /// Whether the segment was removed.
     pub outcome: PurgeOutcome,
 }
 
-/// Whether a segment was removed.
+/// Whether a purge removed a segment, and if not, why.
 #[derive(Debug)]
 pub enum PurgeOutcome {
-    /// The segment was removed. Processes that still map it see the state retired.
+    /// The segment was removed. Processes that still map it see that its state is now retired.
     Removed,
     /// A running server has the segment open.
     Busy {
-        /// Process id of the server.
+        /// That server's process ID.
         pid: u32,
     },
     /// The segment belongs to another user.
     Foreign {
-        /// User id of the owner.
+        /// User ID of the file's owner.
         owner: u32,
     },
-    /// A system call failed.
+    /// The segment couldn't be removed for another reason, such as a failed system call.
     Failed(ShmError),
 }
 
-/// Removes all segments of a cluster from this machine, except those in use and those of other
-/// users. Their memory is lost.
+/// Removes a cluster's segments from this machine, which destroys their data. Segments that are in
+/// use or belong to another user are left alone.
 pub fn purge(cluster: &str) -> Result<Vec<PurgeResult>, ShmError> {
     purge_those(cluster, |_| true)
 }
 
-/// Removes segments like [`purge`], but only those for which `is_selected` is true.
+/// Like [`purge`], but removes only the segments for which `is_selected` returns true.
 pub fn purge_those(
     cluster: &str,
     is_selected: impl Fn(&SegmentInfo) -> bool,
@@ -156,8 +159,8 @@ fn purge_one(cluster: &str, listed: &SegmentInfo) -> PurgeOutcome {
 
 fn try_remove(cluster: &str, id: u32) -> Result<(), ShmError> {
     let file = match SegmentFile::open(cluster, id, OpenMode::ReadWrite) {
-        // Other users had access, so its memory cannot be used. It belongs to this user and can be
-        // removed.
+        // We refuse to open a file that other users had access to. It is still our own file,
+        // though, so we can remove it.
         Err(ShmError::Exposed { path, .. }) => {
             return std::fs::remove_file(&path).map_err(|source| ShmError::Io {
                 action: "remove",
@@ -173,7 +176,8 @@ fn try_remove(cluster: &str, id: u32) -> Result<(), ShmError> {
             path: file.path,
         });
     }
-    // A program would go on storing to memory that nothing else can read.
+    // If we removed a mapped segment, the program would keep storing to memory that nobody else can
+    // read.
     if is_mapped(&file)? {
         return Err(ShmError::Mapped { path: file.path });
     }
@@ -184,8 +188,8 @@ fn try_remove(cluster: &str, id: u32) -> Result<(), ShmError> {
     Ok(())
 }
 
-/// Sets the state to retired, so that processes that map the file stop using it. `pwrite` works for
-/// a file of any size and content, also for one that must not be mapped.
+/// Marks the segment as retired, so that processes which map it stop using it. We use `pwrite`
+/// because the file may be truncated or damaged, and so unsafe to map.
 fn retire(file: &SegmentFile) -> Result<(), ShmError> {
     use std::os::unix::fs::FileExt;
     let word = SegmentState::RETIRED.to_le_bytes();

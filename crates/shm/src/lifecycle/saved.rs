@@ -1,11 +1,13 @@
-//! Memory that waits on disk for the next server, because its segment could not get its name again.
+//! Saves a server's memory to disk at shutdown and loads it at the next start. This is the fallback
+//! when the segment's file was deleted from `/dev/shm` and can't be put back there.
 //!
-//! The file has the regions before the shadow area, with holes for pages of zeros, and then their
-//! CRC-32.
+//! The saved file contains all regions before the shadow area, followed by their CRC-32. Pages of
+//! zeros are stored as holes.
 //!
-//! - The file is complete or absent. It is written under another name, which is locked meanwhile.
-//! - The next server deletes it before it serves. So the file is never older than the memory, also
-//!   after a reboot.
+//! - The file is either complete or absent, because we write it under a temporary name and then
+//!   rename it. The temporary file is locked while we write.
+//! - The next server deletes the file before it serves any request. So if the file exists, it is
+//!   never stale, even after a reboot.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -22,47 +24,49 @@ use crate::layout::{BLOCK_BYTES, HEADER_BYTES, Regions, SegmentSpec, SegmentStat
 use crate::lifecycle::open::allocate;
 use crate::segment::Segment;
 
-/// Bytes that are copied at a time.
+/// The size of the chunks in which we copy a segment.
 pub(crate) const STEP_BYTES: u64 = 1 << 20;
-/// Bytes between two syncs. The size of the file then shows the progress of the disk.
+/// We sync after writing this many bytes, so that the file's size reflects the disk's actual
+/// progress.
 const SYNC_BYTES: u64 = 64 << 20;
 
-/// The place of one server's saved memory. The file exists only between a stop and the next start.
+/// The location on disk where a server saves its memory if it can't leave it in `/dev/shm`. The
+/// file exists only between a shutdown and the next start.
 #[derive(Clone, Debug)]
 pub struct SavedMemory {
     path: PathBuf,
 }
 
 impl SavedMemory {
-    /// Extension of the complete file.
+    /// The file extension of completely saved memory.
     pub const EXTENSION: &str = "memory";
-    /// Extension of the file while it is written.
+    /// The file extension while the memory is still being written.
     pub const PART_EXTENSION: &str = "memory-part";
 
-    /// The place beside the file with the server's metadata.
+    /// Chooses a location next to the server's metadata file.
     pub fn beside(metadata_file: &Path) -> SavedMemory {
         SavedMemory {
             path: metadata_file.with_extension(SavedMemory::EXTENSION),
         }
     }
 
-    /// Path of the complete file.
+    /// Returns the path at which the completely saved memory is stored.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether the disk is known to have room for the memory of `segment`.
+    /// Whether the disk has enough free space to save `segment`. Returns `false` if we can't tell.
     pub fn has_room_for(&self, segment: &Segment) -> bool {
         let needed_bytes = segment.bytes_used() + segment.table_bytes();
         let disk = rustix::fs::statvfs(self.folder());
-        // A file system without a limit reports zero blocks.
+        // A file system without a size limit reports zero blocks.
         disk.is_ok_and(|disk| {
             disk.f_blocks == 0 || disk.f_bavail.saturating_mul(disk.f_frsize) >= needed_bytes
         })
     }
 
-    /// Saves and retires `segment`, with this copy of its header. After an error, the segment still
-    /// has its bytes.
+    /// Saves `segment` to disk with the given copy of its header, and marks the segment as retired.
+    /// The segment's data is still intact after an error.
     pub(crate) fn save(&self, segment: &Segment, header: &HeaderCopy) -> Result<(), ShmError> {
         let part = self.path.with_extension(SavedMemory::PART_EXTENSION);
         let save = || {
@@ -83,26 +87,28 @@ impl SavedMemory {
             fs::rename(&part, &self.path)
         };
         if let Err(source) = save() {
-            // The next server removes a file that stays.
+            // If we can't remove the partial file, the next server will.
             let _ = fs::remove_file(&part);
             return Err(self.failure("save the memory to", source));
         }
-        // Without the sync, a power failure may lose the memory, as it loses any segment.
+        // We ignore a failed sync. The only risk is losing the memory in a power failure, which
+        // would equally destroy a segment in `/dev/shm`.
         let _ = self.sync_folder();
         Ok(())
     }
 
-    /// Makes the segment from the saved memory, if there is any, and deletes the file. Call this
-    /// before [`Segment::open`].
+    /// If the previous server saved its memory to disk, recreates the segment from that file and
+    /// then deletes the file. Call this before [`Segment::open`].
     ///
     /// # Errors
-    /// [`ShmError::Saving`], [`ShmError::NameTaken`], [`ShmError::Full`], and those of a file that
-    /// is damaged or does not match `spec`. The file stays then.
+    /// [`ShmError::Saving`], [`ShmError::NameTaken`] or [`ShmError::Full`], or an error saying that
+    /// the file is damaged or doesn't match `spec`. The saved file is kept in all these cases.
     pub fn load(&self, spec: &SegmentSpec) -> Result<(), ShmError> {
         if fs::symlink_metadata(&self.path)
             .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
         {
-            // The start fails at the metadata in the same folder, with a better error.
+            // The server will soon fail to open its metadata in the same folder, with a more
+            // helpful error.
             return Ok(());
         }
         self.remove_part()?;
@@ -119,7 +125,8 @@ impl SavedMemory {
         target.wait_for_lock()?;
         let loaded = read_memory(&saved, header_crc, &target, &regions);
         if let Err(error) = loaded.and_then(|()| header.finish(&target, &regions)) {
-            // Report the first error. If the file stays, the next server removes it.
+            // Report the original error. If the cleanup fails too, the next server removes the
+            // file.
             let _ = target.unlink();
             return Err(error);
         }
@@ -131,14 +138,15 @@ impl SavedMemory {
             .map_err(|source| self.failure("sync the removal of", source))
     }
 
-    /// Removes the file of a server that was killed while it saved. Fails if that server still
-    /// runs.
+    /// Removes the partial file of a server that was killed while saving its memory. Fails if that
+    /// server is in fact still saving.
     fn remove_part(&self) -> Result<(), ShmError> {
         let path = self.path.with_extension(SavedMemory::PART_EXTENSION);
         let Some(part) = SegmentFile::open_path(&path)? else {
             return Ok(());
         };
-        // The writer of an empty file may be about to lock it.
+        // An empty file may belong to a server that has just created it and is about to lock it, so
+        // we must not remove it.
         let is_empty = part.file_bytes()? == 0;
         if !part.lock()? {
             return Err(ShmError::Saving { path });
@@ -146,8 +154,8 @@ impl SavedMemory {
         if is_empty { Ok(()) } else { part.unlink() }
     }
 
-    /// Removes what an interrupted load has left under the name of the segment. Fails for any other
-    /// file.
+    /// Clears the segment's path for loading the saved memory. We only remove leftovers, such as
+    /// those of an interrupted load, and fail if any other file is there.
     fn free_name(&self, spec: &SegmentSpec, header: &HeaderCopy) -> Result<(), ShmError> {
         let taken = |path| ShmError::NameTaken {
             path,
@@ -190,7 +198,8 @@ impl SavedMemory {
     }
 }
 
-/// Offset and length of each step of a copy, from the end of the header to the shadow area.
+/// Divides the file between the header and the shadow area into chunks for copying. Yields the
+/// offset and length of each chunk.
 pub(crate) fn steps(regions: &Regions) -> impl Iterator<Item = (u64, usize)> + use<> {
     let end = regions.shadow_offset;
     let offsets = (HEADER_BYTES as u64..end).step_by(STEP_BYTES as usize);
@@ -215,7 +224,7 @@ fn write_memory(segment: &Segment, header: &HeaderCopy, file: &File) -> io::Resu
     file.sync_all()
 }
 
-/// Appends `part` at `offset`, with holes for pages of zeros.
+/// Appends `part` to the file at `offset`, leaving holes for pages of zeros.
 fn write_sparse(file: &File, part: &[u8], offset: u64) -> io::Result<()> {
     file.set_len(offset + part.len() as u64)?;
     let pages = (offset..)
@@ -229,7 +238,7 @@ fn write_sparse(file: &File, part: &[u8], offset: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies all regions except the header to `target`, and checks the CRC.
+/// Copies everything after the header from the saved file to `target`, and verifies the CRC.
 fn read_memory(
     saved: &SegmentFile,
     header_crc: u32,

@@ -1,12 +1,13 @@
-//! Blocks that pagers of other machines hold. The segment stores the holders, so that the next
-//! server knows them.
+//! Tracks which remote pagers hold each block. A pager is the process that caches mapped blocks for
+//! the programs on another machine. We store this state in the segment so that it survives a server
+//! restart.
 //!
-//! A block is *away* while a pager may store to it. Its bytes here are stale then. Operations of
-//! [`Segment`] do not check that, because the server recalls blocks before it uses them (crate
-//! `coherence`).
+//! A block is *exclusive* while a pager has write access to it, and the bytes in the segment may
+//! then be stale. The operations of [`Segment`] don't check for this, because the server recalls a
+//! block before using it (see the crate `coherence`).
 //!
-//! A reader needs no more than one look at the flag before it copies. If the block leaves
-//! meanwhile, the bytes here are still those of an instant during the read.
+//! A direct reader only has to check the flag once, before it copies. If the block becomes
+//! exclusive during the copy, the bytes here were still current at some instant during the read.
 
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -25,52 +26,58 @@ use crate::segment::Segment;
 use crate::slot::RedoSlot;
 use crate::span::{BlockSpan, Span};
 
-/// Delay between attempts to get a page back from a full /dev/shm.
+/// The delay between attempts to reallocate a page while `/dev/shm` is full.
 const REFILL_DELAY: Duration = Duration::from_millis(10);
-/// Greatest block of a stored span. As its end it means all further blocks.
+/// The largest block index that fits into a pager's stored range. As the end of a range, it means
+/// "unbounded".
 const SPAN_MAX: u64 = u32::MAX as u64;
 
 impl Segment {
-    /// Token of each number that a pager can have; 0 if the number is free.
+    /// Yields the token that identifies each remote pager, in order of pager ID. Unused IDs
+    /// yield 0.
     pub fn pager_tokens(&self) -> impl Iterator<Item = u64> {
         self.header().pagers.iter().map(|token| token.load(Relaxed))
     }
 
-    /// Stores the token of a pager before its first block, or 0 after its last one.
+    /// Stores the token that identifies a remote pager. Call this before granting the pager its
+    /// first block, and with 0 after it has returned its last block.
     pub fn set_pager_token(&self, pager: u8, token: u64) {
         self.header().pagers[usize::from(pager)].store(token, Release);
     }
 
-    /// One bit for each pager that is expired. The caller has the lock under which they change.
+    /// Returns a bitmap of the pagers whose lease has expired. The two halves aren't read
+    /// atomically, so the caller must hold the lock under which they are changed.
     pub fn expired_pagers(&self) -> u128 {
         let [low, high] = &self.header().expired_pagers;
         u128::from(low.load(Relaxed)) | (u128::from(high.load(Relaxed)) << 64)
     }
 
-    /// Whether a block was taken from an expired pager.
+    /// Whether the server has taken a block from this pager since its lease expired.
     pub fn is_lease_broken(&self, pager: u8) -> bool {
         has_bit(&self.header().broken_leases, pager)
     }
 
-    /// Stores the standing of a pager. `is_lease_broken` counts only for an expired one.
+    /// Stores whether a pager's lease has expired, and whether the server has since taken a block
+    /// from it. `is_lease_broken` is only meaningful if `is_expired` is set.
     pub fn set_pager_state(&self, pager: u8, is_expired: bool, is_lease_broken: bool) {
         set_bit(&self.header().broken_leases, pager, is_lease_broken);
         set_bit(&self.header().expired_pagers, pager, is_expired);
     }
 
-    /// Whether a pager may still have a mapping of memory that was freed and zeroed.
+    /// Whether the pager might still map memory that has been freed and zeroed, because it hasn't
+    /// confirmed the revocation yet.
     pub fn is_uninformed(&self, pager: u8) -> bool {
         has_bit(&self.header().uninformed_pagers, pager)
     }
 
-    /// Stores that before the memory is zeroed, and clears it after the pager has ended the
-    /// mapping.
+    /// Records whether the pager might still map freed memory. Set this before zeroing that memory,
+    /// and clear it once the pager has removed the mapping.
     pub fn set_uninformed(&self, pager: u8, is_uninformed: bool) {
         set_bit(&self.header().uninformed_pagers, pager, is_uninformed);
     }
 
-    /// Blocks outside of which a pager maps none. The next server needs that until the pager has
-    /// announced its claims.
+    /// Returns a range of blocks that covers all of a pager's mappings. A restarted server relies
+    /// on this until the pager has reconnected and announced its mappings again.
     pub fn pager_span(&self, pager: u8) -> Range<u64> {
         let word = self.header().pager_spans[usize::from(pager)].load(Relaxed);
         let start = word & SPAN_MAX;
@@ -82,41 +89,47 @@ impl Segment {
         }
     }
 
-    /// Stores that span before the pager learns that a claim is allowed. Beyond 16 TiB it becomes
-    /// wider.
+    /// Stores a range of blocks that covers all of a pager's mappings. Call this before telling the
+    /// pager that a new mapping is allowed. A range that reaches beyond 16 TiB doesn't fit, and is
+    /// widened.
     pub fn set_pager_span(&self, pager: u8, blocks: &Range<u64>) {
         let word = blocks.start.min(SPAN_MAX) | (blocks.end.min(SPAN_MAX) << 32);
         self.header().pager_spans[usize::from(pager)].store(word, Release);
     }
 
-    /// Longest lease that a pager may rely on.
+    /// Returns the longest lease that any remote pager may be relying on.
     pub fn pager_lease(&self) -> Duration {
         Duration::from_millis(self.header().pager_lease_ms.load(Relaxed))
     }
 
-    /// Stores that lease before a pager learns of it.
+    /// Stores the longest lease that remote pagers may rely on. Call this before granting such a
+    /// lease.
     pub fn set_pager_lease(&self, lease: Duration) {
         self.header()
             .pager_lease_ms
             .store(lease.as_millis() as u64, Release);
     }
 
-    /// One bit for each pager that holds the block. Blocks without replicas use the words of the
-    /// ballots for that.
+    /// Returns a bitmap of the remote pagers that cache the block. It is stored in the two Paxos
+    /// ballot words, which an unreplicated segment doesn't otherwise need.
     pub fn holders(&self, block: u64) -> u128 {
         let entry = self.map.entry(block);
         u128::from(entry.promised.load(Relaxed)) | (u128::from(entry.accepted.load(Relaxed)) << 64)
     }
 
-    /// Whether a pager may store to the block. Acquire: the bytes that it gave were written before
-    /// the flag was cleared.
+    /// Whether a remote pager has write access to the block, so that our bytes may be stale. The
+    /// load is Acquire so that, if the flag is clear, we also see the bytes that the pager
+    /// returned.
     #[inline]
     pub fn is_exclusive(&self, block: u64) -> bool {
         self.map.entry(block).flags.load(Acquire) & FLAG_EXCLUSIVE != 0
     }
 
-    /// Changes one holder of a block. A block that is away has its holder after each step, so the
-    /// server may be killed.
+    /// Updates which remote pagers cache the block, and whether the sole holder has write access.
+    /// Each call may add or remove only one pager.
+    ///
+    /// The stores are ordered so that an exclusive block always has a recorded holder, even if the
+    /// server is killed halfway.
     pub fn set_holders(&self, block: u64, pagers: u128, is_exclusive: bool) {
         let entry = self.map.entry(block);
         if !is_exclusive {
@@ -131,7 +144,8 @@ impl Segment {
         }
     }
 
-    /// The last pager that could store to the block. Its number may belong to another pager by now.
+    /// Returns the last remote pager that had write access to the block. This is only a hint, since
+    /// its ID may have been reused.
     pub fn last_pager(&self, block: u64) -> Option<u8> {
         self.map
             .entry(block)
@@ -142,34 +156,38 @@ impl Segment {
             .ok()
     }
 
-    /// Whether programs of this machine may store to the block.
+    /// Whether programs on this machine can currently store to the block through their mappings.
     pub fn is_exported(&self, block: u64) -> bool {
         export::is_exported(self.map.entry(block))
     }
 
-    /// Whether the block is torn or lost.
+    /// Whether the block is poisoned, either because it is half-written or because its newest
+    /// contents were lost.
     pub fn is_torn(&self, block: u64) -> bool {
         self.reject_torn_block(block).is_err()
     }
 
-    /// Whether the block was lost with a pager.
+    /// Whether the block is poisoned because its newest contents may have been lost with a remote
+    /// pager.
     pub fn is_lost(&self, block: u64) -> bool {
         self.map.entry(block).flags.load(Relaxed) & FLAG_LOST != 0
     }
 
-    /// Marks a block as lost with its pager. It counts as torn until it is written completely or
-    /// accepted.
+    /// Poisons a block whose newest contents may have been lost with a remote pager. Reads fail
+    /// until the block is overwritten completely, or its old contents are accepted.
     pub fn lose(&self, block: u64) {
         self.set_lost(block, true);
     }
 
-    /// Serves the bytes of a lost block again. Returns whether it was lost.
+    /// Makes a lost block readable again, with whatever bytes the segment contains. Returns whether
+    /// the block was marked as lost.
     pub fn unpoison(&self, block: u64) -> bool {
         self.is_lost(block) && self.set_lost(block, false)
     }
 
-    /// Serves the older bytes of all lost blocks again, except those of expired pagers. Returns the
-    /// number of these blocks.
+    /// Accepts the loss of data: makes all lost blocks readable again with their older bytes, and
+    /// returns how many there were. We skip blocks that an expired pager still holds exclusively,
+    /// since it could yet return them.
     pub fn accept_lost_blocks(&self) -> u64 {
         let mut accepted = 0;
         for block in 0..self.blocks() {
@@ -180,14 +198,16 @@ impl Segment {
         accepted
     }
 
-    /// Sets or clears the mark of a lost block, and returns whether it has changed.
+    /// Sets or clears a block's lost flag, and returns whether the flag changed.
     ///
-    /// A cut must have the marks of its own instant. So this is a change like any other, which
-    /// saves the shadow page. Its record writes the first byte again.
+    /// A snapshot must see the flags as they were at its cut. So we treat this like any other
+    /// write, which preserves the block's old state for an active snapshot. The redo record simply
+    /// rewrites the block's first byte.
     fn set_lost(&self, block: u64, is_lost: bool) -> bool {
         let slot = RedoSlot::lock(&self.map);
         let guard = self.lock_block(block);
-        // An exported block has never left: its grant was not sent.
+        // If local programs can still write the block, the remote pager never received it (the
+        // grant wasn't sent), so nothing can have been lost.
         if guard.is_exported() || self.is_lost(block) == is_lost {
             return false;
         }
@@ -218,12 +238,13 @@ impl Segment {
         true
     }
 
-    /// Zeroes a span for a new owner. Unlike [`Segment::fill`], it also zeroes a part of a torn
-    /// block, which stays torn. So the bytes of the old owner do not return if the block is
-    /// accepted.
+    /// Zeroes a span for a new owner. Unlike [`Segment::fill`], this also accepts a span that
+    /// covers only part of a torn block. The block stays torn, but the previous owner's bytes can't
+    /// reappear if it is later made readable again.
     ///
     /// # Errors
-    /// [`BlockError::Mapped`]; the blocks before that one have been zeroed then.
+    /// [`BlockError::Mapped`] if an unresponsive program can still store to a block. The blocks
+    /// before it have been zeroed.
     pub fn zero(&self, span: Span) -> Result<(), BlockError> {
         let slot = RedoSlot::lock(&self.map);
         let zeros = [0; BLOCK_BYTES];
@@ -234,8 +255,8 @@ impl Segment {
                 self.take_back(part.block, &mut guard)?;
             }
             self.change(part.block, &guard, &slot, part.is_whole(), || {
-                // SAFETY: the part lies inside its block, which is mapped and writable. No part is
-                // longer than `zeros`.
+                // SAFETY: the part lies inside its block, which is mapped writably. `zeros` is one
+                // block long, and no part is longer than that.
                 unsafe {
                     copy::to_shared(
                         zeros.as_ptr(),
@@ -248,19 +269,20 @@ impl Segment {
         Ok(())
     }
 
-    /// Removes a block from the page tables of all programs, so that their next load is a fault.
-    /// The caller serves no fault of the block meanwhile.
+    /// Unmaps a block from all local programs, so that their next access faults. The caller must
+    /// not serve page faults for this block meanwhile.
     ///
-    /// Only a hole in the file has this effect, and the file has the only copy. So this is a change
-    /// with a record in a redo slot, which writes the same bytes again.
+    /// The only way to do this is to punch a hole in the file, which destroys the only copy of the
+    /// data. So we log the block in a redo slot first, punch the hole, and write the same bytes
+    /// back.
     ///
     /// # Errors
-    /// [`BlockError`]; nothing has changed then.
+    /// Returns a [`BlockError`] without changing anything.
     pub fn hide(&self, block: u64) -> Result<(), BlockError> {
         let slot = RedoSlot::lock(&self.map);
         let guard = self.lock_whole_block(block)?;
         let mut bytes = [0; BLOCK_BYTES];
-        // SAFETY: the block is mapped, and both are one block long.
+        // SAFETY: the block is mapped, and `bytes` is exactly one block long.
         unsafe { copy::from_shared(self.map.block(block), bytes.as_mut_ptr(), BLOCK_BYTES) };
         slot.record(
             &BlockSpan {
@@ -275,8 +297,8 @@ impl Segment {
         let offset = self.map.regions().data_offset + block * BLOCK_BYTES as u64;
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         self.change(block, &guard, &slot, true, || {
-            // In a full /dev/shm another file may get the page in between. The bytes then wait in
-            // the redo slot.
+            // If `/dev/shm` is full, another file can grab the page that we just freed. Keep
+            // retrying; the bytes are safe in the redo slot meanwhile.
             while fallocate(file, hole, offset, BLOCK_BYTES as u64).is_err()
                 || file.write_all_at(&bytes, offset).is_err()
             {
@@ -303,7 +325,7 @@ fn set_bit(words: &[AtomicU64; 2], pager: u8, is_set: bool) {
 }
 
 impl SegmentReader {
-    /// As [`Segment::is_exclusive`].
+    /// Whether a remote pager has write access to the block, like [`Segment::is_exclusive`].
     #[inline]
     pub(crate) fn is_exclusive(&self, block: u64) -> bool {
         let flags = self.map.entry(block).flags.load(Relaxed);

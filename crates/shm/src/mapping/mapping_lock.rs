@@ -1,10 +1,13 @@
-//! Numbers of the mappings through which programs use a segment.
+//! Tracks the writable mappings of local programs with file locks, so that a restarted server can
+//! find them.
 //!
-//! A mapping with number `n` holds the lock of byte `n` behind the end of the file. The kernel
-//! keeps the lock exactly as long as the mapping exists, also after the program has closed the file
-//! or was killed. So a server that starts knows which mappings there are, and `purge` knows whether
-//! there are any. A second lock, at a higher offset, records the blocks of the mapping. It is a
-//! shared lock if the mapping is plain.
+//! The mapping with ID `n` holds an open file description lock on byte `n` past the end of the
+//! segment file. The kernel keeps such a lock for exactly as long as the mapping exists: it
+//! survives closing the descriptor, and disappears when the program is killed. So a new server can
+//! enumerate the mappings, and `purge` can tell whether there are any.
+//!
+//! A second lock at a higher offset encodes which blocks are mapped. It is a shared lock if the
+//! mapping is *plain* (made without userfaultfd), and an exclusive lock otherwise.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -16,47 +19,49 @@ use crate::error::ShmError;
 use crate::file::object::SegmentFile;
 use crate::segment::Segment;
 
-/// Numbers that a mapping can have.
+/// The number of possible mapping IDs.
 const MAPPING_IDS: u32 = 1 << 20;
-/// Bytes in which one number has the lock of its blocks, one byte for each. The lock of number `n`
-/// is in window `n + 1`.
+/// Each mapping records its blocks by locking one byte per block in its own window of file offsets.
+/// This is the size of such a window. Mapping `n` uses window `n + 1`.
 const WINDOW: u64 = 1 << 40;
 
-/// The data of a segment, open for a program that maps a part of it.
+/// An open segment file, ready to be passed to a program that wants to map part of the data.
 #[derive(Debug)]
 pub struct DataFile {
-    /// File of the segment. The locks belong to it, also in the process that receives it.
+    /// The segment's file. The locks that track the mapping belong to this open file, so they
+    /// travel with it to the program.
     pub file: File,
-    /// Position of the data in the file.
+    /// The file offset at which the data starts.
     pub offset: u64,
-    /// Number of the mapping. It is free again when the file is closed and the memory unmapped.
+    /// The mapping's ID. It can be reused once the file is closed and the memory is unmapped.
     pub number: u32,
 }
 
-/// A mapping as its locks describe it.
+/// A program's mapping of the segment, as reconstructed from the file locks that it holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockedMapping {
-    /// Its number.
+    /// The mapping's ID.
     pub number: u32,
-    /// Its blocks. A mapping that is being made may have none yet.
+    /// The mapped blocks. The range can be empty while the mapping is still being set up.
     pub blocks: Range<u64>,
-    /// Whether its program stores to blocks that are not exported.
+    /// Whether the program maps without userfaultfd, so that the server can't intercept its stores.
     pub is_plain: bool,
 }
 
 impl Segment {
-    /// Opens the data of this segment for a writable mapping of these blocks, and reserves a number
-    /// for it.
+    /// Reopens the segment file for a program that wants to map `blocks` writably, and reserves an
+    /// ID for that mapping. Set `is_plain` if the program doesn't use userfaultfd.
     ///
     /// # Errors
-    /// [`ShmError::Io`] if the file cannot be opened or locked.
+    /// [`ShmError::Io`] if the file can't be opened or locked.
     pub fn open_data(&self, blocks: &Range<u64>, is_plain: bool) -> Result<DataFile, ShmError> {
         let failed = |source| ShmError::Io {
             action: "open",
             path: self.path().to_owned(),
             source,
         };
-        // This path leads to the same file, also if the segment was replaced meanwhile.
+        // Going through `/proc` reopens our own file, even if the segment's path now refers to
+        // another.
         let path = format!("/proc/self/fd/{}", self.file.file.as_raw_fd());
         let file = OpenOptions::new()
             .read(true)
@@ -71,7 +76,8 @@ impl Segment {
                 &mut request(regions.file_bytes, &bytes, is_shared),
             )
         };
-        // Each attempt searches all locks, so it begins behind the last number.
+        // Every attempt makes the kernel scan all locks on the file. So we continue after the last
+        // ID that we tried, instead of starting from 0.
         for _ in 0..MAPPING_IDS {
             let number = self.next_mapping.fetch_add(1, Relaxed) % MAPPING_IDS;
             let first = window_of(number).start;
@@ -88,10 +94,10 @@ impl Segment {
         Err(failed(io::Error::other("there are too many mappings")))
     }
 
-    /// All mappings of the segment.
+    /// Lists the mappings that local programs have of this segment, sorted by ID.
     ///
     /// # Errors
-    /// [`ShmError::Io`] if the locks cannot be read.
+    /// [`ShmError::Io`] if the file's locks can't be queried.
     pub fn mappings(&self) -> Result<Vec<LockedMapping>, ShmError> {
         let mut mappings = Vec::new();
         let mut ranges = Vec::new();
@@ -115,16 +121,16 @@ impl Segment {
         Ok(mappings)
     }
 
-    /// Whether the mapping with this number exists.
+    /// Whether the mapping with the ID `number` still exists.
     ///
     /// # Errors
-    /// As [`Segment::mappings`].
+    /// The same as for [`Segment::mappings`].
     pub fn has_mapping(&self, number: u32) -> Result<bool, ShmError> {
         Ok(find_lock(&self.file, number.into()..u64::from(number) + 1)?.is_some())
     }
 }
 
-/// Whether a program maps the segment.
+/// Whether any program has a writable mapping of the segment.
 pub(crate) fn is_mapped(file: &SegmentFile) -> Result<bool, ShmError> {
     Ok(find_lock(file, 0..MAPPING_IDS.into())?.is_some())
 }
@@ -134,8 +140,9 @@ fn window_of(number: u32) -> Range<u64> {
     start..start + WINDOW
 }
 
-/// The part of one lock that is in `range`, counted from the end of the file, and whether it is
-/// shared. If there are several locks, the kernel chooses.
+/// Finds a lock that overlaps `range`, whose offsets are relative to the end of the file. Returns
+/// the overlapping part and whether the lock is shared. If several locks overlap, the kernel picks
+/// one.
 fn find_lock(
     file: &SegmentFile,
     range: Range<u64>,
@@ -154,7 +161,7 @@ fn find_lock(
         return Ok(None);
     }
     let start = found.l_start.cast_unsigned();
-    // A length of 0 means all bytes behind the start.
+    // For fcntl(2), a length of 0 means that the lock extends to infinity.
     let found_end = if found.l_len == 0 {
         u64::MAX
     } else {
@@ -167,7 +174,7 @@ fn find_lock(
     )))
 }
 
-/// A lock of bytes behind the end of the file.
+/// Builds an fcntl(2) lock request for `bytes`, whose offsets are relative to the file size `end`.
 fn request(end: u64, bytes: &Range<u64>, is_shared: bool) -> libc::flock {
     let lock_type = if is_shared {
         libc::F_RDLCK
@@ -183,9 +190,10 @@ fn request(end: u64, bytes: &Range<u64>, is_shared: bool) -> libc::flock {
     }
 }
 
-/// Returns `false` if another mapping has the lock.
+/// Runs an fcntl(2) lock command. Returns `false` if another mapping holds a conflicting lock.
 fn lock(file: RawFd, command: i32, request: &mut libc::flock) -> io::Result<bool> {
-    // SAFETY: both commands read and write the structure, and nothing else.
+    // SAFETY: the lock commands that we use access nothing but the `flock` structure, which we
+    // borrow exclusively.
     if unsafe { libc::fcntl(file, command, std::ptr::from_mut(request)) } == 0 {
         return Ok(true);
     }

@@ -1,7 +1,8 @@
-//! The copy of a move: the source reads blocks and inherited words, and the target stores them.
+//! Copies a segment when its server moves to another machine. The old server (the source) reads its
+//! blocks and some header state, and the new server (the target) stores them.
 //!
-//! The target uses no redo slots, because a copy that a kill interrupts begins again with
-//! [`Segment::wipe`]. Its gate is closed meanwhile, so no reader uses the bytes.
+//! The target doesn't log these writes in redo slots, because an interrupted copy starts over with
+//! [`Segment::wipe`]. Its memory is closed to requests meanwhile, so nobody relies on the bytes.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
@@ -13,32 +14,34 @@ use crate::register::ReplicaState;
 use crate::segment::Segment;
 use crate::written::BlockUse;
 
-/// The state of a block that moves with its bytes.
+/// The metadata that is copied along with a block when its server moves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlockState {
-    /// Epoch of its last change; 0 if it was never written.
+    /// The snapshot epoch of the block's last change, or 0 if it was never written.
     pub change_epoch: u64,
-    /// Whether it is torn or lost.
+    /// Whether the block is poisoned, because it is either half-written or lost.
     pub is_torn: bool,
-    /// Whether it was lost with a pager.
+    /// Whether the block's newest contents were lost with a remote pager.
     pub is_lost: bool,
-    /// Origin of its bytes. A change of it does not raise `seq`.
+    /// Whether the block belongs to a live or freed allocation. This can change without advancing
+    /// the block's sequence number.
     pub block_use: BlockUse,
 }
 
-/// The inherited words of another segment do not fit this one.
+/// The header words that the source of a move sent are not valid for this segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the header words of the source are invalid, or belong to another layout")]
 pub struct InvalidWords;
 
-/// Positions among the inherited words.
+/// Indices into the list that [`Segment::inherited_words`] returns.
 const CUT: usize = 0;
 const RESTORE_EPOCH: usize = 1;
 const INCARNATION: usize = 2;
 
 impl Segment {
-    /// The `seq` of a block, or `None` if the block was never written. Each change of its bytes or
-    /// marks raises it, except the stores of plain mappings.
+    /// Returns the block's sequence number, or `None` if the block was never written. The number
+    /// grows whenever the block's bytes or poison flags change, except for stores through mappings
+    /// without userfaultfd.
     #[inline]
     pub fn written_seq(&self, block: u64) -> Option<u64> {
         let entry = self.map.entry(block);
@@ -46,8 +49,8 @@ impl Segment {
         (seq != 0 || entry.change_epoch.load(Relaxed) != 0).then_some(seq)
     }
 
-    /// Copies a block, also a torn one. Returns its `seq` and its state, or `None` if programs may
-    /// store to it.
+    /// Copies a block for a move to another machine, even if the block is poisoned. Returns its
+    /// sequence number and metadata, or `None` if local programs can currently store to it.
     pub fn read_for_move(
         &self,
         block: u64,
@@ -57,7 +60,7 @@ impl Segment {
         if guard.is_exported() {
             return None;
         }
-        // SAFETY: the block is mapped, and both are one block long.
+        // SAFETY: the block is mapped, and `bytes` is exactly one block long.
         unsafe { copy::from_shared(self.map.block(block), bytes.as_mut_ptr(), BLOCK_BYTES) };
         let state = BlockState {
             change_epoch: self.map.entry(block).change_epoch.load(Relaxed),
@@ -68,7 +71,8 @@ impl Segment {
         Some((guard.seq, state))
     }
 
-    /// Replaces a block of a segment that a move has closed.
+    /// Stores a block that was received from the source of a move. The move must be keeping this
+    /// segment closed to requests.
     pub fn write_for_move(&self, block: u64, state: BlockState, bytes: &[u8; BLOCK_BYTES]) {
         debug_assert!(
             self.is_closed_by_move(),
@@ -76,9 +80,10 @@ impl Segment {
         );
         let entry = self.map.entry(block);
         let guard = self.lock_block(block);
-        // First, so that `wipe` finds the block after a kill.
+        // Make `seq` nonzero before writing, so that `wipe` knows to clear this block if we are
+        // killed.
         entry.seq.store((guard.seq | 1).wrapping_add(1), SeqCst);
-        // SAFETY: the block is mapped and writable, and both are one block long.
+        // SAFETY: the block is mapped writably, and `bytes` is exactly one block long.
         unsafe { copy::to_shared(bytes.as_ptr(), self.map.block(block), BLOCK_BYTES) };
         entry.change_epoch.store(state.change_epoch, Relaxed);
         let flags = match state {
@@ -93,10 +98,11 @@ impl Segment {
         self.set_block_use(block, state.block_use);
     }
 
-    /// Makes a segment that a move has closed like a new one, with a new id. No program may map it.
+    /// Resets the segment to its newly created state with a new segment ID, before it receives a
+    /// move. The segment must be closed to requests, and no program may have it mapped.
     ///
-    /// The incarnation changes first. By that, a reader of the earlier memory notices that the gate
-    /// has been closed.
+    /// We raise the server's incarnation number first. That lets a client which was reading the old
+    /// contents notice the reset, even if it never saw the segment closed.
     pub fn wipe(&self) {
         let header = self.header();
         let incarnation = header.incarnation.fetch_add(1, SeqCst).wrapping_add(1);
@@ -126,16 +132,17 @@ impl Segment {
         }
     }
 
-    /// The words of the header and of the progress records that the target inherits. No thread may
-    /// change them meanwhile.
+    /// Returns the header fields and progress records that the target of a move takes over from
+    /// this segment. No thread may change them during the call.
     pub fn inherited_words(&self) -> Vec<u64> {
         self.inherited().map(|word| word.load(SeqCst)).collect()
     }
 
-    /// Stores the inherited words of the source in a segment that a move has closed.
+    /// Takes over the [`Segment::inherited_words`] of a move's source. The move must be keeping
+    /// this segment closed to requests.
     ///
     /// # Errors
-    /// [`InvalidWords`]; nothing has changed then.
+    /// Returns [`InvalidWords`] without changing anything.
     pub fn inherit(&self, words: &[u64]) -> Result<(), InvalidWords> {
         if words.len() != self.inherited().count() {
             return Err(InvalidWords);
@@ -157,7 +164,8 @@ impl Segment {
         Ok(())
     }
 
-    /// The inherited words, in the order of docs/internals/segment.md.
+    /// Yields the words that the target of a move takes over from the source, in the order that
+    /// `docs/internals/segment.md` specifies.
     fn inherited(&self) -> impl Iterator<Item = &AtomicU64> {
         let header = self.header();
         let epochs = [

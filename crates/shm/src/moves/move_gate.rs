@@ -1,9 +1,10 @@
-//! The gate of a move: whether the memory is leaving this segment, or arriving in it (crate
-//! `moves`).
+//! Persists the state of a move to another machine, which decides whether this segment may be
+//! served. The crate `moves` defines the protocol.
 //!
-//! One word has the stage and the attempt, so a kill never separates them. Readers and requests
-//! check only one bit of the header's `gate`. That bit is set before the word closes, and cleared
-//! after the word has opened.
+//! The move's stage and attempt number share one header word, so a crash can't leave them
+//! inconsistent. Requests and direct readers check only a summary bit in the header's `gate` word.
+//! We set that bit before entering a closed stage, and clear it only after returning to the open
+//! stage.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
@@ -15,7 +16,8 @@ use crate::layout::{GATE_MOVE, GATE_OPEN};
 use crate::reader::SegmentReader;
 use crate::segment::Segment;
 
-/// The stages by their numbers in the word. Any other number means [`Stage::Gone`].
+/// The stages of a move, indexed by their number in the header. Any other number is treated as
+/// [`Stage::Gone`].
 const STAGES: [Stage; 5] = [
     Stage::Open,
     Stage::Closed,
@@ -23,11 +25,11 @@ const STAGES: [Stage; 5] = [
     Stage::Incoming,
     Stage::Complete,
 ];
-/// Low bits of the word, which have the stage. The others have the attempt.
+/// The low bits of the header's `move_gate` word hold the stage. The rest holds the attempt number.
 const STAGE_BITS: u32 = 3;
 
 impl Segment {
-    /// The gate of a move.
+    /// Returns the stage and attempt number of the last move to or from this segment.
     pub fn move_gate(&self) -> Gate {
         let gate = gate_of(self.header().move_gate.load(SeqCst));
         let is_empty = gate.stage == Stage::Open && self.memory_state() == MemoryState::New;
@@ -41,13 +43,14 @@ impl Segment {
         }
     }
 
-    /// Whether a move keeps the memory closed. It is a part of [`Segment::is_closed`].
+    /// Whether a move to or from another machine keeps the memory closed to requests. If so,
+    /// [`Segment::is_closed`] is true as well.
     pub fn is_closed_by_move(&self) -> bool {
         self.header().gate.load(SeqCst) & GATE_MOVE != 0
     }
 
-    /// Like [`Segment::set_move_gate`] for a gate that is closed. Returns `false` without a change
-    /// if the memory is closed already, for any reason.
+    /// Closes the memory for a move, and stores `gate` as the move's state. Does nothing and
+    /// returns `false` if the memory is already closed for any reason.
     pub fn close_for_move(&self, gate: Gate) -> bool {
         let was_open = self
             .header()
@@ -60,7 +63,8 @@ impl Segment {
         was_open
     }
 
-    /// Sets the gate of a move. One thread at a time may call this.
+    /// Stores the state of a move, and closes or opens the memory accordingly. Only one thread at a
+    /// time may call this.
     pub fn set_move_gate(&self, gate: Gate) {
         let header = self.header();
         let number = STAGES
@@ -78,11 +82,11 @@ impl Segment {
         }
     }
 
-    /// Deletes the segment of a process that another one has replaced, unless it has the only copy
-    /// of some memory.
+    /// Deletes the segment of a server that another process has replaced. We keep it if it holds
+    /// the only copy of its data, or if its path now refers to another file.
     ///
     /// # Errors
-    /// The file cannot be removed.
+    /// Fails if the file can't be removed.
     pub fn unlink_if_replaced(&self, is_replicated: bool) -> Result<(), ShmError> {
         let is_only_copy = !is_replicated && self.move_gate().stage != Stage::Gone;
         if is_only_copy || self.has_lost_name() {
@@ -94,7 +98,7 @@ impl Segment {
 }
 
 impl SegmentReader {
-    /// The stage of a move. It is never [`Stage::Empty`].
+    /// Returns the stage of the last move to or from this segment. This is never [`Stage::Empty`].
     pub fn move_stage(&self) -> Stage {
         gate_of(self.header().move_gate.load(Relaxed)).stage
     }

@@ -1,38 +1,41 @@
-//! The layout of replicas in a segment: which blocks of which home server are where.
+//! Records where in a segment each replica is stored.
 //!
-//! A segment has one *part* of k bytes for each replica. The size of the cluster determines the
-//! home server of each replica number, and the layout names the part for that number. A removal
-//! changes the numbers of replicas that stay on a server. So they keep their parts, and no byte is
-//! copied.
+//! With replication, a segment is divided into equal *parts*. Each part holds a replica of the
+//! memory of one server, the blocks' *home* server. The cluster size determines which home server
+//! each replica number refers to, and the layout maps replica numbers to parts.
+//!
+//! Removing a server renumbers some of the replicas that stay on this server. Thanks to this
+//! indirection, they can keep their parts, and no data has to be copied.
 
 use crate::reader::SegmentReader;
 use crate::segment::Segment;
 use crate::sync::atomic::Ordering::{Acquire, Release};
 
-/// Maximum number of parts.
+/// The maximum number of replicas that one segment holds.
 const PARTS: usize = 5;
-/// Bits of the number of a part.
+/// The number of bits that encode the position of one replica in the segment.
 const PART_BITS: usize = 3;
 
-/// The layout of replicas in a segment. It is one word, so it changes at one instant.
+/// Describes where in a segment each replica is stored, and for which cluster size. It is encoded
+/// as a single word, so that it changes atomically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaLayout {
-    /// Number of servers that the cluster has removed so far.
+    /// How many servers have been removed from the cluster so far.
     pub removals: u16,
-    /// Number of servers in the address space, below 65,536.
+    /// The number of servers that form the address space. It must be below 65,536.
     pub n: u32,
-    /// Step of adding another server, below 256.
+    /// The current step in adding a server, or 0 if none is being added. It must be below 256.
     pub step: u32,
-    /// Part of the segment for each replica number.
+    /// For each replica number, the index of the equally sized part of the segment that stores it.
     pub parts: [u8; PARTS],
 }
 
 impl ReplicaLayout {
-    /// The parts of a new segment: each replica has the part of its number.
+    /// The identity mapping that a new segment starts with: replica `i` is stored in part `i`.
     pub const FIRST_PARTS: [u8; PARTS] = [0, 1, 2, 3, 4];
 
-    /// Returns `None` if the layout was never set, and unless it gives each of `replicas` replicas
-    /// a part of its own.
+    /// Decodes the header word. Returns `None` if the layout was never set, or if it doesn't assign
+    /// a distinct part of the segment to each of the `replicas`.
     fn of_word(word: u64, replicas: u32) -> Option<ReplicaLayout> {
         let part = |replica: usize| {
             ((word >> (8 + PART_BITS * replica)) as u8 % (1 << PART_BITS)) ^ replica as u8
@@ -61,8 +64,8 @@ impl ReplicaLayout {
 }
 
 impl SegmentReader {
-    /// Part of the segment that has replica number `replica` of `replicas`. `None` if there is no
-    /// such replica.
+    /// Returns the index of the part of the segment that stores replica number `replica`, out of
+    /// `replicas` in total. Returns `None` if there is no such replica.
     pub fn part_of_replica(&self, replica: u32, replicas: u32) -> Option<u64> {
         let layout = ReplicaLayout::of_word(self.header().replica_layout.load(Acquire), replicas);
         let parts = layout.map_or(ReplicaLayout::FIRST_PARTS, |layout| layout.parts);
@@ -74,14 +77,15 @@ impl SegmentReader {
 }
 
 impl Segment {
-    /// Layout of this number of replicas, `None` if it was never set.
+    /// Returns where the segment stores each of its `replicas`, or `None` if no valid layout has
+    /// been set.
     pub fn arrangement(&self, replicas: u32) -> Option<ReplicaLayout> {
         ReplicaLayout::of_word(self.header().replica_layout.load(Acquire), replicas)
     }
 
-    /// Sets the layout of the replicas, after the blocks have been prepared for it.
+    /// Publishes a new replica layout. Call this only after the blocks have been prepared for it.
     pub fn set_arrangement(&self, layout: ReplicaLayout) {
-        // Release: a thread that sees the new layout also sees the prepared blocks.
+        // Release ensures that a thread which sees the new layout also sees the prepared blocks.
         self.header()
             .replica_layout
             .store(layout.to_word(), Release);

@@ -1,4 +1,5 @@
-//! Copies of replicated blocks between the segments of two servers on the same machine.
+//! Copies a replicated block straight from another server's segment on the same machine, so that
+//! its contents don't have to pass through a socket.
 
 use crate::copy;
 use crate::layout::{BLOCK_BYTES, REGISTER_BYTES};
@@ -10,20 +11,22 @@ use crate::span::BlockSpan;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed};
 use crate::sync::atomic::fence;
 
-/// A value of a block in another segment. No two values of a block have the same ballot.
+/// Refers to a value that another replica has accepted for a block. The Paxos ballot identifies the
+/// value uniquely.
 #[derive(Clone, Copy, Debug)]
 pub struct Accepted {
-    /// Index of the block in that segment.
+    /// The block's index in the other replica's segment.
     pub block: u64,
-    /// Ballot under which the value was accepted.
+    /// The Paxos ballot under which the value was accepted.
     pub ballot: u64,
-    /// Membership epoch of the message that named the value.
+    /// The membership epoch of the message that referred to this value.
     pub epoch: u64,
 }
 
 impl Segment {
-    /// Replaces a block and its register by a value of another segment, and promises the ballot
-    /// `promised`. Returns `false`, without effect, if the other segment no longer has that value.
+    /// Copies the value `wanted` and its Paxos state from another replica's segment into `block`,
+    /// and sets our promised ballot to `promised`. Does nothing and returns `false` if the other
+    /// segment no longer holds that value.
     pub fn take_register(
         &self,
         block: u64,
@@ -39,8 +42,8 @@ impl Segment {
         };
         let slot = RedoSlot::lock(&self.map);
         let mut register = [0; REGISTER_BYTES];
-        // SAFETY: the slot's page is one block long, page-aligned, and used by this thread only
-        // while the slot is locked.
+        // SAFETY: the redo slot's page is one block long and page-aligned, and only this thread
+        // uses it while we hold the slot's lock.
         if !unsafe { from.copy_accepted(wanted, slot.page_at(&part), &mut register) } {
             return false;
         }
@@ -50,8 +53,8 @@ impl Segment {
         let guard = self.lock_block(block);
         self.change(block, &guard, &slot, true, || {
             store(&self.map, block, &register);
-            // SAFETY: both are mapped, disjoint, page-aligned and one page long, and the block is
-            // writable.
+            // SAFETY: the redo slot's page and the block are mapped, disjoint, page-aligned and one
+            // page long, and the block is writable.
             unsafe {
                 copy::between_shared(slot.page_at(&part), self.map.block(block), BLOCK_BYTES)
             };
@@ -61,11 +64,12 @@ impl Segment {
 }
 
 impl SegmentReader {
-    /// Copies a block and its register. Returns `false` if the segment no longer has that value;
-    /// the targets may have changed then.
+    /// Copies the value `wanted` to `page` and its Paxos state to `register`, without locking.
+    /// Returns `false` if this segment no longer holds that value, in which case both buffers may
+    /// contain garbage.
     ///
     /// # Safety
-    /// `page` is writable for a block and aligned to 8 bytes, and no other thread uses it.
+    /// `page` must be 8-byte aligned and writable for one block, and no other thread may access it.
     unsafe fn copy_accepted(
         &self,
         wanted: Accepted,
@@ -83,8 +87,8 @@ impl SegmentReader {
         if seq % 2 == 1 || entry.accepted.load(Relaxed) != ballot {
             return false;
         }
-        // SAFETY: the block and its register are mapped and have these sizes. `page` is the
-        // caller's promise.
+        // SAFETY: the block and its register are mapped, and have the sizes that we copy. The
+        // caller guarantees that `page` is aligned and writable.
         unsafe {
             copy::between_shared(self.map.block(block), page, BLOCK_BYTES);
             copy::from_shared(
@@ -94,8 +98,9 @@ impl SegmentReader {
             );
         }
         fence(Acquire);
-        // A segment gets the next membership epoch before its space gets blocks of another home
-        // server.
+        // When the cluster is resized, this position in the segment can be reused for a different
+        // block. The server raises its membership epoch before it does that, so we check the epoch
+        // too.
         entry.seq.load(Relaxed) == seq && self.header().replica_epoch.load(Relaxed) == epoch
     }
 }

@@ -22,11 +22,12 @@ use crate::slot::RedoSlot;
 use crate::span::{BlockSpan, Span};
 use crate::sync::atomic::Ordering::Relaxed;
 
-/// The low bits of a progress word count the finished parts. The high bits hold the request ID.
+/// We store a request's progress in one word. This many low bits count its finished per-block
+/// parts, and the high bits hold the request ID.
 const PART_BITS: u32 = 16;
 
-/// Identifies an accumulation request and the record that tracks how much of it has been applied.
-/// Only one thread at a time may use a given record.
+/// Identifies a read-modify-write request, and the *progress record* in the segment that counts how
+/// much of it has been applied. Only one thread at a time may use a given record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     /// Index of the progress record that belongs to the client's session.

@@ -53,12 +53,13 @@ const SLOT_COUNT_MAX: u32 = 1 << 16;
 /// separate array of pages, so that it stays page-aligned.
 pub(crate) const SLOT_RECORD_BYTES: usize = 64;
 
-/// The number of progress records in an unreplicated segment. A client session needs one to resume
-/// an accumulation, so this matches the default connection limit.
+/// The number of progress records in an unreplicated segment. Each client session needs one, so
+/// that it can resume a read-modify-write request after a server crash. This matches the default
+/// connection limit.
 pub(crate) const PROGRESS_COUNT: u32 = 4096;
 
-/// The size of a progress record. It fills a cache line, because it is written for every block that
-/// an accumulation request touches.
+/// The size of a progress record, which counts how much of a read-modify-write request has been
+/// applied. It fills a cache line, because it is written for every block that the request touches.
 pub(crate) const PROGRESS_BYTES: usize = 64;
 
 /// The size of a replicated block's *register*, which holds its Paxos ballots and the results of

@@ -21,7 +21,7 @@ pub enum Mutant {
     RedoEven,
     /// Writers don't log their changes in redo slots.
     NoRecord,
-    /// Recovery replays part of an accumulation without updating the progress record, so the
+    /// Recovery replays part of a read-modify-write request without recording that progress, so the
     /// client's retry applies that part twice.
     NoProgress,
     /// Snapshots copy replicated blocks without first reconciling them with the other replicas.

@@ -144,6 +144,8 @@ impl<'a> RedoSlot<'a> {
         self.describe(part, SLOT_REGISTER, 0);
     }
 
+    /// Fills in the slot's record. The compiler fences keep these stores after the previous write
+    /// has finished, and before the next block's `seq` becomes odd.
     #[inline]
     fn describe(&self, part: &BlockSpan, kind: u32, byte: u8) {
         mutant!(NoRecord, return);
@@ -202,8 +204,8 @@ pub(crate) fn redo(map: &Map, block: u64, epoch: u64) -> RedoOutcome {
     outcome
 }
 
-/// Repeats the writes of all slots, also those of even blocks: a known mistake, see
-/// [`mutant::Mutant::RedoEven`].
+/// Replays every redo slot, even those whose write had completed. This is a deliberate bug that
+/// only tests enable; see [`mutant::Mutant::RedoEven`].
 pub(crate) fn redo_all(map: &Map) {
     for slot in 0..map.regions().slot_count {
         if let Some(record) = CheckedRecord::in_slot(map, slot) {
@@ -219,6 +221,7 @@ struct CheckedRecord {
     from: RedoSource,
 }
 
+/// Where recovery finds the bytes of the write that it replays.
 enum RedoSource {
     Page { slot: u32 },
     PageWithProgress { slot: u32, number: u32, word: u64 },
@@ -276,6 +279,7 @@ impl CheckedRecord {
         })
     }
 
+    /// Replays the logged write. This is idempotent, because the record holds the resulting bytes.
     fn apply(&self, map: &Map) {
         let BlockSpan {
             block,

@@ -169,6 +169,8 @@ impl Segment {
         }
     }
 
+    /// Copies the segment into the new file `target`, and marks the old file as retired. If `frees`
+    /// is set, each chunk of the old file is freed as soon as it has been read.
     fn move_to(
         &self,
         target: &SegmentFile,

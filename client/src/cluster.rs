@@ -1,6 +1,13 @@
-//! [`Cluster`]: operations on one range of memory, and how a call is split over the servers.
+//! The [`Cluster`] type, its basic operations on one range of memory, and the machinery that splits
+//! a call among the servers.
 //!
-//! Atomics, copies, batches, streams, status and metadata extend [`Cluster`] in files of their own.
+//! Other modules add further methods to [`Cluster`], such as atomics, copies, batches and metadata.
+//! Their reads and writes also go through the `call*` methods here.
+//!
+//! A restore replaces the servers' memory, so a program must not carry on with what it computed
+//! before. We enforce this with a *reconnect epoch*, a client-side counter of calls to
+//! [`Cluster::reconnect`]. Every call belongs to one epoch. Once a server reports a restore, the
+//! epoch is invalid, and all calls fail until the program reconnects.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,77 +33,82 @@ use crate::transport::servers::Servers;
 use crate::transport::transfer::{OnFailure, combined_result, run_pipelines, run_single};
 use crate::{Cause, Error, Options};
 
-/// Maximum bytes of one request of a long read or write: as many as a frame may carry. Each frame
-/// wakes a thread, which costs more than smaller frames save in the cache.
+/// Maximum size of one request within a long read or write: the largest payload that a frame can
+/// carry. Each frame wakes a thread, which costs more than smaller frames would save through better
+/// CPU cache use.
 pub(crate) const MAX_PART: u64 = limits::MAX_PAYLOAD as u64;
-/// Bytes of one request of a write that needs several. The server copies one part from its cache
-/// while the next one arrives.
+/// Request size in bytes for a write that has to be split. The server copies one part out of its
+/// CPU cache while the next part is arriving.
 ///
-/// A write that fits into one request is not split, because each part wakes a thread. With replicas
-/// it is split: other servers get the first part while the next one is sent.
+/// We don't split a write that fits into a single request, because each part wakes a thread.
+/// Replicated writes are the exception: splitting lets the server forward the first part to the
+/// other replicas while we send the next.
 const LONG_WRITE_PART: u64 = 512 << 10;
 
-/// One address space over all servers of a cluster.
+/// A client that presents the memory of all servers as one address space.
 ///
-/// Clones share their connections. All methods may be called from many threads at once. Addresses
-/// and lengths are in bytes; the first address is 0, the last one [`Cluster::size`] - 1. Calls for
-/// zero bytes do nothing.
+/// Clones share their connections, and all methods can be called from many threads at once.
+/// Addresses and lengths are in bytes, and addresses run from 0 to [`Cluster::size`] - 1. Calls
+/// with a length of zero do nothing.
 ///
-/// A *handle* from [`Cluster::open`] is a `Cluster` too. Its addresses are offsets in one
-/// allocation, also if that is split over several servers.
+/// [`Cluster::open`] returns a *handle*: a `Cluster` whose addresses are offsets into one
+/// allocation, even if the allocation is split over several servers.
 ///
 /// # Errors
 ///
-/// Each call may return every kind of [`Error`]. Its documentation says what to do. In particular:
+/// Any call can return any kind of [`Error`], whose documentation says what to do. In particular:
 /// - [`Error::OutOfRange`] is returned before any part of the call is sent.
-/// - A call that changes more than one block consists of independent parts. If a part fails and
-///   another may have been executed, the result is [`Error::Unknown`], whose text names the failed
-///   part.
-/// - After a restore, or after a server lost its memory, all calls on this cluster and its clones
-///   fail with [`Error::StaleEpoch`] until [`Cluster::reconnect`].
+/// - A call that modifies more than one 4 KiB block consists of independent parts. If one part
+///   fails and another might have been executed, the call returns [`Error::Unknown`], and the
+///   message names the failed part.
+/// - After a restore, or after a server has lost its memory, all calls on this cluster and its
+///   clones fail with [`Error::StaleEpoch`] until you call [`Cluster::reconnect`].
 #[derive(Clone, Debug)]
 pub struct Cluster {
     inner: Arc<Inner>,
-    /// Reconnect epoch to which all calls on this handle belong, if they are steps of one call.
+    /// If set, calls fail once the client has moved past this reconnect epoch. This keeps a handle,
+    /// or an operation with several steps, from continuing on restored memory.
     pinned_epoch: Option<u32>,
-    /// Fencing token that all requests for memory carry.
+    /// The fencing token that we attach to every memory request.
     fence: Option<Fence>,
-    /// The allocation to which all requests for memory belong.
+    /// The allocation that this `Cluster` is restricted to, or `None` for the whole address space.
     handle: Option<Arc<Handle>>,
-    /// The memory in which the addresses of calls are counted.
+    /// Translates the addresses that callers pass in to cluster addresses.
     layout: Layout,
-    /// `fence` and the generation of `handle`, as requests carry them.
+    /// `fence` and the allocation's generation, already encoded for the wire.
     prefix: RequestPrefix,
 }
 
 #[derive(Debug)]
 struct Inner {
-    /// The address space with as many servers as are possible.
+    /// The address space that the cluster would have with the maximum number of servers. Unlike the
+    /// current address space, it never changes.
     largest: Space,
     replicas: u32,
     servers: PerProcess<Servers>,
 }
 
-/// Threads can share a cluster.
+/// Checks at compile time that threads can share a `Cluster`.
 const _: fn() = || {
     fn is_shared<T: Clone + Send + Sync>() {}
     is_shared::<Cluster>();
 };
 
 impl Cluster {
-    /// Creates a client of the cluster that mcomp.cfg describes. The first call that needs a server
-    /// connects to it.
+    /// Creates a client for the cluster that an mcomp.cfg describes. Connections are opened lazily,
+    /// by the first call that needs each server.
     pub fn connect(config: &Config) -> Result<Cluster, Error> {
         Cluster::with_options(Options::from_config(config))
     }
 
-    /// Creates a client from options. The first call that needs a server connects to it.
+    /// Creates a client from options. Connections are opened lazily, by the first call that needs
+    /// each server.
     ///
     /// # Errors
     ///
-    /// - [`Error::Options`]: the options are contradictory, or the secret or the certificates are
-    ///   invalid.
-    /// - [`Error::File`]: the secret or the certificates cannot be read.
+    /// - [`Error::Options`]: the options contradict each other, or the secret or the certificates
+    ///   are invalid.
+    /// - [`Error::File`]: the secret or the certificates can't be read.
     pub fn with_options(options: Options) -> Result<Cluster, Error> {
         options.check()?;
         let k = options.space.k();
@@ -126,8 +138,8 @@ impl Cluster {
         }
     }
 
-    /// Returns a handle for an allocation, as [`Cluster::open`] does for a name. It sends no
-    /// message, unless the allocation is on a server that this client does not know yet.
+    /// Returns a handle for an allocation, as [`Cluster::open`] does for a name. This sends no
+    /// message, unless the allocation is on a server that the client doesn't know yet.
     pub fn open_allocation(&self, allocation: &Allocation) -> Result<Cluster, Error> {
         let whole = self.whole();
         self.check_listed(allocation)?;
@@ -141,14 +153,15 @@ impl Cluster {
         .with_fence(self.fence))
     }
 
-    /// Renews the list if an allocation is on a server that the client does not know. Fails if the
-    /// server stays unknown.
+    /// Makes sure that our server list includes all of the allocation's servers, refreshing the
+    /// list if necessary. Fails if a server is still unknown afterwards.
     pub(crate) fn check_listed(&self, allocation: &Allocation) -> Result<(), Error> {
         let server = allocation.servers(self.k()).pop().unwrap_or_default();
         if server < self.space().n() {
             return Ok(());
         }
-        // The server that has replied with the allocation knows its servers.
+        // Ask the preferred metadata server first. It told us about the allocation, so it must know
+        // the allocation's servers.
         let order = SeedOrder::First(self.metadata_pool().preferred.load(Relaxed));
         let deadline = Instant::now() + self.pool(0).timeout();
         loop {
@@ -165,18 +178,20 @@ impl Cluster {
         }
     }
 
-    /// The allocation of a handle, as it was when it was opened.
+    /// Returns the handle's allocation as it was when the handle was opened, or `None` if this is
+    /// the whole cluster.
     pub fn allocation(&self) -> Option<&Allocation> {
         self.handle.as_deref().map(Handle::allocation)
     }
 
-    /// Address in the cluster of this handle's address `addr`, for output. In a split allocation,
-    /// the next byte may be elsewhere.
+    /// Translates an offset in this handle to a cluster address, for display. In a split
+    /// allocation, consecutive offsets don't always have consecutive addresses.
     pub fn address_of(&self, addr: u64) -> u64 {
         self.layout.address_of(addr)
     }
 
-    /// Home server of an address of this handle.
+    /// Returns the server whose address range contains `addr`. For a handle, `addr` is an offset
+    /// into the allocation.
     pub(crate) fn home_server(&self, addr: u64) -> u32 {
         (self.address_of(addr) / self.k()) as u32
     }
@@ -185,7 +200,7 @@ impl Cluster {
         &self.layout
     }
 
-    /// The whole address space. It keeps the fencing token of this handle.
+    /// Returns a `Cluster` for the whole address space, with the same fencing token as this one.
     pub(crate) fn whole(&self) -> Cluster {
         Cluster::of(Arc::clone(&self.inner)).with_fence(self.fence)
     }
@@ -195,7 +210,7 @@ impl Cluster {
         self.handle.as_deref()
     }
 
-    /// Rejects a change through the handle of an immutable allocation.
+    /// Fails if this is a handle for an immutable allocation. Writes call this before sending.
     #[inline]
     pub(crate) fn check_mutable(&self) -> Result<(), Error> {
         match self.handle() {
@@ -204,13 +219,14 @@ impl Cluster {
         }
     }
 
-    /// Generation that all requests for memory carry.
+    /// Returns the generation of the handle's allocation. Memory requests carry it, so that servers
+    /// can reject them once the allocation is gone.
     pub(crate) fn generation(&self) -> Option<Generation> {
         Generation::new(self.allocation()?.generation)
     }
 
-    /// Rejects a handle of another client for a call that uses both. Its addresses may be those of
-    /// another cluster.
+    /// Fails unless `other` comes from the same client. A call that involves two handles needs this
+    /// check, because another client's addresses might belong to a different cluster.
     pub(crate) fn check_same_client(&self, other: &Cluster) -> Result<(), Error> {
         if Arc::ptr_eq(&self.inner, &other.inner) {
             return Ok(());
@@ -220,15 +236,17 @@ impl Cluster {
         ))
     }
 
-    /// Servers with the connections of this process.
+    /// Returns this process's connections and server list. In a forked child, the first call
+    /// replaces the parent's state with a fresh copy.
     #[inline]
     fn servers(&self) -> &Servers {
         self.inner.servers.get(Servers::after_fork)
     }
 
-    /// Accepts the present memory after [`Error::StaleEpoch`], also for all clones.
+    /// Accepts the cluster's current memory after an [`Error::StaleEpoch`], so that calls work
+    /// again. This applies to all clones.
     ///
-    /// Calls in progress do not continue with the new memory: the rest of them fails with
+    /// Calls in progress don't continue on the new memory. Their remaining parts fail with
     /// [`Error::Reconnected`].
     pub fn reconnect(&self) {
         let servers = self.servers();
@@ -239,8 +257,8 @@ impl Cluster {
         }
     }
 
-    /// Bytes per server, and number of servers, as far as this client knows.
-    /// [`Cluster::present_space`] asks the servers.
+    /// Returns the bytes per server and the number of servers, as last known to this client. Use
+    /// [`Cluster::present_space`] to ask the servers.
     pub fn space(&self) -> Space {
         let k = self.k();
         Space::new(k, (self.list().size() / k) as u32).expect("each list was checked")
@@ -257,9 +275,11 @@ impl Cluster {
         self.inner.replicas
     }
 
-    /// Size of the address space in bytes, or of the allocation of a handle. It sends no message.
+    /// Returns the size in bytes of the address space or, for a handle, of the allocation. This
+    /// sends no message.
     ///
-    /// The address space grows and shrinks with the servers: see [`Cluster::present_size`].
+    /// The address space grows and shrinks as servers are added and removed. Use
+    /// [`Cluster::present_size`] for an up-to-date value.
     pub fn size(&self) -> u64 {
         if self.handle.is_some() {
             self.layout.size()
@@ -270,8 +290,8 @@ impl Cluster {
 
     /// Writes `data` to `addr`.
     ///
-    /// The data may lie in a [`Mapping`](crate::Mapping), also in one of the same bytes. The result
-    /// is that of memmove(3).
+    /// `data` can lie in a [`Mapping`](crate::Mapping), even one that overlaps the destination. The
+    /// write then behaves like memmove(3).
     pub fn write_at(&self, addr: u64, data: &[u8]) -> Result<(), Error> {
         self.check_mutable()?;
         if let Some(source) = mapped_address(data.as_ptr()) {
@@ -292,7 +312,7 @@ impl Cluster {
         self.call_parts(range, max_len, make, |_, _| Ok(()))
     }
 
-    /// Writes `byte` to each of the `len` bytes from `addr` on.
+    /// Sets the `len` bytes starting at `addr` to `byte`.
     pub fn fill(&self, addr: u64, len: u64, byte: u8) -> Result<(), Error> {
         self.check_mutable()?;
         let range = self.check_range(addr, len)?;
@@ -302,10 +322,10 @@ impl Cluster {
         self.call_parts(range, self.max_change_len(), make, |_, _| Ok(()))
     }
 
-    /// Maximum bytes that one fill or copy may change.
+    /// Returns the maximum number of bytes that a single fill or copy request is allowed to modify.
     ///
-    /// Replicas send the changed bytes to each other. That must end before the client tries another
-    /// replica.
+    /// The limit is lower with replication, because the replicas send the modified bytes to each
+    /// other. They must finish before we time out and try another replica.
     pub(crate) fn max_change_len(&self) -> u64 {
         if self.replicas() > 1 {
             MAX_PART
@@ -314,10 +334,10 @@ impl Cluster {
         }
     }
 
-    /// Compares the memory from `addr` on with `data`, and returns the address of the first
-    /// difference.
+    /// Compares the memory starting at `addr` with `data`. Returns the address of the first
+    /// differing byte, or `None` if all bytes are equal.
     ///
-    /// The servers compare, so `data` is sent and the memory is not.
+    /// The servers do the comparison, so `data` crosses the network but the memory doesn't.
     pub fn compare(&self, addr: u64, data: &[u8]) -> Result<Option<u64>, Error> {
         let range = self.check_range(addr, data.len() as u64)?;
         let mut first = None;
@@ -341,8 +361,8 @@ impl Cluster {
         Ok(first)
     }
 
-    /// Returns the CRC-32 (IEEE 802.3) of the `len` bytes from `addr` on; 0 for no bytes. The
-    /// servers compute it.
+    /// Returns the CRC-32 (IEEE 802.3) of the `len` bytes starting at `addr`, or 0 for an empty
+    /// range. The servers compute the checksum.
     pub fn checksum(&self, addr: u64, len: u64) -> Result<u32, Error> {
         let range = self.check_range(addr, len)?;
         let mut sums = Vec::new();
@@ -353,7 +373,8 @@ impl Cluster {
             sums.push((tag, u32_of(body)));
             Ok(())
         })?;
-        // Replies of several servers arrive in any order; the checksums are combined by position.
+        // Replies from different servers arrive in any order, but the partial checksums must be
+        // combined in the order of the bytes.
         sums.sort_unstable();
         let lens = range.pieces(limits::MAX_SPAN).map(|part| part.len);
         let mut whole = crc32fast::Hasher::new();
@@ -363,13 +384,14 @@ impl Cluster {
         Ok(whole.finalize())
     }
 
-    /// Checks the range of a call, and that the memory was not restored. Returns its addresses in
-    /// the cluster.
+    /// Checks that the range is in bounds and that no restore has invalidated this client, and
+    /// translates the range to cluster addresses.
     pub(crate) fn check_range(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {
         Ok(self.check_range_and_epoch(addr, len)?.0)
     }
 
-    /// Like [`Cluster::check_range`], and returns the reconnect epoch for the call that begins.
+    /// Like [`Cluster::check_range`], but also returns the reconnect epoch that the new call
+    /// belongs to.
     #[inline(always)]
     pub(crate) fn check_range_and_epoch(
         &self,
@@ -380,8 +402,8 @@ impl Cluster {
         Ok((self.locate(addr, len)?, reconnect_epoch))
     }
 
-    /// Converts the range of a call to addresses in the cluster. A handle first waits until that
-    /// memory is ready.
+    /// Checks the bounds of a range and translates it to cluster addresses. For a handle, this also
+    /// waits until the servers have zeroed that part of the allocation.
     #[inline(always)]
     pub(crate) fn locate(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {
         if self.handle.is_none() && addr.saturating_add(len) > self.list().size() {
@@ -396,8 +418,8 @@ impl Cluster {
         Ok(range)
     }
 
-    /// Renews the list for a range beyond the known address space. Fails unless the range is on
-    /// added servers.
+    /// Handles a range beyond the known address space. Servers might have been added in the
+    /// meantime, so we refresh the server list before we report the range as out of bounds.
     #[cold]
     fn renew_for_range(&self, addr: u64, len: u64) -> Result<(), Error> {
         let k = self.k();
@@ -410,7 +432,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Reconnect epoch for a call that begins. Fails after a restore, until the program reconnects.
+    /// Returns the reconnect epoch that a new call belongs to. Fails if a server has reported a
+    /// restore and the program hasn't reconnected yet, or if this `Cluster` is pinned to an earlier
+    /// epoch.
     #[inline(always)]
     pub(crate) fn reconnect_epoch(&self) -> Result<u32, Error> {
         let current = self
@@ -425,7 +449,8 @@ impl Cluster {
         }
     }
 
-    /// Returns a handle for the steps of one call. All steps fail after a reconnect.
+    /// Returns a clone whose calls fail once the program reconnects. An operation with several
+    /// steps uses it to avoid running some steps before a restore and the rest after it.
     pub(crate) fn pin_epoch(&self) -> Result<Cluster, Error> {
         Ok(Cluster {
             pinned_epoch: Some(self.reconnect_epoch()?),
@@ -433,7 +458,7 @@ impl Cluster {
         })
     }
 
-    /// Returns a handle whose requests for memory carry `fence`.
+    /// Returns a clone whose memory requests carry the fencing token `fence`.
     pub(crate) fn with_fence(&self, fence: Option<Fence>) -> Cluster {
         Cluster {
             fence,
@@ -442,7 +467,7 @@ impl Cluster {
         }
     }
 
-    /// Cancellation of all waits.
+    /// Returns the token through which the program cancels blocked calls.
     pub(crate) fn cancellation(&self) -> &Cancellation {
         self.pool(0).cancellation()
     }
@@ -460,8 +485,8 @@ impl Cluster {
         &self.servers().list
     }
 
-    /// Fails if the program has reconnected since `reconnect_epoch`: then bytes that were read may
-    /// be stale.
+    /// Fails if the program has reconnected since `reconnect_epoch`. Reads check this when they
+    /// finish, because their bytes might then predate a restore.
     pub(crate) fn check_epoch(&self, reconnect_epoch: u32) -> Result<(), Error> {
         if self.servers().reconnect_epoch.is_latest(reconnect_epoch) {
             Ok(())
@@ -470,24 +495,24 @@ impl Cluster {
         }
     }
 
-    /// Fencing token of this handle.
     pub(crate) fn fence(&self) -> Option<Fence> {
         self.fence
     }
 
-    /// Whether requests carry a fencing token. Only servers check it, so such reads must not use a
-    /// local segment.
+    /// Whether our requests carry a fencing token. Only the server can check the token, so fenced
+    /// reads must not take the shortcut through its shared memory segment.
     #[inline]
     pub(crate) fn has_fence(&self) -> bool {
         self.fence.is_some()
     }
 
-    /// Connections to a server that is on the list, or was on it.
+    /// Returns the connection pool for a server that is, or once was, on the server list.
     pub(crate) fn pool(&self, server: u32) -> &Pool {
         self.servers().pool(server)
     }
 
-    /// Connections to a server whose id comes from the user of this library.
+    /// Returns the connection pool for a server ID that the user supplied. If the ID is unknown, we
+    /// refresh the server list, and fail if the server still doesn't exist.
     pub(crate) fn listed_pool(&self, server: u32) -> Result<&Pool, Error> {
         self.list().renew(PRESENT, SeedOrder::Any, |records| {
             server < records.servers()
@@ -501,11 +526,13 @@ impl Cluster {
         Ok(self.pool(server))
     }
 
-    /// Checks out a connection to a server.
+    /// Checks out a pooled connection to a server.
     ///
-    /// A restore gives all servers the same restore epoch. If the epoch of a newly connected server
-    /// differs from that of others, they are asked whether there was a restore since. If not, the
-    /// server only has new memory, which is no error.
+    /// The first connection to each server also checks for a restore that we haven't noticed yet. A
+    /// restore gives all servers the same new *restore epoch*. So if this server's epoch differs
+    /// from the one that we saw earlier on another server, we ask the other server whether it has
+    /// been restored since. If it hasn't, this server merely started with fresh memory, which is
+    /// not an error.
     pub(crate) fn checkout(
         &self,
         server: u32,
@@ -547,7 +574,8 @@ impl Cluster {
         Ok(parsed.expect("a successful call has delivered its reply"))
     }
 
-    /// Sends one request to one server, and gives its reply to `sink`.
+    /// Sends one request to one server, and passes the reply to `sink`. With replication, `server`
+    /// is the home server, and any of its replicas can answer.
     pub(crate) fn call_into(
         &self,
         server: u32,
@@ -569,8 +597,9 @@ impl Cluster {
         self.note_result(reconnect_epoch, result)
     }
 
-    /// Sends one request for each part of a range, to all servers at once. `make` also gets the
-    /// position in the range.
+    /// Splits a range into parts of at most `max_len` bytes and sends one request per part, to all
+    /// servers concurrently. `make` builds a request from the part's offset within the range and
+    /// the part itself. `deliver` receives each request's tag and reply body.
     fn call_parts<'a>(
         &self,
         range: Located<'_>,
@@ -588,8 +617,9 @@ impl Cluster {
         self.call_many(shares, &mut |_, tag, body: &[u8]| deliver(tag, body))
     }
 
-    /// Runs one pipeline for each share: a server and its requests. The shares come in rising order
-    /// of servers.
+    /// Sends requests to several servers concurrently, with one pipeline per server. Each *share*
+    /// is a server with its requests. Shares must be sorted by server ID, because connections are
+    /// checked out in that order to avoid deadlocks.
     pub(crate) fn call_many<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
         &self,
         shares: impl Iterator<Item = (u32, W)>,
@@ -599,7 +629,7 @@ impl Cluster {
             return self.call_many_replicated(shares, sink);
         }
         let reconnect_epoch = self.reconnect_epoch()?;
-        // All connections come first, so that nothing is sent if a server is down.
+        // Check out all connections first, so that we send nothing if one of the servers is down.
         let pipelines: Result<Vec<_>, Error> = shares
             .map(|(server, work)| Ok(Pipeline::new(self.checkout(server, reconnect_epoch)?, work)))
             .collect();
@@ -609,7 +639,8 @@ impl Cluster {
         combined_result(&pipelines).map_err(|error| self.explain_removal(error))
     }
 
-    /// Ends the reconnect epoch if a pipeline failed because of a restore.
+    /// Invalidates the reconnect epoch if any pipeline failed because of a restore. All calls then
+    /// fail until the program reconnects.
     pub(crate) fn note_failures<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
         &self,
         reconnect_epoch: u32,
@@ -620,7 +651,8 @@ impl Cluster {
         }
     }
 
-    /// Ends the reconnect epoch if a call failed because of a restore.
+    /// Passes on a call's result. If the call failed because of a restore, this invalidates the
+    /// reconnect epoch, so that all calls fail until the program reconnects.
     pub(crate) fn note_result<T>(
         &self,
         reconnect_epoch: u32,
@@ -632,8 +664,8 @@ impl Cluster {
         })
     }
 
-    /// Replaces the error of a removed server by the one that the call gets from a client with the
-    /// present list.
+    /// Translates "the server was removed" into the error that the call would have returned if our
+    /// server list had been up to date: not found for a handle, and out of range otherwise.
     #[cold]
     pub(crate) fn explain_removal(&self, error: Error) -> Error {
         let k = self.k();
@@ -659,8 +691,8 @@ impl Cluster {
     }
 }
 
-/// Error of an allocation whose server is no member. A server is only removed after its allocations
-/// have ended.
+/// Builds the error for an allocation on a server that has left the cluster. A server can only be
+/// removed once it holds no allocations, so this allocation no longer exists.
 fn allocation_on_removed_server(server: u32) -> Error {
     let message =
         format!("the allocation was on server {server}, which has left the cluster: open it again");
@@ -678,7 +710,7 @@ fn ignore_removed(error: Error) -> Result<(), Error> {
     }
 }
 
-/// The bytes of `data` for the part at position `at`.
+/// Returns the slice of `data` that belongs to `part`, which starts at offset `at`.
 #[inline(always)]
 pub(crate) fn bytes_of(part: ServerRange, at: u64, data: &[u8]) -> &[u8] {
     &data[at as usize..][..part.len as usize]
@@ -692,7 +724,8 @@ pub(crate) fn immutable(allocation: &Allocation) -> Error {
     ))
 }
 
-/// Allocates `len` zero bytes. Returns [`Error::TooLarge`] if this machine has too little memory.
+/// Allocates a buffer of `len` zero bytes. Returns [`Error::TooLarge`] if this machine doesn't have
+/// enough memory.
 pub(crate) fn zeros(len: u64) -> Result<Vec<u8>, Error> {
     let too_large = Error::TooLarge {
         len,
@@ -701,8 +734,8 @@ pub(crate) fn zeros(len: u64) -> Result<Vec<u8>, Error> {
     let Ok(len) = usize::try_from(len) else {
         return Err(too_large);
     };
-    // The allocation below gets memory that the system has zeroed, but aborts the process if there
-    // is none. So try first.
+    // `vec![0; len]` gets pages that the kernel has already zeroed, but it aborts the process if
+    // the allocation fails. So we try a fallible allocation first.
     if Vec::<u8>::new().try_reserve_exact(len).is_err() {
         return Err(too_large);
     }

@@ -1,4 +1,5 @@
-//! A connection outside the pool, for callers that need a fixed order of requests: a restore.
+//! A connection outside the pool, for callers that need their requests executed in a fixed order.
+//! Restoring a snapshot is the main user.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -17,20 +18,22 @@ use crate::transport::pipeline::SendWindow;
 use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error, Space};
 
-/// A connection to one server for one caller; made by [`Cluster::dedicated`].
+/// A connection to one server that belongs to a single caller. Created by [`Cluster::dedicated`].
 ///
-/// Writes are sent without waiting for replies. Control calls are executed after all earlier
-/// writes. Nothing is retried: after an error, discard the connection and open another one.
+/// Writes are pipelined: they return without waiting for a reply. A control request is executed
+/// after all earlier writes. Nothing is retried, so after an error you must discard the connection
+/// and open a new one.
 #[derive(Debug)]
 pub struct DedicatedConnection {
     label: ServerLabel,
     space: Space,
     timeout: Duration,
-    /// Process that opened the connection. After a fork, only this process may use it.
+    /// The process that opened the connection. A forked child must not use it.
     process: u32,
     /// `None` only after `drop` has taken it.
     connection: Option<SessionConnection>,
-    /// Requests without a reply, oldest first. `window` counts exactly these.
+    /// Requests still waiting for a reply, oldest first. `window` accounts for exactly these
+    /// requests.
     in_flight: VecDeque<InFlight>,
     window: SendWindow,
 }
@@ -43,13 +46,13 @@ struct InFlight {
 }
 
 impl Cluster {
-    /// Opens a connection to `server` that only the caller uses. It does not count towards
+    /// Opens a connection to `server` for the caller's exclusive use. It doesn't count towards
     /// [`Options::max_connections`](crate::Options::max_connections).
     ///
     /// # Errors
     ///
-    /// [`Error::Usage`] on a [handle](Cluster::open), because the connection uses the addresses of
-    /// the whole cluster.
+    /// [`Error::Usage`] if called on a [handle](Cluster::open), because a dedicated connection
+    /// works with cluster addresses.
     pub fn dedicated(&self, server: u32) -> Result<DedicatedConnection, Error> {
         if self.handle().is_some() {
             return Err(Error::Usage(
@@ -70,7 +73,8 @@ impl Cluster {
 }
 
 impl DedicatedConnection {
-    /// The server's part of the handshake, with its restore epoch, incarnation and segment id.
+    /// Returns the server's handshake message, which contains its restore epoch, incarnation and
+    /// segment ID.
     pub fn welcome(&self) -> &Welcome {
         self.connection
             .as_ref()
@@ -78,7 +82,8 @@ impl DedicatedConnection {
             .welcome()
     }
 
-    /// Waits until all writes are executed, then sends a control request and returns its reply.
+    /// Waits until all earlier writes have been executed, then sends a control request and returns
+    /// its reply.
     pub fn call<Q: Serialize, A: DeserializeOwned>(
         &mut self,
         kind: Kind,
@@ -92,8 +97,8 @@ impl DedicatedConnection {
         result.map_err(|error| self.error_after_change(error))
     }
 
-    /// Sends a control request with an empty reply. Returns after sending, and a later call may
-    /// report the failure.
+    /// Sends a control request whose reply is empty, without waiting for that reply. If the request
+    /// fails, a later call reports the error.
     pub fn start<Q: Serialize>(&mut self, kind: Kind, request: &Q) -> Result<(), Error> {
         self.send(&OutgoingRequest::from_bytes(
             0,
@@ -105,14 +110,14 @@ impl DedicatedConnection {
         self.flush()
     }
 
-    /// Waits longer for each reply from now on.
+    /// Adds `more` to the timeout for all later replies.
     pub fn extend_timeout(&mut self, more: Duration) {
         self.timeout += more;
     }
 
-    /// Writes `data` to `addr`, which must all be on this server.
+    /// Writes `data` to `addr`. The whole range must be on this connection's server.
     ///
-    /// Returns after sending. A later call may report the failure.
+    /// This doesn't wait for the reply. If the write fails, a later call reports the error.
     pub fn write(&mut self, addr: u64, data: &[u8]) -> Result<(), Error> {
         for ServerRange { addr: at, len, .. } in
             self.check_range(addr, data.len() as u64)?.pieces(MAX_PART)
@@ -124,8 +129,8 @@ impl DedicatedConnection {
         Ok(())
     }
 
-    /// Writes `byte` to each of the `len` bytes from `addr` on, which must all be on this server.
-    /// Returns after sending.
+    /// Sets the `len` bytes starting at `addr` to `byte`, without waiting for the reply. The whole
+    /// range must be on this connection's server.
     pub fn fill(&mut self, addr: u64, len: u64, byte: u8) -> Result<(), Error> {
         for ServerRange { addr, len, .. } in self.check_range(addr, len)?.pieces(limits::MAX_SPAN) {
             self.send(&OutgoingRequest::new(0, Request::Fill { addr, len, byte }))?;
@@ -133,8 +138,8 @@ impl DedicatedConnection {
         Ok(())
     }
 
-    /// Sends a change of zero bytes, which tells the server that changes follow. Returns after
-    /// sending.
+    /// Sends a zero-length fill, without waiting for the reply. It modifies nothing, but tells the
+    /// server that modifications are about to follow.
     pub fn change_nothing(&mut self) -> Result<(), Error> {
         let addr = u64::from(self.label.server) * self.space.k();
         self.send(&OutgoingRequest::new(
@@ -147,7 +152,7 @@ impl DedicatedConnection {
         ))
     }
 
-    /// Waits until everything sent so far is executed.
+    /// Waits until the server has executed every request sent so far.
     pub fn finish(&mut self) -> Result<(), Error> {
         self.flush()?;
         while !self.in_flight.is_empty() {
@@ -156,7 +161,7 @@ impl DedicatedConnection {
         Ok(())
     }
 
-    /// Checks that a range is in the memory of this server.
+    /// Checks that a range lies entirely on this connection's server.
     fn check_range(&self, addr: u64, len: u64) -> Result<AddressRange, Error> {
         let range = self.space.check(addr, len)?;
         let start = u64::from(self.label.server) * self.space.k();
@@ -206,7 +211,8 @@ impl DedicatedConnection {
         received.map_err(|error| self.error_after_change(error))
     }
 
-    /// Error for a request that may have changed memory. A rejected request certainly did not.
+    /// Converts the failure of a request that modifies memory. If the server rejected the request,
+    /// it had no effect. Otherwise its outcome is unknown.
     fn error_after_change(&self, error: CallError) -> Error {
         match error {
             CallError::Rejected { status, message } => self.label.rejected(status, message),

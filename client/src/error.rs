@@ -1,7 +1,7 @@
-//! Errors, sorted by what the caller can do about them.
+//! The client's errors, classified by what the caller can do about them.
 //!
-//! [`Error::outcome`] tells whether a failed call may have changed memory. An error never stands
-//! for a success.
+//! [`Error::outcome`] says whether a failed call might have modified memory. We never use an error
+//! to report a success.
 
 use std::io;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use mcomp_wire::{FrameError, NewMemory, OutOfRange, Status};
 
 use crate::records::Records;
 
-/// Reason for which a call failed. Each variant says what the caller should do.
+/// The reason why a call failed. Each variant documents what the caller should do.
 ///
-/// Variants about one server carry a [`ServerError`], which [`Error::server`] returns for all of
-/// them.
+/// Variants that concern a particular server carry a [`ServerError`], which you can get with
+/// [`Error::server`].
 ///
 /// ```no_run
 /// use mcomp_client::{Cluster, Error};
@@ -40,8 +40,8 @@ use crate::records::Records;
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The range is not in the address space, or not in the allocation of a handle. Fix the address
-    /// or the length; nothing was sent.
+    /// The range lies outside the address space or, for a handle, outside the allocation. Nothing
+    /// was sent. Fix the address or the length.
     #[error(
         "address {addr} + {len} bytes is outside the address space of {size} bytes (0..{size})"
     )]
@@ -53,7 +53,8 @@ pub enum Error {
         /// Size of the address space or of the allocation in bytes.
         size: u64,
     },
-    /// The address of an atomic is not a multiple of its size. Fix the address; nothing was sent.
+    /// The address of an atomic operation is not a multiple of the operand's size. Nothing was
+    /// sent. Fix the address.
     #[error("address {addr} is not a multiple of {align}, as an atomic of {align} bytes needs")]
     Unaligned {
         /// Requested address.
@@ -61,8 +62,8 @@ pub enum Error {
         /// Size of the atomic or of the element in bytes.
         align: u64,
     },
-    /// The range is larger than this machine or the protocol allows in one call. Use smaller
-    /// ranges; nothing was sent.
+    /// The range is too large for one call, either for this machine's memory or for the protocol.
+    /// Nothing was sent. Use smaller ranges.
     #[error("{len} bytes are too many for one call (at most {max}): use smaller ranges")]
     TooLarge {
         /// Requested length in bytes.
@@ -70,147 +71,152 @@ pub enum Error {
         /// Maximum in bytes.
         max: u64,
     },
-    /// The [`Options`](crate::Options) are contradictory, or do not fit the cluster. Fix them;
-    /// nothing was sent.
+    /// The [`Options`](crate::Options) contradict each other or don't match the cluster. Nothing
+    /// was sent. Fix the options.
     #[error("{0}")]
     Options(String),
-    /// A file that the [`Options`](crate::Options) name cannot be read. Check its path and
+    /// A file named in the [`Options`](crate::Options) can't be read. Check its path and
     /// permissions.
     #[error("{0}")]
     File(String),
-    /// The call makes no sense for this cluster. Fix the call; nothing was sent.
+    /// The call or its arguments are invalid for this cluster. Nothing was sent. Fix the call.
     #[error("{0}")]
     Usage(String),
-    /// The memory cannot be mapped, or its mapping has ended. The message says what to do.
+    /// The memory can't be mapped, or an existing mapping is no longer valid. The message says what
+    /// to do.
     #[error(transparent)]
     Map(Arc<MapError>),
-    /// The server cannot be reached, or cannot serve requests now. Retry later; the call had no
-    /// effect.
+    /// The server is unreachable or can't serve requests right now. The call had no effect. Retry
+    /// later.
     #[error("server {} at {} is unavailable: {}", .0.server, .0.address, .0.message)]
     Unavailable(Box<ServerError>),
-    /// No reply arrived in time. Retry, or raise [`Options::timeout`](crate::Options::timeout); the
-    /// call had no effect.
+    /// No reply arrived in time. The call had no effect. Retry, or raise
+    /// [`Options::timeout`](crate::Options::timeout).
     #[error("server {} at {} timed out: {}", .0.server, .0.address, .0.message)]
     Timeout(Box<ServerError>),
-    /// The call may have changed memory in whole, in part, or not at all. Read the memory before
-    /// repeating the call.
+    /// The call might have been executed completely, partly or not at all. Read the memory before
+    /// you retry.
     ///
-    /// Only this error and [`Error::Cancelled`] can have [`Outcome::Unknown`].
+    /// Only this error and [`Error::Cancelled`] can have the outcome [`Outcome::Unknown`].
     #[error("outcome unknown at server {} at {}: {}", .0.server, .0.address, .0.message)]
     Unknown(Box<ServerError>),
-    /// The program cancelled the call with [`Options::cancellation`](crate::Options::cancellation).
-    /// The outcome tells whether the call may have changed memory.
+    /// The program cancelled the call through
+    /// [`Options::cancellation`](crate::Options::cancellation). The outcome says whether the call
+    /// might have modified memory.
     #[error("the program has cancelled the call, which {}", match .0 {
         Outcome::Fail => "had no effect",
         Outcome::Unknown => "may have had an effect",
     })]
     Cancelled(Outcome),
-    /// The memory was restored from a snapshot, or lost with its server, since this cluster
-    /// connected.
+    /// Since this client connected, the memory was restored from a snapshot or was lost with its
+    /// server.
     ///
-    /// Discard what the program computed from the old memory, call
-    /// [`Cluster::reconnect`](crate::Cluster::reconnect), and start again. All calls fail until
-    /// then.
+    /// Discard whatever the program computed from the old memory, call
+    /// [`Cluster::reconnect`](crate::Cluster::reconnect), and start again. Until then, all calls
+    /// fail.
     #[error("server {} at {}: {}", .0.server, .0.address, .0.message)]
     StaleEpoch(Box<ServerError>),
-    /// [`Cluster::reconnect`](crate::Cluster::reconnect) was called during the call, or after its
-    /// handle was opened. Open the name again, and repeat the call if it still makes sense for the
-    /// present memory.
+    /// [`Cluster::reconnect`](crate::Cluster::reconnect) was called during this call, or after the
+    /// handle was opened. Open the allocation again, and retry the call if it still makes sense for
+    /// the new memory.
     #[error(
         "the cluster was reconnected during this call, or after its allocation was opened: open \
          it again"
     )]
     Reconnected,
-    /// A limit of the server is reached. Retry a little later; the call had no effect.
+    /// The server has reached one of its limits. The call had no effect. Retry a little later.
     #[error("server {} at {} is busy: {}", .0.server, .0.address, .0.message)]
     Busy(Box<ServerError>),
-    /// A restore is in progress, or was interrupted and must be repeated. Retry after it; the call
-    /// had no effect.
+    /// A restore is in progress, or was interrupted and must be run again. The call had no effect.
+    /// Retry when the restore has finished.
     #[error("server {} at {} is being restored: {}", .0.server, .0.address, .0.message)]
     Restoring(Box<ServerError>),
-    /// The server has lost its memory, for example because its machine was restarted. Restore a
-    /// snapshot, or accept the loss with `mcomp member accept-loss`; the call had no effect.
+    /// The server has lost its memory, for example because its machine rebooted. The call had no
+    /// effect. Restore a snapshot, or accept the loss with `mcomp member accept-loss`.
     #[error("server {} at {} has lost its memory: {}", .0.server, .0.address, .0.message)]
     MemoryLost(Box<ServerError>),
-    /// A block is torn: its server was killed during a write, and could not repair it. Write the
-    /// whole block, or restore a snapshot.
+    /// A block is half written: its server was killed during a write and couldn't repair the block
+    /// afterwards. Overwrite the whole block, or restore a snapshot.
     #[error("server {} at {}: {}", .0.server, .0.address, .0.message)]
     Torn(Box<ServerError>),
-    /// The [`Role`](crate::Role) of this client does not allow the request, or authentication
-    /// failed. Check the role and the secret.
+    /// Authentication failed, or this client's [`Role`](crate::Role) doesn't permit the request.
+    /// Check the secret and the role.
     #[error("server {} at {} does not permit this: {}", .0.server, .0.address, .0.message)]
     Denied(Box<ServerError>),
-    /// The server at this address belongs to another cluster, or has another mcomp.cfg. Fix the
-    /// configuration.
+    /// The server at this address belongs to a different cluster, or uses a different mcomp.cfg.
+    /// Fix the configuration.
     #[error(
         "server {} at {} belongs to another cluster or configuration: {}",
         .0.server, .0.address, .0.message
     )]
     WrongCluster(Box<ServerError>),
-    /// The process at this address does not speak this version of the protocol. Check the address
-    /// and both versions.
+    /// The process at this address doesn't speak our version of the protocol. Check the address,
+    /// and the versions of the client and the server.
     #[error("server {} at {} breaks the protocol: {}", .0.server, .0.address, .0.message)]
     Protocol(Box<ServerError>),
-    /// A checksum did not match: bytes were damaged on the network. Retry; the call had no effect.
+    /// A checksum didn't match, so bytes were corrupted on the network. The call had no effect.
+    /// Retry it.
     #[error("server {} at {}: damaged in transit: {}", .0.server, .0.address, .0.message)]
     Corrupt(Box<ServerError>),
-    /// The server rejected the request for another reason, which the status names. The call had no
-    /// effect.
+    /// The server rejected the request for some other reason, which the status identifies. The call
+    /// had no effect.
     ///
-    /// [`Status::Fenced`]: the memory is leased to another session, or the lease or lock behind
-    /// [`Cluster::fenced`](crate::Cluster::fenced) has ended. Stop using the memory.
+    /// [`Status::Fenced`] means that the memory is leased to another session, or that the lease or
+    /// lock whose token was passed to [`Cluster::fenced`](crate::Cluster::fenced) is no longer
+    /// held. Stop using the memory.
     #[error(
         "server {} at {} refused ({status}): {}",
         .1.server, .1.address, .1.message, status = .0
     )]
     Rejected(Status, Box<ServerError>),
     /// The servers rejected a command or query about allocations, sessions, leases or locks. The
-    /// status tells why: for example, [`Status::Locked`] after waiting for a lock in vain. The call
-    /// had no effect.
+    /// call had no effect. The status gives the reason, for example [`Status::Locked`] if the wait
+    /// for a lock timed out.
     ///
-    /// [`Status::NotFound`] from a [handle](crate::Cluster::open): its allocation has ended. Open
-    /// the name again.
+    /// On a [handle](crate::Cluster::open), [`Status::NotFound`] means that the allocation no
+    /// longer exists. Open the name again.
     #[error("{message}")]
     Metadata {
-        /// Reason as a code.
+        /// The reason as a status code.
         status: Status,
-        /// Reason as a sentence.
+        /// The reason as a message for the user.
         message: String,
     },
-    /// The caller's own reader or writer failed, or this machine could not start a thread.
+    /// A reader or writer that the caller supplied has failed, or we couldn't start a thread.
     #[error("{what}: {source}")]
     Io {
-        /// Step that failed.
+        /// What we were doing when the error occurred.
         what: &'static str,
-        /// Error of the operating system.
+        /// The underlying IO error.
         source: Arc<io::Error>,
     },
 }
 
-/// Server that an [`Error`] is about, and the reason.
+/// The details of an [`Error`] that concerns a particular server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerError {
-    /// Id of the server: its position in mcomp.cfg, from 0.
+    /// The server's ID, which is its zero-based position in mcomp.cfg.
     pub server: u32,
-    /// Present address of the server.
+    /// The server's current network address.
     pub address: String,
-    /// Reason, as the server or the operating system reported it.
+    /// What went wrong, as reported by the server or the operating system.
     pub message: String,
-    /// Reason as a value. Programs decide by it, because the message may change.
+    /// What went wrong, in a form that programs can match on. The text of `message` might change
+    /// between releases.
     pub cause: Cause,
 }
 
-/// Reason of a [`ServerError`], if it needs a remedy of its own.
+/// Distinguishes the causes of a [`ServerError`] that call for a specific remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Cause {
-    /// No process listens on the address. Start it.
+    /// No process is listening on the address. Start the server.
     NoListener,
-    /// The memory of the server is new, and the other replicas have not rebuilt it. `mcomp health`
-    /// tells whether they can.
+    /// The server started with empty memory, which hasn't been rebuilt from the other replicas yet.
+    /// `mcomp health` shows whether a rebuild is possible.
     NewMemory,
-    /// The server is being moved to another machine, and the move is not decided yet.
-    /// `mcomp member ls` shows it.
+    /// The server is being moved to another machine, and the move has been neither committed nor
+    /// cancelled yet. `mcomp member ls` shows its progress.
     Moving,
     /// The server was removed from the cluster.
     Removed,
@@ -227,18 +233,18 @@ pub enum Outcome {
     Unknown,
 }
 
-/// Results pass through every call, so an error has to stay small.
+/// Every call returns a `Result` with this error type, so it has to stay small.
 const _: () = assert!(size_of::<Error>() <= 32);
 
 impl Error {
-    /// Error of a read into a read-only mapping.
+    /// Builds the error for a read whose destination buffer lies in a read-only mapping.
     pub(crate) fn read_only_buffer() -> Error {
         Error::Usage(
             "the buffer lies in a read-only mapping: map the memory for writing".to_owned(),
         )
     }
 
-    /// Stable name of the error, for JSON and logs.
+    /// Returns a stable name for the kind of error, for use in JSON output and logs.
     pub fn kind(&self) -> &'static str {
         match self {
             Error::OutOfRange { .. } => "out_of_range",
@@ -274,7 +280,8 @@ impl Error {
         }
     }
 
-    /// Whether the call had no effect, for a reason that ends when a server has started.
+    /// Whether the call had no effect and failed for a reason that might go away by itself, for
+    /// example because the server is restarting.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(
             self,
@@ -282,7 +289,8 @@ impl Error {
         )
     }
 
-    /// The same error for a call that may have had an effect.
+    /// Converts this error into one with an unknown outcome, because the call might already have
+    /// taken effect.
     pub(crate) fn into_unknown(self, label: &ServerLabel) -> Error {
         match self {
             Error::Cancelled(_) => Error::Cancelled(Outcome::Unknown),
@@ -291,12 +299,13 @@ impl Error {
         }
     }
 
-    /// Cause of an error about a server. Other errors have [`Cause::Other`].
+    /// Returns the cause of an error that concerns a server, or [`Cause::Other`] for any other
+    /// error.
     pub fn server_cause(&self) -> Cause {
         self.server().map_or(Cause::Other, |error| error.cause)
     }
 
-    /// Server that the error is about, if it is about one.
+    /// Returns the server and the details, if this error concerns a particular server.
     pub fn server(&self) -> Option<&ServerError> {
         match self {
             Error::Unavailable(error)
@@ -316,7 +325,8 @@ impl Error {
         }
     }
 
-    /// Exit code for a program that ends with this error, as `mcomp` does: mostly from sysexits.h.
+    /// Returns the exit code that the `mcomp` command uses for this error. Most codes come from
+    /// sysexits.h.
     pub fn exit_code(&self) -> u8 {
         match self {
             Error::Unknown(_) | Error::Cancelled(Outcome::Unknown) => 2,
@@ -394,7 +404,7 @@ impl From<Error> for io::Error {
     }
 }
 
-/// Server as errors name it. Makes the errors about this server.
+/// Identifies a server in error messages, and builds the errors that concern this server.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerLabel {
     pub(crate) server: u32,
@@ -403,7 +413,8 @@ pub(crate) struct ServerLabel {
 
 #[derive(Clone, Debug)]
 enum LabelAddress {
-    /// The present one in this list.
+    /// The address is looked up in the current server list each time, so errors stay accurate after
+    /// the server moves.
     Listed(Arc<ArcSwap<Records>>),
     Fixed(String),
 }
@@ -435,7 +446,7 @@ impl ServerLabel {
         self.error_with(Cause::Other, message)
     }
 
-    /// Contents of an error with a known cause.
+    /// Builds the details of an error about this server, with a specific cause.
     pub(crate) fn error_with(&self, cause: Cause, message: impl Into<String>) -> Box<ServerError> {
         Box::new(ServerError {
             server: self.server,
@@ -445,7 +456,7 @@ impl ServerLabel {
         })
     }
 
-    /// Error for a request that the server rejected with a status.
+    /// Converts the status with which the server rejected a request into an error.
     pub(crate) fn rejected(&self, status: Status, message: impl Into<String>) -> Error {
         let message = message.into();
         let cause = match status {
@@ -464,14 +475,15 @@ impl ServerLabel {
             Status::Denied => Error::Denied(error),
             Status::Unavailable | Status::Stopping | Status::Moved => Error::Unavailable(error),
             Status::Checksum => Error::Corrupt(error),
-            // All servers would say the same, so the text does not name this one.
+            // A missing allocation isn't specific to this server, so we leave the server out of the
+            // message.
             Status::NotFound => Error::Metadata {
                 status,
                 message: error.message,
             },
             Status::ResultLost | Status::Unknown | Status::RetryExpired => Error::Unknown(error),
-            // The client checks and splits each request before sending it, so the two sides
-            // disagree about the rules.
+            // We validate and split every request before sending it. If the server still finds a
+            // request invalid, the two sides must disagree about the protocol.
             Status::Malformed
             | Status::OutOfRange
             | Status::Unaligned
@@ -482,7 +494,8 @@ impl ServerLabel {
         }
     }
 
-    /// Error for a request without a reply. `may_be_done`: a request that changes memory was sent.
+    /// Builds the error for a request that got no successful reply. If `may_be_done` is true, a
+    /// request that modifies memory was already sent, so the outcome is unknown.
     pub(crate) fn no_reply(&self, error: CallError, may_be_done: bool, timeout: Duration) -> Error {
         match error {
             CallError::Cancelled(_) if may_be_done => Error::Cancelled(Outcome::Unknown),
@@ -501,7 +514,7 @@ impl ServerLabel {
         }
     }
 
-    /// Error for a connection that could not be opened.
+    /// Builds the error for a failed attempt to connect.
     pub(crate) fn not_connected(&self, error: ConnectError, timeout: Duration) -> Error {
         match error {
             ConnectError::Unreachable { source, .. } => match source.kind() {
@@ -521,12 +534,12 @@ impl ServerLabel {
         }
     }
 
-    /// Error for a call that could not reach the server.
+    /// Builds the error for a call that couldn't reach the server.
     pub(crate) fn unavailable(&self, message: impl Into<String>) -> Error {
         Error::Unavailable(self.error(message))
     }
 
-    /// Error for a server that is no longer on the list.
+    /// Builds the error for a server that was removed from the cluster.
     pub(crate) fn removed(&self) -> Error {
         Error::Unavailable(self.error_with(
             Cause::Removed,
@@ -534,7 +547,7 @@ impl ServerLabel {
         ))
     }
 
-    /// Error for a server whose cluster is not that of `other`.
+    /// Builds the error for finding that this server and `other` belong to different clusters.
     pub(crate) fn other_cluster_than(&self, other: &ServerLabel) -> Error {
         let server = other.server;
         let address = other.address();
@@ -545,30 +558,30 @@ impl ServerLabel {
         self.rejected(Status::WrongCluster, message)
     }
 
-    /// Error for a call that ended with its timeout.
+    /// Builds the error for a call that timed out without any effect.
     pub(crate) fn timeout(&self, message: impl Into<String>) -> Error {
         Error::Timeout(self.error(message))
     }
 
-    /// Error for a call that may have had an effect.
+    /// Builds the error for a call that might have taken effect.
     pub(crate) fn unknown(&self, message: impl Into<String>) -> Error {
         Error::Unknown(self.error(message))
     }
 
-    /// Error for a reply of the wrong shape.
+    /// Builds the error for a malformed or unexpected reply.
     pub(crate) fn protocol(&self, message: impl Into<String>) -> Error {
         Error::Protocol(self.error(message))
     }
 
-    /// Error for a call after a restore, or after the server lost its memory.
+    /// Builds the error for a call made after a restore, or after the server lost its memory.
     pub(crate) fn stale_epoch(&self) -> Error {
         let message =
             "the memory was restored or lost since this program connected: reconnect to continue";
         Error::StaleEpoch(self.error(message))
     }
 
-    /// Turns the failure of one part of a call into that of the whole call, of which another part
-    /// changed memory.
+    /// Converts the failure of one part of a call into the error for the whole call. Another part
+    /// has already modified memory, so the overall outcome is unknown.
     pub(crate) fn partly_done(&self, error: Error) -> Error {
         match error {
             error @ (Error::Unknown(_) | Error::Cancelled(_)) => error.into_unknown(self),

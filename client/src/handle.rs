@@ -1,27 +1,31 @@
-//! State of a handle: a cluster whose addresses are offsets in one allocation.
+//! The shared state of a *handle*: a `Cluster` that is restricted to one allocation.
 //!
-//! Servers check each request of a handle by its generation. Two things remain for the client:
+//! A handle must never access memory that belongs to another allocation. Each request carries the
+//! allocation's generation, a number that is never reused, and the server rejects it once the
+//! allocation is gone. That leaves two cases for the client to cover:
 //!
-//! - **No request precedes AWAIT.** A server that is late has not zeroed the memory yet, so the
-//!   bytes there still belong to the previous owner.
-//! - **Reads from a segment** reach no server. The segment has a word, `ended`, that changes before
-//!   memory gets another owner.
+//! - **New memory.** A server that lags behind the metadata log hasn't zeroed the allocation yet,
+//!   so the memory still holds the previous owner's bytes. Before a handle first uses a server, it
+//!   therefore sends an AWAIT request, which returns once the server has applied the log entry.
+//! - **Direct reads.** A read from a local server's shared memory segment bypasses the server.
+//!   Instead, we check the segment's `ended` word after copying the bytes. The server changes this
+//!   word before it hands any memory to a new owner.
 //!
-//! Example: a handle copies 8 bytes, and then finds `ended` = 41. It sends an empty read, which the
-//! server accepts. So the allocation existed after the copy, and the handle remembers 41. Later
-//! reads that find 41 need no request. Then another allocation is freed, and the next read
-//! finds 57. That costs one more empty read.
+//! For example, a handle copies 8 bytes and then finds `ended` = 41. It sends an empty read, which
+//! the server accepts. This proves that the allocation still existed after the copy, so the handle
+//! remembers 41, and later reads that find 41 need no request. When some other allocation is freed,
+//! the next read finds 57 and has to send one more empty read.
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use mcomp_wire::meta::Allocation;
 
-/// Key and value of the label of an allocation whose bytes never change. Its handles reject writes
-/// and writable mappings.
+/// The key and value of the label that marks an allocation as immutable. Handles for such an
+/// allocation reject writes and writable mappings.
 ///
-/// The label comes with [`Session::publish`](crate::Session::publish), after the bytes. Plain
-/// addresses are not checked.
+/// Write the contents first, and then attach the label with
+/// [`Session::publish`](crate::Session::publish). Writes through plain addresses are not checked.
 pub const IMMUTABLE: (&str, &str) = ("access", "immutable");
 
 /// Whether an allocation has the label [`IMMUTABLE`].
@@ -32,37 +36,41 @@ pub(crate) fn is_immutable(allocation: &Allocation) -> bool {
         .any(|(key, value)| (key.as_str(), value.as_str()) == IMMUTABLE)
 }
 
-/// In place of a value of `ended`: no server has confirmed the allocation yet.
+/// The initial value of [`Part::confirmed`], before the server has confirmed for the first time
+/// that the allocation exists.
 const UNCONFIRMED: u64 = u64::MAX;
 
-/// An opened allocation. All clones of a handle share it.
+/// An open allocation, shared by all clones of a handle.
 #[derive(Debug)]
 pub(crate) struct Handle {
     allocation: Allocation,
     is_immutable: bool,
-    /// Whether all parts are ready.
+    /// Whether every server has zeroed its part of the allocation. Once this is set, calls skip the
+    /// per-server checks.
     is_ready: AtomicBool,
     first_server: u32,
     parts: Box<[Part]>,
 }
 
-/// The memory of an allocation on one server.
+/// What we know about the allocation's memory on one server.
 #[derive(Debug)]
 struct Part {
-    /// Whether the server has zeroed the memory. Release and Acquire, so that reads from the
-    /// segment see the zeros.
+    /// Whether the server has zeroed the memory. We use Release and Acquire so that direct reads
+    /// from the server's segment see the zeros.
     is_ready: AtomicBool,
-    /// A value of `ended` after which the server has confirmed the allocation. Relaxed: each stored
-    /// value stays valid.
+    /// A value of the segment's `ended` word for which the server confirmed that the allocation
+    /// still exists. While the word keeps this value, no memory has changed owner. Relaxed is
+    /// enough, because any value that was ever stored here remains valid.
     confirmed: AtomicU64,
 }
 
 impl Handle {
-    /// `k` is the number of bytes on each server.
+    /// Creates the state for a newly opened allocation. `k` is the number of bytes per server.
     pub(crate) fn new(allocation: Allocation, k: u64) -> Handle {
         let servers = allocation.servers(k);
         let is_ready = allocation.ready_at == 0;
-        // A split allocation may leave out servers, for which no call waits.
+        // A split allocation can skip servers. We mark those as ready, so that no call waits for
+        // them.
         let is_ready_on = |server| is_ready || servers.binary_search(&server).is_err();
         let part = |server| Part {
             is_ready: is_ready_on(server).into(),
@@ -90,7 +98,7 @@ impl Handle {
         self.is_immutable
     }
 
-    /// Whether the memory is ready on all servers.
+    /// Whether all servers have zeroed their part of the allocation.
     #[inline]
     pub(crate) fn is_ready(&self) -> bool {
         self.is_ready.load(Acquire)
@@ -107,15 +115,16 @@ impl Handle {
         }
     }
 
-    /// Whether bytes from the segment of `server` belong to the allocation, if `ended` was loaded
-    /// after them.
+    /// Whether bytes copied directly from `server`'s segment are known to belong to this
+    /// allocation. `ended` is the segment's word that changes whenever memory is reassigned, and it
+    /// must have been loaded *after* the copy.
     #[inline]
     pub(crate) fn is_confirmed(&self, server: u32, ended: u64) -> bool {
         self.part(server).confirmed.load(Relaxed) == ended
     }
 
-    /// Remembers a value of `ended` that was loaded *before* the server has confirmed the
-    /// allocation.
+    /// Records that the server has confirmed that the allocation still exists. `ended` must have
+    /// been loaded from the server's segment *before* we asked for the confirmation.
     pub(crate) fn set_confirmed(&self, server: u32, ended: u64) {
         self.part(server).confirmed.store(ended, Relaxed);
     }

@@ -1,33 +1,33 @@
-//! Order of the replicas for a request: a server that did not reply is tried last until it replies
-//! again.
+//! Tracks which servers are responsive, to decide the order in which we try replicas. A server that
+//! failed to reply is tried last until it replies again.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Interval at which a server that did not reply is asked again.
+/// How often we probe an unresponsive server.
 const PROBE_INTERVAL_MS: u64 = 1000;
 
-/// Milliseconds since the machine started, up to 10 ms old. Costs a few nanoseconds and no system
-/// call.
+/// Returns the milliseconds since boot from the coarse clock, which lags by up to 10 ms. Reading it
+/// takes a few nanoseconds and no system call.
 #[inline]
 pub(crate) fn now_ms() -> u64 {
     let now = clock_gettime(ClockId::MonotonicCoarse);
     now.tv_sec.cast_unsigned() * 1000 + now.tv_nsec.cast_unsigned() / 1_000_000
 }
 
-/// Microseconds since the machine started.
+/// Returns the microseconds since boot.
 pub(crate) fn now_us() -> u64 {
     let now = clock_gettime(ClockId::Monotonic);
     now.tv_sec.cast_unsigned() * 1_000_000 + now.tv_nsec.cast_unsigned() / 1000
 }
 
-/// Whether a server replied to the last request.
+/// Whether a server replied to our last request.
 ///
-/// All accesses are relaxed, because the value only decides which server is tried first.
+/// All accesses are relaxed, because the value only affects which replica we try first.
 #[derive(Debug, Default)]
 pub(crate) struct ServerHealth {
-    /// Time of the next probe; 0 if the server replied.
+    /// When to probe the server next, in milliseconds since boot, or 0 if the server is responsive.
     probe_at_ms: AtomicU64,
 }
 
@@ -36,8 +36,8 @@ impl ServerHealth {
         self.probe_at_ms.load(Ordering::Relaxed) == 0
     }
 
-    /// Whether the caller must ask the server in the background if it replies again. Only one
-    /// caller per interval gets `true`.
+    /// Returns `true` if the server is unresponsive and a probe is due. The caller must then probe
+    /// the server in the background. Only one caller per interval gets `true`.
     pub(crate) fn take_probe(&self) -> bool {
         let at = self.probe_at_ms.load(Ordering::Relaxed);
         if at == 0 {
@@ -53,13 +53,13 @@ impl ServerHealth {
             .is_ok()
     }
 
-    /// Notes that the server did not reply. It is tried last until it replies.
+    /// Records that the server didn't reply, so that we try the other replicas first from now on.
     pub(crate) fn record_failure(&self) {
         self.probe_at_ms
             .store(now_ms() + PROBE_INTERVAL_MS, Ordering::Relaxed);
     }
 
-    /// Notes that the server replied.
+    /// Records that the server replied.
     pub(crate) fn record_reply(&self) {
         if !self.is_healthy() {
             self.probe_at_ms.store(0, Ordering::Relaxed);

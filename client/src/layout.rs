@@ -1,14 +1,17 @@
-//! Translation from the addresses of calls to addresses in the cluster.
+//! Translates the addresses that callers pass in to cluster addresses. No other module does this
+//! for a handle's offsets.
 //!
-//! The memory of a [`Cluster`](crate::Cluster) is a sequence of extents. The whole address space
-//! and an ordinary allocation have one. A split allocation has several, on any servers in any
-//! order.
+//! The memory behind a [`Cluster`](crate::Cluster) is a sequence of contiguous *extents*. The whole
+//! address space and an ordinary allocation each consist of one extent. A split allocation has
+//! several, which can be on any servers and in any order.
 //!
-//! Example: the extents are 8192 bytes at address 40960, and 4096 bytes at address 0. The 16 bytes
-//! at offset 8184 are then two pieces: 8 bytes at address 49144, and 8 bytes at address 0.
+//! For example, take an extent of 8192 bytes at address 40960, followed by one of 4096 bytes at
+//! address 0. The 16 bytes at offset 8184 then consist of two pieces: 8 bytes at address 49144, and
+//! 8 bytes at address 0.
 //!
-//! Each call gets its addresses from [`Layout::locate`]. The result has pieces and no address of
-//! its own, so no call can take a split allocation for a contiguous range.
+//! Every call gets its addresses from [`Layout::locate`]. The result deliberately exposes only
+//! pieces and no single start address, so no call can mistake a split allocation for a contiguous
+//! range.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,12 +21,13 @@ use mcomp_wire::{AddressRange, OutOfRange, ServerRange, Space};
 
 use crate::Error;
 
-/// The memory in which the addresses of calls are counted.
+/// Where the memory of a `Cluster` or handle lies in the cluster's address space.
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
-    /// The extent at offset 0. Calls inside it need no search.
+    /// The extent (contiguous range) at offset 0. Ranges within it take the fast path, without a
+    /// search.
     first: AddressRange,
-    /// All extents of a split allocation.
+    /// All extents, sorted by offset, if the allocation is split over several ranges.
     split: Option<Arc<[PlacedExtent]>>,
     size: u64,
 }
@@ -34,19 +38,20 @@ struct PlacedExtent {
     range: AddressRange,
 }
 
-/// The checked bytes of a call.
+/// A bounds-checked range, translated to cluster addresses. It can span several extents of a split
+/// allocation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Located<'a> {
-    /// The bytes in the first extent that the call uses.
+    /// The part of the range that lies in the first extent it touches.
     head: AddressRange,
-    /// The extents after that one. The call may end before the last of them.
+    /// All extents after the one that contains `head`. The range doesn't necessarily reach them.
     tail: &'a [PlacedExtent],
     len: u64,
 }
 
 impl Layout {
-    /// The whole address space. It may have more servers than the cluster, whose present size the
-    /// caller checks.
+    /// Returns the layout of the whole address space. `space` can include more servers than the
+    /// cluster currently has, so the caller must also check ranges against the current size.
     pub(crate) fn whole(space: Space) -> Layout {
         Layout {
             first: space.whole(),
@@ -55,7 +60,8 @@ impl Layout {
         }
     }
 
-    /// The bytes of an allocation. It may come from a peer or from the program, so it is checked.
+    /// Returns the layout of an allocation. The allocation comes from a peer or from the program,
+    /// so we validate it first.
     pub(crate) fn of(allocation: &Allocation, space: Space) -> Result<Layout, Error> {
         let Allocation {
             addr,
@@ -94,7 +100,8 @@ impl Layout {
         self.split.is_some()
     }
 
-    /// Checks the `len` bytes from `offset` on.
+    /// Checks that the `len` bytes starting at `offset` are in bounds, and translates them to
+    /// cluster addresses.
     #[inline(always)]
     pub(crate) fn locate(&self, offset: u64, len: u64) -> Result<Located<'_>, OutOfRange> {
         match self.first.part(offset, len) {
@@ -130,8 +137,8 @@ impl Layout {
         Ok(Located { head, tail, len })
     }
 
-    /// Address in the cluster of the byte at `offset`. Offsets from the end on continue the last
-    /// extent.
+    /// Returns the cluster address of the byte at `offset`. Offsets at or beyond the end are
+    /// treated as if the last extent continued.
     pub(crate) fn address_of(&self, offset: u64) -> u64 {
         let mut extents = self.split.iter().flat_map(|extents| extents.iter());
         match extents.rfind(|extent| extent.offset <= offset) {
@@ -140,10 +147,12 @@ impl Layout {
         }
     }
 
-    /// The address that the byte at `offset` would have if all extents followed the first one.
+    /// Returns the byte's *rank*: the address that it would have if the allocation were contiguous,
+    /// starting at its first extent.
     ///
-    /// Ranks order the bytes of one allocation, and have their position in the block. They serve no
-    /// request.
+    /// Overlapping copies use ranks to choose their direction. Ranks increase with the offset, and
+    /// a rank has the same position within a block as the real address. They must never be used in
+    /// a request.
     pub(crate) fn rank_of(&self, offset: u64) -> u64 {
         self.first.addr().saturating_add(offset)
     }
@@ -156,7 +165,8 @@ impl Located<'_> {
         self.len
     }
 
-    /// The contiguous ranges, in the order of the bytes.
+    /// Iterates over the contiguous address ranges that make up this range, in the order of their
+    /// offsets.
     #[inline(always)]
     pub(crate) fn ranges(self) -> impl Iterator<Item = AddressRange> + Clone {
         let mut left = self.len - self.head.len();
@@ -171,8 +181,9 @@ impl Located<'_> {
         std::iter::once(self.head).chain(tail)
     }
 
-    /// Pieces as for [`AddressRange::pieces`], in the order of the bytes. Their servers may come in
-    /// any order.
+    /// Splits the range into pieces of at most `max` bytes that each lie on one server, like
+    /// [`AddressRange::pieces`]. The pieces are ordered by offset, so their servers can come in any
+    /// order.
     #[inline(always)]
     pub(crate) fn pieces(self, max: u64) -> impl Iterator<Item = ServerRange> + Clone {
         let mut ranges = self.ranges().skip(1);
@@ -186,7 +197,7 @@ impl Located<'_> {
         })
     }
 
-    /// Like [`Located::pieces`], each with its position in the bytes of the call.
+    /// Like [`Located::pieces`], but also yields each piece's offset from the start of the range.
     #[inline(always)]
     pub(crate) fn placed_pieces(
         self,
@@ -195,7 +206,8 @@ impl Located<'_> {
         placed(0, self.pieces(max))
     }
 
-    /// The only piece, if there is exactly one.
+    /// Returns the range as one piece, if it is non-empty, contiguous, on a single server, and
+    /// needs no split to respect `max`.
     #[inline(always)]
     pub(crate) fn single_piece(self, max: u64) -> Option<ServerRange> {
         self.head
@@ -204,8 +216,8 @@ impl Located<'_> {
             .filter(|piece| piece.len == self.len)
     }
 
-    /// Like [`Located::placed_pieces`], for each server in rising order. The memory for this is
-    /// independent of the length.
+    /// Like [`Located::placed_pieces`], but grouped by server, in ascending order of server ID. The
+    /// pieces are produced lazily, so memory use doesn't depend on the length of the range.
     pub(crate) fn shares(
         self,
         space: Space,
@@ -222,14 +234,14 @@ impl Located<'_> {
             .map(move |(server, ranges)| (server, ranges.into_iter().flat_map(pieces)))
     }
 
-    /// Whether any byte has one of the `len` addresses from `addr` on.
+    /// Whether this range overlaps the `len` bytes starting at the cluster address `addr`.
     pub(crate) fn overlaps(self, addr: u64, len: u64) -> bool {
         self.ranges()
             .any(|range| range.addr().max(addr) < range.end().min(addr.saturating_add(len)))
     }
 }
 
-/// Adds positions to pieces that follow each other from position `at` on.
+/// Pairs consecutive pieces with their offsets, starting at `at`.
 #[inline(always)]
 fn placed(
     mut at: u64,

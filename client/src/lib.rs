@@ -1,7 +1,8 @@
-//! Shared memory on several machines: the client library of mcomp.
+//! The client library of mcomp: shared memory for processes on several machines.
 //!
-//! The servers of a cluster provide one address space. A [`Cluster`] reads, writes and atomically
-//! updates any byte of it, from any process on any machine.
+//! The servers of a cluster each contribute `k` bytes of memory, and together they form one address
+//! space. A [`Cluster`] reads, writes and atomically updates any byte of it, from any process on
+//! any machine.
 //!
 //! ```no_run
 //! use mcomp_client::{Cluster, Options, Space};
@@ -14,79 +15,110 @@
 //! cluster.write_at(0, b"hello")?;
 //! assert_eq!(cluster.read_vec(0, 5)?, b"hello");
 //!
-//! let visitors = cluster.fetch_add(4096, 1)? + 1; // counted exactly once, also if a connection breaks
+//! // Counts exactly once, even if the connection breaks and the request is resent.
+//! let visitors = cluster.fetch_add(4096, 1)? + 1;
 //! println!("visitor number {visitors}");
 //! # Ok(()) }
 //! ```
 //!
-//! `mcomp config init` and `mcomp up` start such a cluster. Programs usually take the options from
-//! its mcomp.cfg, with [`Cluster::connect`].
+//! `mcomp config init` and `mcomp up` start such a cluster. Programs usually take their options
+//! from the cluster's mcomp.cfg, with [`Cluster::connect`].
+//!
+//! # Terms
+//!
+//! - A *block* is an aligned 4 KiB of memory. It is the unit of atomicity and of replication.
+//! - A block's *home server* is the server whose address range contains the block. With
+//!   replication, the home server stores the first replica.
+//! - A *segment* is the shared memory file in which a server keeps its memory. A client on the same
+//!   machine reads from the segment directly, without sending a request.
+//! - The *metadata* consists of allocations, sessions, leases and locks. The servers replicate it
+//!   with Raft. A *command* changes the metadata, and a *query* reads it.
+//! - An *allocation* is a reserved range of memory with an optional name. A *split* allocation
+//!   consists of several ranges, called *extents*, on servers of the program's choice.
+//! - A *generation* is a number that identifies an allocation and is never reused. An allocation
+//!   gets a new generation when it moves or shrinks.
+//! - A *handle* is a [`Cluster`] that is restricted to one allocation ([`Cluster::open`]). Its
+//!   addresses are offsets into the allocation, and its requests carry the generation.
+//! - A *pager* is the process that serves the page faults of a [`Mapping`]: the server itself on
+//!   its own machine, and `mcomp pager` elsewhere.
+//! - A *restore* replaces the cluster's memory with the contents of a snapshot.
 //!
 //! # Guarantees
 //!
-//! - A call inside one block of 4 KiB is linearizable. A longer call is a sequence of independent
-//!   parts.
-//! - A request that is resent after a broken connection is executed at most once.
-//! - Every wait for a server ends after [`Options::timeout`].
-//! - A call on a *handle* ([`Cluster::open`]) uses the memory of its allocation or fails, however
-//!   long a program was stopped. Plain addresses are not checked: they reach the present owner of
-//!   the memory.
+//! - A call within one block is linearizable. A longer call is a sequence of independent atomic
+//!   parts. We only split a range at block boundaries, so a row that lies within one block never
+//!   tears.
+//! - A request that modifies memory is executed at most once, however often we resend it. If we
+//!   can't tell whether it was executed, the call fails with [`Outcome::Unknown`].
+//! - Every wait for a server times out after [`Options::timeout`]. The exceptions are page faults
+//!   in a [`Mapping`] and [`Mapping::sync`].
+//! - A call on a handle either accesses the handle's own allocation or fails, no matter how long
+//!   the program was paused. Calls with plain addresses are not checked: they access the memory of
+//!   whoever owns that address now.
 //!
 //! # Servers come and go
 //!
-//! The addresses of the options are only seeds. The client gets the present list of servers from
-//! any of them, and follows added, moved and removed servers while it runs. [`ask_seeds`] starts
-//! from one address, without an mcomp.cfg.
+//! The addresses in the options are only seeds. The client fetches the current server list from any
+//! of them, and follows servers that are added, moved or removed while it runs. It ignores outdated
+//! lists and lists from other clusters. As long as its list is correct, a read or write needs
+//! neither a lock nor a message to consult it. [`ask_seeds`] bootstraps a client from a single
+//! address, without an mcomp.cfg.
 //!
 //! # Threads
 //!
-//! All methods block the calling thread. Any number of threads can share one [`Cluster`]: clone it,
-//! or borrow it. Each thread uses a connection of its own, up to [`Options::max_connections`] for
-//! each server. Only a [`Session`] and a [`Mapping`] have background threads.
+//! All methods block the calling thread. Any number of threads can share one [`Cluster`], by
+//! cloning or borrowing it. Each thread uses its own connection, up to [`Options::max_connections`]
+//! per server. Only a [`Session`] and a [`Mapping`] keep threads running in the background.
 //!
-//! The library installs no signal handler and raises no SIGPIPE. Its threads block all signals
-//! except their own faults.
+//! The library installs no signal handlers and never raises SIGPIPE. Its threads block all signals
+//! except those caused by their own faults.
 //!
 //! # Cancelling calls
 //!
-//! A program can end calls that wait, for example after Ctrl-C: see [`Options::cancellation`]. Such
-//! a call returns [`Error::Cancelled`] within 200 ms. Its outcome tells whether the call may have
-//! had an effect. Calls that need not wait are not affected. There are two exceptions: the drop of
-//! a [`Mapping`] delivers its stores, and an access to mapped memory waits for its page. That
-//! includes the accesses of a prefetch, of a pin, and of a call whose buffer is mapped.
+//! A program can cancel blocked calls, for example after Ctrl-C; see [`Options::cancellation`]. A
+//! cancelled call returns [`Error::Cancelled`] within 200 ms, and the error's outcome says whether
+//! the call might have taken effect. Calls that don't have to wait are not affected.
+//!
+//! Two things can't be cancelled. Dropping a [`Mapping`] still writes back its dirty pages, and an
+//! access to mapped memory still waits for its page. This includes the accesses made by a prefetch,
+//! by a pin, and by a call whose buffer lies in a mapping.
 //!
 //! # Forked processes
 //!
-//! After a fork, both processes can use the same [`Cluster`]. The new process opens connections of
-//! its own. A [`Session`], its locks and a [`DedicatedConnection`] stay with the parent. In the new
-//! process, their methods fail with [`Error::Usage`], and dropping them has no effect on the
-//! parent. A [`Mapping`] stays with the parent too: an access in the new process is a SIGSEGV.
+//! After a fork, both processes can keep using the same [`Cluster`]; the child opens its own
+//! connections. A [`Session`], its locks and a [`DedicatedConnection`] remain with the parent. In
+//! the child, their methods fail with [`Error::Usage`], and dropping them doesn't affect the
+//! parent. A [`Mapping`] also remains with the parent: accessing it in the child raises SIGSEGV,
+//! until the child calls [`Mapping::renew_after_fork`].
 //!
-//! The new process may close all descriptors between calls, as a daemon does. The library then
-//! opens new connections, and neither uses nor closes the files that have taken the numbers. For
-//! that, a request of a forked process has two more system calls.
+//! The child is allowed to close all file descriptors between calls, as a daemon does. The library
+//! then opens new connections, and neither uses nor closes the files that have reused its
+//! descriptor numbers. This check costs a forked process two extra system calls per request.
 //!
-//! The new process never waits for a lock of the library that another thread held at the fork. It
-//! can wait for other locks: those of getaddrinfo(3), of the program's subscriber for `tracing`,
-//! and of `std::thread`. A thread of `std::thread::spawn` never starts if another one was starting
-//! or ending at the fork. The library starts its threads without that lock.
+//! The child never blocks on a library lock that another thread held at the time of the fork. It
+//! can still block on other locks: those of getaddrinfo(3), of the program's `tracing` subscriber,
+//! and of `std::thread`. In particular, a thread from `std::thread::spawn` never starts if another
+//! thread was starting or exiting during the fork. The library avoids that lock by starting its
+//! threads without `std::thread`.
 //!
-//! A process can also be copied with its virtual machine. A call that was in progress then is
-//! executed once for both copies. Later calls are independent of each other, and the first write of
-//! a copy may have an unknown outcome. That needs random numbers that differ in the copies, as the
-//! kernel has them if the machine has a `vmgenid` device. Both copies lose a [`Session`] within two
-//! thirds of its time to live, and neither gets the reply to a command of the other. Copies with
-//! the same network address are not supported.
+//! A process can also be duplicated by cloning its virtual machine. A call that was in progress at
+//! that moment is executed once for both copies. Later calls are independent of each other,
+//! although a copy's first write might have an unknown outcome. This relies on the two copies
+//! getting different random numbers, which the kernel ensures if the machine has a `vmgenid`
+//! device. Both copies lose a [`Session`] within two thirds of its time to live, and neither
+//! receives the reply to the other's command. Copies that share a network address are not
+//! supported.
 //!
 //! # Errors and outcomes
 //!
-//! [`Error`] says for each failure what to do next. [`Error::outcome`] tells whether memory may
-//! have changed:
-//! - [`Outcome::Fail`]: the call had no effect, and can be repeated.
-//! - [`Outcome::Unknown`]: the call may have had an effect. Read the memory before repeating it.
+//! Each variant of [`Error`] documents what to do next. [`Error::outcome`] says whether memory
+//! might have changed:
+//! - [`Outcome::Fail`]: the call had no effect, and is safe to retry.
+//! - [`Outcome::Unknown`]: the call might have taken effect. Read the memory before you retry.
 //!
-//! The library retries after broken connections. It does not retry after a restore, an unknown
-//! outcome, or if a server is busy, because only the program knows whether that makes sense.
+//! The library retries by itself after a broken connection. It does not retry after a restore,
+//! after an unknown outcome, or when a server is busy, because only the program knows whether a
+//! retry makes sense. Match on an error's variant, [`Status`] or [`Cause`], never on its text.
 //!
 //! # Where to go next
 //!
@@ -94,43 +126,56 @@
 //! |---|---|
 //! | read and write | [`Cluster::read_at`], [`Cluster::write_at`], [`Cluster::read_vectored`] |
 //! | many rows of a table in one round trip | [`Cluster::gather`], [`Cluster::scatter`] |
-//! | sums, minima and maxima of many writers, also of floats | [`Cluster::accumulate`] |
+//! | sums, minima and maxima from many writers, including floats | [`Cluster::accumulate`] |
 //! | counters, flags, compare-exchange | [`Cluster::fetch_add`], [`Cluster::compare_exchange`] |
-//! | plain pointers to the memory, on a server's machine | [`Cluster::map`] |
-//! | a plain slice with many writers, exchanged at locks and barriers | [`Cluster::map_release`] |
+//! | plain pointers to the memory | [`Cluster::map`] |
+//! | a plain slice with many writers, synchronized at locks and barriers | [`Cluster::map_release`] |
 //! | many small requests at once | [`Cluster::batch`] |
-//! | sleep until another program has changed a word | [`Cluster::wait`], [`Cluster::notify`], [`Cluster::barrier`] |
-//! | more data than fits into memory | [`Cluster::chunks`], [`Cluster::copy_from`], [`Cluster::range`] |
+//! | sleep until another program changes a word | [`Cluster::wait`], [`Cluster::notify`], [`Cluster::barrier`] |
+//! | more data than fits into local memory | [`Cluster::chunks`], [`Cluster::copy_from`], [`Cluster::range`] |
 //! | memory on chosen servers, or split over several | [`split_rows`], [`Cluster::shards`], [`Cluster::local_server`] |
-//! | memory by name, leases, locks, barriers | [`Cluster::session`], [`Session::allocate`], [`Cluster::open`], [`Session::lock`] |
+//! | named memory, leases, locks, barriers | [`Cluster::session`], [`Session::allocate`], [`Cluster::open`], [`Session::lock`] |
 //!
-//! The examples in `client/examples` are complete programs: a counter, a job queue, and a
-//! simulation on several processes.
+//! `client/examples` contains complete programs: a counter, a job queue, and three computations
+//! that run on several processes.
 
+// # The path of a write
+//
+// `Cluster::write_at` (`cluster.rs`) checks the range, translates it to cluster addresses
+// (`layout.rs`) and splits it by server. It then checks out a connection to each server
+// (`transport/pool/checkout.rs`). A single request is sent directly (`transport/transfer.rs`).
+// Several requests go through one `Pipeline` per server (`transport/pipeline.rs`), which also
+// reconnects and resends. Every request carries a session and a request ID
+// (`transport/connection.rs`), so that the server can deduplicate it. With replication, any replica
+// can execute the request, and we try the next one after a failure (`replicated.rs`).
+//
 // # Locks
 //
-// No thread holds two of these locks, or one of them during IO. Calls normally take none.
+// No thread holds two of these locks at once, or holds one during IO. Reads and writes normally
+// take none of them.
 //
 // | lock | guards |
 // |---|---|
-// | `Pool::state`, one for each server | idle connections, the number of all, the first handshake since a reconnect |
-// | `MetadataPool::idle` | connections for commands and queries |
-// | `SingleFlight::queue`, one for each server | threads that wait for allocated memory |
-// | `SessionInner::numbers` | commands without a reply |
-// | `SessionInner::ended` | whether the session ends |
-// | `RenewedSession::current`, one for each process | the present session |
+// | `Pool::state`, one per server | idle connections, the connection count, the first handshake since a reconnect |
+// | `MetadataPool::idle` | idle connections for commands and queries |
+// | `SingleFlight::queue`, one per server | threads that wait for newly allocated memory to be zeroed |
+// | `SessionInner::numbers` | commands that are waiting for a reply |
+// | `SessionInner::ended` | whether the session is being closed |
+// | `RenewedSession::current`, one per process | the current session |
 //
-// The locks are those of `lock.rs`, the threads those of `mcomp_process::thread`, and `Servers`
-// exists once for each process. So a forked process never waits for a lock of its parent.
+// We use the locks from `lock.rs` and the threads from `mcomp_process::thread`, and each process
+// has its own `Servers`. Together, this ensures that a forked child never blocks on a lock that one
+// of its parent's threads held.
 //
-// Lock-free: `Pool::thread_cache`, `Pool::segment` and `ServerList::records` (swapped pointers),
-// `ReconnectEpoch` (one word).
+// `Pool::thread_cache`, `Pool::segment` and `ServerList::records` are atomically swapped pointers,
+// and `ReconnectEpoch` is a single atomic word, so none of them needs a lock.
 //
 // # Modules
 //
-// A module imports only modules of earlier groups, and of its own group without cycles.
+// The modules below are grouped in layers. A module imports only from earlier groups, or from its
+// own group without forming a cycle.
 
-// Values and small state machines.
+// Basic types: errors, options, address translation and the server list as a value.
 mod error;
 mod handle;
 mod health;
@@ -140,13 +185,14 @@ mod options;
 mod place;
 mod records;
 
-// Connections to one server.
+// Server discovery, connection pools and request pipelines.
 mod transport;
 
-// Calls to several servers.
+// The `Cluster` type, which splits a call among the servers.
 mod cluster;
 
-// Methods of `Cluster`.
+// Features built on `Cluster`, mostly as additional methods: memory operations, mappings, metadata,
+// replication and status.
 mod dedicated;
 mod mapping;
 mod members;

@@ -1,18 +1,18 @@
-//! Locks that still work after a fork.
+//! A mutex and a condition variable that keep working after a fork.
 //!
-//! They use those of the standard library, whose only state is the lock itself. `parking_lot` keeps
-//! the waiting threads of all locks in one table. A forked process inherits the table without the
-//! threads, and could wait forever.
+//! They wrap the standard library's types, which keep no state outside the lock itself. We can't
+//! use `parking_lot`, because it keeps the waiters of all locks in one global table. A forked child
+//! would inherit that table without the threads, and could block forever.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{self, PoisonError};
 use std::time::Duration;
 
-/// A mutex that a panic does not poison.
+/// A mutex that ignores poisoning.
 #[derive(Debug, Default)]
 pub(crate) struct Mutex<T>(sync::Mutex<T>);
 
-/// Access to the value of a [`Mutex`]. The inner guard is only absent while a [`Condvar`] waits.
+/// The guard of a [`Mutex`]. The inner guard is `None` only while a [`Condvar`] is waiting with it.
 #[derive(Debug)]
 pub(crate) struct MutexGuard<'a, T>(Option<sync::MutexGuard<'a, T>>);
 
@@ -29,7 +29,8 @@ impl<T> Mutex<T> {
         MutexGuard(Some(self.0.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 
-    /// The value, unless a thread holds the lock. After a fork that thread may not exist.
+    /// Acquires the lock if it is free. A forked child uses this on its parent's locks, whose
+    /// holder might not exist in the child.
     pub(crate) fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
         self.0.try_lock().ok().map(|guard| MutexGuard(Some(guard)))
     }
@@ -58,7 +59,7 @@ impl Condvar {
         Condvar(sync::Condvar::new())
     }
 
-    /// Waits for a notification, at most for `time`. May return without one.
+    /// Waits for a notification for at most `time`. Spurious wakeups are possible.
     pub(crate) fn wait_for<T>(&self, guard: &mut MutexGuard<'_, T>, time: Duration) {
         let waited = self
             .0

@@ -1,5 +1,5 @@
-//! Mapping the cluster's memory into the address space of the program, and finding or starting the
-//! pager that serves it.
+//! Maps the cluster's memory into the program's address space, and finds or starts the pager
+//! process that serves the page faults.
 
 pub(crate) mod map;
 pub(crate) mod overlap;

@@ -1,8 +1,8 @@
-//! The present servers for programs and tools, and clients that begin with seeds in place of
-//! mcomp.cfg.
+//! Exposes the current server list to programs and tools, and bootstraps a client from seed
+//! addresses instead of an mcomp.cfg.
 //!
-//! Calls follow added, moved and removed servers by themselves. The methods here are for callers
-//! that list or count them.
+//! Ordinary calls follow added, moved and removed servers automatically. The methods here are for
+//! callers that need to list or count the servers.
 
 use std::time::Duration;
 
@@ -17,15 +17,15 @@ use crate::transport::server_list::{NoList, PRESENT, SeedOrder};
 use crate::{Cancellation, Cluster, Error, Options, Space};
 
 impl Cluster {
-    /// Like [`Cluster::space`], after asking the servers, unless that was done in the last 20 ms.
-    /// Without a reply, the result is the last known space.
+    /// Like [`Cluster::space`], but first refreshes the server list if it is more than 20 ms old.
+    /// If no server replies, this returns the last known address space.
     pub fn present_space(&self) -> Result<Space, Error> {
         self.list().renew(PRESENT, SeedOrder::Any, |_| false)?;
         Ok(self.space())
     }
 
-    /// Like [`Cluster::size`], with the [present space](Cluster::present_space). A handle sends no
-    /// message.
+    /// Like [`Cluster::size`], but based on the [refreshed server list](Cluster::present_space).
+    /// For a handle, this returns the allocation's size without sending a message.
     pub fn present_size(&self) -> Result<u64, Error> {
         if self.handle().is_some() {
             Ok(self.size())
@@ -34,12 +34,12 @@ impl Cluster {
         }
     }
 
-    /// Asks for the records of all servers, and returns the newest ones that this client has seen.
-    /// It needs no leader.
+    /// Refreshes the server list, and returns the newest membership that this client has seen. This
+    /// works without a Raft leader.
     ///
     /// # Errors
     ///
-    /// The error of one server, if none has replied.
+    /// If no server replies, the error from one of them.
     pub fn renew_servers(&self) -> Result<MembersReport, Error> {
         self.list()
             .ask(SeedOrder::Any, |_| false)
@@ -47,23 +47,25 @@ impl Cluster {
         self.known_members().ok_or_else(|| self.unexpected_reply())
     }
 
-    /// The newest records that this client has seen, if it has asked for any. It sends no message.
+    /// Returns the newest membership that this client has seen, or `None` if it has never fetched
+    /// one. This sends no message.
     pub fn known_members(&self) -> Option<MembersReport> {
         self.list().records().report.as_deref().cloned()
     }
 
-    /// Number of servers as far as this client knows, with one that is being added or removed.
+    /// Returns the number of servers that this client knows of, including one that is being added
+    /// or removed.
     pub fn server_count(&self) -> u32 {
         self.list().records().servers()
     }
 
-    /// Present address of a server, as far as this client knows. Empty for an unknown server.
+    /// Returns the last known address of a server, or an empty string for an unknown server.
     pub fn address(&self, server: u32) -> String {
         self.list().records().last_address(server).to_owned()
     }
 
-    /// Returns `config` with the servers that this client knows. It sends no message: see
-    /// [`Cluster::renew_servers`].
+    /// Returns a copy of `config` that lists the servers this client currently knows of. This sends
+    /// no message; call [`Cluster::renew_servers`] first for an up-to-date list.
     pub fn config_with_servers(&self, config: &Config) -> Config {
         let records = self.list().records();
         let Some(report) = &records.report else {
@@ -81,8 +83,9 @@ impl Cluster {
     }
 }
 
-/// The entry of a server that the client reaches at `address`. Only its entry in mcomp.cfg has its
-/// HTTP endpoints.
+/// Builds the configuration entry for a server that we reach at `address`. `location` is what the
+/// cluster has recorded, and `listed` is the server's entry in mcomp.cfg. Only `listed` knows the
+/// HTTP endpoints, and we use it only if its address still matches.
 fn entry_of(
     location: &ServerLocation,
     address: &str,
@@ -103,7 +106,8 @@ fn entry_of(
             zone,
         });
     };
-    // Behind NAT, mcomp.cfg has the only way to the snapshot process too.
+    // If we reach the server at a different address than the recorded one, we are probably behind
+    // NAT. In that case, prefer the snapshot process's address from mcomp.cfg as well.
     let snapshot = if location.address == address {
         recorded.or(listed.snapshot)
     } else {
@@ -116,8 +120,8 @@ fn entry_of(
     })
 }
 
-/// Completes a configuration from [`Config::of_client`] with the name, the sizes and the servers of
-/// the seeds' cluster.
+/// Asks the seeds in a configuration from [`Config::of_client`] for their cluster's name, sizes and
+/// servers, and returns the completed configuration.
 ///
 /// ```no_run
 /// # fn f() -> Result<(), Box<dyn std::error::Error>> {
@@ -129,12 +133,12 @@ fn entry_of(
 /// # Ok(()) }
 /// ```
 ///
-/// A configuration without seeds is returned as it is.
+/// A configuration without seeds is returned unchanged.
 ///
 /// # Errors
 ///
-/// - The error of the first seed, if none has sent its list.
-/// - [`Error::WrongCluster`]: the seeds belong to two clusters.
+/// - The error from one of the seeds, if none of them sent a server list.
+/// - [`Error::WrongCluster`] if the seeds belong to different clusters.
 pub fn ask_seeds(config: Config, cancellation: &Cancellation) -> Result<Config, Error> {
     if config.seeds().is_empty() {
         return Ok(config);
@@ -174,12 +178,14 @@ pub fn ask_seeds(config: Config, cancellation: &Cancellation) -> Result<Config, 
     })
 }
 
-/// Asks seeds whose cluster is unknown. The result has at least one reply.
+/// Asks each seed to describe its cluster, whose name we don't know yet. Returns at least one
+/// reply, or an error.
 fn ask_for_introductions(
     connector: &Connector,
     addresses: &[HostPort],
 ) -> Result<Vec<SeedReply>, Error> {
-    /// Time of a first attempt. With it, a dead seed delays the start only briefly.
+    /// Timeout for the first attempt. It is short so that a dead seed doesn't hold up the start. If
+    /// no seed replies in this time, we try again with the full timeout.
     const FIRST_TIMEOUT: Duration = Duration::from_millis(500);
     let options = &connector.options;
     let seeds: Vec<Seed> = (0..)
@@ -209,7 +215,8 @@ fn ask_for_introductions(
     if results.iter().any(Result::is_ok) {
         return Ok(results.into_iter().flatten().collect());
     }
-    // A rejection says more than a seed that is down.
+    // Prefer a permanent error, such as a rejection, because it tells the user more than a seed
+    // that is down.
     Err(results
         .into_iter()
         .filter_map(Result::err)

@@ -1,4 +1,9 @@
-//! Memory of the cluster through plain pointers.
+//! Access to the cluster's memory through plain pointers.
+//!
+//! This module sets up a [`Mapping`]. For each server, it chooses between mapping the server's
+//! shared memory segment in place and going through the cache of a local pager process. It also
+//! takes a reference to the allocation, which keeps the memory from being reused while it is
+//! mapped. The `mcomp_pager` crate does the actual mapping and handles the page faults.
 
 use std::io::ErrorKind;
 use std::num::NonZeroUsize;
@@ -18,69 +23,78 @@ use crate::mapping::pager::PagerStart;
 use crate::metadata::{Reference, Referent};
 use crate::{Cause, Cluster, Error, Place};
 
-/// Delay between checks of a doubtful reference.
+/// Polling interval while we wait for the servers to confirm a reference, or for a pager's socket
+/// to accept a connection.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
-/// Times for which the child of a fork waits for a server that does not reply, and for one that
-/// does not run.
+/// How long a forked child keeps trying to renew a mapping while a server doesn't reply, unless the
+/// options set a limit.
 const RENEWAL_WAIT_MAX: Duration = Duration::from_secs(600);
+/// How long a forked child keeps trying to renew a mapping while a server isn't running at all.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay between its attempts.
+/// Delay between a forked child's attempts to renew a mapping.
 const RENEWAL_DELAY: Duration = Duration::from_millis(200);
 
-/// Second since the boot. After one renewal has waited in vain, the next hundred do not wait too.
-/// Relaxed: it orders nothing.
+/// Until this time, in seconds since boot, a failed renewal gives up at once instead of retrying.
+/// We set it when a renewal gives up, so that a child with a hundred mappings doesn't wait a
+/// hundred times. Relaxed, because it guards no other data.
 static NO_RENEWAL_WAIT_BEFORE: AtomicU64 = AtomicU64::new(0);
 
-/// Memory of the cluster, mapped into this program. [`MappedMemory`] has the methods for access.
+/// Cluster memory that is mapped into this program. It dereferences to [`MappedMemory`], which
+/// provides the access methods.
 ///
-/// Loads, stores and atomics cost as much as those of any shared memory. Other programs and clients
-/// change the same bytes at any time. So there are no references to them, but raw pointers, atomics
-/// and copies.
+/// Loads, stores and atomics cost the same as on any other shared memory. Other programs can modify
+/// the bytes at any time, so a mapping never hands out Rust references to them, only raw pointers,
+/// atomics and copies.
 ///
-/// - **Order.** Stores become visible to others as between the cores of one machine. Use atomics to
-///   publish data.
-/// - **Requests** of clients that have not mapped the memory see each store, and their writes are
-///   seen here. Their requests are atomic within a block, but a load here may see a part of a write
-///   in progress.
-/// - **Snapshots** contain all stores before one instant, and none after it. The exception is
-///   [`UserfaultLevel::Plain`](crate::UserfaultLevel::Plain).
-/// - **Death.** Stores survive the program and the server. While there is no server, the first
-///   access to a page waits.
-/// - **Other machines.** Stores stay in the cache of this machine for a second or more, at most
-///   until [`Mapping::sync`], the drop or the exit. They are lost if this machine fails before.
-///   Accesses wait while a server does not reply.
-/// - **Free.** An allocation that was mapped by name keeps its address and its memory until the
-///   drop, also after a free. That does not hold with a lease, or while this program is stopped or
-///   cut off for more than ten seconds. The drop is a command of the metadata. If most servers are
-///   down, it waits for a second, and a thread repeats the command.
-/// - **End of the memory.** The mapping ends if the memory is restored, or if it gets another
-///   owner. The next access is then a SIGBUS, and a sentence on stderr says why.
-/// - **Split allocations** have one pointer too. The shards of this machine are in place, and the
-///   others pass through the cache.
-/// - **Fork.** A child does not have the memory: an access is a SIGSEGV.
-///   [`Mapping::renew_after_fork`] maps it again.
+/// - **Ordering.** Stores become visible to other programs just as they do between the cores of one
+///   machine. Use atomics to publish data.
+/// - **Requests.** Clients that use reads and writes instead of a mapping see every store, and the
+///   mapping sees their writes. Their requests are atomic within a block, but a load from the
+///   mapping can observe a partly completed write.
+/// - **Snapshots.** A snapshot contains all stores before some instant and none after it, except
+///   with [`UserfaultLevel::Plain`](crate::UserfaultLevel::Plain).
+/// - **Crashes.** Stores survive the death of the program and of the server process. While the
+///   server is down, the first access to a page blocks.
+/// - **Remote memory.** Stores to another machine's memory stay in this machine's cache for a
+///   second or more. They are written back at the latest by [`Mapping::sync`], on drop or at exit,
+///   and are lost if this machine fails before then. Accesses block while a server is unresponsive.
+/// - **Freeing.** An allocation that was mapped by name keeps its address and memory until the
+///   mapping is dropped, even if it is freed. This doesn't apply to leased memory, or while this
+///   program is paused or disconnected for more than ten seconds. Dropping the mapping sends a
+///   metadata command. If most servers are down, the drop waits for one second and leaves the
+///   retries to a background thread.
+/// - **Revocation.** The mapping is revoked if the memory is restored from a snapshot or gets a new
+///   owner. The next access then raises SIGBUS, and a message on stderr explains why.
+/// - **Split allocations.** An allocation that is split over several servers still appears as one
+///   contiguous range. The parts on this machine are mapped in place, and the rest goes through the
+///   cache.
+/// - **Fork.** A child process doesn't inherit the memory, so an access raises SIGSEGV. Call
+///   [`Mapping::renew_after_fork`] to map it again.
 #[derive(Debug)]
 pub struct Mapping {
-    /// Dropped before the reference.
+    /// Declared before `reference` so that it is dropped first: the memory must be unmapped before
+    /// the allocation can be reused.
     memory: MappedMemory,
     reference: Option<Arc<Reference>>,
     cluster: Cluster,
     target: Target,
 }
 
-/// Bytes of the cluster that a program maps.
+/// Describes which bytes to map, and how. We keep it so that a forked child can map the same bytes
+/// again.
 #[derive(Clone, Debug)]
 struct Target {
     layout: Layout,
-    /// First byte, as an offset in `layout`.
+    /// The offset of the first mapped byte within `layout`.
     addr: u64,
     len: u64,
-    /// Set if the bytes were named as a part of an allocation.
+    /// The allocation that contains the bytes, if they were mapped through a name or a handle.
     allocation: Option<Referent>,
-    /// A lease ends at its deadline, also under a mapping. So its allocation gets no reference.
+    /// Whether the allocation is leased. A lease expires at its deadline even while the memory is
+    /// mapped, so we hold no reference to keep it alive.
     is_leased: bool,
     is_read_only: bool,
-    /// Address of the first page in this program, if the caller has chosen it.
+    /// The virtual address at which to map the first page, if the caller chose one.
     start: Option<NonZeroUsize>,
 }
 
@@ -94,27 +108,27 @@ impl Deref for Mapping {
 }
 
 impl Mapping {
-    /// Waits until all earlier stores of this thread are in the memory of the servers. On their own
-    /// machine, that takes no time.
+    /// Waits until all earlier stores of this thread have reached the servers' memory. For memory
+    /// that is mapped in place on its server's machine, this returns immediately.
     ///
-    /// After the program was stopped or cut off for ten seconds, it also waits until the servers
-    /// confirm the allocation.
+    /// If the program was paused or disconnected for ten seconds, this also waits until the servers
+    /// confirm that the allocation still exists.
     ///
     /// # Errors
     ///
-    /// As for [`Mapping::check`], and [`MapError::Unconfirmed`] after
-    /// [`Options::timeout`](crate::Options::timeout).
+    /// The errors of [`Mapping::check`], and [`MapError::Unconfirmed`] if no confirmation arrives
+    /// within [`Options::timeout`](crate::Options::timeout).
     pub fn sync(&self) -> Result<(), MapError> {
         self.memory.sync()?;
         self.confirm()
     }
 
-    /// Like [`Mapping::check`]. After the program was stopped or cut off for ten seconds, it first
-    /// waits until the servers confirm the allocation.
+    /// Like [`Mapping::check`], but if the program was paused or disconnected for ten seconds, this
+    /// first waits until the servers confirm that the allocation still exists.
     ///
     /// # Errors
     ///
-    /// As for [`Mapping::sync`].
+    /// The same as for [`Mapping::sync`].
     pub fn confirm(&self) -> Result<(), MapError> {
         if let Some(reference) = &self.reference
             && reference.is_unconfirmed()
@@ -130,11 +144,11 @@ impl Mapping {
         self.check()
     }
 
-    /// Checks that the memory is still mapped, without any message.
+    /// Checks that the mapping is still valid, without contacting any server.
     ///
     /// # Errors
     ///
-    /// [`MapError::Ended`] if some of the memory is gone, or no longer belongs to the allocation.
+    /// [`MapError::Ended`] if some of the memory is gone or no longer belongs to the allocation.
     pub fn check(&self) -> Result<(), MapError> {
         self.memory.check()?;
         if self
@@ -149,20 +163,21 @@ impl Mapping {
         Ok(())
     }
 
-    /// Maps the same memory in the child of a fork, at the same address. So pointers from before
-    /// the fork are valid.
+    /// Maps the same memory again in a forked child. The address stays the same, so pointers from
+    /// before the fork remain valid.
     ///
-    /// It waits for servers that do not reply, up to
-    /// [`Options::wait_max`](crate::Options::wait_max) or ten minutes. It waits ten seconds for one
-    /// that does not run, because the cluster may have ended.
+    /// If a server doesn't reply, this keeps trying for
+    /// [`Options::wait_max`](crate::Options::wait_max), or for ten minutes if that isn't set. If a
+    /// server isn't running at all, it gives up after ten seconds, because the cluster might have
+    /// been shut down.
     ///
     /// # Errors
     ///
-    /// As for [`Cluster::map`].
+    /// The same as for [`Cluster::map`].
     ///
     /// # Panics
     ///
-    /// In the process that has made the mapping.
+    /// If called in the process that created the mapping.
     pub fn renew_after_fork(&self) -> Result<Mapping, Error> {
         let wait_max = self
             .cluster
@@ -180,7 +195,8 @@ impl Mapping {
                 Err(error) if is_outage(&error) => error,
                 renewed => return renewed,
             };
-            // A pager that does not reply has had its own timeout.
+            // We treat a mapping error like a refused connection and give up sooner, because the
+            // attempt has already waited a full timeout for the pager.
             let is_refused =
                 error.server_cause() == Cause::NoListener || matches!(error, Error::Map(_));
             if !is_refused {
@@ -206,7 +222,8 @@ impl Mapping {
     }
 
     fn renew_once(&self) -> Result<Mapping, Error> {
-        // Other threads may use their pointers as soon as the memory is mapped.
+        // Check that the lease is still valid before mapping, because other threads can start using
+        // their old pointers as soon as the memory is back.
         if self.target.is_leased
             && let Some(allocation) = self.target.allocation
         {
@@ -224,86 +241,90 @@ impl Mapping {
 }
 
 impl Cluster {
-    /// Maps memory into this program, so that loads and stores need no calls. `place` is a name or
-    /// a part of it, as for [`Place::parse`].
+    /// Maps memory into this program, so that it can be accessed with ordinary loads and stores.
+    /// `place` is an allocation's name or a part of one, in the syntax of [`Place::parse`].
     ///
     /// ```no_run
     /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
     /// use std::sync::atomic::Ordering::SeqCst;
     ///
     /// let grid = cluster.map("grid")?;
-    /// grid.atomic_u64(0)?.fetch_add(1, SeqCst); // seen by all programs that map it, and by all clients
+    /// grid.atomic_u64(0)?.fetch_add(1, SeqCst); // visible to all other mappings and clients
     /// let cells = grid.view::<f64>()?;
     /// cells.set(8, cells.get(7) / 2.0);
     /// # Ok(()) }
     /// ```
     ///
-    /// For memory of another machine or user, this starts the command `mcomp pager` unless this job
-    /// can use one already; see [`Options::pager_program`](crate::Options::pager_program).
+    /// Memory on another machine, or owned by another user, is served by an `mcomp pager` process.
+    /// This call starts one unless a suitable pager is already running; see
+    /// [`Options::pager_program`](crate::Options::pager_program).
     ///
-    /// See [`Mapping`] for what others may do to the memory. Leased memory can only be mapped with
-    /// the fence of the lease, see [`Cluster::fenced`](crate::Cluster::fenced).
+    /// See [`Mapping`] for the consistency guarantees. To map leased memory, first pass the lease's
+    /// fencing token to [`Cluster::fenced`](crate::Cluster::fenced).
     ///
     /// # Errors
     ///
-    /// - [`Error::Usage`]: the memory is replicated. Release mode works with replicas.
-    /// - [`Error::Map`]: the system does not allow it; the message says what to do.
+    /// - [`Error::Usage`]: the memory is replicated. Use [`Cluster::map_release`] instead.
+    /// - [`Error::Map`]: the system doesn't allow the mapping. The message says what to do.
     pub fn map(&self, place: &str) -> Result<Mapping, Error> {
         let place = Place::parse(place)?.open_named(self)?;
         place.memory.map_range(place.offset, place.len)
     }
 
-    /// Maps the `len` bytes from `addr` on, like [`Cluster::map`]. A handle maps its own
-    /// allocation, even if the name has another one by now. Without a handle, the mapping continues
-    /// when allocations in this range are freed.
+    /// Maps the `len` bytes starting at `addr`, like [`Cluster::map`].
+    ///
+    /// A handle maps its own allocation, even if the name refers to a different allocation by now.
+    /// On the whole cluster, the mapping ignores allocations and stays valid when those in its
+    /// range are freed.
     ///
     /// # Errors
     ///
-    /// As for [`Cluster::map`].
+    /// The same as for [`Cluster::map`].
     pub fn map_range(&self, addr: u64, len: u64) -> Result<Mapping, Error> {
         self.check_mutable()?;
         self.map_bytes(addr, len, false, None)
     }
 
-    /// Like [`Cluster::map_range`], with the first page at `start` in this program. Programs that
-    /// choose the same `start` can keep raw pointers in the memory. The C library and the kernel
-    /// leave the addresses around `0x6000_0000_0000` free.
+    /// Like [`Cluster::map_range`], but places the first page at the virtual address `start`.
+    /// Programs that choose the same `start` can store raw pointers in the shared memory. The C
+    /// library and the kernel leave the addresses around `0x6000_0000_0000` unused.
     ///
     /// # Errors
     ///
-    /// As for [`Cluster::map`], and [`Error::Map`] if `start` is no multiple of 4096, or if the
-    /// program uses one of the pages.
+    /// The errors of [`Cluster::map`], and [`Error::Map`] if `start` is not a multiple of 4096 or
+    /// one of the pages is already in use.
     pub fn map_range_at(&self, addr: u64, len: u64, start: NonZeroUsize) -> Result<Mapping, Error> {
         self.check_mutable()?;
         self.map_bytes(addr, len, false, Some(start))
     }
 
-    /// Like [`Cluster::map`], at an address of this program. See [`Cluster::map_range_at`].
+    /// Like [`Cluster::map`], but places the first page at the virtual address `start`. See
+    /// [`Cluster::map_range_at`].
     ///
     /// # Errors
     ///
-    /// As for [`Cluster::map_range_at`].
+    /// The same as for [`Cluster::map_range_at`].
     pub fn map_at(&self, place: &str, start: NonZeroUsize) -> Result<Mapping, Error> {
         let place = Place::parse(place)?.open_named(self)?;
         place.memory.map_range_at(place.offset, place.len, start)
     }
 
-    /// Like [`Cluster::map`], for loads only. Each store is a SIGSEGV, also one through a
+    /// Like [`Cluster::map`], but read-only. Any store raises SIGSEGV, including stores through a
     /// [`View`](crate::View) or an atomic.
     ///
     /// # Errors
     ///
-    /// As for [`Cluster::map`].
+    /// The same as for [`Cluster::map`].
     pub fn map_read_only(&self, place: &str) -> Result<Mapping, Error> {
         let place = Place::parse(place)?.open_named(self)?;
         place.memory.map_range_read_only(place.offset, place.len)
     }
 
-    /// Like [`Cluster::map_range`], for loads only. See [`Cluster::map_read_only`].
+    /// Like [`Cluster::map_range`], but read-only. See [`Cluster::map_read_only`].
     ///
     /// # Errors
     ///
-    /// As for [`Cluster::map`].
+    /// The same as for [`Cluster::map`].
     pub fn map_range_read_only(&self, addr: u64, len: u64) -> Result<Mapping, Error> {
         self.map_bytes(addr, len, true, None)
     }
@@ -329,8 +350,8 @@ impl Cluster {
         if len > 0
             && let Some(allocation) = self.allocation()
         {
-            // A reference alone would also be given for a freed allocation that another program
-            // still maps.
+            // Ask the server whether the allocation still exists. Taking a reference wouldn't prove
+            // that, because it also succeeds on a freed allocation that another program still maps.
             self.check_allocation(self.home_server(addr), self.address_of(addr))?;
             target.allocation = Some(Referent {
                 addr: allocation.addr,
@@ -400,8 +421,10 @@ impl Cluster {
                 spec,
             });
         }
-        // Leased memory keeps no reference. A short one tells the allocator to add no neighbours to
-        // a small allocation.
+        // A reference keeps the memory from being reused while it is mapped. Leased memory must
+        // expire on time, so it keeps no reference. For a leased range smaller than a block, we
+        // still take one briefly, because that tells the allocator not to place other allocations
+        // next to it.
         let reference = match allocation {
             Some(allocation) if !is_leased => Some(self.retain(allocation)?),
             Some(allocation) if allocation.size < BLOCK_SIZE => {
@@ -437,14 +460,14 @@ impl Cluster {
             cluster: self.clone(),
             target,
         };
-        // The server ends the mapping if the memory gets another owner from now on. That may have
-        // happened before.
+        // From now on, the server revokes the mapping if the memory gets a new owner. That might
+        // already have happened while we were setting up, though, so check once more.
         if mapping.reference.is_some() {
             mapping.confirm()?;
         } else if let Some(allocation) = allocation {
             self.check_referent(allocation)?;
         }
-        // Relaxed: it orders nothing.
+        // Warn only once per process. Relaxed, because the flag guards no other data.
         static HAS_WARNED: AtomicBool = AtomicBool::new(false);
         if let Some(limit) = mapping.userfault_level().limit()
             && !HAS_WARNED.swap(true, Ordering::Relaxed)
@@ -454,13 +477,15 @@ impl Cluster {
         Ok(mapping)
     }
 
-    /// The segment itself if it is on this machine and open to this user, and otherwise the cache
-    /// of a pager.
+    /// Chooses how to map one server's memory. We map the server's shared memory segment in place
+    /// if it is on this machine and this user has access to it. Otherwise we go through a pager's
+    /// cache.
     fn backing(&self, id: CacheId, incarnation: u64, job_pager: &str) -> Backing {
         let pool = self.pool(id.server);
         let options = self.pool(id.server).options();
         let is_local = options.pager.is_none() && pool.has_local_address();
-        // The source of a move keeps a segment with the same id.
+        // Matching the segment ID isn't enough: after a server has moved to another machine, the
+        // segment that it left behind has the same ID.
         let is_served = |own: SegmentReader| {
             own.segment_id() == id.segment_id
                 && own.incarnation() >= incarnation
@@ -484,8 +509,8 @@ impl Cluster {
         }
     }
 
-    /// Takes a cache in place of each segment that a move has closed since it was chosen. Returns
-    /// whether there was one.
+    /// Switches to a pager's cache for every segment that was closed after we chose it, because its
+    /// server is moving to another machine. Returns whether any source was changed.
     fn follow_moves(&self, sources: &mut [Source], job_pager: &str) -> bool {
         let mut has_changed = false;
         for Source { backing, .. } in sources {
@@ -501,7 +526,8 @@ impl Cluster {
         has_changed
     }
 
-    /// Calls `map` until a pager replies, and starts the pager of this job if there is none.
+    /// Retries `map` until a pager answers or the timeout expires. If the mapping needs a pager's
+    /// cache and no pager is running, this starts one.
     fn with_pager(
         &self,
         sources: &[Source],
@@ -515,7 +541,8 @@ impl Cluster {
         loop {
             match map(sources) {
                 Err(MapError::NoPager(_)) if needs_pager && start.has_time() => start.step()?,
-                // Another user can fill the queue of a server's socket.
+                // The backlog of the server's socket is full. Another user can cause that, so we
+                // retry instead of failing.
                 Err(MapError::NoPager(error))
                     if error.kind() == ErrorKind::WouldBlock && start.has_time() =>
                 {
@@ -527,7 +554,7 @@ impl Cluster {
     }
 }
 
-/// Whether a mapping has failed because a server or the pager does not reply.
+/// Whether a mapping attempt failed because a server or the pager didn't reply.
 fn is_outage(error: &Error) -> bool {
     match error {
         Error::Map(error) => matches!(**error, MapError::NoPager(_) | MapError::Unconfirmed),

@@ -1,15 +1,18 @@
-//! Reads and writes whose buffer lies in a mapping, perhaps of the same memory. They have the
-//! result of memmove(3).
+//! Reads and writes whose buffer lies in a mapping, and so might overlap the memory being accessed.
+//! They behave like memmove(3).
 //!
-//! A plain call sends its parts to several servers at once, and repeats them after a failure. So it
-//! could send bytes that it has overwritten already. These calls pass a mapped buffer through
-//! private memory, one part after the other. They begin at the end of the range if the bytes move
-//! to higher addresses. In a split allocation, [ranks](crate::layout::Layout::rank_of) stand for
-//! addresses. Ranks and addresses cannot be compared, so a call that may overlap with both has a
-//! single part.
+//! An ordinary call sends its parts to several servers concurrently and resends them after a
+//! failure. With an overlapping buffer, it could send bytes that it has already overwritten. So
+//! these calls copy the buffer through private memory, one part at a time, and work backwards if
+//! the bytes move to higher addresses.
 //!
-//! So no system call gets a mapped buffer. It would fail with EFAULT in
-//! [`UserfaultLevel::UserCode`](crate::UserfaultLevel::UserCode).
+//! A split allocation is not contiguous, so we choose the direction by
+//! [rank](crate::layout::Layout::rank_of) instead of by address. Ranks can't be compared with real
+//! addresses, though. If one side uses ranks, the other uses addresses, and the two might overlap,
+//! we copy the whole buffer as a single part.
+//!
+//! The private copy also ensures that no system call sees a mapped buffer, which would fail with
+//! EFAULT under [`UserfaultLevel::UserCode`](crate::UserfaultLevel::UserCode).
 
 use std::ops::Range;
 
@@ -17,11 +20,13 @@ use mcomp_pager::{is_mapped_read_only, is_mapped_split};
 
 use crate::{Cluster, Error, Outcome};
 
-/// Maximum length of a part. Parts end at multiples of it, so a call inside one block stays atomic.
+/// Maximum length of one part of the copy. Parts end at multiples of this size, so a call within
+/// one block is never split and stays atomic.
 const PART: u64 = 4 << 20;
 
 impl Cluster {
-    /// `target` is the address of the buffer in its cluster.
+    /// Reads into a buffer that lies in a mapping. `target` is the cluster address that the buffer
+    /// maps.
     #[cold]
     pub(crate) fn read_to_mapping(
         &self,
@@ -43,7 +48,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// `source` is the address of the data in its cluster.
+    /// Writes data that lies in a mapping. `source` is the cluster address that `data` maps.
     #[cold]
     pub(crate) fn write_from_mapping(
         &self,
@@ -68,8 +73,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks a call, and splits the positions of its buffer. `mapped` is the address of the buffer
-    /// in its cluster.
+    /// Checks the range, and splits the buffer into index ranges, in an order that is safe to copy
+    /// despite any overlap. `mapped` is the cluster address that the buffer maps.
     fn ordered_parts(
         &self,
         addr: u64,
@@ -94,7 +99,8 @@ impl Cluster {
     }
 }
 
-/// Splits the positions of `len` bytes whose first has the address `addr`.
+/// Splits `0..len` into index ranges, cutting wherever `addr` plus the index is a multiple of
+/// [`PART`].
 fn parts(addr: u64, len: usize, is_last_first: bool) -> Vec<Range<usize>> {
     let mut parts = Vec::new();
     let mut start = 0;

@@ -1,8 +1,10 @@
-//! The pagers that a program can use for the memory of other machines.
+//! Names and creates the pagers through which a program maps the memory of other machines. A pager
+//! is a process that caches remote blocks and serves the program's page faults.
 //!
-//! The *service* is a pager that an operator has started for all programs of a user. Without it,
-//! each job gets a pager of its own, which has the limits and the fate of its programs. So the end
-//! of one job harms no other job.
+//! An operator can start a *service* pager for all programs of one user. Without a service, each
+//! job (a group of processes with the same user, control groups and namespaces) gets its own pager.
+//! That pager runs under the job's resource limits and is killed along with the job, so one job
+//! can't harm another.
 
 mod job;
 mod request;
@@ -22,14 +24,15 @@ pub use request::PagerRequest;
 pub(crate) use start::PagerStart;
 
 impl Options {
-    /// Name of the service. It outlasts a new mcomp.cfg with more or fewer servers. The first
-    /// address separates clusters with the same name.
+    /// Returns the name of the service pager, which an operator starts for all programs of a user.
+    /// The name depends only on the first server address, so it distinguishes clusters with the
+    /// same name but survives adding or removing servers in mcomp.cfg.
     pub(crate) fn service_name(&self) -> String {
         self.pager_name(&self.servers[..self.servers.len().min(1)])
     }
 
-    /// Name of the pager for the present job of this process. Programs share it only if they list
-    /// the same servers.
+    /// Returns the name of the pager for the job that this process currently belongs to. Programs
+    /// share the pager only if their options list the same servers.
     pub(crate) fn job_pager_name(&self) -> String {
         format!("{}.{}", self.pager_name(&self.servers), job::id())
     }
@@ -44,21 +47,22 @@ impl Options {
 }
 
 impl Cluster {
-    /// Makes the pager for all programs of this user on this machine, as `mcomp pager` does.
-    /// Programs need not call this, because [`Cluster::map`] starts a pager for their job.
+    /// Creates the pager that serves all of this user's programs on this machine, as `mcomp pager`
+    /// does. Ordinary programs don't need to call this, because [`Cluster::map`] starts a pager on
+    /// demand.
     ///
     /// # Errors
     ///
-    /// `AddrInUse` if the pager runs already.
+    /// `AddrInUse` if the pager is already running.
     pub fn pager(&self) -> io::Result<MachinePager> {
         self.pager_named(self.pool(0).options().service_name())
     }
 
-    /// Makes the pager with the name of a [`PagerRequest`].
+    /// Creates a pager under the name that a program sent in its [`PagerRequest`].
     ///
     /// # Errors
     ///
-    /// As for [`Cluster::pager`].
+    /// The same as for [`Cluster::pager`].
     pub fn pager_named(&self, name: String) -> io::Result<MachinePager> {
         let options = self.pool(0).options();
         let cluster = self.clone();
@@ -79,8 +83,8 @@ impl Cluster {
         })
     }
 
-    /// Connects to the present process of a server. If the server has moved, its WELCOME or a
-    /// failure renews the list.
+    /// Opens a pager's connection to a server, at the server's current address. If the server has
+    /// moved, the handshake or a failed attempt refreshes our server list.
     fn connect_pager(&self, server: u32, timeout: Duration) -> Result<Connection, Error> {
         self.listed_pool(server)?.connect_without_session(timeout)
     }

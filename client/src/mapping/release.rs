@@ -1,9 +1,9 @@
-//! Release mode: a private copy of some memory, which a program exchanges with the servers at locks
-//! and barriers.
+//! Release mode: a program works on a private copy of the memory, and synchronizes with the servers
+//! only at locks and barriers. This is release consistency.
 //!
-//! The mapping keeps a second copy, the *twin*, with the bytes as they were fetched or sent last.
-//! The differences between the two are the changes of the program. So several programs can change
-//! different bytes of one page without any message.
+//! The mapping keeps a second copy, the *twin*, which holds the bytes as they were last fetched or
+//! sent. Comparing the two copies reveals exactly what the program has modified. Several programs
+//! can therefore write to different bytes of the same page without exchanging any messages.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut, Range};
@@ -15,46 +15,52 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 use crate::cluster::zeros;
 use crate::{Barrier, Cluster, Error, Lock, Place, Session};
 
-/// Bytes that are fetched or sent in one step. This limits the memory besides the two copies.
+/// How many bytes we fetch or send at a time. This bounds the temporary memory that we need on top
+/// of the program's copy and its twin.
 const STEP_BYTES: usize = 2 << 20;
-/// Bytes that are compared at once inside a changed block.
+/// Within a modified block, we compare chunks of this size first, and compare single bytes only in
+/// the chunks that differ.
 const LINE_BYTES: usize = 64;
 
-/// Memory of the cluster as a plain slice that only this program changes; see
+/// A private copy of cluster memory that can be used as a plain slice. Created by
 /// [`Cluster::map_release`].
 ///
 /// - **Stores** become visible to others at the next release: [`release`](Self::release),
-///   [`barrier`](Self::barrier), or the end of a [`lock`](Self::lock). Dropping the mapping
-///   discards the stores since then.
-/// - **Loads** see the stores of others after the next acquire: [`acquire`](Self::acquire), a
-///   barrier, or a lock.
-/// - **Only changed bytes are sent.** Storing the value that was fetched is no change. If two
-///   programs change one number without a lock or a barrier between them, the result may mix their
-///   bytes.
-/// - **A release is not atomic.** A snapshot, or a reader without the lock, may see a part of it.
-/// - **End of the memory.** Acquires and releases fail after a restore, and after the allocation
-///   was freed.
+///   [`barrier`](Self::barrier), or unlocking a [`lock`](Self::lock). Dropping the mapping discards
+///   all stores since the last release.
+/// - **Loads** see other programs' stores after the next acquire: [`acquire`](Self::acquire), a
+///   barrier, or taking a lock.
+/// - **Only modified bytes are sent.** Storing the value that was already there doesn't count as a
+///   modification. If two programs modify the same number without a lock or barrier in between, the
+///   result can be a mix of their bytes.
+/// - **A release is not atomic.** A snapshot, or a reader that doesn't hold the lock, might see
+///   only part of it.
+/// - **Restores and frees.** Acquires and releases fail once the memory has been restored from a
+///   snapshot or the allocation has been freed.
 pub struct ReleaseMapping {
-    /// Handle for the memory before the next restore. Under a lock it has the lock's fence.
+    /// The client for our reads and writes, pinned so that they fail after a restore. While we hold
+    /// a lock, it carries the lock's fencing token.
     cluster: Cluster,
     addr: u64,
-    /// The program's copy, in words for their alignment.
+    /// The program's copy of the memory. We store it as words so that it is 8-byte aligned.
     words: Vec<u64>,
     twin: Vec<u8>,
 }
 
 impl Cluster {
-    /// Maps memory in release mode, for many writers of one page. `place` is a name or a part of
-    /// it, as for [`Place::parse`].
+    /// Maps memory in release mode, where the program works on a private copy and synchronizes at
+    /// locks and barriers. This suits many writers that share a page. `place` is an allocation's
+    /// name or a part of one, in the syntax of [`Place::parse`].
     ///
-    /// This works on any machine, with replicas, and without special rights. It needs twice the
-    /// size in private memory.
+    /// Release mode works on any machine, with replicated memory, and without special privileges.
+    /// It uses twice the mapped size in private memory.
     ///
     /// ```no_run
     /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
     /// let session = cluster.session()?;
     /// let mut grid = cluster.map_release("grid")?;
-    /// let mut locked = grid.lock(&session, "grid-lock", std::time::Duration::from_secs(10))?; // fetches
+    /// let wait = std::time::Duration::from_secs(10);
+    /// let mut locked = grid.lock(&session, "grid-lock", wait)?; // fetches the latest bytes
     /// locked.values_mut::<f64>()[7] += 0.5;
     /// locked.unlock()?; // sends the changed bytes
     /// # Ok(()) }
@@ -64,8 +70,8 @@ impl Cluster {
         place.memory.map_release_range(place.offset, place.len)
     }
 
-    /// Maps the `len` bytes from `addr` on, like [`Cluster::map_release`]. Without a handle, the
-    /// mapping ignores allocations.
+    /// Maps the `len` bytes starting at `addr`, like [`Cluster::map_release`]. If this is the whole
+    /// cluster rather than a handle, the mapping ignores allocations.
     pub fn map_release_range(&self, addr: u64, len: u64) -> Result<ReleaseMapping, Error> {
         self.check_mutable()?;
         self.check_range(addr, len)?;
@@ -83,8 +89,8 @@ impl Cluster {
 }
 
 impl ReleaseMapping {
-    /// The memory as numbers, without an incomplete one at the end. The alignment of `T` is at
-    /// most 8.
+    /// Views the memory as a slice of `T`, leaving out any incomplete value at the end. `T` must
+    /// not need an alignment of more than 8.
     pub fn values<T: FromBytes + Immutable>(&self) -> &[T] {
         const { assert!(align_of::<T>() <= align_of::<u64>()) };
         <[T]>::ref_from_prefix(self)
@@ -92,7 +98,7 @@ impl ReleaseMapping {
             .0
     }
 
-    /// Like [`ReleaseMapping::values`], for stores.
+    /// Like [`ReleaseMapping::values`], but mutable.
     pub fn values_mut<T: FromBytes + IntoBytes>(&mut self) -> &mut [T] {
         const { assert!(align_of::<T>() <= align_of::<u64>()) };
         <[T]>::mut_from_prefix(self)
@@ -100,8 +106,8 @@ impl ReleaseMapping {
             .0
     }
 
-    /// Fetches the changes of others, by reading the whole range. Bytes that this program has
-    /// changed keep their values.
+    /// Fetches other programs' changes by reading the whole range. Bytes that this program has
+    /// modified since its last release keep their local values.
     pub fn acquire(&mut self) -> Result<(), Error> {
         let mut buffer = vec![0; self.len().min(STEP_BYTES)];
         for step in steps(self.len()) {
@@ -117,10 +123,10 @@ impl ReleaseMapping {
         Ok(())
     }
 
-    /// Sends the bytes that this program has changed, and returns their number.
+    /// Sends the bytes that this program has modified, and returns how many there were.
     ///
-    /// After an error some bytes may have arrived. The next release sends the unconfirmed ones
-    /// again.
+    /// After an error, some of the bytes might have arrived. The next release resends all that
+    /// weren't acknowledged.
     pub fn release(&mut self) -> Result<usize, Error> {
         let mut sent = 0;
         for step in steps(self.len()) {
@@ -150,7 +156,7 @@ impl ReleaseMapping {
         Ok(runs.iter().map(Range::len).sum())
     }
 
-    /// Gives an error the outcome unknown if the same call has changed memory before.
+    /// Makes the error's outcome unknown if the call has already written `sent` bytes.
     fn after_sending(&self, sent: usize, error: Error) -> Error {
         if sent == 0 {
             error
@@ -159,9 +165,11 @@ impl ReleaseMapping {
         }
     }
 
-    /// Releases, waits for all parties as in [`Barrier::wait`], and acquires.
+    /// Releases our changes, waits for all parties as in [`Barrier::wait`], and then acquires their
+    /// changes.
     ///
-    /// If only the acquire fails, the outcome is unknown, because the barrier has opened.
+    /// If only the acquire fails, the error's outcome is unknown, because we have already passed
+    /// the barrier.
     pub fn barrier(&mut self, barrier: &Barrier, timeout: Duration) -> Result<u64, Error> {
         self.release()?;
         let round = barrier.wait(timeout)?;
@@ -170,10 +178,12 @@ impl ReleaseMapping {
         Ok(round)
     }
 
-    /// Releases earlier stores, takes a lock as in [`Session::lock`], and acquires.
+    /// Releases earlier stores, takes a lock as in [`Session::lock`], and then acquires other
+    /// programs' changes.
     ///
-    /// Requests under the lock carry its fence, so a program that has lost the lock changes
-    /// nothing. A mapping that was made with [`Cluster::fenced`] keeps that fence.
+    /// While the lock is held, requests carry its fencing token, so a program that has lost the
+    /// lock can't overwrite the next holder's data. A mapping that was created from
+    /// [`Cluster::fenced`] keeps using its own token instead.
     pub fn lock(
         &mut self,
         session: &Session,
@@ -226,23 +236,24 @@ impl fmt::Debug for ReleaseMapping {
     }
 }
 
-/// A [`ReleaseMapping`] under a lock.
+/// A [`ReleaseMapping`] together with a held lock.
 ///
-/// Dropping it is like [`ReleaseGuard::unlock`], but an error is only logged. During a panic, and
-/// in the child of a fork, the stores are discarded.
+/// Dropping the guard is like calling [`ReleaseGuard::unlock`], except that errors are only logged.
+/// During a panic, and in a forked child, the stores are discarded instead of sent.
 #[derive(Debug)]
 #[must_use = "dropping it releases the lock"]
 pub struct ReleaseGuard<'a> {
     mapping: &'a mut ReleaseMapping,
-    /// The lock, and the handle that the mapping had before.
+    /// The lock, and the `Cluster` that the mapping used before it got the lock's fencing token.
+    /// `None` after unlocking.
     held: Option<(Lock, Cluster)>,
-    /// Process that holds the lock.
+    /// The process that holds the lock, so that we can recognize a forked child.
     process: u32,
 }
 
 impl ReleaseGuard<'_> {
-    /// Sends the changed bytes, and releases the lock. After an error, unsent stores are discarded,
-    /// because the next release would send them without the lock.
+    /// Sends the modified bytes and releases the lock. If sending fails, the unsent stores are
+    /// discarded, because the next release would otherwise send them without holding the lock.
     pub fn unlock(mut self) -> Result<(), Error> {
         self.end()
     }
@@ -301,8 +312,9 @@ fn pieces(range: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize>
         .map(move |start| start..range.end.min(start + size))
 }
 
-/// Runs of bytes that differ. A run never includes an equal byte, because another program may have
-/// changed that byte.
+/// Returns the ranges in which the program's copy differs from its twin, the copy from the last
+/// synchronization. A range never includes an unchanged byte, because writing that byte back could
+/// overwrite another program's update.
 fn changed_runs(own: &[u8], twin: &[u8]) -> Vec<Range<usize>> {
     let differs = |range: &Range<usize>| own[range.clone()] != twin[range.clone()];
     let mut runs: Vec<Range<usize>> = Vec::new();
@@ -318,7 +330,8 @@ fn changed_runs(own: &[u8], twin: &[u8]) -> Vec<Range<usize>> {
     runs
 }
 
-/// Copies fetched bytes to the twin, and to the program's copy where that is unchanged.
+/// Merges freshly fetched bytes into the program's copy, skipping the bytes that the program has
+/// modified (those that differ from `twin`). `twin` is then set to the fetched bytes.
 fn merge(own: &mut [u8], twin: &mut [u8], fetched: &[u8]) {
     for block in pieces(0..own.len(), BLOCK_BYTES) {
         let own = &mut own[block.clone()];

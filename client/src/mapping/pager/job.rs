@@ -1,20 +1,23 @@
-//! The job of this process. Programs of one job share their limits and their end, so they can share
-//! a pager.
+//! Identifies the *job* that this process belongs to. The programs of a job share their resource
+//! limits and are killed together, so they can also share a pager.
 //!
-//! A job is a user, the control groups, and the namespaces of process ids and of control groups. A
-//! process can move to another job at any time. Parts that /proc does not show count as empty.
+//! A job consists of the processes with the same user, control groups, PID namespace and cgroup
+//! namespace. A process can move to another job at any time. Anything that /proc doesn't reveal is
+//! treated as empty.
 
 use std::fs;
 use std::os::unix::ffi::OsStringExt;
 
-/// Hexadecimal digits of an id. With them, the longest name of a socket has 99 of its 107 bytes.
+/// The number of hexadecimal digits in a job ID. With this many, our longest socket name uses 99 of
+/// the 107 bytes that are allowed.
 const ID_DIGITS: usize = 24;
 
-/// Id of the present job among those of this user.
+/// Returns an ID that distinguishes this process's current job from the user's other jobs.
 pub(super) fn id() -> String {
     let mut hasher = blake3::Hasher::new();
     for link in ["/proc/self/ns/pid", "/proc/self/ns/cgroup"] {
-        // The text is like "pid:[4026531836]", so it shows its own end.
+        // The link looks like `pid:[4026531836]`. The closing bracket delimits it, so the hash
+        // input needs no separator.
         let namespace = fs::read_link(link).unwrap_or_default();
         hasher.update(&namespace.into_os_string().into_vec());
     }

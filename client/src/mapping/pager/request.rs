@@ -1,8 +1,9 @@
-//! The messages between a program and the pager that it starts, `mcomp pager --on-demand`.
+//! The startup protocol between a program and the pager process that it spawns,
+//! `mcomp pager --on-demand`.
 //!
-//! The standard streams of the pager are one socket. The program writes its request, and shuts its
-//! direction down. The pager writes a zero byte when programs can connect. If it ends without that
-//! byte, its output is the reason.
+//! The pager's standard streams are all connected to one socket. The program writes its request and
+//! shuts down its sending side. The pager writes a zero byte once it accepts connections. If the
+//! pager exits without writing that byte, its output is the error message.
 
 use std::io::{self, Read, Write};
 use std::path::{PathBuf, absolute};
@@ -12,15 +13,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Checksum, Error, Options, TlsFiles};
 
-/// Byte with which a pager confirms its start. No text contains it.
+/// The byte that a pager writes to report that it has started. It can't be confused with an error
+/// message, because text contains no zero bytes.
 pub(super) const CONFIRMATION: u8 = 0;
 
-/// Request of a program for the pager of its job, as `mcomp pager --on-demand` receives it.
+/// A program's request to start a pager, as received by `mcomp pager --on-demand`.
 #[derive(Debug)]
 pub struct PagerRequest {
-    /// Options of the program. They need not come from a file. All paths are absolute.
+    /// The program's options. They are sent along because they don't necessarily come from a file.
+    /// All paths are absolute.
     pub options: Options,
-    /// Name under which the program looks for the pager.
+    /// The name under which the program will look for the pager.
     pub name: String,
 }
 
@@ -40,12 +43,12 @@ struct EncodedRequest {
 }
 
 impl PagerRequest {
-    /// Reads the request up to the end of `input`. The process must still have the working
-    /// directory of the program.
+    /// Reads a request from `input`, up to end of file. Relative paths are resolved here, so the
+    /// process must still be in the program's working directory.
     ///
     /// # Errors
     ///
-    /// [`Error::Options`] for the request of another version.
+    /// [`Error::Options`] if the request comes from a different version of the library.
     pub fn read(mut input: impl Read) -> Result<PagerRequest, Error> {
         let invalid = || {
             Error::Options("the library and the command `mcomp` have different versions".to_owned())
@@ -73,7 +76,8 @@ impl PagerRequest {
             Some(true) => Checksum::On,
             Some(false) => Checksum::Off,
         };
-        // The first use of the file reports a path that leads nowhere.
+        // If a path can't be made absolute, keep it as it is. Opening the file will report the
+        // problem.
         let resolve = |path: PathBuf| absolute(&path).unwrap_or(path);
         let secret_file = secret_file.map(resolve);
         let tls = tls
@@ -93,11 +97,11 @@ impl PagerRequest {
         Ok(PagerRequest { options, name })
     }
 
-    /// Tells the program that a pager has the name.
+    /// Tells the program that a pager is now listening under the requested name.
     ///
     /// # Errors
     ///
-    /// The program has stopped waiting.
+    /// Fails if the program is no longer waiting.
     pub fn confirm(mut output: impl Write) -> io::Result<()> {
         output.write_all(&[CONFIRMATION])
     }

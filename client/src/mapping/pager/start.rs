@@ -1,7 +1,8 @@
-//! The start of a job's pager by the first program that needs it.
+//! Starts a job's pager process on demand, from the first program that needs it.
 //!
-//! The name of its socket lets only one pager run. Programs still take turns, because the workers
-//! of a job often begin at the same instant, and each of them would start a process in vain.
+//! Only one pager can run per job, because only one can bind the socket name. We still make the
+//! programs take turns, since a job's workers often start at the same instant and would otherwise
+//! each spawn a process for nothing.
 
 use std::io::{self, ErrorKind, Read};
 use std::net::Shutdown;
@@ -17,30 +18,30 @@ use rustix::net::{SendFlags, send};
 use super::request::{CONFIRMATION, PagerRequest};
 use crate::Options;
 
-/// Delay between attempts to reach a pager that another program starts.
+/// Polling interval while another program is starting the pager.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
-/// Delay before a program starts a further pager. An ending pager keeps the name until it has
-/// delivered its stores.
+/// How long a program waits before it spawns another pager. A pager that is exiting keeps its
+/// socket name until it has written back its dirty pages, so a new pager can't bind it right away.
 const RESTART_DELAY: Duration = Duration::from_millis(200);
-/// Minimum timeout of a read, because a socket accepts no timeout of zero.
+/// Lower bound for a read timeout, because sockets don't accept a timeout of zero.
 const MIN_TIMEOUT: Duration = Duration::from_millis(1);
-/// Maximum length of the reason of a failed start.
+/// How many bytes of a failed pager's output we keep for the error message.
 const MAX_REASON_BYTES: usize = 2048;
 
-/// The attempts of one call to get a pager.
+/// Tracks one mapping call's attempts to start a pager.
 pub(crate) struct PagerStart<'a> {
     options: &'a Options,
     name: &'a str,
     deadline: Instant,
-    /// Socket whose name makes the other programs of the job wait. The kernel frees the name if
-    /// this process dies.
+    /// A socket that acts as a lock: while we hold its name, the job's other programs don't spawn a
+    /// pager. The kernel releases the name if this process dies.
     turn: Option<UnixListener>,
-    /// Earliest time of the next start.
+    /// The earliest time at which we spawn a pager again.
     next_start: Instant,
 }
 
 impl<'a> PagerStart<'a> {
-    /// Begins the time of [`Options::timeout`] for the pager with this name.
+    /// Prepares to start the pager with this name. The attempts end after [`Options::timeout`].
     pub(crate) fn new(options: &'a Options, name: &'a str) -> PagerStart<'a> {
         let now = Instant::now();
         PagerStart {
@@ -56,18 +57,21 @@ impl<'a> PagerStart<'a> {
         Instant::now() < self.deadline
     }
 
-    /// Takes the next step after no pager has replied. The caller then looks for a pager again.
+    /// Does one of three things after the caller found no pager: acquires our turn to spawn one,
+    /// spawns it, or sleeps briefly. The caller then looks for a pager again.
     pub(crate) fn step(&mut self) -> Result<(), MapError> {
         let now = Instant::now();
         let is_due = now >= self.next_start;
-        // The program that has the turn may be stopped.
+        // The program whose turn it is might be paused. After half the timeout, we spawn a pager
+        // without waiting for our turn.
         let is_late = now + self.options.timeout / 2 >= self.deadline;
         if is_due && (self.turn.is_some() || is_late) {
             self.start()?;
             self.turn = None;
             self.next_start = Instant::now() + RESTART_DELAY;
         } else if is_due && let Ok(turn) = self.take_turn() {
-            // The program before this one may just have started the pager.
+            // Don't spawn yet. The program that had the previous turn might have just started the
+            // pager, so the caller should look again first.
             self.turn = Some(turn);
         } else {
             self.options.cancellation.sleep(RETRY_DELAY)?;
@@ -79,7 +83,7 @@ impl<'a> PagerStart<'a> {
         socket_name::listen(&format!("mcomp.start.{}.{}", own_user(), self.name))
     }
 
-    /// Starts a pager, and waits until programs can connect.
+    /// Spawns a pager and waits until it accepts connections.
     fn start(&self) -> Result<(), MapError> {
         let socket = self.spawn().map_err(|error| match error.kind() {
             ErrorKind::NotFound | ErrorKind::PermissionDenied => {
@@ -91,7 +95,8 @@ impl<'a> PagerStart<'a> {
             options: self.options.clone(),
             name: self.name.to_owned(),
         };
-        // A pager without its whole request ends with an error, which says more than these.
+        // Ignore errors here. If the request doesn't arrive in full, the pager exits with a more
+        // useful message.
         let _ = send(
             &socket,
             &request.encode(),
@@ -114,7 +119,7 @@ impl<'a> PagerStart<'a> {
         }
     }
 
-    /// Returns a socket that leads to the standard streams of the new process.
+    /// Spawns the pager process, and returns a socket that is connected to its standard streams.
     fn spawn(&self) -> io::Result<UnixStream> {
         let (near, far) = UnixStream::pair()?;
         spawn_detached(
@@ -133,8 +138,8 @@ impl<'a> PagerStart<'a> {
     }
 }
 
-/// Reads once, and keeps the end of the output. Returns whether the pager is ready, or `None` while
-/// it starts.
+/// Reads from the pager's socket once, keeping only the most recent output. Returns `Some(true)` if
+/// the pager is ready, `Some(false)` if it has exited, and `None` if it is still starting.
 fn receive(mut socket: &UnixStream, time: Duration, output: &mut Vec<u8>) -> Option<bool> {
     let mut part = [0; MAX_REASON_BYTES];
     match socket

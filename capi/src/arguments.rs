@@ -1,5 +1,5 @@
-//! Pointers of C as types. Only callers in C make values of them, and mcomp.h obliges those to pass
-//! valid memory or NULL.
+//! Typed wrappers for the raw pointers that C callers pass in. Rust code never constructs them, and
+//! mcomp.h requires callers to pass either valid memory or NULL.
 
 use std::ffi::{CStr, c_char, c_int};
 use std::mem::MaybeUninit;
@@ -7,7 +7,7 @@ use std::ptr::NonNull;
 
 use mcomp_client::Error;
 
-/// Rejects NULL.
+/// Unwraps a pointer argument, or returns a usage error that names the argument if it is NULL.
 pub(crate) fn required<T>(pointer: Option<T>, name: &str) -> Result<T, Error> {
     pointer.ok_or_else(|| {
         Error::Usage(format!(
@@ -16,7 +16,8 @@ pub(crate) fn required<T>(pointer: Option<T>, name: &str) -> Result<T, Error> {
     })
 }
 
-/// Converts a constant of mcomp.h that has the number of the protocol.
+/// Converts an enum constant from mcomp.h to its Rust value. The constants use the same numbers as
+/// the wire protocol.
 pub(crate) fn constant<T>(
     number: c_int,
     from_wire: fn(u8) -> Option<T>,
@@ -30,14 +31,14 @@ pub(crate) fn constant<T>(
     })
 }
 
-/// A string that ends with a zero byte, or NULL.
+/// A NUL-terminated C string, or NULL.
 #[repr(transparent)]
 pub(crate) struct Text(Option<NonNull<c_char>>);
 
 impl Text {
     pub(crate) fn bytes(&self) -> Option<&[u8]> {
-        // SAFETY: the caller in C keeps the string during the call, and this value ends with the
-        // call.
+        // SAFETY: the C caller keeps the string alive during the call, and this value doesn't
+        // outlive the call.
         self.0
             .map(|text| unsafe { CStr::from_ptr(text.as_ptr()) }.to_bytes())
     }
@@ -48,7 +49,7 @@ impl Text {
     }
 }
 
-/// Place for a result, or NULL if the caller needs none.
+/// An output parameter. It is NULL if the caller doesn't want the result.
 #[repr(transparent)]
 pub(crate) struct Out<'a, T>(pub(crate) Option<&'a mut MaybeUninit<T>>);
 
@@ -60,7 +61,8 @@ impl<T> Out<'_, T> {
     }
 }
 
-/// The `len` elements at `first`, which may be NULL for no elements.
+/// Builds a slice pointer for the `len` elements at `first`. `first` is allowed to be NULL only if
+/// `len` is zero.
 pub(crate) fn buffer<T>(
     first: Option<NonNull<T>>,
     len: usize,

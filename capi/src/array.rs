@@ -1,5 +1,5 @@
-//! Functions that create and open allocations with a dtype and a shape. Python attaches the same
-//! arrays.
+//! The C functions that create and open arrays: allocations that are labelled with a dtype and a
+//! shape. Python can attach the same arrays.
 
 use std::ffi::{c_char, c_int};
 use std::ptr::NonNull;
@@ -23,7 +23,7 @@ unsafe extern "C" fn mcomp_create_array(
 ) -> c_int {
     code_of(|| {
         let handle = required(handle.0, "handle")?.write(None);
-        // SAFETY: the caller keeps `ndim` lengths during this call.
+        // SAFETY: the caller guarantees that `shape` holds `ndim` lengths during this call.
         let shape = unsafe { buffer(shape, ndim, "shape")?.as_ref() };
         let layout = new_layout(&dtype, order, shape)?;
         let cluster = required(cluster, "cluster")?;
@@ -49,7 +49,8 @@ unsafe extern "C" fn mcomp_create_array_on(
         let cluster = required(cluster, "cluster")?;
         let shape = buffer(shape, ndim, "shape")?;
         let servers = buffer(servers, count, "servers")?;
-        // SAFETY: the caller keeps `ndim` lengths and `count` ids during this call.
+        // SAFETY: the caller guarantees that `shape` holds `ndim` lengths and `servers` holds
+        // `count` IDs during this call.
         let (shape, servers) = unsafe { (shape.as_ref(), servers.as_ref()) };
         let layout = new_layout(&dtype, order, shape)?;
         let parts = parts_of(cluster, &layout, servers)?;
@@ -76,7 +77,8 @@ unsafe extern "C" fn mcomp_open_array(
         let array = required(cluster, "cluster")?.open(name)?;
         let layout = layout_of(&array)?;
         check_layout(name, &layout, dtype, order, ndim)?;
-        // SAFETY: the caller leaves `ndim` lengths to this call, and the array has as many.
+        // SAFETY: the caller provides room for `ndim` lengths at `shape`, and we have just checked
+        // that the array has `ndim` dimensions.
         unsafe { store(&layout.shape, shape) };
         *handle = Some(Box::new(array));
         Ok(())
@@ -95,8 +97,8 @@ unsafe extern "C" fn mcomp_describe_array(
         let layout = layout_of(handle)?;
         dtype.set(layout.dtype.name.as_ptr());
         ndim.set(layout.shape.len());
-        // SAFETY: the caller leaves `MAX_DIMS` numbers at each pointer to this call, and no layout
-        // has more.
+        // SAFETY: the caller provides room for `MAX_DIMS` numbers at each pointer, and no layout
+        // has more dimensions than that.
         unsafe {
             store(&layout.shape, shape);
             store(&layout.strides, strides);
@@ -115,7 +117,7 @@ fn new_layout(dtype: &Text, order: u8, shape: &[u64]) -> Result<Layout, Error> {
     Layout::dense(dtype_of(dtype)?, shape, order_of(order)?).ok_or_else(too_large)
 }
 
-/// The server and the bytes of each part of an array.
+/// Divides an array among `servers`, and returns each part's server and size in bytes.
 fn parts_of(cluster: &Cluster, layout: &Layout, servers: &[u32]) -> Result<Vec<(u32, u64)>, Error> {
     match (servers, &layout.shape[..], layout.order) {
         ([_], ..) => cluster.split_rows(1, layout.size, servers),
@@ -144,14 +146,14 @@ fn create(
         parts,
         ..AllocationSpec::default()
     };
-    // The end of the session leaves the allocation to the cluster.
+    // The session is temporary. When it closes, the allocation stays and passes to the cluster.
     cluster
         .open_allocation(&cluster.session()?.allocate(spec)?)
         .map(Box::new)
 }
 
-/// Rejects an array that a plain pointer with this type, order and number of dimensions would
-/// misread.
+/// Checks that the array has the dtype, order and number of dimensions that the caller expects, and
+/// no padding. Otherwise the caller would misread it through a plain pointer.
 fn check_layout(
     name: &str,
     layout: &Layout,
@@ -213,13 +215,14 @@ fn order_of(letter: u8) -> Result<ArrayOrder, Error> {
     ArrayOrder::parse(&[letter]).ok_or_else(unknown)
 }
 
-/// Copies numbers to the caller, unless `target` is NULL.
+/// Copies `numbers` to the caller's buffer, unless `target` is NULL.
 ///
 /// # Safety
-/// `target` has space for all numbers.
+/// `target` must be NULL or have room for all of `numbers`.
 unsafe fn store(numbers: &[u64], target: Option<NonNull<u64>>) {
     if let Some(target) = target {
-        // SAFETY: the caller has checked the space, and `numbers` is memory of this library.
+        // SAFETY: the caller guarantees that there is room. The two can't overlap, because
+        // `numbers` is the library's own memory.
         unsafe {
             target
                 .as_ptr()

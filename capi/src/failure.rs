@@ -1,4 +1,5 @@
-//! Errors and panics as codes, and the last failure of each thread.
+//! Converts errors and panics to C return codes, and keeps each thread's last error for
+//! `mcomp_error`.
 
 use std::cell::RefCell;
 use std::ffi::{CString, c_char, c_int};
@@ -8,7 +9,7 @@ use mcomp_client::{Cluster, Error, printable};
 
 use crate::arguments::required;
 
-/// A failed call. The code is the exit code of the command `mcomp`.
+/// A failed call. `code` is the exit code that the `mcomp` command uses for the same error.
 #[derive(Default)]
 pub(crate) struct Failure {
     code: u8,
@@ -41,7 +42,8 @@ impl From<Error> for Failure {
     }
 }
 
-/// Runs the body of an exported function, and returns its code.
+/// Runs the body of an exported function and returns its C return code. Catches panics, and saves
+/// any error as the thread's last error.
 pub(crate) fn code_of(call: impl FnOnce() -> Result<(), Failure>) -> c_int {
     let failure = match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(())) => return 0,
@@ -53,12 +55,12 @@ pub(crate) fn code_of(call: impl FnOnce() -> Result<(), Failure>) -> c_int {
         ),
     };
     let code = failure.code.into();
-    // A handler of `atexit` runs after the variables of its thread have ended.
+    // The thread-local might already be destroyed if we are called from an `atexit` handler.
     let _ = LAST.try_with(|last| last.replace(failure));
     code
 }
 
-/// Like [`code_of`], for a function whose first argument is a cluster or a handle.
+/// Like [`code_of`], but also checks that the function's `cluster` argument isn't NULL.
 pub(crate) fn with(
     cluster: Option<&Cluster>,
     call: impl FnOnce(&Cluster) -> Result<(), Error>,

@@ -1,25 +1,28 @@
-//! The label that makes an allocation an array, for the types of numbers that C and Fortran have.
+//! Reads and writes the label that marks an allocation as an array. The label is a JSON object with
+//! the dtype, shape and element order.
 //!
-//! `python/python/mcomp/_label.py` defines the label for all types. Any client can write a label,
-//! so [`Layout::of`] trusts no part of it, and rejects keys that it does not know.
+//! `python/python/mcomp/_label.py` defines the format for all dtypes. We support only the numeric
+//! types that C and Fortran have. Any client can write a label, so [`Layout::of`] validates every
+//! part of it and rejects unknown keys.
 
 use mcomp_client::Error;
 use mcomp_client::meta::Allocation;
 use serde_json::{Map, Value};
 
-/// Key of the label.
+/// The key of the label that describes an array.
 const KEY: &str = "array";
-/// Label of an array without elements, because an allocation has at least one byte.
+/// The extra label that marks an array as empty. It is needed because an allocation is always at
+/// least one byte long.
 const EMPTY: (&str, &str) = ("length", "0");
-/// Maximum number of dimensions: that of NumPy 1.
+/// Maximum number of dimensions, the same as in NumPy 1.
 pub(crate) const MAX_DIMS: usize = 32;
 
-/// A type of numbers.
+/// A numeric element type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Dtype {
-    /// Name in NumPy.
+    /// The type's name in NumPy.
     pub(crate) name: &'static std::ffi::CStr,
-    /// Text in labels: the byte order, the kind and the size.
+    /// The type's code in array labels, such as `<f8`: byte order, kind and size.
     code: &'static str,
     size: u64,
 }
@@ -98,7 +101,7 @@ const DTYPES: [Dtype; 14] = [
 ];
 
 impl Dtype {
-    /// The type with a name such as "float64", or a code such as "f8" or "<f8".
+    /// Looks up a type by a name such as "float64", or by a code such as "f8" or "<f8".
     pub(crate) fn parse(text: &str) -> Option<Dtype> {
         let names = |dtype: &Dtype| {
             [
@@ -113,12 +116,12 @@ impl Dtype {
     }
 }
 
-/// Order of the elements in the memory.
+/// The order of an array's elements in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ArrayOrder {
-    /// The last index runs fastest.
+    /// Row-major: the last index varies fastest.
     C,
-    /// The first index runs fastest.
+    /// Column-major: the first index varies fastest.
     F,
 }
 
@@ -132,22 +135,24 @@ impl ArrayOrder {
     }
 }
 
-/// The positions of an array's elements.
+/// Describes where an array's elements lie within its allocation.
 ///
-/// Invariant: there are at most [`MAX_DIMS`] dimensions, and NumPy can count the bytes.
+/// Invariant: there are at most [`MAX_DIMS`] dimensions, and the elements' total size fits into an
+/// `isize`, as NumPy requires.
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
     pub(crate) dtype: Dtype,
     pub(crate) shape: Vec<u64>,
     pub(crate) order: ArrayOrder,
-    /// Bytes from one element to the next in each dimension.
+    /// For each dimension, the distance in bytes from one element to the next.
     pub(crate) strides: Vec<u64>,
-    /// Bytes of all elements, with the padding of rows.
+    /// The array's total size in bytes, including any padding after rows.
     pub(crate) size: u64,
 }
 
 impl Layout {
-    /// An array without gaps. `None` if NumPy cannot have it.
+    /// Returns the layout of an array without padding, or `None` if the shape is too large for
+    /// NumPy.
     pub(crate) fn dense(dtype: Dtype, shape: &[u64], order: ArrayOrder) -> Option<Layout> {
         let bound = shape.iter().try_fold(dtype.size, |bytes, length| {
             bytes.checked_mul((*length).max(1))
@@ -173,7 +178,8 @@ impl Layout {
         })
     }
 
-    /// The array of an allocation. All its elements are inside the allocation.
+    /// Reads an array's layout from its allocation's label, and checks that all elements lie within
+    /// the allocation.
     pub(crate) fn of(allocation: &Allocation) -> Result<Layout, Error> {
         let name = allocation.name.as_deref().unwrap_or_default();
         let Some((_, text)) = allocation.labels.iter().find(|(key, _)| key == KEY) else {
@@ -207,7 +213,8 @@ impl Layout {
         keys.is_empty().then_some(layout)
     }
 
-    /// The same array with padding behind each row.
+    /// Pads each row to `stride` bytes. Returns `None` unless the array is row-major and its rows
+    /// fit into the stride.
     fn with_row_stride(mut self, stride: u64) -> Option<Layout> {
         if self.order != ArrayOrder::C || stride < *self.strides.first()? {
             return None;
@@ -217,7 +224,7 @@ impl Layout {
         Some(self)
     }
 
-    /// Whether the elements follow each other in this order, without gaps.
+    /// Whether the elements are contiguous in the given order, without any padding.
     pub(crate) fn is_dense_in(&self, order: ArrayOrder) -> bool {
         let dense = Layout::dense(self.dtype, &self.shape, order).expect("the shape has a layout");
         self.size == 0
@@ -225,7 +232,7 @@ impl Layout {
                 .all(|axis| self.shape[axis] == 1 || self.strides[axis] == dense.strides[axis])
     }
 
-    /// The labels of an array without gaps.
+    /// Returns the allocation labels that describe this array, which must have no padding.
     pub(crate) fn labels(&self) -> Vec<(String, String)> {
         let Layout {
             dtype: Dtype { code, .. },

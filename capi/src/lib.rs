@@ -1,9 +1,11 @@
-//! The client library for C, and for each language that calls C. `include/mcomp.h` describes the
-//! functions.
+//! The client library for C, and for any language that can call C. The functions are documented in
+//! `include/mcomp.h`.
 //!
-//! This crate only converts arguments and errors. It needs `unsafe` code to export names, and to
-//! use strings and buffers of the caller. Handles are `Option<&T>` and `Option<Box<T>>`, which have
-//! the layout of a pointer that may be NULL.
+//! This crate only converts arguments and errors, and leaves the work to `mcomp_client`. It needs
+//! `unsafe` code to export symbols and to access the caller's strings and buffers. The opaque C
+//! pointers are declared as `Option<&T>` or `Option<Box<T>>`, which have the same layout as a
+//! nullable pointer. Panics are caught and returned as `MCOMP_BUG`, so that they don't unwind into
+//! C.
 #![expect(unsafe_code, reason = "exported names, and memory of the caller")]
 
 mod arguments;
@@ -30,7 +32,8 @@ use mcomp_config::{Config, HostPort, Search, parse_seeds};
 use crate::arguments::{Out, Text, buffer, constant, required};
 use crate::failure::{code_of, with};
 
-/// Whether waits end. Relaxed: it guards no data.
+/// Set by `mcomp_cancel` to cancel all blocked calls in the process. Relaxed, because it guards no
+/// other data.
 static IS_CANCELLED: AtomicBool = AtomicBool::new(false);
 
 fn find(cluster: &Cluster, name: &Text) -> Result<Allocation, Error> {
@@ -42,7 +45,8 @@ fn find(cluster: &Cluster, name: &Text) -> Result<Allocation, Error> {
     .allocation(cluster)
 }
 
-/// The allocation that has the name, or else that of the handle.
+/// Looks up the allocation with this name. If `name` is NULL and `cluster` is a handle, returns the
+/// handle's own allocation.
 fn find_or_own(cluster: &Cluster, name: &Text) -> Result<Allocation, Error> {
     match cluster.allocation() {
         Some(own) if name.bytes().is_none() => Ok(own.clone()),
@@ -50,11 +54,13 @@ fn find_or_own(cluster: &Cluster, name: &Text) -> Result<Allocation, Error> {
     }
 }
 
-/// The `len` bytes from `offset` on. A sum that is too large lies outside of each mapping.
+/// Returns the range of `len` bytes starting at `offset`. On overflow the end saturates, so the
+/// mapping's bounds check rejects the range.
 fn bytes(offset: usize, len: usize) -> Range<usize> {
     offset..offset.saturating_add(len)
 }
 
+/// Drops an object that the C caller owned, catching any panic.
 fn release<T>(handle: T) {
     code_of(|| {
         drop(handle);
@@ -152,7 +158,7 @@ extern "C" fn mcomp_alloc(
             name: Some(name.required("name")?.to_owned()),
             ..AllocationSpec::default()
         };
-        // The end of the session leaves the allocation to the cluster.
+        // The session is temporary. When it closes, the allocation stays and passes to the cluster.
         let allocation = cluster.session()?.allocate(spec)?;
         addr.set(allocation.addr);
         Ok(())
@@ -198,7 +204,8 @@ unsafe extern "C" fn mcomp_read(
     len: usize,
 ) -> c_int {
     with(cluster, |cluster| {
-        // SAFETY: the caller leaves `len` bytes at `into` to this call.
+        // SAFETY: the caller provides `len` writable bytes at `into`, for this call's exclusive
+        // use.
         cluster.read_at(addr, unsafe { buffer(into, len, "into")?.as_mut() })
     })
 }
@@ -211,8 +218,8 @@ unsafe extern "C" fn mcomp_write(
     len: usize,
 ) -> c_int {
     with(cluster, |cluster| {
-        // SAFETY: the caller keeps `len` bytes at `data` during this call. Mapped bytes are copied
-        // before the call changes them.
+        // SAFETY: the caller guarantees `len` readable bytes at `data` during this call. If they
+        // lie in a mapping, the client copies them before the write can modify them.
         cluster.write_at(addr, unsafe { buffer(data, len, "data")?.as_ref() })
     })
 }
@@ -226,10 +233,11 @@ unsafe extern "C" fn mcomp_gather(
     into: Option<NonNull<u8>>,
 ) -> c_int {
     with(cluster, |cluster| {
-        // SAFETY: the caller keeps `count` offsets during this call. They are copied, because
-        // `into` may contain them.
+        // SAFETY: the caller guarantees `count` readable offsets during this call. We copy them,
+        // because they might overlap `into`.
         let offsets = unsafe { buffer(offsets, count, "offsets")?.as_ref() }.to_vec();
-        // SAFETY: the caller leaves `count * len` bytes at `into` to this call.
+        // SAFETY: the caller provides `count * len` writable bytes at `into`, for this call's
+        // exclusive use.
         cluster.gather(&offsets, len, unsafe {
             buffer(into, count.saturating_mul(len), "into")?.as_mut()
         })
@@ -247,8 +255,8 @@ unsafe extern "C" fn mcomp_scatter(
     with(cluster, |cluster| {
         let offsets = buffer(offsets, count, "offsets")?;
         let data = buffer(data, count.saturating_mul(len), "data")?;
-        // SAFETY: the caller keeps both buffers during this call. Mapped ones are read before the
-        // call changes them.
+        // SAFETY: the caller guarantees that both buffers are readable during this call. If they
+        // lie in a mapping, the client reads them before the write can modify them.
         unsafe { cluster.scatter(offsets.as_ref(), len, data.as_ref()) }
     })
 }
@@ -268,7 +276,8 @@ unsafe extern "C" fn mcomp_accumulate(
         let element = constant(element, ElementType::from_wire, "type")?;
         let offsets = buffer(offsets, count, "offsets")?;
         let data = buffer(data, count.saturating_mul(len), "data")?;
-        // SAFETY: as in `mcomp_scatter`.
+        // SAFETY: the caller guarantees that both buffers are readable during this call. If they
+        // lie in a mapping, the client reads them before the servers can modify them.
         unsafe { cluster.accumulate_runs(op, element, offsets.as_ref(), len, data.as_ref()) }
     })
 }

@@ -1,4 +1,5 @@
-//! Allocations on chosen servers, and the shards of a handle.
+//! The C functions that allocate on chosen servers, and that report which server stores which bytes
+//! of an allocation.
 
 use std::ffi::c_int;
 use std::ptr::NonNull;
@@ -37,7 +38,7 @@ unsafe extern "C" fn mcomp_alloc_on(
         } else {
             required(servers, "servers")?
         };
-        // SAFETY: the caller keeps `count` ids at `servers` during this call.
+        // SAFETY: the caller guarantees that `servers` holds `count` IDs during this call.
         let servers = unsafe { NonNull::slice_from_raw_parts(first, count).as_ref() };
         let parts = cluster.split_rows(rows, row_bytes, servers)?;
         let name = Some(name.required("name")?.to_owned());

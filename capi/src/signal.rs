@@ -1,4 +1,4 @@
-//! Functions that wait for a word, and those that end such a wait.
+//! The C functions that wait for a word of memory to change, and those that wake the waiters.
 
 use std::ffi::c_int;
 use std::ptr::NonNull;
@@ -23,8 +23,8 @@ unsafe extern "C" fn mcomp_write_signal(
             counters: required(counters, "counters")?,
             addr: counter,
         };
-        // SAFETY: the caller keeps `len` bytes at `data` during this call. Mapped bytes are copied
-        // before the call changes them.
+        // SAFETY: the caller guarantees `len` readable bytes at `data` during this call. If they
+        // lie in a mapping, the client copies them before the write can modify them.
         cluster.write_and_signal(addr, unsafe { buffer(data, len, "data")?.as_ref() }, signal)
     })
 }

@@ -1,8 +1,9 @@
-//! Allocations, names, leases, locks and members: queries, and how a request finds a server that
-//! replies.
+//! Queries about the cluster's metadata (allocations, names, leases, locks and members), and the
+//! failover logic that all metadata requests share.
 //!
-//! Any server can reply, so the client tries the next one if one does not reply. A query sees all
-//! commands that had a reply before it. Commands belong to a [`Session`].
+//! The servers replicate the metadata with Raft. Any server accepts a request, so if one doesn't
+//! reply, we try the next. Queries are linearizable: a query sees every command that was
+//! acknowledged before it. Commands, which modify the metadata, are sent through a [`Session`].
 
 mod allocation;
 mod history;
@@ -31,36 +32,39 @@ pub use renewed_session::RenewedSession;
 pub use restore::AllocationRestore;
 pub use session::{Lock, Session};
 
-/// Maximum time to wait for one server before the next one is tried. Slightly longer than the
-/// server's own timeout.
+/// The longest that we wait for one server before trying the next. It is slightly longer than the
+/// server's own timeout for a metadata request.
 const TIMEOUT: Duration = Duration::from_millis(2500);
-/// Minimum of the same, because a socket accepts no timeout of zero.
+/// The shortest that we wait for one server, because sockets don't accept a timeout of zero.
 const MIN_TIMEOUT: Duration = Duration::from_millis(10);
-/// Time in which a server that has just replied must name the leader.
+/// Timeout for asking a server who the Raft leader is. It can be short, because that server has
+/// just replied to us.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(100);
-/// Time for which servers are tried while none can be reached. A server that restarts is back by
-/// then.
+/// How long we keep trying when no server is reachable at all. This is enough for a server to
+/// restart.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Random delay before the next server is tried.
+/// Range of the random backoff before we try the next server.
 const RETRY_DELAY_MS: std::ops::Range<u64> = 10..50;
 
-/// Reason for which a request has no successful reply.
+/// Why a metadata request failed, and whether it might have been executed.
 enum MetadataCallError {
     /// The servers rejected the request.
     Rejected(Status, String),
-    /// The servers rejected the request, but a server that did not reply before may have executed
-    /// it.
+    /// The servers rejected the last attempt, but an earlier attempt got no reply and might have
+    /// been executed.
     RejectedLate(Status, String),
-    /// No server could be reached, or all were busy, so the request was not executed.
+    /// No server was reachable, or all were busy, so the request was not executed.
     Unreachable(Error),
-    /// No server replied in time. A command may have been executed.
+    /// We reached a server but got no reply in time, so a command might have been executed.
     NoReply(Error),
-    /// The program has cancelled the call. The outcome is that of a command.
+    /// The program cancelled the call. The outcome applies to commands; a query never has an
+    /// effect.
     Cancelled(Outcome),
 }
 
 impl MetadataCallError {
-    /// The same error after an attempt that a server may have executed.
+    /// Adjusts the error for the case that an earlier attempt reached a server, and so might have
+    /// been executed.
     fn after_attempt(self) -> MetadataCallError {
         match self {
             MetadataCallError::Unreachable(error) => MetadataCallError::NoReply(error),
@@ -71,12 +75,12 @@ impl MetadataCallError {
 }
 
 impl Cluster {
-    /// Returns a *handle* for the allocation with this name: a cluster whose addresses are offsets
-    /// in the allocation.
+    /// Opens the allocation with this name and returns a *handle*: a `Cluster` whose addresses are
+    /// offsets into the allocation.
     ///
-    /// All calls for memory work on a handle. The servers check each of its requests. So a call
-    /// uses the memory of this allocation or fails, however long any program was stopped. That
-    /// needs no majority of the servers.
+    /// All memory operations work on a handle. The server checks each request against the
+    /// allocation, so a call either accesses this allocation's memory or fails, no matter how long
+    /// any program was paused. The check doesn't need a quorum of servers.
     ///
     /// ```no_run
     /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -86,14 +90,14 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     ///
-    /// A handle keeps the size that the allocation had. Its calls fail with [`Status::NotFound`]
-    /// after the allocation was freed, replaced, moved or shrunk, and after its lease. They fail
-    /// with [`Error::Reconnected`] after a reconnect. Sessions and queries of a handle are those of
-    /// the whole cluster.
+    /// A handle keeps the size that the allocation had when it was opened. Its calls fail with
+    /// [`Status::NotFound`] once the allocation has been freed, replaced, moved or shrunk, or its
+    /// lease has expired. After [`Cluster::reconnect`], they fail with [`Error::Reconnected`].
+    /// Sessions and metadata queries on a handle still apply to the whole cluster.
     ///
     /// # Errors
     ///
-    /// [`Error::Metadata`] with [`Status::NotFound`]: nothing has this name.
+    /// [`Error::Metadata`] with [`Status::NotFound`] if no allocation has this name.
     pub fn open(&self, name: &str) -> Result<Cluster, Error> {
         let Some(allocation) = self.allocation_named(name)? else {
             return Err(Error::Metadata {
@@ -104,8 +108,8 @@ impl Cluster {
         self.open_allocation(&allocation)
     }
 
-    /// Returns all allocations by address. Allocations may change while a long list is fetched in
-    /// several parts.
+    /// Returns all allocations, sorted by address. A long list is fetched in pages, so it isn't
+    /// necessarily a consistent view if allocations change in the meantime.
     pub fn allocations(&self) -> Result<Vec<Allocation>, Error> {
         let mut all = Vec::new();
         let mut from = Some(0);
@@ -121,7 +125,7 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Returns the allocations with names that begin with `prefix`, by name.
+    /// Returns the allocations whose names start with `prefix`, sorted by name.
     pub fn allocations_with_prefix(&self, prefix: &str) -> Result<Vec<Allocation>, Error> {
         let mut all = Vec::new();
         let mut from = Some(String::new());
@@ -144,8 +148,8 @@ impl Cluster {
         self.find_allocation(&Query::At { addr })
     }
 
-    /// Like [`Cluster::allocation_at`], but does not wait for the servers of the memory. So its
-    /// bytes may not be zeroed yet.
+    /// Like [`Cluster::allocation_at`], but doesn't wait for the allocation's servers to zero its
+    /// memory. A new allocation might therefore still contain old bytes.
     pub fn peek_allocation_at(&self, addr: u64) -> Result<Option<Allocation>, Error> {
         self.query_allocation(&Query::At { addr })
     }
@@ -157,19 +161,21 @@ impl Cluster {
         })
     }
 
-    /// Returns the allocation with this lease, if the lease has not ended.
+    /// Returns the allocation that this lease covers, or `None` if the lease has expired or was
+    /// released.
     pub fn allocation_leased(&self, lease: Uuid) -> Result<Option<Allocation>, Error> {
         self.find_allocation(&Query::Leased { lease })
     }
 
-    /// The caller may use the allocation at once, so this waits until its memory is ready.
+    /// Looks up an allocation, and waits until its servers have zeroed the memory, because the
+    /// caller might use it right away.
     fn find_allocation(&self, query: &Query) -> Result<Option<Allocation>, Error> {
         let Some(mut allocation) = self.query_allocation(query)? else {
             return Ok(None);
         };
         match self.await_memory(&mut allocation, allocation::ReadyTimeout::Full) {
-            // The memory is down with its only server. The allocation itself is still worth
-            // knowing.
+            // The only server that stores the memory is down, so nobody can read it anyway. The
+            // caller still wants to know about the allocation.
             Err((_, Error::Unavailable(_) | Error::Timeout(_))) if self.replicas() == 1 => {}
             ready => ready.map_err(|(_, error)| error)?,
         }
@@ -191,7 +197,7 @@ impl Cluster {
         }
     }
 
-    /// Returns all locks, semaphores and barriers by name.
+    /// Returns all locks, semaphores and barriers, sorted by name.
     pub fn locks(&self) -> Result<Vec<LockReport>, Error> {
         let mut all = Vec::new();
         let mut from = Some(String::new());
@@ -205,7 +211,7 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Returns all sessions by id.
+    /// Returns all sessions, sorted by ID.
     pub fn sessions(&self) -> Result<Vec<SessionReport>, Error> {
         let mut all = Vec::new();
         let mut from = Some(Uuid::nil());
@@ -221,8 +227,8 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Returns the records of all servers, and the incarnations of their memory. It needs a leader,
-    /// unlike [`Cluster::renew_servers`].
+    /// Returns the cluster's membership: each server's record and the incarnation of its memory.
+    /// Unlike [`Cluster::renew_servers`], this needs a Raft leader.
     pub fn members(&self) -> Result<MembersReport, Error> {
         match self.query(&Query::Members)? {
             QueryResult::Members(report) if report.shape.is_sound() => {
@@ -233,8 +239,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the Raft status of one server: the leader that it knows, and its position in the
-    /// log.
+    /// Returns one server's Raft status, including the leader that it knows of and its position in
+    /// the log.
     pub fn consensus(&self, server: u32) -> Result<ConsensusReport, Error> {
         let pool = self.listed_pool(server)?;
         let mut connection = pool.dedicated()?;
@@ -267,8 +273,9 @@ impl Cluster {
             .protocol("the reply to a metadata request has an unexpected type")
     }
 
-    /// Tries one server after the other until one replies. A server that was reached but did not
-    /// reply may still execute the request.
+    /// Sends a metadata request to one server after another, until one replies or the deadline
+    /// passes. A server that we reached but that didn't reply might still execute the request, and
+    /// the returned error reflects that.
     fn call_metadata<A: DeserializeOwned>(
         &self,
         kind: Kind,
@@ -280,12 +287,13 @@ impl Cluster {
         let mut failed: Option<MetadataCallError> = None;
         let began = Instant::now();
         for attempt in 0.. {
-            // A failed attempt may have renewed the list.
+            // Read the server count on every attempt, because a failure might have refreshed the
+            // server list.
             let n = self.space().n();
             let server = (first + attempt) % n;
             let untried = n - attempt % n;
-            // Each server gets its share of the time, so that a paused one leaves time for the
-            // others.
+            // Divide the remaining time among the untried servers, so that a single paused server
+            // can't use all of it.
             let left = deadline.saturating_duration_since(Instant::now());
             let may_be_done = matches!(failed, Some(MetadataCallError::NoReply(_)));
             match self.ask_server(server, kind, &encode(), TIMEOUT.min(left / untried)) {
@@ -308,7 +316,8 @@ impl Cluster {
                 Err(cancelled @ MetadataCallError::Cancelled(_)) => {
                     return Err(after(&failed, cancelled));
                 }
-                // Keeps `NoReply`, because the request may have been executed.
+                // Don't overwrite an earlier `NoReply`, because that attempt might have been
+                // executed.
                 Err(MetadataCallError::Unreachable(_)) if may_be_done => {}
                 Err(error) => failed = Some(error),
             }
@@ -333,8 +342,8 @@ impl Cluster {
         Err(failed.expect("a cluster has at least one server"))
     }
 
-    /// Makes the leader the preferred server, because other servers would only forward commands to
-    /// it. Asks the server that replied last.
+    /// Asks the server that replied last who the Raft leader is, and sends future requests there
+    /// first. Any other server would only forward our commands to the leader.
     fn prefer_leader(&self) {
         let preferred = &self.metadata_pool().preferred;
         let body = control::encode(&Query::Consensus);
@@ -349,8 +358,8 @@ impl Cluster {
         }
     }
 
-    /// Sends a request that changes nothing and has an empty reply. It uses no connection that
-    /// calls for memory need.
+    /// Sends a control request without side effects to one server. It uses a metadata connection,
+    /// so it doesn't compete with reads and writes for the server's connection pool.
     pub(crate) fn call_outside_pool<A: DeserializeOwned>(
         &self,
         server: u32,
@@ -369,8 +378,9 @@ impl Cluster {
             })
     }
 
-    /// Time for which `server` may wait for dead pagers before it gives memory to a new owner or a
-    /// restore. It is zero for a server without pagers.
+    /// Returns how long `server` might have to wait for dead pagers (the processes that cache its
+    /// mapped memory on other machines) before it can give memory to a new owner or to a restore.
+    /// This is zero if the server has no pagers.
     pub fn revocation_time(&self, server: u32) -> Result<Duration, Error> {
         self.revocation_time_within(server, self.listed_pool(server)?.timeout())
     }
@@ -382,7 +392,7 @@ impl Cluster {
         ))
     }
 
-    /// Sends a request to one server.
+    /// Sends a metadata request to one server, on an idle connection if there is one.
     fn ask_server<A: DeserializeOwned>(
         &self,
         server: u32,
@@ -408,9 +418,10 @@ impl Cluster {
                 self.metadata_pool().put(server, connection);
                 Ok(reply)
             }
-            // An idle connection may have ended long ago, so another one is opened at once.
+            // The idle connection might have been closed long ago, so retry at once on another one.
             Err(CallError::Lost(_)) if was_idle => {
-                // It may also have ended after the server got the request.
+                // It might also have broken after the server received the request, so count this as
+                // an attempt that might have been executed.
                 self.ask_server(server, kind, body, timeout)
                     .map_err(MetadataCallError::after_attempt)
             }
@@ -445,7 +456,8 @@ impl Cluster {
     }
 }
 
-/// Error of a call whose earlier attempt has `failed`.
+/// Adjusts `error` for an earlier failure of the same call. If that attempt got no reply, the
+/// request might have been executed.
 fn after(failed: &Option<MetadataCallError>, error: MetadataCallError) -> MetadataCallError {
     if matches!(failed, Some(MetadataCallError::NoReply(_))) {
         error.after_attempt()
@@ -454,7 +466,8 @@ fn after(failed: &Option<MetadataCallError>, error: MetadataCallError) -> Metada
     }
 }
 
-/// Adds the probable reason to the timeout of a server that was reached.
+/// Adds the likely reason to a timeout: a server that accepts a metadata request but doesn't answer
+/// it probably can't reach a Raft quorum.
 fn explain_timeout(error: Error) -> Error {
     match error {
         Error::Timeout(mut error) => {

@@ -1,4 +1,4 @@
-//! Options of a client, set by a program or taken from mcomp.cfg.
+//! Client options, which a program sets directly or reads from mcomp.cfg.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,8 +10,8 @@ use mcomp_wire::{BLOCK_SIZE, Role, Space, limits};
 
 use crate::Error;
 
-/// Maximum of both timeouts. Much longer ones would overflow when they are added to the present
-/// time.
+/// Upper limit for `timeout` and `connect_timeout`. Much larger values would overflow when added to
+/// the current time.
 const MAX_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// Addresses of the servers, and how the client uses them.
@@ -24,26 +24,29 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(86_400);
 /// ```
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Name of the cluster. Servers of another cluster reject the client.
+    /// The cluster's name. Servers that belong to a different cluster reject the client.
     pub cluster: String,
-    /// Bytes per server, which must be those of the servers, and the number of `servers`.
+    /// The bytes per server, which must match the servers' own configuration, and the number of
+    /// entries in `servers`.
     pub space: Space,
-    /// `host:port` of each server, in the order of mcomp.cfg. One right address is enough, because
-    /// the client asks for the others.
+    /// The `host:port` of each server, in the order of mcomp.cfg. One correct address is enough,
+    /// because the client asks that server for the others.
     pub servers: Vec<String>,
-    /// Further addresses at which the client asks for the list if no server replies. Default: none.
+    /// Additional addresses to ask for the server list if none of the known servers replies.
+    /// Default: none.
     pub seeds: Vec<String>,
-    /// Whether the client uses exactly `servers`, and never asks for the list. For tools that look
-    /// at a process which may be no member. Default: false.
+    /// Whether to use exactly the addresses in `servers` and never fetch the server list. This is
+    /// for tools that inspect a process which might not be a member of the cluster. Default: false.
     pub has_fixed_servers: bool,
-    /// Maximum time without progress of a request. Default: 5 s.
+    /// How long a request can go without progress before it times out. Default: 5 s.
     pub timeout: Duration,
-    /// Maximum time for opening a connection, at most `timeout`. Default: 2 s.
+    /// How long opening a connection can take. It is capped at `timeout`. Default: 2 s.
     pub connect_timeout: Duration,
     /// Maximum number of connections to one server. Further calls wait until one is free.
     /// Default: 64.
     pub max_connections: usize,
-    /// Number of replicas of each block, as in the mcomp.cfg of the servers: 1, 3 or 5. Default: 1.
+    /// The number of replicas of each block: 1, 3 or 5. It must match the servers' mcomp.cfg.
+    /// Default: 1.
     pub replicas: u32,
     /// Whether to use the Unix sockets of servers on this machine, which are faster than TCP.
     /// Default: true.
@@ -51,48 +54,51 @@ pub struct Options {
     /// Whether to read the memory of servers on this machine directly, without a request. Default:
     /// true.
     pub segment: bool,
-    /// Time for which a waiting thread polls its socket before it sleeps. Saves the cost of waking
-    /// up, and keeps a core busy meanwhile. Default: zero.
+    /// How long a thread busy-polls its socket for a reply before it sleeps. Polling avoids the
+    /// wakeup latency, but keeps a core busy. Default: zero.
     pub spin: Duration,
-    /// Whether the contents of requests and replies carry a CRC-32. Default: on connections to
+    /// Whether the bodies of requests and replies carry a CRC-32. Default: only on connections to
     /// other machines.
     pub checksum: Checksum,
-    /// Role of this client, which determines what it may do. Default: [`Role::Client`].
+    /// The client's role, which determines the requests that it is allowed to make. Default:
+    /// [`Role::Client`].
     pub role: Role,
-    /// File with the keys of the cluster, for authentication. With it, the client rejects servers
-    /// without keys. Default: none.
+    /// The file that contains the cluster's authentication keys. If it is set, the client refuses
+    /// servers that don't authenticate. Default: none.
     pub secret_file: Option<PathBuf>,
-    /// Certificates, for encrypted connections. Needs the feature `tls`. Default: none.
+    /// The certificates for encrypted connections. Requires the `tls` feature. Default: none.
     pub tls: Option<TlsFiles>,
-    /// User id of the servers on this machine. They may also belong to root, to the user of this
-    /// process, or to the owner of the server's segment. The client does not speak to processes of
-    /// other users. Default: none.
+    /// The user ID under which the servers on this machine run. The client also trusts local
+    /// servers that run as root, as this process's user, or as the owner of the server's shared
+    /// memory segment, and refuses all others. Default: none.
     pub server_user: Option<u32>,
-    /// Name of a pager through which all memory is mapped, also that of servers on this machine.
-    /// Programs with different names behave like programs of different machines. Default:
-    /// `$MCOMP_PAGER`, or none.
+    /// Routes all mappings through the pager process with this name, even for servers on this
+    /// machine. Programs that use different names behave as if they ran on different machines.
+    /// Default: `$MCOMP_PAGER`, or none.
     pub pager: Option<String>,
-    /// The command `mcomp`, which runs the pager of a job. Default: `$MCOMP_PROGRAM`, or `mcomp` on
-    /// the `PATH`.
+    /// The `mcomp` executable that we run when a mapping needs a pager process. Default:
+    /// `$MCOMP_PROGRAM`, or `mcomp` on the `PATH`.
     pub pager_program: PathBuf,
-    /// Limit for the cache of a pager that this client starts. It never takes more than half of the
-    /// free memory. Default: none.
+    /// Size limit for the cache of a pager process that this client starts. The cache never uses
+    /// more than half of the free memory in any case. Default: none.
     pub cache_bytes: Option<u64>,
-    /// Time after which an access to mapped memory that still waits for its page is a SIGBUS.
-    /// Default: none.
+    /// How long an access to mapped memory can wait for its page before it raises SIGBUS. Default:
+    /// no limit.
     pub wait_max: Option<Duration>,
-    /// Tag of all mappings, for [`Cluster::is_mapped`](crate::Cluster::is_mapped). The child of a
-    /// fork keeps it. Default: 0, none.
+    /// A number that is attached to all of this client's mappings, so that others can ask whether
+    /// they still exist with [`Cluster::is_mapped`](crate::Cluster::is_mapped). A forked child
+    /// keeps the tag. Default: 0, which means no tag.
     pub mapping_tag: u64,
-    /// Ids of the users that servers let map their segments in place. Default: none.
+    /// The IDs of other users that the servers allow to map their shared memory segments directly.
+    /// Default: none.
     pub mapping_users: Vec<u32>,
-    /// Cancels calls that wait; see [`Cancellation`]. They end within 200 ms with
-    /// [`Error::Cancelled`]. Default: never.
+    /// Lets the program cancel blocked calls; see [`Cancellation`]. They return
+    /// [`Error::Cancelled`] within 200 ms. Default: calls are never cancelled.
     pub cancellation: Cancellation,
 }
 
 impl Options {
-    /// Creates options with the default of each further field.
+    /// Creates options for a cluster, with defaults for all other fields.
     pub fn new<S: Into<String>>(
         cluster: impl Into<String>,
         space: Space,
@@ -129,7 +135,7 @@ impl Options {
         }
     }
 
-    /// Takes the options from mcomp.cfg.
+    /// Creates options from a parsed mcomp.cfg.
     pub fn from_config(config: &Config) -> Options {
         let space = Space::new(config.k(), config.n())
             .expect("a checked configuration has a space that fits");

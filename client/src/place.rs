@@ -1,7 +1,8 @@
-//! Places in memory as text: an address, or bytes of a named allocation.
+//! Parses and opens *places*, the textual way to refer to memory: either an address, or a named
+//! allocation with an optional byte range.
 //!
-//! [`Place::open`] looks a name up once, and returns a handle of its allocation. So all requests of
-//! an operation use that allocation or fail, however long the operation takes.
+//! [`Place::open`] looks up a name once and returns a handle for its allocation. All requests of an
+//! operation then access that same allocation or fail, no matter how long the operation takes.
 
 use mcomp_config::{Quantity, QuantityError, parse_address, parse_size};
 use mcomp_wire::limits::MAX_NAME;
@@ -9,48 +10,53 @@ use mcomp_wire::meta::{Allocation, is_name, is_plain_name};
 
 use crate::{Cluster, Error, Status};
 
-/// Advice for a name that is no plain name.
+/// The hint that we append to errors about a name with special characters.
 const QUOTES: &str = "put other names in double quotes, as in '\"2024.csv\"'";
 
-/// A place in memory.
+/// A location in the cluster's memory, as a user writes it: an address, or a range within a named
+/// allocation.
 ///
 /// ```
 /// use mcomp_client::Place;
 /// assert_eq!(Place::parse("0x1000")?, Place::Addr(4096));
-/// assert_eq!(Place::parse("results[8:16]")?, Place::Named { name: "results".into(), from: 8, to: Some(16) });
+/// assert_eq!(
+///     Place::parse("results[8:16]")?,
+///     Place::Named { name: "results".into(), from: 8, to: Some(16) }
+/// );
 /// # Ok::<(), mcomp_client::Error>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// An address. The length of the place is open.
+    /// A start address, with no particular length.
     Addr(u64),
-    /// Bytes of a named allocation.
+    /// A byte range within a named allocation.
     Named {
         /// Name of the allocation.
         name: String,
-        /// First byte, counted from the start of the allocation.
+        /// The offset of the first byte within the allocation.
         from: u64,
-        /// End of the place, counted like `from`; without it, the end of the allocation.
+        /// The offset just past the last byte, or `None` for the end of the allocation.
         to: Option<u64>,
     },
 }
 
-/// Bytes of a place, ready for requests; made by [`Place::open`].
+/// A [`Place`] whose name has been resolved, ready for reads and writes. Created by
+/// [`Place::open`].
 #[derive(Clone, Debug)]
 pub struct OpenPlace {
-    /// Handle of the allocation. For an address it is the whole cluster, and servers check no
-    /// allocation.
+    /// A handle for the named allocation. If the place is an address, this is the whole cluster,
+    /// and requests aren't checked against any allocation.
     pub memory: Cluster,
-    /// First byte, as an address of `memory`.
+    /// The address of the first byte, for use in calls on `memory`.
     pub offset: u64,
     /// Number of bytes.
     pub len: u64,
 }
 
 impl Place {
-    /// Reads `NAME`, `NAME+64`, `NAME[0:64]` or an address. Addresses are decimal or `0x`
-    /// hexadecimal numbers, or sizes such as `64MiB`. A name with other characters than letters,
-    /// digits and `_ - . /` needs quotes: `"NAME"`.
+    /// Parses `NAME`, `NAME+64`, `NAME[0:64]` or an address. Addresses and offsets can be decimal,
+    /// hexadecimal with `0x`, or sizes such as `64MiB`. A name that contains characters other than
+    /// letters, digits and `_ - . /` must be quoted: `"NAME"`.
     pub fn parse(text: &str) -> Result<Place, Error> {
         if let Some(name) = text
             .strip_prefix('"')
@@ -111,8 +117,8 @@ impl Place {
         })
     }
 
-    /// Opens the first `len` bytes of the place. Without `len`, a name ends with its part, and an
-    /// address with the memory.
+    /// Opens the first `len` bytes of the place. If `len` is `None`, a named place extends to the
+    /// end of its range, and an address to the end of the memory.
     ///
     /// ```no_run
     /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -123,8 +129,9 @@ impl Place {
     ///
     /// # Errors
     ///
-    /// [`Status::NotFound`] if no allocation has the name, and [`Status::OutOfRange`] if the bytes
-    /// are outside of it. An address with `len` is checked by the call that uses it.
+    /// [`Status::NotFound`] if no allocation has the name, and [`Status::OutOfRange`] if the range
+    /// exceeds the allocation. An address with a `len` isn't checked here, but by the call that
+    /// uses it.
     pub fn open(&self, cluster: &Cluster, len: Option<u64>) -> Result<OpenPlace, Error> {
         match *self {
             Place::Addr(addr) => {
@@ -148,7 +155,8 @@ impl Place {
         }
     }
 
-    /// Opens all bytes of a name or of its part. Rejects an address.
+    /// Opens the whole range of a named place. Fails for an address, because an address has no
+    /// length.
     pub(crate) fn open_named(&self, cluster: &Cluster) -> Result<OpenPlace, Error> {
         match self {
             Place::Addr(_) => Err(Error::Usage(format!(
@@ -158,8 +166,8 @@ impl Place {
         }
     }
 
-    /// Opens `len` bytes at this place and at `other`, for a copy. Two parts of one name get the
-    /// same allocation.
+    /// Opens `len` bytes at this place and at `other`, as the two sides of a copy. If both use the
+    /// same name, we look it up only once, so that they are sure to refer to the same allocation.
     pub fn open_with(
         &self,
         other: &Place,
@@ -183,7 +191,8 @@ impl Place {
         Ok((first, second))
     }
 
-    /// The first `len` bytes of the part between `from` and `to` of the handle `memory`.
+    /// Opens the first `len` bytes of the range `from..to` in the handle `memory`, after checking
+    /// the bounds.
     fn part_of(
         &self,
         memory: Cluster,
@@ -213,7 +222,7 @@ impl Place {
         })
     }
 
-    /// The allocation that has the name, or contains the address.
+    /// Looks up the allocation that has this place's name or contains its address.
     pub fn allocation(&self, cluster: &Cluster) -> Result<Allocation, Error> {
         let (found, missing) = match self {
             Place::Addr(addr) => (
@@ -233,10 +242,10 @@ impl Place {
 }
 
 impl OpenPlace {
-    /// Returns `memory` with the padding of the allocation, for atomics and waits on a word that
-    /// contains its last bytes.
+    /// Returns a handle like `memory` that also covers the padding at the end of the allocation.
+    /// Atomics and waits need this for a word that extends past the allocation's last byte.
     ///
-    /// Every allocation begins and ends at a multiple of 16 bytes, if its padding is counted.
+    /// Including its padding, every allocation starts and ends at a multiple of 16 bytes.
     pub fn padded_memory(&self) -> Result<Cluster, Error> {
         let Some(allocation) = self.memory.allocation() else {
             return Ok(self.memory.clone());
@@ -253,7 +262,7 @@ impl OpenPlace {
 }
 
 impl std::fmt::Display for Place {
-    /// The address, or the name in quotes.
+    /// Formats the address, or the quoted name without its range.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Place::Addr(addr) => write!(f, "address {addr}"),
@@ -269,7 +278,7 @@ fn out_of_range(message: String) -> Error {
     }
 }
 
-/// A number, or a size such as `64MiB`.
+/// Parses an address or offset, which is either a number or a size such as `64MiB`.
 fn address(text: &str) -> Result<u64, Error> {
     let quantity = Quantity::Address;
     parse_address(text)

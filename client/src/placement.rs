@@ -1,12 +1,14 @@
-//! Placement: the rule that divides rows among servers, the shards of an allocation, and the
-//! machines of servers.
+//! Data placement: how an array's rows are divided among servers, which server stores which bytes
+//! of an allocation, and which machine each server runs on.
 //!
-//! Example: 3,000 rows of 400 bytes go to three servers. Equal shares would end at rows 1,000 and
-//! 2,000. Each 256th row begins a block, so the cuts move to rows 1,024 and 2,048, and no row spans
-//! two servers. With 300 rows, no such row is near the cuts. They then fall on the nearest blocks,
-//! inside of rows.
+//! A boundary between two servers must fall on a 4 KiB block boundary, and should also fall between
+//! two rows. For example, take 3,000 rows of 400 bytes on three servers. Equal shares would end at
+//! rows 1,000 and 2,000. Every 256th row starts a block, so we move the boundaries to rows 1,024
+//! and 2,048, and no row spans two servers. With only 300 rows, no such row is close enough. The
+//! boundaries then fall on the nearest blocks, in the middle of a row.
 //!
-//! Shards are computed from addresses, so they are right after a restore onto other servers too.
+//! We compute shards from addresses instead of storing them, so they remain correct after a restore
+//! onto different servers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
@@ -16,25 +18,27 @@ use mcomp_wire::{BLOCK_SIZE, Space};
 
 use crate::{Cluster, Error};
 
-/// A cut moves by at most one of this many parts of a share, to reach a row that begins a block.
+/// We move the boundary between two servers by at most 1/`TOLERANCE` of a server's share to make it
+/// fall on a row that starts a block.
 const TOLERANCE: u128 = 8;
 
-/// Consecutive bytes of a handle that have one home server.
+/// A contiguous range of a handle's bytes that is stored on one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shard {
-    /// Id of the home server.
+    /// The ID of the server that stores the bytes, or their first replica.
     pub server: u32,
-    /// The bytes, as addresses of the handle.
+    /// The range, as offsets into the handle.
     pub bytes: Range<u64>,
 }
 
-/// Divides `rows` rows of `row_bytes` bytes equally among `servers`, or among all servers if that
-/// is empty.
+/// Divides `rows` rows of `row_bytes` bytes evenly among `servers`, or among all servers if that
+/// list is empty.
 ///
-/// The result is a value for [`AllocationSpec::parts`](crate::meta::AllocationSpec::parts). Each
-/// part except the last one is whole blocks. A cut falls on a row that begins a block, if one is
-/// within an eighth of a share. Otherwise a row spans two servers. With fewer rows or blocks than
-/// servers, only the first servers get a part. An empty array gets one byte.
+/// Returns each part's server and size in bytes, for use as
+/// [`AllocationSpec::parts`](crate::meta::AllocationSpec::parts). Every part except the last is a
+/// whole number of 4 KiB blocks. We put each boundary on a row that starts a block, if there is one
+/// within an eighth of a server's share. Otherwise one row spans two servers. If there are fewer
+/// rows or blocks than servers, only the first servers get a part. An empty array gets one byte.
 ///
 /// ```
 /// use mcomp_client::{Space, split_rows};
@@ -45,7 +49,8 @@ pub struct Shard {
 ///
 /// # Errors
 ///
-/// [`Error::Usage`]: a server does not exist or is listed twice, or the size exceeds 64 bits.
+/// [`Error::Usage`] if a server doesn't exist or is listed twice, or if the total size overflows 64
+/// bits.
 pub fn split_rows(
     space: Space,
     rows: u64,
@@ -71,7 +76,7 @@ pub fn split_rows(
     for (share, server) in (1..=shares).zip(servers) {
         let mut end = size;
         if share < shares {
-            // Each share keeps at least one block.
+            // Clamp the boundary so that this server and each later one get at least one block.
             let possible = start / BLOCK_SIZE + 1..=blocks - (shares - share);
             end = cut_block(rows, row_bytes, share, shares)
                 .clamp(*possible.start(), *possible.end())
@@ -100,12 +105,13 @@ fn check_servers(space: Space, servers: &[u32]) -> Result<(), Error> {
     Ok(())
 }
 
-/// Number of the block that follows the first `share` of `shares` shares.
+/// Chooses the boundary after the first `share` of `shares` equal shares of the rows, and returns
+/// it as a block index.
 fn cut_block(rows: u64, row_bytes: u64, share: u64, shares: u64) -> u64 {
     let [rows, row_bytes, share, shares, block] =
         [rows, row_bytes, share, shares, BLOCK_SIZE].map(u128::from);
     let rounded = |dividend: u128, divisor: u128| (dividend + divisor / 2) / divisor;
-    // Each row whose number is a multiple of this one begins a block.
+    // Every `period`-th row starts exactly at a block boundary.
     let period = block >> row_bytes.trailing_zeros().min(block.trailing_zeros());
     let aligned_row = rounded(rows * share, shares * period) * period;
     let cut = if (aligned_row * shares).abs_diff(rows * share) * TOLERANCE <= rows {
@@ -113,15 +119,16 @@ fn cut_block(rows: u64, row_bytes: u64, share: u64, shares: u64) -> u64 {
     } else if row_bytes < block {
         rounded(rows * share * row_bytes, shares * block)
     } else {
-        // A row belongs to the server of its first byte. So the cut precedes that byte.
+        // A row is assigned to the server that stores its first byte. Rounding down to a block puts
+        // the first byte of the next share's first row on the next server.
         rounded(rows * share, shares) * row_bytes / block
     };
     cut as u64
 }
 
 impl Cluster {
-    /// Like [`split_rows`] for this cluster. It asks for the present servers, unless `servers`
-    /// names known ones.
+    /// Like [`split_rows`], for this cluster. This refreshes the server list first if `servers` is
+    /// empty or contains an unknown server.
     pub fn split_rows(
         &self,
         rows: u64,
@@ -138,7 +145,8 @@ impl Cluster {
         split_rows(space, rows, row_bytes, servers)
     }
 
-    /// The bytes of a handle by home server, in their order. It sends no message.
+    /// Returns which server stores which bytes of this handle, in the order of their offsets. This
+    /// sends no message.
     pub fn shards(&self) -> Vec<Shard> {
         let all = self
             .layout()
@@ -157,7 +165,8 @@ impl Cluster {
         shards
     }
 
-    /// IP address of the machine of a server. A host name is looked up, and IPv4 is preferred.
+    /// Returns the IP address of a server's machine. A host name is resolved, and IPv4 addresses
+    /// are preferred.
     pub fn host(&self, server: u32) -> Result<IpAddr, Error> {
         let first = self
             .look_up(server)?
@@ -171,17 +180,18 @@ impl Cluster {
         })
     }
 
-    /// Whether a server has an address of this machine. The server need not run.
+    /// Whether a server's address belongs to this machine. The server doesn't have to be running.
     pub fn is_on_this_machine(&self, server: u32) -> Result<bool, Error> {
         let is_known = self.listed_pool(server)?.has_local_address();
         Ok(is_known || self.look_up(server)?.into_iter().any(mcomp_net::is_local))
     }
 
-    /// The first server on this machine, if there is one.
+    /// Returns the first server on this machine, if there is one.
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`]: none was found, and the host name of a server could not be looked up.
+    /// [`Error::Unavailable`] if no local server was found and some server's host name couldn't be
+    /// resolved.
     pub fn local_server(&self) -> Result<Option<u32>, Error> {
         let mut result = Ok(None);
         for server in 0..self.present_space()?.n() {

@@ -1,11 +1,11 @@
-//! The list of servers at one time, as a value.
+//! One version of the client's server list, as an immutable value.
 //!
-//! The first list has the addresses of the options. Each later one has the records of a server. It
-//! keeps an address of the options that leads to the recorded process, because a client behind NAT
-//! may have no other way there.
+//! The initial list holds the addresses from the options. Each later version comes from the
+//! membership records that a server has sent us. If an address from the options is known to reach
+//! the recorded process, we keep it instead of the recorded address, because a client behind NAT
+//! might have no other route.
 //!
-//! Leaves out when to ask for records, and which servers to believe:
-//! [`crate::transport::server_list`] decides that.
+//! [`crate::transport::server_list`] decides when to fetch a new list, and which servers to trust.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,42 +19,46 @@ use uuid::Uuid;
 
 use crate::health::now_us;
 
-/// The servers of a cluster.
+/// One version of a cluster's server list.
 ///
-/// - `addresses` has at least one entry for each server of `placement`. Removed servers keep
-///   theirs, for the texts of errors.
+/// Invariant: `addresses` has an entry for every server in `placement`. Removed servers keep their
+/// entries, so that error messages can still name their addresses.
 #[derive(Clone, Debug)]
 pub(crate) struct Records {
-    /// Cluster in whose log `position` counts.
+    /// The cluster whose metadata log `position` refers to.
     pub(crate) cluster_id: Option<u64>,
     pub(crate) position: ListPosition,
     pub(crate) placement: ReplicaPlacement,
-    /// The value in the WELCOME of a server with the same list.
+    /// A checksum of the addresses. Servers send theirs in the handshake, so we can tell whether
+    /// our list matches without fetching it.
     pub(crate) checksum: u32,
-    /// Source of this list, unless that is the options.
+    /// The membership report that this list was built from, or `None` if it comes from the options.
     pub(crate) report: Option<Arc<MembersReport>>,
     addresses: Vec<Arc<ServerAddress>>,
 }
 
-/// Address of one process that is or was a server. The atomics are relaxed, because an old value
-/// only costs another request.
+/// The address of a process that is or once was a server, and what we have observed there. The
+/// atomics are relaxed, because a stale value costs at most an extra request.
 #[derive(Debug)]
 pub(crate) struct ServerAddress {
     pub(crate) peer: PeerAddress,
-    /// Address in the record. `peer` may be another way to it.
+    /// The address in the cluster's membership record. `peer`, which we dial, can be a different
+    /// route to the same process.
     recorded: String,
-    /// [`Welcome::incarnation`](mcomp_wire::control::Welcome::incarnation) of the last checked
-    /// handshake, or 0.
+    /// The server's [`Welcome::incarnation`](mcomp_wire::control::Welcome::incarnation) at the last
+    /// checked handshake, or 0 if there was none. We use it to detect restarts.
     incarnation: AtomicU64,
     is_stale: AtomicBool,
-    /// Time of the first failure since the last handshake, or 0.
+    /// When connection attempts started to fail, in microseconds since boot, or 0 if the last
+    /// attempt succeeded.
     unresponsive_since_us: AtomicU64,
-    /// Last checksum of this process for which the list was renewed.
+    /// The last server list checksum from this process that we have already checked by refreshing
+    /// our own list. Seeing it again needs no further refresh.
     compared_checksum: AtomicU64,
 }
 
 impl Records {
-    /// The list of checked options.
+    /// Builds the initial list from the options, which must already have been validated.
     pub(crate) fn of_options(addresses: &[String], replicas: u32) -> Records {
         let shape = ClusterSize {
             n: addresses.len() as u32,
@@ -74,7 +78,8 @@ impl Records {
         }
     }
 
-    /// The same list for a forked process, which must not wait for a name lookup of its parent.
+    /// Copies the list for a forked child. The addresses are created afresh, so that the child
+    /// doesn't wait for a DNS lookup that one of its parent's threads was running.
     pub(crate) fn after_fork(&self) -> Records {
         let copy = |old: &Arc<ServerAddress>| ServerAddress::new(old.as_str(), &old.recorded);
         Records {
@@ -83,8 +88,9 @@ impl Records {
         }
     }
 
-    /// The same addresses as those of the cluster with this id. Positions in two logs cannot be
-    /// compared.
+    /// Returns the same addresses, assigned to the cluster `cluster_id`. If that is a different
+    /// cluster, we reset the list's position, because positions in two different logs aren't
+    /// comparable.
     pub(crate) fn in_cluster(&self, cluster_id: Option<u64>) -> Records {
         let position = if cluster_id == self.cluster_id {
             self.position
@@ -98,10 +104,11 @@ impl Records {
         }
     }
 
-    /// The list of a checked report, unless this one is newer.
+    /// Builds the next version of the list from a validated membership report. If the report is
+    /// older than this list, returns this list unchanged.
     ///
-    /// `leads_to` tells whether the first address is one of the options, and has reached the
-    /// process with the second one.
+    /// `leads_to(old, recorded)` says whether `old` is an address from the options that is known to
+    /// reach the process at `recorded`. In that case, we keep dialing `old`.
     pub(crate) fn renewed(
         &self,
         report: &Arc<MembersReport>,
@@ -113,8 +120,8 @@ impl Records {
         let Some(placement) = ReplicaPlacement::new(report.shape, self.placement.replicas()) else {
             return self.clone();
         };
-        // The same entry has the same addresses. Servers that disagree about them must not lead the
-        // client in circles.
+        // A report for the same log position should contain the same addresses, so keep ours. If
+        // servers did disagree, adopting each one's view could send us in circles.
         if report.position == self.position && placement == self.placement {
             return Records {
                 report: Some(Arc::clone(report)),
@@ -143,7 +150,8 @@ impl Records {
         }
     }
 
-    /// Marks the addresses that a later list has replaced or removed.
+    /// Marks the addresses that the `later` list has replaced or removed as stale, so that
+    /// connections to them are no longer reused.
     pub(crate) fn mark_stale(&self, later: &Records) {
         for (server, old) in (0..self.servers()).zip(&self.addresses) {
             if later
@@ -155,17 +163,17 @@ impl Records {
         }
     }
 
-    /// Number of servers in the address space.
+    /// Returns the number of servers that contribute to the address space.
     pub(crate) fn n(&self) -> u32 {
         self.placement.shape().n
     }
 
-    /// Number of servers, with one that is being added or removed.
+    /// Returns the number of servers, including one that is being added or removed.
     pub(crate) fn servers(&self) -> u32 {
         self.placement.shape().servers()
     }
 
-    /// Address of a present server.
+    /// Returns a server's address, or `None` if it isn't currently on the list.
     pub(crate) fn listed(&self, server: u32) -> Option<&Arc<ServerAddress>> {
         if server >= self.servers() {
             return None;
@@ -173,14 +181,15 @@ impl Records {
         self.addresses.get(server as usize)
     }
 
-    /// Whether this segment is that of a removed server.
+    /// Whether the shared memory segment with this ID belonged to a server that has been removed.
     pub(crate) fn has_removed(&self, segment: Uuid) -> bool {
         self.report
             .as_ref()
             .is_some_and(|report| report.has_removed(0, segment))
     }
 
-    /// Last known address of a server, also of a removed one. Empty if no list had this server.
+    /// Returns a server's last known address, even if it has been removed. Returns an empty string
+    /// for a server that we never knew.
     pub(crate) fn last_address(&self, server: u32) -> &str {
         self.addresses
             .get(server as usize)
@@ -204,19 +213,19 @@ impl ServerAddress {
         self.peer.as_str()
     }
 
-    /// Whether the server has left this address.
+    /// Whether the server has moved away from this address or was removed.
     #[inline]
     pub(crate) fn is_stale(&self) -> bool {
         self.is_stale.load(Relaxed)
     }
 
-    /// Whether the last attempt to connect has failed.
+    /// Whether our last attempt to connect failed.
     pub(crate) fn is_unresponsive(&self) -> bool {
         self.unresponsive_since_us.load(Relaxed) != 0
     }
 
-    /// Notes the result of an attempt to connect. Returns the time of the first failure since the
-    /// last success, or 0.
+    /// Records the result of a connection attempt. Returns when the current series of failures
+    /// began, in microseconds since boot, or 0 after a success.
     pub(crate) fn record_attempt(&self, has_replied: bool) -> u64 {
         if has_replied {
             self.unresponsive_since_us.store(0, Relaxed);
@@ -232,7 +241,8 @@ impl ServerAddress {
         }
     }
 
-    /// Whether the process here has been started again since the last checked handshake.
+    /// Whether the server at this address has restarted since our last checked handshake, judging
+    /// by the `incarnation` that it reports now.
     pub(crate) fn has_restarted(&self, incarnation: u64) -> bool {
         let known = self.incarnation.load(Relaxed);
         known != 0 && known != incarnation
@@ -242,7 +252,8 @@ impl ServerAddress {
         self.incarnation.store(incarnation, Relaxed);
     }
 
-    /// Whether the list was renewed after this process had sent this checksum.
+    /// Whether we have already refreshed our server list in response to this checksum from this
+    /// process.
     pub(crate) fn is_compared(&self, checksum: u32) -> bool {
         self.compared_checksum.load(Relaxed) == u64::from(checksum)
     }

@@ -1,8 +1,12 @@
-//! Requests for replicated memory, which any replica of a block can execute.
+//! Requests to replicated memory. Any replica of a block can execute a request, by coordinating a
+//! Paxos round with the others, so we fail over from one replica to the next.
 //!
-//! A request keeps its retry id when it is sent to another replica, so it is executed at most once.
-//! It fails if no replica can have executed it. Its outcome is unknown if a replica may have
-//! executed it, or still may.
+//! Each request carries a *retry ID*, which stays the same across replicas. The replicas use it to
+//! deduplicate, so the request is executed at most once. They only remember a limited history of
+//! results, though, and report an ID as *expired* if it is too old for them to tell.
+//!
+//! A request fails without effect if no replica can have executed it. Its outcome is unknown if a
+//! replica might have executed it, or still might.
 
 use std::time::{Duration, Instant};
 
@@ -20,30 +24,33 @@ use crate::transport::retry_ids::RetryIds;
 use crate::transport::transfer::{OnFailure, combined_result, deliver, run_pipelines};
 use crate::{Cluster, Error};
 
-/// Random delay before all replicas are tried again.
+/// Range of the random backoff after all replicas have failed, before we try them again.
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 5..=25;
-/// Number of times that this delay doubles.
+/// How many times the backoff doubles as further rounds fail.
 const MAX_DOUBLINGS: u32 = 3;
-/// Number of times that all replicas must report a repeated request as expired. Each time, a
-/// replica asks the others for the next part that its history lacks.
+/// We give up on a resent request after this many rounds in which every replica reported its retry
+/// ID as expired. More rounds can help, because in each one a replica fetches another missing part
+/// of its result history from the others.
 const EXPIRED_ROUNDS: u32 = 16;
 
-/// Result of sending a request to one replica.
+/// The result of sending a request to one replica.
 enum Attempt {
     Done,
-    /// No replica can execute the request.
+    /// The request failed in a way that trying another replica can't fix.
     Rejected(Error),
-    /// This replica did not execute it.
+    /// This replica didn't execute the request, but another one might be able to.
     NotDone(Error),
-    /// This replica may have executed it, or still may.
+    /// This replica might have executed the request, or still might.
     Unknown(Error),
-    /// This replica did not execute it, because the retry id has expired.
+    /// This replica didn't execute the request, because its retry ID is too old to check for a
+    /// duplicate.
     RetryExpired(Error),
 }
 
 impl Cluster {
-    /// Whether a server replied to the last request. If not, another thread asks it from time to
-    /// time, so that no call waits for it.
+    /// Whether a server replied to our last request. If it didn't, this periodically starts a
+    /// background thread to probe the server, so that no call has to wait to find out whether it is
+    /// back.
     pub(crate) fn is_responsive(&self, server: u32) -> bool {
         let health = self.pool(server).health();
         if health.take_probe() {
@@ -53,25 +60,27 @@ impl Cluster {
                 helpers.join();
                 cluster.probe(server);
             };
-            // Without a thread, a later call tries again.
+            // If we can't start a thread, a later call will try again.
             let _ = mcomp_process::thread::spawn(c"mcomp-probe", probe);
         }
         health.is_healthy()
     }
 
-    /// Notes whether a server replies to a read, which needs a majority of the replicas.
+    /// Sends a test read to a server and records whether it succeeded. A replicated read only
+    /// succeeds if the server can also reach a quorum of the replicas.
     fn probe(&self, server: u32) {
         let pool = self.pool(server);
         if serves_read(pool, u64::from(server) * self.k()) {
             pool.health().record_reply();
         } else {
             pool.health().record_failure();
-            // A call that meets the same error reports it.
+            // The server might have moved, so refresh the server list. We can ignore an error,
+            // because a regular call will run into it too and report it.
             let _ = self.list().renew_while_down();
         }
     }
 
-    /// Replicas of the blocks of `home`. Those that seem to reply come first.
+    /// Returns the servers that replicate `home`'s blocks, with the responsive ones first.
     pub(crate) fn replicas_to_try(&self, home: u32) -> Result<Vec<u32>, Error> {
         let (mut servers, avoided): (Vec<u32>, Vec<u32>) = self
             .replicas_of(home)?
@@ -80,8 +89,8 @@ impl Cluster {
         Ok(servers)
     }
 
-    /// Servers with a replica of the blocks of `home`, starting with `home` itself. Fails if these
-    /// blocks were removed.
+    /// Returns the servers that replicate `home`'s blocks, starting with `home` itself. Fails if
+    /// `home` has been removed from the address space.
     fn replicas_of(&self, home: u32) -> Result<impl Iterator<Item = u32> + use<>, Error> {
         let placement = self.list().records().placement;
         if home >= placement.shape().n {
@@ -90,11 +99,12 @@ impl Cluster {
         Ok((0..placement.replicas()).map(move |replica| placement.server(home, replica)))
     }
 
-    /// Sends a request to the replicas of `home`, one after the other, until one has executed it.
+    /// Sends a request to one replica of `home`'s blocks after another, until one of them executes
+    /// it or the timeout expires.
     ///
-    /// `may_be_done`: the request was already sent to one of them. Returns whether a replica may
-    /// have executed the request before the one that replied. An expired retry id is replaced, so
-    /// `request` then has the id of the last attempt.
+    /// Pass `may_be_done` if the request has already been sent to a replica. On success, returns
+    /// whether an earlier replica might also have executed it. If the retry ID expires, we assign a
+    /// new one, so `request` ends up with the ID of the last attempt.
     pub(crate) fn call_replicas(
         &self,
         home: u32,
@@ -166,7 +176,9 @@ impl Cluster {
                         may_be_done |= request.modifies;
                         unknown = Some(error);
                     }
-                    // Each replica has a history of its own, and another one may have the result.
+                    // The request might already have been executed, so it must keep its retry ID.
+                    // Each replica has its own result history, and another one might still remember
+                    // the result.
                     Attempt::RetryExpired(error) if may_be_done => {
                         expired_at += 1;
                         if expired_at == self.replicas() {
@@ -181,8 +193,9 @@ impl Cluster {
                         request.retry_id = None;
                         last = Some(error);
                         has_expired = true;
-                        // Starts again with the same replica and a new id. Another coordinator
-                        // would compete for the block.
+                        // No replica has executed the request, so start over with a new retry ID.
+                        // We stay with the same replica, because a second one would compete with it
+                        // for the block's Paxos round.
                         break;
                     }
                 }
@@ -195,7 +208,7 @@ impl Cluster {
                     .renew_while_down()
                     .map_err(|error| end(error, may_be_done))?;
             }
-            // An expired id is retried without delay.
+            // With a new retry ID, we can try again without a backoff.
             if has_expired && Instant::now() < deadline {
                 continue;
             }
@@ -246,14 +259,16 @@ fn no_majority(
     Error::Unavailable(label.error_with(reason.server_cause(), message))
 }
 
-/// Delay after all replicas were tried in vain `rounds` times before. It grows, so that many
-/// waiting clients leave the processors to the servers that start.
+/// Returns the backoff after `rounds` earlier rounds in which all replicas failed. It grows
+/// exponentially, so that a crowd of waiting clients doesn't take the CPU away from restarting
+/// servers.
 fn retry_delay(rounds: u32) -> Duration {
     Duration::from_millis(fastrand::u64(RETRY_DELAY_MS) << rounds.min(MAX_DOUBLINGS))
 }
 
-/// Sends a request to one replica. `retry_ids` is the source of the request's id, and learns the
-/// clock of the block.
+/// Sends a request to one replica and classifies the result. After a failure, we advance
+/// `retry_ids` past the clock that the block reported, so that the next retry ID is new enough to
+/// be accepted.
 fn try_replica(
     mut connection: PooledConnection<'_>,
     request: &OutgoingRequest<'_>,
@@ -302,7 +317,8 @@ fn try_replica(
     }
 }
 
-/// Classifies the failure of one replica.
+/// Classifies one replica's failure by whether it might have executed the request, and whether
+/// another replica is worth trying.
 fn failed_attempt(pool: &Pool, error: CallError, is_sent: bool, modifies: bool) -> Attempt {
     let label = pool.label();
     match error {
@@ -328,10 +344,10 @@ fn failed_attempt(pool: &Pool, error: CallError, is_sent: bool, modifies: bool) 
 }
 
 impl Cluster {
-    /// Like [`Cluster::call_many`], for replicated memory.
+    /// Like [`Cluster::call_many`], but for replicated memory.
     ///
-    /// One replica of each share gets all requests. The others get what it leaves unfinished, one
-    /// request at a time.
+    /// We pipeline all requests for one home server to a single replica. Any requests that this
+    /// replica leaves unfinished then fail over to the others, one at a time.
     pub(crate) fn call_many_replicated<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
         &self,
         shares: impl Iterator<Item = (u32, W)>,
@@ -354,10 +370,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Runs the shares that lead to different servers, and returns the others.
+    /// Executes as many shares (the requests for one home server each) as we can concurrently, and
+    /// returns the rest.
     ///
-    /// A call that holds a connection to a server must not wait for a second one, because it could
-    /// wait for itself.
+    /// A share is postponed if it would go to a replica that an earlier share already uses. While
+    /// we hold a connection to a server, waiting for a second one could deadlock if the pool is
+    /// exhausted.
     fn run_shares<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
         &self,
         reconnect_epoch: u32,
@@ -394,7 +412,8 @@ impl Cluster {
         self.note_failures(reconnect_epoch, &pipelines);
         *is_partly_done |= pipelines.iter().any(Pipeline::may_have_changed_memory);
         combined_result(&pipelines)?;
-        // Returns all connections before the next ones are checked out.
+        // Consume all pipelines first, so that their connections are back in the pools before the
+        // retries below check out new ones.
         let unfinished: Vec<_> = pipelines
             .into_iter()
             .map(Pipeline::into_unfinished)
@@ -413,10 +432,10 @@ impl Cluster {
         Ok(postponed)
     }
 
-    /// Checks out a connection to the first replica that can be reached; `None` if this call
-    /// already uses one to it.
+    /// Checks out a connection to the first reachable replica of `home`'s blocks. Returns `None` if
+    /// this call already holds a connection to that replica.
     ///
-    /// Waits until the timeout, because all replicas may restart at the same time.
+    /// We keep trying until the timeout, because all replicas might be restarting at the same time.
     fn checkout_replica(
         &self,
         home: u32,
@@ -434,7 +453,8 @@ impl Cluster {
                 match self.checkout(server, reconnect_epoch) {
                     Err(error) if error.is_transient() => {
                         self.pool(server).health().record_failure();
-                        // Keeps "busy", because it tells the caller that a later call may succeed.
+                        // Prefer to report "busy", because it tells the caller that a retry might
+                        // succeed.
                         if !matches!(failed, Some(Error::Busy(_))) {
                             failed = Some(error);
                         }
@@ -453,14 +473,15 @@ impl Cluster {
     }
 }
 
-/// Requests for the blocks of one home server, and the index of this share in the call.
+/// The requests for one home server's blocks, and their index among the call's shares.
 struct ReplicaShare<W> {
     index: usize,
     home: u32,
     work: W,
 }
 
-/// Sink that replaces the index of a pipeline by that of its share.
+/// Wraps a reply sink and translates each pipeline's index to the index of its share in the
+/// original call. The two differ once shares have been postponed.
 struct IndexedSink<'s, S> {
     indexes: &'s [usize],
     sink: &'s mut S,
@@ -477,13 +498,13 @@ impl<S: ReplySink> ReplySink for IndexedSink<'_, S> {
 }
 
 impl Cluster {
-    /// Reads replicated memory in one round, and returns whether that worked.
+    /// Tries to read replicated memory in a single round trip, and returns whether that worked.
     ///
-    /// The client asks a majority of the replicas at once. One sends the bytes, the others only
-    /// their ballots. If the ballots show that the value is chosen ([`mcomp_quorum::is_chosen`]),
-    /// `buffer` gets the bytes. Otherwise the caller has to send a normal read to one replica,
-    /// which settles the blocks. That happens during a write to the same block, or if a replica
-    /// does not reply.
+    /// We query a majority of the replicas concurrently. One of them sends the bytes, and the
+    /// others only their Paxos ballots. If the ballots prove that the value is chosen
+    /// ([`mcomp_quorum::is_chosen`]), we copy the bytes to `buffer`. Otherwise, for example during
+    /// a concurrent write or if a replica doesn't reply, the caller must fall back to an ordinary
+    /// read, for which a replica settles the block's value with the others.
     pub(crate) fn read_in_one_round(
         &self,
         part: ServerRange,
@@ -508,7 +529,7 @@ impl Cluster {
             return Ok(false);
         }
         let sender = servers[0];
-        // Connections are always checked out in this order.
+        // Always check out connections in order of server ID, so that two calls can't deadlock.
         servers.sort_unstable();
         let mut connections = Vec::with_capacity(majority);
         for server in servers {
@@ -556,8 +577,8 @@ impl Cluster {
     }
 }
 
-/// Asks all replicas for their ballots, and `sender` also for the bytes. Returns `None` unless all
-/// reply.
+/// Asks the replica on each connection for its Paxos ballots, and `sender` also for the bytes.
+/// Returns `None` unless all of them reply.
 fn request_ballots(
     connections: &mut [PooledConnection<'_>],
     sender: u32,
@@ -578,16 +599,16 @@ fn request_ballots(
     }
     let deadline = Instant::now() + REPLICA_TIMEOUT.min(connections[0].pool().timeout());
     let mut frames = Vec::with_capacity(connections.len());
-    // Receives all replies even if one is missing, because a connection with an outstanding reply
-    // would be discarded.
+    // Keep receiving even after a replica has failed, because a connection with an outstanding
+    // reply can't be reused.
     for (connection, id) in connections.iter_mut().zip(ids) {
         match id.map(|id| connection.receive(id, Kind::ReadReplica, deadline)) {
             Some(Ok(received)) => {
                 connection.pool().health().record_reply();
                 frames.push(received);
             }
-            // The normal read that follows starts with `sender`, and finds out whether that one
-            // replies.
+            // Mark a failed replica as unresponsive, unless it is `sender`. The fallback read goes
+            // to `sender` first and will find out for itself.
             _ if connection.is_broken() && connection.pool().label().server != sender => {
                 connection.pool().health().record_failure();
             }

@@ -1,4 +1,4 @@
-//! Status of the servers.
+//! Status reports and administrative requests for individual servers.
 
 use std::time::Instant;
 
@@ -13,13 +13,15 @@ use crate::transport::seed::ask_all;
 use crate::{Cluster, Error};
 
 impl Cluster {
-    /// Returns the status and the counters of one server. Also works during and after a restore.
+    /// Returns one server's status and counters. This also works during and after a restore.
     pub fn status(&self, server: u32) -> Result<ServerStatus, Error> {
         request_report(self.listed_pool(server)?, Kind::Status, Vec::new())
     }
 
-    /// Returns the status of one server, counts of the changes in `slices` equal slices of each of
-    /// its replicas, and the id of its cluster for [`Cluster::check_cluster_id`].
+    /// Returns one server's status along with its write activity. For the activity, each replica
+    /// that the server stores is divided into `slices` equal ranges, and the modifications in each
+    /// range are counted. Also returns the server's cluster ID, for use with
+    /// [`Cluster::check_cluster_id`].
     pub fn activity(&self, server: u32, slices: u32) -> Result<(Activity, Option<u64>), Error> {
         request_with_cluster_id(
             self.listed_pool(server)?,
@@ -28,14 +30,14 @@ impl Cluster {
         )
     }
 
-    /// Fails with [`Error::WrongCluster`] if a server names another cluster than most servers do.
-    /// `ids` has the cluster id of each server, as far as it is known.
+    /// Fails with [`Error::WrongCluster`] if `server` reports a different cluster ID than most
+    /// servers do. `ids` contains each server's cluster ID, where known.
     ///
     /// # Panics
     ///
-    /// If there is no such server.
+    /// If `server` is not an index into `ids`.
     pub fn check_cluster_id(&self, server: u32, ids: &[Option<u64>]) -> Result<(), Error> {
-        // The first server of the cluster that has most of them.
+        // Find the most common cluster ID. `own` is the first server that reports it.
         let count = |server: &usize| {
             ids.iter()
                 .filter(|id| id.is_some() && **id == ids[*server])
@@ -55,12 +57,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the status of every present server, by id. All are asked at once, so several dead
-    /// servers cost no more time than one. A server of another cluster with the same name gets
-    /// [`Error::WrongCluster`].
+    /// Returns the status of every current server, indexed by server ID. We query all servers
+    /// concurrently, so several dead servers take no longer than one. A server that belongs to a
+    /// different cluster with the same name gets [`Error::WrongCluster`].
     pub fn statuses(&self) -> Vec<Result<ServerStatus, Error>> {
         let mut statuses = self.request_statuses();
-        // The connections may have renewed the list.
+        // Connecting might have refreshed the server list. Ask again if that revealed more servers.
         if statuses.len() < self.server_count() as usize {
             statuses = self.request_statuses();
         }
@@ -68,7 +70,7 @@ impl Cluster {
         statuses
     }
 
-    /// Returns the members as one server knows them, which needs no leader.
+    /// Returns the membership as one server sees it. This works without a Raft leader.
     pub fn members_known_to(&self, server: u32) -> Result<MembersReport, Error> {
         match request_report(
             self.listed_pool(server)?,
@@ -80,31 +82,34 @@ impl Cluster {
         }
     }
 
-    /// Lets a server that has lost its memory serve its present one, which is empty. Needs
-    /// [`Role::Admin`](crate::Role).
+    /// Accepts that a server has lost its memory, so that it resumes service with empty memory.
+    /// Requires [`Role::Admin`](crate::Role).
     pub fn accept_loss(&self, server: u32) -> Result<(), Error> {
         self.call_server(server, Kind::AcceptLoss)
     }
 
-    /// Lets a server serve the older bytes of blocks that were lost with a machine that mapped
-    /// them. It also gives up the silent pagers with writable blocks, which ends their mappings.
-    /// Returns the number of blocks. Needs [`Role::Admin`](crate::Role).
+    /// Accepts the loss of blocks whose latest contents were cached on a machine that has failed,
+    /// so that the server serves its older copies of them. This also expels the expired pagers that
+    /// hold writable blocks, which revokes their mappings.
+    ///
+    /// Returns the number of affected blocks. Requires [`Role::Admin`](crate::Role).
     pub fn accept_lost_blocks(&self, server: u32) -> Result<u64, Error> {
         self.call_server(server, Kind::AcceptLostBlocks)
     }
 
-    /// Lists the mappings of one server's memory on all machines, its pagers, and the blocks that
-    /// they compete for.
+    /// Lists all mappings of one server's memory on any machine, the pager processes that serve
+    /// them, and the contended blocks.
     pub fn mappings(&self, server: u32) -> Result<MappingsReport, Error> {
         self.call_server(server, Kind::Mappings)
     }
 
-    /// Whether a mapping with this tag may still exist at the home server of `addr`, in place or
-    /// through any pager.
+    /// Whether a mapping with this [tag](crate::Options::mapping_tag) might still exist for the
+    /// server that stores `addr`, either directly or through a pager on any machine.
     ///
-    /// `false` is certain: such a mapping stores nothing more. The result is `true` for a stopped
-    /// program, for an expired pager, and while the server does not know all mappings, as after its
-    /// start. An error says nothing about the mapping.
+    /// `false` is definitive: such a mapping can't store to the memory any more. The result is
+    /// `true` if the program is merely paused, if its pager's lease has expired, or while the
+    /// server doesn't know all mappings yet, such as just after it starts. An error says nothing
+    /// about the mapping.
     pub fn is_mapped(&self, addr: u64, tag: u64) -> Result<bool, Error> {
         self.check_range(addr, 1)?;
         let server = self.home_server(addr);
@@ -116,7 +121,8 @@ impl Cluster {
         )
     }
 
-    /// Sends a request without a body that may be repeated, over a connection of its own.
+    /// Sends an idempotent request without a body to one server, on a new connection outside the
+    /// pool.
     fn call_server<A: DeserializeOwned>(&self, server: u32, kind: Kind) -> Result<A, Error> {
         let pool = self.listed_pool(server)?;
         let mut connection = pool.dedicated()?;
@@ -141,8 +147,8 @@ impl Cluster {
     }
 }
 
-/// Uses a connection outside the pool, so that calls that use all pooled connections do not delay
-/// the status.
+/// Requests a report on a new connection outside the pool, so that it isn't delayed when other
+/// calls are using all pooled connections.
 fn request_report<R: DeserializeOwned>(pool: &Pool, kind: Kind, body: Vec<u8>) -> Result<R, Error> {
     request_with_cluster_id(pool, kind, body).map(|(report, _)| report)
 }

@@ -1,4 +1,9 @@
-//! Allocating, freeing and resizing memory.
+//! Allocating, naming, resizing and freeing memory.
+//!
+//! An allocation exists as soon as its command is committed to the metadata log, but its memory
+//! isn't *ready* until each of its servers has applied that log entry and zeroed the bytes. We wait
+//! for that with an AWAIT request to each server. If a server is too slow, [`Session::allocate`]
+//! frees the allocation again and retries on other servers.
 
 use std::time::{Duration, Instant};
 
@@ -12,38 +17,41 @@ use crate::handle::{Handle, is_immutable};
 use crate::layout::Located;
 use crate::{Cause, Cluster, Error, Outcome};
 
-/// Time in which a server must make allocated memory ready before the allocation avoids the server.
-/// Zeroing has its own time.
+/// How long a server gets to apply a new allocation before we allocate elsewhere. The time for
+/// zeroing the memory is added to this.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for the home server of replicated memory, because another replica can do it.
+/// Replaces [`SERVER_TIMEOUT`] for replicated memory. It is shorter because another replica can
+/// zero the memory if the home server is slow.
 const HOME_TIMEOUT: Duration = Duration::from_millis(300);
-/// Minimum speed of zeroing, also if the zeros go to other replicas over a slow network.
+/// The slowest zeroing speed that our timeouts allow for, in bytes per second. It covers sending
+/// the zeros to other replicas over a slow network.
 pub(super) const ZEROED_PER_SECOND: u64 = 32 << 20;
 
-/// Maximum size of an encoded [`Command::Publish`]. The rest of a control body is for the other
-/// fields of its request.
+/// Maximum encoded size of a [`Command::Publish`]. It leaves room in the control message for the
+/// request's other fields.
 const MAX_PUBLISH_BYTES: usize = limits::MAX_CONTROL - 128;
 
-/// Time for which a call waits for a server that is slow to make memory ready.
+/// How long to wait for a server to zero a new allocation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadyTimeout {
-    /// [`SERVER_TIMEOUT`], because the call can use another server.
+    /// Wait for [`SERVER_TIMEOUT`] only, because we can still allocate on another server.
     Short,
-    /// [`Options::timeout`](crate::Options::timeout), and the [time for dead
-    /// pagers](Cluster::revocation_time).
+    /// Wait for [`Options::timeout`](crate::Options::timeout), plus the time that the server needs
+    /// to [revoke the memory from dead pagers](Cluster::revocation_time).
     Full,
 }
 
 impl Session {
-    /// Allocates memory, which contains zeros. It exists until any session frees it, or until its
-    /// lease ends.
+    /// Allocates zeroed memory. The allocation exists until some session frees it or its lease
+    /// expires.
     ///
-    /// Avoids servers that do not reply, if others have space. Otherwise fails with
-    /// [`Error::Unavailable`] or [`Error::Timeout`], and allocates nothing.
+    /// If a server doesn't reply, the allocation is placed on other servers. If those have no
+    /// space, the call fails with [`Error::Unavailable`] or [`Error::Timeout`] and allocates
+    /// nothing.
     ///
-    /// [`AllocationSpec::parts`] are a demand, so no other server is tried. The call fails with
-    /// [`Status::Full`] if one of their servers has no room, and with [`Status::Invalid`] if one
-    /// does not exist.
+    /// If [`AllocationSpec::parts`] names servers, no others are tried. The call then fails with
+    /// [`Status::Full`] if one of them has no space, and with [`Status::Invalid`] if one of them
+    /// doesn't exist.
     pub fn allocate(&self, spec: AllocationSpec) -> Result<Allocation, Error> {
         if spec.parts.is_empty() {
             return self.allocate_anywhere(spec);
@@ -58,6 +66,8 @@ impl Session {
         Err(self.undo_allocation(&allocation, server, error)?)
     }
 
+    /// Allocates on any servers, avoiding those that don't zero the memory promptly. If the other
+    /// servers turn out to be full, we go back to the slow ones and wait for the full timeout.
     fn allocate_anywhere(&self, mut spec: AllocationSpec) -> Result<Allocation, Error> {
         let mut ready_timeout = ReadyTimeout::Short;
         let mut slow = Vec::new();
@@ -97,8 +107,9 @@ impl Session {
         }
     }
 
-    /// Frees a new allocation whose memory `server` has not made ready, and returns the `error` of
-    /// that server. Fails with an unknown outcome if the allocation may remain.
+    /// Frees a new allocation after `server` has failed to zero it. Returns `Ok` with that server's
+    /// `error`, so that the caller can report it or try elsewhere. Returns `Err` with an unknown
+    /// outcome if the allocation might still exist.
     fn undo_allocation(
         &self,
         allocation: &Allocation,
@@ -118,20 +129,21 @@ impl Session {
         }
     }
 
-    /// Gives a name and labels to an allocation of this session. From then on it belongs to the
-    /// cluster.
+    /// Attaches a name and labels to one of this session's allocations. From then on, the
+    /// allocation belongs to the cluster rather than to the session.
     ///
-    /// Allocate without a name, write the contents, and then publish them: other programs find all
-    /// of them or none. An allocation that has the name already is freed at the same instant, if
-    /// `replaces` allows that.
+    /// To create a value atomically, allocate without a name, write the contents, and then publish.
+    /// Other programs see either the complete contents or nothing. If another allocation already
+    /// has the name and `replaces` permits it, that allocation is freed in the same atomic step.
     ///
     /// # Errors
     ///
-    /// - [`Status::Exists`]: the name belongs to an allocation that `replaces` does not allow.
-    /// - [`Status::NotFound`]: the name is free though `replaces` gives a generation, or
-    ///   `allocation` has ended.
-    /// - [`Status::Fenced`]: the name belongs to leased memory, or a later allocation has the
-    ///   address of `allocation`.
+    /// - [`Status::Exists`]: the name belongs to an allocation that `replaces` doesn't permit
+    ///   replacing.
+    /// - [`Status::NotFound`]: `replaces` expects a generation but the name is unused, or
+    ///   `allocation` no longer exists.
+    /// - [`Status::Fenced`]: the name belongs to leased memory, or a newer allocation now occupies
+    ///   the address of `allocation`.
     pub fn publish(
         &self,
         allocation: &Allocation,
@@ -150,30 +162,32 @@ impl Session {
             replaces,
         };
         let mut published = self.allocation_command(Command::Publish(vec![publication]))?;
-        // The memory stays ready, unless it has grown meanwhile.
+        // Publishing doesn't touch the memory, so there is no new zeroing to wait for unless the
+        // allocation has grown in the meantime.
         if published.size == allocation.size {
             published.ready_at = allocation.ready_at;
         }
         Ok(published)
     }
 
-    /// Like [`Session::publish`] for several allocations. All get their names at one instant, or
-    /// none does.
+    /// Like [`Session::publish`], but for several allocations atomically: either all of them get
+    /// their names, or none does.
     ///
     /// # Errors
     ///
-    /// The errors of [`Session::check_publications`] and of [`Session::publish`].
+    /// The errors of [`Session::check_publications`] and [`Session::publish`].
     pub fn publish_all(&self, publications: Vec<Publication>) -> Result<(), Error> {
         Session::check_publications(&publications)?;
         self.command(Command::Publish(publications)).map(drop)
     }
 
-    /// Checks that a list fits into one command. Addresses and generations do not matter, so a
-    /// program can call this before it allocates.
+    /// Checks that a list of publications fits into one command. The result doesn't depend on
+    /// addresses or generations, so a program can call this before it allocates anything.
     ///
     /// # Errors
     ///
-    /// [`Error::Usage`]: the list needs more than about 64 KiB. A name needs its bytes, those of its labels, and about 25 more.
+    /// [`Error::Usage`] if the list needs more than about 64 KiB. Each entry needs the length of
+    /// its name and labels, plus about 25 bytes.
     pub fn check_publications(publications: &[Publication]) -> Result<(), Error> {
         let longest = |one: &Publication| Publication {
             addr: u64::MAX,
@@ -194,10 +208,10 @@ impl Session {
         )))
     }
 
-    /// Gives the name `to` to the allocation that is named `from`. Its handles, mappings, labels
-    /// and lifetime continue.
+    /// Renames an allocation from `from` to `to`. Its handles, mappings, labels and lifetime are
+    /// not affected.
     ///
-    /// Another allocation with the name `to` is freed at the same instant.
+    /// If another allocation is already named `to`, it is freed in the same atomic step.
     pub fn rename(&self, from: &str, to: &str) -> Result<Allocation, Error> {
         let command = Command::Rename {
             from: from.to_owned(),
@@ -206,7 +220,8 @@ impl Session {
         self.allocation_command(command)
     }
 
-    /// Like [`Session::free`], for the allocation that has the name when the command is executed.
+    /// Like [`Session::free`], but frees whichever allocation has this name when the command is
+    /// executed.
     pub fn free_named(&self, name: &str) -> Result<u64, Error> {
         self.free_command(Command::FreeNamed {
             name: name.to_owned(),
@@ -214,27 +229,32 @@ impl Session {
         .map(|(_, bytes)| bytes)
     }
 
-    /// Frees the allocation that begins at `addr`, and returns its requested size in bytes.
+    /// Frees the allocation that starts at `addr`, and returns its size in bytes as originally
+    /// requested.
     ///
-    /// Programs that map the allocation keep its memory until they unmap it.
+    /// Programs that have mapped the allocation keep its memory until they unmap it.
     ///
-    /// With a `generation`, frees only the allocation with that generation, and not a later one at
-    /// the same address.
+    /// Pass a `generation` to free only that particular allocation, and not a newer one that has
+    /// reused the address.
     pub fn free(&self, addr: u64, generation: Option<u64>) -> Result<u64, Error> {
         self.free_command(Command::Free { addr, generation })
             .map(|(_, bytes)| bytes)
     }
 
-    /// Changes the size of the allocation that begins at `addr` to `size` bytes. `generation` is as
-    /// in [`Session::free`].
+    /// Resizes the allocation that starts at `addr` to `size` bytes. `generation` works as in
+    /// [`Session::free`].
     ///
-    /// If there is no space behind the allocation, it moves with its contents, name and lease:
-    /// check the returned address. Handles fail after a move, and after the allocation has shrunk.
-    /// Writes by others during the move may be lost. New bytes are zero, unless a program has
-    /// written behind the end of the allocation. An allocation that a program maps neither moves
-    /// nor shrinks: that fails with [`Status::Locked`]. The size of a split allocation is fixed: a
-    /// change fails with [`Status::Invalid`]. So is that of an [immutable](crate::IMMUTABLE) one,
-    /// with [`Error::Usage`].
+    /// If the allocation can't grow in place, it is moved along with its contents, name and lease,
+    /// so check the returned address. Concurrent writes might be lost during a move. Existing
+    /// handles stop working after the allocation has moved or shrunk. Added bytes are zero, unless
+    /// a program has written past the old end.
+    ///
+    /// # Errors
+    ///
+    /// - [`Status::Locked`]: the allocation would have to move or shrink, but a program has mapped
+    ///   it.
+    /// - [`Status::Invalid`]: the allocation is split over several servers, so its size is fixed.
+    /// - [`Error::Usage`]: the allocation is [immutable](crate::IMMUTABLE).
     pub fn resize(
         &self,
         addr: u64,
@@ -269,15 +289,15 @@ impl Session {
         size: u64,
         generation: Option<u64>,
     ) -> Result<Allocation, Error> {
-        // The servers replace only an allocation that is older than the new one. So an allocation
-        // that another program gets at `addr` meanwhile is safe.
+        // The servers only replace an allocation that is older than its replacement. So if another
+        // program frees and reallocates `addr` after this point, we can't clobber its allocation.
         let new = self.allocate(AllocationSpec {
             size,
             ..AllocationSpec::default()
         })?;
         let replaced = self.copy_and_replace(addr, generation, &new);
-        // With an unknown outcome the new allocation may have replaced the old one and hold the
-        // only copy, so it stays.
+        // Clean up only after a definite failure. If the outcome is unknown, the new allocation
+        // might have replaced the old one and hold the only copy of the data.
         if replaced
             .as_ref()
             .is_err_and(|error| error.outcome() == Outcome::Fail)
@@ -315,19 +335,21 @@ impl Session {
 }
 
 impl Cluster {
-    /// Returns a handle whose requests carry the fencing token of a lease or a lock.
+    /// Returns a `Cluster` whose requests carry the fencing token of a lease or a lock.
     ///
-    /// Its writes fail with [`Status::Fenced`] after the lease or the lock has ended. Its reads are
-    /// final: no write of an earlier holder can change the memory afterwards, however late it
-    /// arrives. For that, all requests go to the servers, also on the same machine.
+    /// Its writes fail with [`Status::Fenced`] once the lease or lock has been lost. Its reads
+    /// fence off earlier holders: after a read, no delayed write from an earlier holder can change
+    /// that memory. To make this work, all requests go through the server, even on the same
+    /// machine.
     ///
-    /// After a lock is lost, its old holder can still write to a block until the next holder has
-    /// used that block with its token.
+    /// A lock's token is enforced block by block. A program that has lost the lock can still write
+    /// to a block until the next holder has accessed that block with its own token.
     pub fn fenced(&self, fence: Fence) -> Cluster {
         self.with_fence(Some(fence))
     }
 
-    /// Like [`Cluster::await_memory`], after a command that has already changed the allocation.
+    /// Like [`Cluster::await_memory`], but for use after a command that has already taken effect. A
+    /// failure therefore has an unknown outcome.
     pub(super) fn await_ready(&self, mut allocation: Allocation) -> Result<Allocation, Error> {
         let Err((server, error)) = self.await_memory(&mut allocation, ReadyTimeout::Full) else {
             return Ok(allocation);
@@ -338,8 +360,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until every server of an allocation has made its memory ready, and notes that in the
-    /// allocation. Returns the server that failed.
+    /// Waits until all of the allocation's servers have zeroed its memory, and then clears
+    /// `allocation.ready_at`. On failure, returns the server that failed along with its error.
     pub(super) fn await_memory(
         &self,
         allocation: &mut Allocation,
@@ -355,14 +377,16 @@ impl Cluster {
             self.await_server(allocation, server, ready_timeout)
                 .map_err(|error| (server, error))?;
         }
-        // After a failure, the first call of a handle repeats both steps and returns the error.
+        // If the confirmation fails, leave `ready_at` set. A handle's first call then waits and
+        // confirms again, and reports the error.
         if self.confirm_zeroing(allocation).is_ok() {
             allocation.ready_at = 0;
         }
         Ok(())
     }
 
-    /// Waits until a range of a handle is ready. The other servers of its allocation may be down.
+    /// Waits until the servers that store `range` have zeroed their part of a handle's allocation.
+    /// It doesn't matter if the allocation's other servers are down.
     #[cold]
     pub(crate) fn await_range(&self, handle: &Handle, range: Located<'_>) -> Result<(), Error> {
         for part in range.pieces(self.k()) {
@@ -376,10 +400,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks that replicated memory still has its allocation after AWAIT.
+    /// Checks that a replicated allocation still exists, after its servers have answered our AWAIT
+    /// request.
     ///
-    /// A server that knows of the allocation's end may reply to AWAIT without zeroing it. A late
-    /// replica would then accept the generation, and return the bytes of the previous owner.
+    /// That answer normally means that the memory has been zeroed, but a server might skip the
+    /// zeroing if it already knows that the allocation was freed. A lagging replica would then
+    /// still accept our requests for the allocation, and return the previous owner's bytes.
     fn confirm_zeroing(&self, allocation: &Allocation) -> Result<(), Error> {
         let Allocation {
             addr, generation, ..
@@ -402,8 +428,8 @@ impl Cluster {
         })
     }
 
-    /// Waits until the memory of one home server is ready. With replicas, another server can
-    /// replace one that does not reply.
+    /// Waits until the part of the allocation whose home is `server` has been zeroed. With
+    /// replication, another replica can do the zeroing if the home server doesn't reply.
     fn await_server(
         &self,
         allocation: &Allocation,
@@ -427,8 +453,8 @@ impl Cluster {
                 timeout + zeroing,
             )
         };
-        // Threads share requests only for small allocations, so that none waits for the long
-        // zeroing of another.
+        // Threads share one request to the server only if their allocations are small. Otherwise a
+        // thread could get stuck behind the lengthy zeroing of another thread's allocation.
         let single_flight = &self.metadata_pool().ready[server as usize];
         let ready = if zeroing.is_zero() {
             single_flight.wait(index, self.cancellation(), ask)
@@ -441,7 +467,8 @@ impl Cluster {
         }
         let left = (self.pool(server).timeout() + zeroing).saturating_sub(began.elapsed());
         match ready {
-            // A server that cannot be reached has had its time.
+            // Keep waiting only if the server is slow. If it is unreachable, it has already had its
+            // chance.
             Err(Error::Timeout(_)) if ready_timeout == ReadyTimeout::Full => {
                 self.await_revocations(server, index, left)
             }
@@ -449,8 +476,8 @@ impl Cluster {
         }
     }
 
-    /// Like [`Cluster::await_applied`]. The time for which the server may wait for dead pagers is
-    /// added to `timeout`.
+    /// Like [`Cluster::await_applied`], but extends `timeout` by the time that the server might
+    /// need to revoke the memory from dead pagers.
     pub(super) fn await_revocations(
         &self,
         server: u32,
@@ -458,7 +485,7 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<(), Error> {
         let began = Instant::now();
-        // After an error, AWAIT finds the same one.
+        // We can ignore an error here, because the request below will run into it again.
         let revocation = self
             .revocation_time_within(server, timeout)
             .unwrap_or_default();
@@ -466,11 +493,11 @@ impl Cluster {
         self.await_applied(server, AwaitApplied { index, home: None }, left)
     }
 
-    /// Waits briefly until `servers` have applied the entry at `index`, which has ended allocations
-    /// there.
+    /// Waits briefly until `servers` have applied the log entry at `index`, which freed allocations
+    /// on them. After that, they reject requests from handles for those allocations.
     ///
-    /// A silent server is no error. It only serves old handles their own bytes, because the next
-    /// owner waits for it.
+    /// An unresponsive server is not an error. At worst, it keeps serving an old handle's own bytes
+    /// for a while, because the memory's next owner has to wait until the server has caught up.
     pub(super) fn await_end(&self, servers: &[u32], index: u64) {
         let body = control::encode(&AwaitApplied { index, home: None });
         for &server in servers.iter().filter(|server| **server < self.space().n()) {
@@ -494,7 +521,8 @@ impl Cluster {
         max.min(self.pool(server).timeout())
     }
 
-    /// Waits until another replica has made the memory of `home` ready. Returns false if none does.
+    /// Asks the other replicas to zero the allocation's memory in place of its `home` server.
+    /// Returns whether one of them succeeded.
     fn await_other_replica(&self, allocation: &Allocation, home: u32, index: u64) -> bool {
         let zeroing = Duration::from_secs(allocation.capacity.min(self.k()) / ZEROED_PER_SECOND);
         let request = AwaitApplied {
@@ -513,7 +541,8 @@ impl Cluster {
         false
     }
 
-    /// Waits until a server has applied a log entry to its memory.
+    /// Waits until a server has applied a metadata log entry to its memory, retrying until
+    /// `timeout` expires.
     pub(super) fn await_applied(
         &self,
         server: u32,
@@ -526,7 +555,8 @@ impl Cluster {
         loop {
             let timeout = TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
             match self.call_outside_pool(server, Kind::Await, &body, timeout) {
-                // The time of the server begins after its move.
+                // The server is moving to another machine. Extend the deadline, so that the move
+                // doesn't count against its time.
                 Err(error)
                     if error.server_cause() == Cause::Moving
                         && began.elapsed() < self.pool(server).timeout() =>
@@ -543,7 +573,7 @@ impl Cluster {
     }
 }
 
-/// Whether an allocation begins at `addr`, and has the generation if one is given.
+/// Whether the allocation starts at `addr` and, if a generation is specified, has that generation.
 fn is_identified_by(allocation: &Allocation, addr: u64, generation: Option<u64>) -> bool {
     allocation.addr == addr && generation.is_none_or(|meant| allocation.generation == meant)
 }

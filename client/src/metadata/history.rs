@@ -1,5 +1,5 @@
-//! The allocations together with their recent changes, from which a snapshot computes the table of
-//! its cut.
+//! Fetches the allocations together with their recent changes. A snapshot uses them to reconstruct
+//! which allocations existed at the instant it was taken.
 
 use std::ops::RangeInclusive;
 
@@ -8,23 +8,25 @@ use mcomp_wire::meta::{Allocation, AllocationChange, ChangesReport, Query, Query
 
 use crate::{Cluster, Error};
 
-/// All allocations, and the changes that lead back to those of earlier log entries.
+/// All allocations, plus the recent changes that can be undone to get the allocations at an earlier
+/// position in the metadata log.
 #[derive(Clone, Debug, Default)]
 pub struct AllocationHistory {
-    /// The allocations by address. Each part of a long list is from another instant.
+    /// The allocations, sorted by address. A long list is fetched in pages, each at a different
+    /// time.
     pub allocations: Vec<Allocation>,
-    /// The changes in log order, up to the last part of `allocations`.
+    /// The changes in log order, up to the time when the last page of `allocations` was fetched.
     pub changes: Vec<AllocationChange>,
 }
 
 impl Cluster {
-    /// Returns the index of a committed log entry. No command that had a reply before this call has
-    /// a higher one.
+    /// Returns the index of a committed entry in the metadata log. It is at least as high as the
+    /// index of every command that was acknowledged before this call.
     pub fn log_index(&self) -> Result<u64, Error> {
         Ok(self.changes((u64::MAX, 0), 0)?.index)
     }
 
-    /// Returns the records of snapshots and restores.
+    /// Returns what the metadata has recorded about past snapshots and restores.
     pub fn snapshot_records(&self) -> Result<SnapshotRecords, Error> {
         match self.query(&Query::Snapshots)? {
             QueryResult::Snapshots(records) => Ok(records),
@@ -32,11 +34,12 @@ impl Cluster {
         }
     }
 
-    /// Returns the allocations and their changes. Undoing the changes from the last one on yields
-    /// the allocations after each of the log entries in `entries`, which must be committed.
+    /// Returns the allocations and their recent changes. By undoing the changes from newest to
+    /// oldest, the caller can reconstruct the allocations as of each log index in `entries`. Those
+    /// entries must already be committed.
     ///
-    /// Returns `None` if the changes are no longer known, because there were too many, or a restore
-    /// has run since.
+    /// Returns `None` if the servers no longer know all the changes, either because there were too
+    /// many or because a restore has happened since.
     pub fn allocation_history(
         &self,
         entries: RangeInclusive<u64>,
@@ -52,7 +55,8 @@ impl Cluster {
             };
             history.allocations.extend(allocations);
             next_part = next;
-            // The servers keep few changes, so these are fetched after each part.
+            // The servers keep only a limited number of changes, so we fetch them after every page
+            // instead of once at the end.
             match self.append_changes(&mut history.changes, next_change, *entries.end())? {
                 Some(next) => next_change = next,
                 None => return Ok(None),
@@ -61,8 +65,8 @@ impl Cluster {
         Ok(Some(history))
     }
 
-    /// Appends the changes from `from` until now. Returns the start of later ones, or `None` if
-    /// some are unknown.
+    /// Appends all changes from position `from` up to now. Returns the position at which to
+    /// continue later, or `None` if the servers no longer know some of the changes.
     fn append_changes(
         &self,
         changes: &mut Vec<AllocationChange>,

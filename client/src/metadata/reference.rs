@@ -1,11 +1,12 @@
-//! References to mapped allocations. Those of one [`Cluster`] share a session, which ends with the
-//! last of them.
+//! References, which keep an allocation's memory from being reused while this program maps it.
 //!
-//! The session expires if the program is stopped or cut off for long. A thread then takes its
-//! references again.
+//! A reference is recorded in the cluster's metadata and belongs to a session. All references of
+//! one [`Cluster`] share a session, which is closed when the last of them is dropped. If the
+//! program is paused or disconnected for too long, the session expires, and a background thread
+//! reacquires the references in a new session.
 //!
-//! The session holds nothing but references. So a pager may close it when the process has ended,
-//! and a drop need not wait for servers that are down.
+//! The session holds nothing but references. This allows a pager to close it after the process has
+//! exited, and means that dropping a reference doesn't have to wait for servers that are down.
 
 use std::any::Any;
 use std::sync::{Arc, Weak};
@@ -21,10 +22,11 @@ use super::session::DEFAULT_TTL;
 use crate::lock::Mutex;
 use crate::{Cluster, Error, Status};
 
-/// Delay between attempts to take a reference again.
+/// Delay between attempts to reacquire a reference after its session has expired.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// An allocation, and the number of its first bytes that are needed.
+/// The target of a reference: an allocation, and how many of its leading bytes must continue to
+/// exist.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Referent {
     pub(crate) addr: u64,
@@ -32,21 +34,24 @@ pub(crate) struct Referent {
     pub(crate) size: u64,
 }
 
-/// Keeps an allocation at its address, and its memory from other owners.
+/// A reference to a mapped allocation. While it exists, the allocation can't move, and its memory
+/// isn't given to a new owner.
 #[derive(Debug)]
 pub(crate) struct Reference {
     referent: Referent,
-    /// Process that has taken it. After a fork, the lock below may belong to a thread that does not
-    /// exist.
+    /// The process that acquired the reference. A forked child must not lock `taken`, because the
+    /// lock might be held by a thread that doesn't exist in the child.
     process: u32,
-    /// `None` if the allocation has changed while the reference had no session. A leaf lock.
+    /// The reference as registered with the servers, or `None` if its session expired and the
+    /// allocation changed before we could reacquire it. This is a leaf lock.
     taken: Mutex<Option<TakenReference>>,
 }
 
-/// A reference as the servers know it. Dropping it ends it.
+/// A reference that is registered with the servers in a particular session. Dropping it releases
+/// the reference.
 #[derive(Debug)]
 struct TakenReference {
-    /// `None` only during the drop.
+    /// `None` only while this value is being dropped.
     session: Option<Arc<ReferenceSession>>,
     number: u64,
 }
@@ -54,12 +59,12 @@ struct TakenReference {
 #[derive(Debug)]
 struct ReferenceSession {
     session: Session,
-    /// The references to take again if the session is lost. A leaf lock.
+    /// The references that we must reacquire if the session expires. This is a leaf lock.
     references: Arc<Mutex<Vec<Weak<Reference>>>>,
 }
 
 impl Cluster {
-    /// Takes a reference to an allocation.
+    /// Acquires a reference that keeps an allocation's memory from being reused.
     pub(crate) fn retain(&self, referent: Referent) -> Result<Arc<Reference>, Error> {
         let reference = Arc::new(Reference {
             referent,
@@ -72,7 +77,8 @@ impl Cluster {
         }
     }
 
-    /// Checks that an allocation is still the same, without a reference to it.
+    /// Checks that an allocation still exists with the same generation and enough bytes, without
+    /// acquiring a reference to it.
     pub(crate) fn check_referent(&self, referent: Referent) -> Result<(), Error> {
         let Referent {
             addr,
@@ -114,8 +120,9 @@ impl Cluster {
         let references = Arc::<Mutex<Vec<Weak<Reference>>>>::default();
         let cluster = self.clone();
         let lost = Arc::clone(&references);
-        // This needs a thread of its own, because the drop of the lost session waits for the thread
-        // of that session.
+        // If the session expires, reacquire its references on a new thread. We can't use the
+        // session's heartbeat thread, which calls this closure, because dropping the expired
+        // session waits for that thread.
         let renew = move || {
             drop(thread::spawn(c"mcomp-reference", move || {
                 cluster.take_again(&lost)
@@ -127,8 +134,8 @@ impl Cluster {
         })
     }
 
-    /// Returns the session for all further references. If several threads have opened one, all use
-    /// the first.
+    /// Offers `opened` as the session for all future references, and returns the session to use. If
+    /// several threads have opened a session concurrently, the first one wins.
     fn share(&self, opened: Arc<ReferenceSession>) -> Arc<ReferenceSession> {
         let mut shared = self.metadata_pool().reference_session.lock();
         let first = shared.as_ref().and_then(upgrade);
@@ -137,11 +144,14 @@ impl Cluster {
             _ => Arc::clone(&opened),
         };
         *shared = Some(Arc::downgrade(&chosen) as _);
-        // The drop of a session is a command.
+        // Unlock before an unused session is dropped, because closing a session waits for the
+        // servers.
         drop(shared);
         chosen
     }
 
+    /// Reacquires the references of an expired session. Retries each one until it succeeds, its
+    /// allocation turns out to be gone, or its mapping is dropped.
     fn take_again(&self, references: &Mutex<Vec<Weak<Reference>>>) {
         HelperThreads::new(self.cancellation()).join();
         let mut references = std::mem::take(&mut *references.lock());
@@ -165,7 +175,7 @@ fn upgrade(session: &Weak<dyn Any + Send + Sync>) -> Option<Arc<ReferenceSession
     session.upgrade()?.downcast().ok()
 }
 
-/// Whether the servers have rejected a reference because its allocation has ended.
+/// Whether the servers refused a reference because the allocation was freed or resized.
 fn has_ended(error: &Error) -> bool {
     let ended = [
         Status::NotFound,
@@ -190,18 +200,19 @@ impl Referent {
 }
 
 impl Reference {
-    /// Id of the session that holds the reference now.
+    /// Returns the ID of the session that currently holds the reference.
     pub(crate) fn session(&self) -> Option<Uuid> {
         Some(self.taken.lock().as_ref()?.session.as_ref()?.session.id())
     }
 
-    /// Whether the allocation was freed, moved or shrunk while the reference had no session.
+    /// Whether the allocation was freed, moved or shrunk after the reference's session had expired,
+    /// so that we couldn't reacquire the reference.
     pub(crate) fn is_lost(&self) -> bool {
         self.process == process_number() && self.taken.lock().is_none()
     }
 
-    /// Whether the session may have expired, and the servers have not yet said what became of the
-    /// allocation.
+    /// Whether the reference's session might have expired, and we don't know yet whether the
+    /// allocation has survived.
     pub(crate) fn is_unconfirmed(&self) -> bool {
         if self.process != process_number() {
             return false;
@@ -217,7 +228,8 @@ impl Reference {
             generation,
             size,
         } = self.referent;
-        // Listed first, because the session may be lost right after the command.
+        // Add the reference to the session's list before sending the command. The session could
+        // expire right after the command, and only listed references are reacquired.
         session.list(self);
         let number = session.session.numbered_command(Command::Retain {
             addr,
@@ -233,14 +245,15 @@ impl Reference {
 
     fn replace(&self, taken: Option<TakenReference>) {
         let earlier = std::mem::replace(&mut *self.taken.lock(), taken);
-        // Its drop is a command, so the lock is free by then.
+        // Drop the old reference only after unlocking, because releasing it waits for the servers.
         drop(earlier);
     }
 }
 
 impl Drop for TakenReference {
     fn drop(&mut self) {
-        // The last reference ends with the session.
+        // If this is the session's last reference, dropping the session releases it. Otherwise we
+        // have to release it explicitly.
         if let Some(session) = self.session.take()
             && let Err(shared) = Arc::try_unwrap(session)
         {
@@ -252,8 +265,8 @@ impl Drop for TakenReference {
 impl ReferenceSession {
     fn list(&self, reference: &Arc<Reference>) {
         let mut references = self.references.lock();
-        // Only a full list is searched for ended references, and half of it is free afterwards. So
-        // the cost of a call is constant.
+        // Purge dropped references only when the vector is full, and leave at least half of it free
+        // afterwards. This keeps the amortized cost of a call constant.
         if references.len() == references.capacity() {
             references.retain(|reference| reference.strong_count() > 0);
             let live = references.len();

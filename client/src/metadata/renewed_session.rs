@@ -1,4 +1,5 @@
-//! A session for programs that outlive their sessions, such as shells and interpreters.
+//! A session that replaces itself after it expires, for long-running programs such as shells and
+//! interpreters.
 
 use std::sync::Arc;
 
@@ -8,20 +9,21 @@ use super::Session;
 use crate::lock::{Mutex, MutexGuard};
 use crate::{Cluster, Error};
 
-/// A [`Session`] that begins with its first use, and begins anew after it was lost.
+/// A [`Session`] that is opened on first use, and reopened after it has been lost.
 ///
-/// All threads share it. A forked process gets a session of its own: it never waits for a thread of
-/// its parent, and never ends the parent's session. Dropping this value ends the session like
-/// [`RenewedSession::close`].
+/// All threads share the session. A forked child gets its own: it never waits for one of its
+/// parent's threads, and never closes the parent's session. Dropping this value closes the session,
+/// like [`RenewedSession::close`].
 #[derive(Debug)]
 pub struct RenewedSession {
     cluster: Cluster,
-    /// A leaf lock. No session begins or is dropped under it, because both wait for the servers.
+    /// The current session. This is a leaf lock. We never open or drop a session while holding it,
+    /// because both wait for the servers.
     current: PerProcess<Mutex<Option<Arc<Session>>>>,
 }
 
 impl RenewedSession {
-    /// Sends nothing yet.
+    /// Creates the value without opening a session yet.
     pub fn new(cluster: Cluster) -> RenewedSession {
         RenewedSession {
             cluster,
@@ -29,12 +31,12 @@ impl RenewedSession {
         }
     }
 
-    /// Cluster to which the sessions belong.
+    /// Returns the cluster in which the sessions are opened.
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }
 
-    /// Returns the session of this process. Begins one if there is none, or if the last one is
+    /// Returns this process's session, opening a new one if there is none or the previous one was
     /// lost.
     pub fn current(&self) -> Result<Arc<Session>, Error> {
         if let Some(session) = live_session(&self.lock()) {
@@ -42,7 +44,7 @@ impl RenewedSession {
         }
         let new = Arc::new(self.cluster.session()?);
         let mut current = self.lock();
-        // If two threads have begun a session, both use the first.
+        // If two threads have opened a session concurrently, the first to get here wins.
         let session = live_session(&current).unwrap_or_else(|| Arc::clone(&new));
         let before = current.replace(Arc::clone(&session));
         drop(current);
@@ -50,12 +52,12 @@ impl RenewedSession {
         Ok(session)
     }
 
-    /// Frees the allocations of the present session that have this label, and neither a name nor a
+    /// Frees the current session's allocations that carry this label and have neither a name nor a
     /// lease.
     ///
-    /// This cleans up after [`Session::allocate`] or [`Session::publish`], also if their outcome is
-    /// unknown. If the servers do not reply soon, the call returns, and the session repeats the
-    /// command in the background.
+    /// Use this to clean up after a failed [`Session::allocate`] or [`Session::publish`], even if
+    /// its outcome is unknown. If the servers don't reply promptly, the call returns, and the
+    /// session keeps retrying in the background.
     pub fn discard(&self, label: (String, String)) {
         let session = live_session(&self.lock());
         if let Some(session) = session {
@@ -63,8 +65,8 @@ impl RenewedSession {
         }
     }
 
-    /// Ends the session of this process, like [`Session::close`]. A session that is in use ends
-    /// after its last use.
+    /// Closes this process's session, like [`Session::close`]. If another thread is still using the
+    /// session, it is closed when that thread has finished with it.
     pub fn close(&self) -> Result<(), Error> {
         let session = self.lock().take();
         match session.and_then(Arc::into_inner) {

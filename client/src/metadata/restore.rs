@@ -1,4 +1,4 @@
-//! Replacing all allocations by those of a snapshot, as a part of a restore.
+//! Replaces all allocations in the metadata with those from a snapshot, as one step of a restore.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,33 +9,37 @@ use super::Session;
 use super::allocation::ZEROED_PER_SECOND;
 use crate::{Cluster, Error};
 
-/// Time without a heartbeat after which the servers give up the restore. Nothing is allocated until
-/// then.
+/// Time to live of the restore's session. If we stop sending heartbeats, the servers abort the
+/// restore after this long, and nobody can allocate until then.
 const TTL: Duration = Duration::from_secs(20);
-/// Maximum bytes of allocations in one command. The rest of a control body is for the other fields.
+/// Maximum encoded size of the allocations in one command. It leaves room in the control message
+/// for the other fields.
 const MAX_PART_BYTES: usize = limits::MAX_CONTROL - 1024;
 
-/// Allocations that the servers have received and checked, but do not use yet.
+/// A snapshot's allocations that the servers have received and validated, but not yet put into
+/// effect.
 ///
-/// Nothing can be allocated while it exists. Dropping it without [`AllocationRestore::commit`]
-/// keeps the present allocations.
+/// Nobody can allocate while this value exists. Dropping it without calling
+/// [`AllocationRestore::commit`] keeps the current allocations.
 #[derive(Debug)]
 pub struct AllocationRestore {
     session: Session,
-    /// Number of commands sent.
+    /// How many commands we have sent, which is also the number of the next part.
     parts: u32,
-    /// Lower bound for new fencing tokens and generations.
+    /// Fencing tokens and generations that are issued after the restore must be greater than this.
     above: u64,
 }
 
 impl Cluster {
-    /// Sends the allocations of a snapshot to the servers. They take effect with
+    /// Sends a snapshot's allocations to the servers. They take effect with
     /// [`AllocationRestore::commit`].
     ///
-    /// The servers use addresses, sizes, names and labels. Owners and leases only decide the [owner
-    /// after the restore](Allocation::owner_after_restore). After this call no server zeroes memory
-    /// until the restore ends. Needs [`Role::Admin`], and cancels another restore that was not
-    /// committed.
+    /// The servers restore each allocation's address, size, name and labels. Its owner and lease
+    /// only determine the [owner after the restore](Allocation::owner_after_restore). Once this
+    /// call returns, no server zeroes memory until the restore has finished, so it is safe to write
+    /// the snapshot's contents.
+    ///
+    /// Requires [`Role::Admin`]. Cancels any other restore that hasn't been committed.
     ///
     /// [`Role::Admin`]: crate::Role::Admin
     pub fn restore_allocations(
@@ -63,17 +67,18 @@ impl Cluster {
         if !part.is_empty() {
             index = restore.send(false, part)?;
         }
-        // After a loss of memory, the servers first zero all allocations of the log again.
+        // Allow extra time: a server that has lost its memory first zeroes every allocation in the
+        // log again.
         restore.await_all(index, Duration::from_secs(self.k() / ZEROED_PER_SECOND))?;
         Ok(restore)
     }
 }
 
 impl AllocationRestore {
-    /// Replaces all allocations, ends every session, lease and lock, and waits until all servers
-    /// have done so.
+    /// Replaces all allocations, terminates every session, lease and lock, and waits until all
+    /// servers have applied the change.
     ///
-    /// The contents of the memory stay as they are. Returns the index of the entry in the metadata
+    /// The contents of the memory are not touched. Returns the index of the commit in the metadata
     /// log.
     pub fn commit(mut self) -> Result<u64, Error> {
         let index = self.send(true, Vec::new())?;
@@ -81,16 +86,18 @@ impl AllocationRestore {
         Ok(index)
     }
 
-    /// Makes new fencing tokens and generations greater than all that were ever issued for this
+    /// Makes future fencing tokens and generations greater than any that were ever issued for this
     /// memory.
     ///
-    /// Needed if the snapshot comes from another cluster, or from an earlier incarnation of this
-    /// one. The log that counted its tokens may be gone.
+    /// Call this if the snapshot comes from a different cluster, or from an earlier incarnation of
+    /// this one. The log that tracked the old tokens might no longer exist, so this cluster could
+    /// otherwise issue them again.
     pub fn raise_fences(&mut self) {
         self.above = fence_above_all();
     }
 
-    /// Sends the next part, and returns its log index.
+    /// Sends the next batch of allocations, and returns the log index of its command. `last`
+    /// commits the restore.
     fn send(&mut self, last: bool, allocations: Vec<Allocation>) -> Result<u64, Error> {
         let command = Command::ReplaceAllocations {
             part: self.parts,
@@ -112,10 +119,11 @@ impl AllocationRestore {
     }
 }
 
-/// Returns a number above all fencing tokens that a cluster can have issued by now: 16 for each
-/// millisecond since 1970.
+/// Returns a number that is greater than any fencing token that a cluster can have issued so far:
+/// 16 times the milliseconds since 1970.
 ///
-/// Tokens are counted one by one, and no disk can commit 16,000 log entries a second for long.
+/// Tokens are issued consecutively, and no disk can sustain 16,000 log commits per second, so the
+/// tokens never catch up with this clock.
 fn fence_above_all() -> u64 {
     let since = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)

@@ -1,4 +1,17 @@
-//! Sessions: commands that are executed once, and locks that end with the session.
+//! Sessions, through which a program sends metadata commands and holds locks.
+//!
+//! A session numbers its commands, and the servers keep each reply until we acknowledge it. A
+//! command that we resend is therefore executed only once, as with the client sessions in Raft. A
+//! background thread sends heartbeats. If they stop, the session expires and the servers release
+//! its locks.
+//!
+//! If we get no reply to a command that acquires something, such as a lock, we might be holding it
+//! without knowing. We then queue a *cleanup* command that releases it, and the heartbeat thread
+//! retries the cleanup until the servers reply.
+//!
+//! Cloning a virtual machine can leave two processes with the same session. Each request carries a
+//! random nonce, and the servers return a stored reply only for a matching nonce. When one copy
+//! notices the other, it reports this, and both lose the session.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -23,46 +36,48 @@ use super::{MetadataCallError, explain_timeout};
 use crate::lock::{Condvar, Mutex};
 use crate::{Cluster, Error, Outcome};
 
-/// Time without a heartbeat after which the servers end a session, unless the program chooses
-/// another.
+/// How long a session survives without a heartbeat, unless the program chooses otherwise.
 pub(super) const DEFAULT_TTL: Duration = Duration::from_secs(10);
-/// Delay before a failed heartbeat is repeated.
+/// Delay before we retry a failed heartbeat.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Time for which the caller waits for a [`Command::Discard`]. The heartbeat thread repeats it
-/// afterwards.
+/// How long the caller waits for a [`Command::Discard`] before leaving the retries to the heartbeat
+/// thread.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which the caller waits for the end of a reference, or of its session. The heartbeat
-/// thread continues afterwards.
+/// How long dropping a mapping waits for the servers to release its reference or close its session.
+/// After that, the heartbeat thread takes over.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time for which a command may wait for a lock or a barrier.
+/// The longest that a command is allowed to wait for a lock or at a barrier.
 const MAX_WAIT: Duration = Duration::from_millis(limits::MAX_WAIT_MS);
 
-/// Registration of a program with the cluster, for commands about allocations, leases and locks.
+/// A program's registration with the cluster, through which it manages allocations, leases and
+/// locks.
 ///
-/// A background thread sends heartbeats. When the session ends, its locks are released. Its
-/// allocations without a lease stay: they become orphans if the program died, and otherwise belong
-/// to the cluster. Dropping a session ends it like [`Session::close`].
+/// A background thread keeps the session alive with heartbeats. When the session is closed or
+/// expires, its locks are released. Its allocations remain, unless they are leased: they pass to
+/// the cluster if the session was closed, and become *orphans* if it expired. Dropping a session
+/// closes it, like [`Session::close`].
 ///
-/// If a virtual machine is copied with a session in it, both copies lose the session with their
+/// If a virtual machine is cloned while it has a session, both copies lose the session at their
 /// next heartbeats.
 ///
 /// # Errors
 ///
 /// - [`Error::Metadata`]: the servers rejected the command, and it had no effect.
-/// - [`Error::Unknown`]: no reply arrived, and the command may have been executed. Calling the
-///   method again is a new command.
+/// - [`Error::Unknown`]: no reply arrived, and the command might have been executed. Calling the
+///   method again sends a new command, which is not deduplicated against the first.
 #[derive(Debug)]
 pub struct Session {
     inner: Arc<SessionInner>,
-    /// Thread that sends heartbeats; `None` after the session has ended.
+    /// The heartbeat thread, or `None` once the session has been closed.
     heartbeat: Option<Heartbeat>,
 }
 
-/// Thread that sends heartbeats.
+/// The thread that sends a session's heartbeats.
 #[derive(Debug)]
 struct Heartbeat {
     thread: Thread,
-    /// Ends with the thread. The mutex only makes the session shareable.
+    /// A channel that disconnects when the thread exits, which lets us wait for the thread with a
+    /// timeout. The mutex exists only to make `Session` `Sync`.
     running: Mutex<Receiver<Infallible>>,
     helpers: HelperThreads,
 }
@@ -71,23 +86,25 @@ struct Heartbeat {
 struct SessionInner {
     cluster: Cluster,
     id: Uuid,
-    /// Process that began the session. After a fork, only this process may use it.
+    /// The process that opened the session. A forked child must not use it.
     process: u32,
     ttl: Duration,
-    /// Guards the numbers of commands. A leaf lock, not held during IO.
+    /// Command numbers and pending cleanup commands. This is a leaf lock, never held during IO.
     numbers: Mutex<CommandNumbers>,
-    /// Signals that a command has a reply, so that another one may be sent.
+    /// Signalled when a command finishes, to wake threads that are waiting because too many
+    /// commands were in flight.
     replied: Condvar,
-    /// Whether the servers have ended the session. Relaxed: a thread that reads it too late gets an
-    /// error from the servers.
+    /// Whether the servers have terminated the session. Relaxed is enough: a thread that reads a
+    /// stale `false` just gets the error from the servers instead.
     lost: AtomicBool,
-    /// [`boot_time`] in milliseconds before which the session cannot expire. Relaxed: an older
-    /// value is still true.
+    /// The [`boot_time`] in milliseconds until which the session can't have expired. Relaxed is
+    /// enough, because a stale value is merely more conservative.
     alive_until_ms: AtomicU64,
-    /// Whether this program ends the session. Never held together with `numbers`.
+    /// Set when this program closes the session, to stop the heartbeat thread. Never locked
+    /// together with `numbers`.
     ended: Mutex<bool>,
-    /// Whether the heartbeat thread closes the session. Relaxed: it is set before `ended`, whose
-    /// lock orders it.
+    /// Whether the heartbeat thread should close the session on the servers before it exits.
+    /// Relaxed is enough: we set this before `ended`, whose lock provides the ordering.
     closes_in_background: AtomicBool,
     /// Wakes the heartbeat thread.
     wake: Condvar,
@@ -96,23 +113,28 @@ struct SessionInner {
 #[derive(Debug, Default)]
 struct CommandNumbers {
     last: u64,
-    /// Commands without a reply.
+    /// The numbers of ordinary commands that are still waiting for a reply.
     open: BTreeSet<u64>,
-    /// The same for commands that may wait, which have numbers from [`FIRST_WAIT`] on.
+    /// How many blocking commands, such as lock acquisitions, we have sent. They are numbered
+    /// separately, starting at [`FIRST_WAIT`], so that a long wait doesn't hold up the
+    /// acknowledgement of other replies.
     last_wait: u64,
+    /// How many blocking commands are still waiting for a reply.
     waiting: usize,
-    /// Commands that end locks, references and allocations which this program may hold without
-    /// knowing it. The heartbeat thread sends them.
+    /// Commands that release locks, references or allocations which we might hold without knowing,
+    /// because a reply was lost. The heartbeat thread retries them until the servers reply.
     cleanups: VecDeque<Command>,
 }
 
 impl CommandNumbers {
-    /// Number up to which all replies have arrived.
+    /// Returns the highest command number up to which all commands have finished. The servers can
+    /// discard their stored replies up to this number.
     fn acked_up_to(&self) -> u64 {
         self.open.first().map_or(self.last, |first| first - 1)
     }
 
-    /// Returns a new number. `None` if the servers would store no more replies.
+    /// Assigns a number to a new command. Returns `None` if too many commands are in flight,
+    /// because the servers store only a limited number of replies per session.
     fn next(&mut self, may_wait: bool) -> Option<u64> {
         if may_wait {
             if self.waiting == limits::MAX_WAITING {
@@ -142,17 +164,18 @@ impl CommandNumbers {
 }
 
 impl Cluster {
-    /// Begins a session that ends after ten seconds without a heartbeat.
+    /// Opens a session that expires after ten seconds without a heartbeat.
     pub fn session(&self) -> Result<Session, Error> {
         self.session_with_ttl(DEFAULT_TTL)
     }
 
-    /// Begins a session that ends after `ttl` without a heartbeat; 0.5 s to 1 h.
+    /// Opens a session that expires after `ttl` without a heartbeat. `ttl` must be between 0.5
+    /// seconds and 1 hour.
     pub fn session_with_ttl(&self, ttl: Duration) -> Result<Session, Error> {
         self.open_session(ttl, || {})
     }
 
-    /// Begins a session. Its thread calls `on_lost` if the servers end it.
+    /// Opens a session. If the servers terminate it, the heartbeat thread calls `on_lost`.
     pub(super) fn open_session(
         &self,
         ttl: Duration,
@@ -213,24 +236,25 @@ impl Cluster {
 }
 
 impl Cluster {
-    /// Ends the session of any client, as if it had expired: its locks are released, and its
-    /// allocations become orphans. Needs [`Role::Admin`](crate::Role::Admin).
+    /// Terminates any client's session as if it had expired: its locks are released, and its
+    /// allocations become orphans. Requires [`Role::Admin`](crate::Role::Admin).
     pub fn end_session(&self, id: Uuid) -> Result<(), Error> {
         let command = Command::EndSession { session: id };
         let request = CommandRequest::without_session(command);
         send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
     }
 
-    /// Cancels an attempt to move a server, unless it is decided. Needs
-    /// [`Role::Admin`](crate::Role::Admin).
+    /// Cancels an attempt to move a server to another machine, unless its outcome has already been
+    /// decided. Requires [`Role::Admin`](crate::Role::Admin).
     ///
-    /// [`Cluster::members`] has the number of the attempt, and shows the result.
+    /// [`Cluster::members`] reports the attempt's ID, and afterwards its outcome.
     pub fn cancel_move(&self, server: u32, attempt: u64) -> Result<(), Error> {
         self.decide_move(server, attempt, false)
     }
 
-    /// Makes the target of an attempt the server, without a copy of the memory. Without replicas,
-    /// **that memory is lost**. Needs [`Role::Admin`](crate::Role::Admin).
+    /// Completes an attempt to move a server by switching to the new process without copying the
+    /// memory. Without replication, **that memory is lost**. Requires
+    /// [`Role::Admin`](crate::Role::Admin).
     pub fn discard_source(&self, server: u32, attempt: u64) -> Result<(), Error> {
         self.decide_move(server, attempt, true)
     }
@@ -244,10 +268,10 @@ impl Cluster {
         send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
     }
 
-    /// Records a snapshot or a restore in the metadata. Needs [`Role::Node`](crate::Role::Node) or
-    /// [`Role::Admin`](crate::Role::Admin).
+    /// Records a snapshot or a restore in the metadata. Requires [`Role::Node`](crate::Role::Node)
+    /// or [`Role::Admin`](crate::Role::Admin).
     pub fn record(&self, event: SnapshotEvent) -> Result<(), Error> {
-        // The id leads the reply to this caller.
+        // This command needs no session. The random ID only serves to route the reply back to us.
         let request = CommandRequest {
             session: Uuid::new_v4(),
             ..CommandRequest::without_session(Command::Record(event))
@@ -255,7 +279,7 @@ impl Cluster {
         send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
     }
 
-    /// Closes the session of a process that has ended. Waits for at most
+    /// Closes a session on behalf of a process that has exited. Waits for at most
     /// [`Options::timeout`](crate::Options::timeout).
     pub(crate) fn close_session_of_ended(&self, session: Uuid) {
         let deadline = Instant::now() + self.pool(0).timeout();
@@ -269,7 +293,7 @@ impl Cluster {
     }
 }
 
-/// Sends a command until a server replies, at most until `deadline`.
+/// Sends a command, retrying until a server replies or `deadline` passes.
 fn send_command(
     cluster: &Cluster,
     request: &CommandRequest,
@@ -283,7 +307,7 @@ fn send_command(
     )
 }
 
-/// Like [`send_command`]; `encode` makes the request of each attempt.
+/// Like [`send_command`], but calls `encode` to build the request anew for each attempt.
 fn send_encoded(
     cluster: &Cluster,
     command: &Command,
@@ -294,15 +318,16 @@ fn send_encoded(
     cluster
         .call_metadata(Kind::Command, encode, deadline)
         .map_err(|error| match error {
-            // The reply to a command that has waited may be dropped before the client has it.
+            // The servers might discard the reply to a blocking command before we have received it.
+            // We then can't tell whether the command succeeded.
             MetadataCallError::Rejected(Status::ResultLost, message)
             | MetadataCallError::RejectedLate(Status::ResultLost, message)
                 if command.may_wait() =>
             {
                 unknown(message)
             }
-            // An earlier attempt may have been executed before the session ended. For heartbeats
-            // and the end of the session that makes no difference.
+            // The session is gone, but an earlier attempt might have been executed while it still
+            // existed. That doesn't matter for heartbeats or for closing the session.
             MetadataCallError::RejectedLate(Status::NoSession, message)
                 if !matches!(command, Command::CloseSession | Command::KeepAlive) =>
             {
@@ -322,37 +347,37 @@ fn send_encoded(
 }
 
 impl Session {
-    /// Id of the session, to which other sessions can transfer leases.
+    /// Returns the session's ID. Other sessions need it to transfer a lease to this session.
     pub fn id(&self) -> Uuid {
         self.inner.id
     }
 
-    /// Cluster to which the session belongs.
+    /// Returns the cluster that the session belongs to.
     pub fn cluster(&self) -> &Cluster {
         &self.inner.cluster
     }
 
-    /// Whether the servers have ended the session. Its locks are released then, and its allocations
-    /// are orphans.
+    /// Whether the servers have terminated the session, for example because it expired. Its locks
+    /// have then been released, and its allocations have become orphans.
     ///
-    /// Also true in a forked process, because the session belongs to the parent.
+    /// This is also true in a forked child, because the session belongs to the parent.
     pub fn is_lost(&self) -> bool {
         self.inner.lost.load(Ordering::Relaxed) || self.inner.check_process().is_err()
     }
 
-    /// Whether the servers have heard of the session so recently that it cannot have expired.
+    /// Whether the servers have heard from this session so recently that it can't have expired.
     pub(super) fn is_confirmed(&self) -> bool {
         !self.is_lost() && self.inner.time_since_contact() < self.inner.ttl
     }
 
-    /// Extends a lease to `lease_ms` milliseconds from now. Any session that knows the id may do
-    /// so.
+    /// Renews a lease so that it expires `lease_ms` milliseconds from now. Any session that knows
+    /// the lease's ID can do this.
     pub fn renew(&self, lease: Uuid, lease_ms: u64) -> Result<Lease, Error> {
         self.lease_command(Command::Renew { lease, lease_ms })
     }
 
-    /// Transfers a lease to the session `to`. The lease gets a new fencing token. Once this
-    /// returns, writes with the old one are rejected.
+    /// Transfers a lease to the session `to`, with a new fencing token. Once this returns, the
+    /// servers reject writes that carry the old token.
     pub fn transfer(&self, lease: Uuid, to: Uuid) -> Result<Lease, Error> {
         let transferred = self.lease_command(Command::Transfer { lease, to })?;
         let partly_done = |error| self.cluster().pool(0).label().partly_done(error);
@@ -373,20 +398,23 @@ impl Session {
         }
     }
 
-    /// Ends a lease and frees its memory. Returns the requested size of the allocation in bytes.
+    /// Releases a lease and frees its memory. Returns the allocation's size in bytes, as originally
+    /// requested.
     pub fn release(&self, lease: Uuid) -> Result<u64, Error> {
         self.free_command(Command::Release { lease })
             .map(|(_, bytes)| bytes)
     }
 
-    /// Frees the allocations of sessions that died. Returns the number of allocations and of bytes.
+    /// Frees all orphans, which are the allocations of expired sessions. Returns how many
+    /// allocations and how many bytes were freed.
     pub fn free_orphans(&self) -> Result<(u64, u64), Error> {
         self.free_command(Command::FreeOrphans)
     }
 
-    /// Moves a server to another address. `None` or the present address cancels a move.
+    /// Announces that a server is moving to another address. Passing `None` or the current address
+    /// cancels a move.
     ///
-    /// The server at the new address takes over when it starts; see docs/operations.md. Needs
+    /// The process at the new address takes over once it starts; see docs/operations.md. Requires
     /// [`Role::Admin`].
     ///
     /// [`Role::Admin`]: crate::Role::Admin
@@ -398,13 +426,15 @@ impl Session {
         .map(drop)
     }
 
-    /// Adds a server to the end of the address space. Needs [`Role::Admin`].
+    /// Adds a server at the end of the address space. Requires [`Role::Admin`].
     ///
-    /// - `server`: id of the new server, which is the present number of servers.
-    /// - `address`: where the new server already runs.
-    /// - `versions`: cluster versions in its status. They must contain the active one.
-    /// - `replicas`: number of replicas of each block.
-    /// - `epoch`: membership epoch in which all servers were seen to have their memory.
+    /// - `server`: the new server's ID, which must equal the current number of servers.
+    /// - `address`: where the new server is already running.
+    /// - `versions`: the cluster versions that the new server supports, from its status. They must
+    ///   include the active version.
+    /// - `replicas`: the number of replicas of each block.
+    /// - `epoch`: the membership epoch in which the caller verified that no server is missing its
+    ///   memory.
     ///
     /// [`Role::Admin`]: crate::Role::Admin
     pub fn add_server(
@@ -426,20 +456,22 @@ impl Session {
         .map(drop)
     }
 
-    /// Raises the cluster version to `version`, which follows the active one. It cannot be lowered
-    /// again. Needs [`Role::Admin`].
+    /// Raises the cluster version to `version`, which must be the successor of the active version.
+    /// This can't be undone. Requires [`Role::Admin`].
     ///
-    /// Fails with [`Status::Version`] unless all servers have reported that they can run it.
+    /// Fails with [`Status::Version`] unless all servers have reported that they support the new
+    /// version.
     ///
     /// [`Role::Admin`]: crate::Role::Admin
     pub fn upgrade(&self, version: u16) -> Result<(), Error> {
         self.command(Command::Upgrade { version }).map(drop)
     }
 
-    /// Begins the removal of the last server; docs/replication.md has the steps. Needs
-    /// [`Role::Admin`].
+    /// Starts removing the server with the highest ID; docs/replication.md describes the steps.
+    /// Requires [`Role::Admin`].
     ///
-    /// With `discard`, written blocks are lost. `replicas` and `epoch` are as for
+    /// Data that programs have written to the server outside of allocations normally prevents the
+    /// removal. With `discard`, that data is lost instead. `replicas` and `epoch` are as for
     /// [`Session::add_server`].
     ///
     /// [`Role::Admin`]: crate::Role::Admin
@@ -459,7 +491,8 @@ impl Session {
         .map(drop)
     }
 
-    /// See [`RenewedSession::discard`](super::RenewedSession::discard).
+    /// Frees this session's unnamed, unleased allocations that carry `label`. See
+    /// [`RenewedSession::discard`](super::RenewedSession::discard).
     pub(super) fn discard(&self, label: (String, String)) {
         Cancellation::begin_anew();
         let inner = &self.inner;
@@ -475,8 +508,9 @@ impl Session {
         }
     }
 
-    /// Ends the reference that the command `taken_by` has taken. Waits for at most
-    /// [`LEAVE_TIMEOUT`], and not at all in a known outage.
+    /// Releases the reference to a mapped allocation that command number `taken_by` acquired. We
+    /// wait for at most [`LEAVE_TIMEOUT`], or not at all if the servers already appear to be down,
+    /// and then leave the retries to the heartbeat thread.
     pub(super) fn unretain(&self, taken_by: u64) {
         if self.is_lost() {
             return;
@@ -488,13 +522,14 @@ impl Session {
         }
         match inner.command_until(command.clone(), Instant::now() + LEAVE_TIMEOUT) {
             Ok(_) | Err(Error::Metadata { .. }) => {}
-            // The session repeats it already.
+            // `command_until` has already queued the command for the heartbeat thread.
             Err(error) if error.outcome() == Outcome::Unknown => {}
             Err(_) => inner.send_later(command),
         }
     }
 
-    /// Lets the heartbeat thread close the session. Waits like [`Session::unretain`].
+    /// Tells the heartbeat thread to close the session. We wait for that for at most
+    /// [`LEAVE_TIMEOUT`], or not at all if the servers already appear to be down.
     pub(super) fn leave(&mut self) {
         if self.inner.check_process().is_err() {
             return;
@@ -520,7 +555,7 @@ impl Session {
         }
     }
 
-    /// Executes a command that frees memory. Returns the number of allocations and of bytes.
+    /// Executes a command that frees memory, and returns how many allocations and bytes it freed.
     pub(super) fn free_command(&self, command: Command) -> Result<(u64, u64), Error> {
         match self.command(command)?.result {
             CommandResult::Freed { allocations, bytes } => Ok((allocations, bytes)),
@@ -528,18 +563,19 @@ impl Session {
         }
     }
 
-    /// Takes the lock `name`, and waits for it at most for the time `wait`. It is held until the
-    /// returned value is dropped.
+    /// Acquires the lock `name`, waiting for at most `wait`. The lock is held until the returned
+    /// value is dropped.
     ///
     /// # Errors
     ///
-    /// [`Error::Metadata`] with [`Status::Locked`]: the lock was not free in time. Another thread
-    /// may hold it, also one that uses the same session.
+    /// [`Error::Metadata`] with [`Status::Locked`] if the lock didn't become free in time. Locks
+    /// are not reentrant, so another thread of the same session can be the holder.
     pub fn lock(&self, name: &str, wait: Duration) -> Result<Lock, Error> {
         self.acquire(name, 1, wait)
     }
 
-    /// Takes one of the `permits` of the semaphore `name`. Otherwise like [`Session::lock`].
+    /// Acquires one permit from the semaphore `name`, which has `permits` permits in total.
+    /// Otherwise this works like [`Session::lock`].
     pub fn acquire(&self, name: &str, permits: u32, wait: Duration) -> Result<Lock, Error> {
         let wait = wait.min(MAX_WAIT);
         let wait_ms = wait.as_millis() as u64;
@@ -564,10 +600,10 @@ impl Session {
         }
     }
 
-    /// Waits until `parties` threads have called this for the barrier `name`, at most for the time
-    /// `wait`. They may use one session or several.
+    /// Waits at the barrier `name` until `parties` threads have arrived, for at most `wait`. The
+    /// threads can use the same session or different ones.
     ///
-    /// Returns the id of the round, which grows each time that the barrier opens.
+    /// Returns the ID of the round, which increases each time the barrier opens.
     pub fn barrier(&self, name: &str, parties: u32, wait: Duration) -> Result<u64, Error> {
         let wait = wait.min(MAX_WAIT);
         let wait_ms = wait.as_millis() as u64;
@@ -582,21 +618,22 @@ impl Session {
         }
     }
 
-    /// Ends the session while another thread waits for a lock or at a barrier. That thread gets an
-    /// error.
+    /// Closes the session even though another thread is still using it to wait for a lock or at a
+    /// barrier. That thread gets an error.
     pub fn abandon(&self) -> Result<(), Error> {
         self.command(Command::CloseSession).map(drop)
     }
 
-    /// Ends the session and releases its locks. Its allocations without a lease then belong to the
-    /// cluster.
+    /// Closes the session and releases its locks. Its allocations without a lease then belong to
+    /// the cluster.
     pub fn close(mut self) -> Result<(), Error> {
         self.end()
     }
 
     fn end(&mut self) -> Result<(), Error> {
         if let Err(error) = self.inner.check_process() {
-            // This process does not have the thread.
+            // The heartbeat thread doesn't exist in a forked child, so we must not touch its
+            // handle.
             std::mem::forget(self.heartbeat.take());
             return Err(error);
         }
@@ -608,7 +645,7 @@ impl Session {
         else {
             return Ok(());
         };
-        // Waits for a heartbeat that is in progress.
+        // Wait for the heartbeat thread to exit. It might be in the middle of a heartbeat.
         helpers.receive(running.get_mut());
         thread.join();
         match self.command(Command::CloseSession) {
@@ -620,22 +657,24 @@ impl Session {
         }
     }
 
-    /// Returns the thread, unless an earlier call has.
+    /// Tells the heartbeat thread to stop and returns it. Returns `None` if it was already stopped.
     fn end_heartbeats(&mut self) -> Option<Heartbeat> {
         *self.inner.ended.lock() = true;
         self.inner.wake.notify_all();
         self.heartbeat.take()
     }
 
-    /// Executes a command. If it ends allocations, their servers then reject old handles, unless
-    /// they are silent.
+    /// Executes a command. If the command frees allocations, we also wait briefly until their
+    /// servers have applied it, so that they reject old handles by the time we return. An
+    /// unresponsive server might lag behind.
     pub(super) fn command(&self, command: Command) -> Result<CommandReply, Error> {
         let (_, reply) = self.inner.command(command, Duration::ZERO)?;
         self.cluster().await_end(&reply.ended_on, reply.index);
         Ok(reply)
     }
 
-    /// Executes a command, and returns its number. Waits for no server of the memory.
+    /// Executes a command and returns its command number. Unlike [`Session::command`], this doesn't
+    /// wait for the servers that store the affected memory.
     pub(super) fn numbered_command(&self, command: Command) -> Result<u64, Error> {
         self.inner
             .command(command, Duration::ZERO)
@@ -653,13 +692,13 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // If this fails, the session ends without heartbeats.
+        // If closing fails, the session simply expires, because the heartbeats have stopped.
         let _ = self.end();
     }
 }
 
 impl SessionInner {
-    /// Fails in a forked process. The session, its locks and the numbers of its commands belong to
+    /// Fails in a forked child, because the session, its locks and its command numbers belong to
     /// the parent.
     fn check_process(&self) -> Result<(), Error> {
         if self.process == process_number() {
@@ -670,7 +709,8 @@ impl SessionInner {
         Err(Error::Usage(message.to_owned()))
     }
 
-    /// Executes a command that may wait for the time `wait`. Returns its number and the reply.
+    /// Executes a command that is allowed to block on the servers for up to `wait`. Returns the
+    /// command's number and the reply.
     fn command(&self, command: Command, wait: Duration) -> Result<(u64, CommandReply), Error> {
         self.check_process()?;
         self.command_until(
@@ -679,13 +719,16 @@ impl SessionInner {
         )
     }
 
-    /// Executes a command in the process that began the session. Returns its number and the reply.
+    /// Executes a command, and returns its number and the reply. If the outcome is unknown, this
+    /// queues a cleanup command that releases whatever the command might have acquired. The caller
+    /// must have checked that we aren't in a forked child.
     fn command_until(
         &self,
         command: Command,
         deadline: Instant,
     ) -> Result<(u64, CommandReply), Error> {
-        // Gives back what a cancelled call has taken, if the servers reply at once.
+        // Give the command a brief chance even if the program has cancelled its calls. This lets a
+        // cancelled call release what it has acquired, as long as the servers reply promptly.
         Cancellation::begin_anew();
         let number = self.next_number(command.may_wait(), deadline)?;
         let request = self.request(number, command);
@@ -720,27 +763,28 @@ impl SessionInner {
         result.map(|reply| (number, reply))
     }
 
-    /// Gives a command to the heartbeat thread, which repeats it until the servers reply.
+    /// Queues a command for the heartbeat thread, which retries it until the servers reply.
     fn send_later(&self, command: Command) {
         self.numbers.lock().cleanups.push_back(command);
         self.wake.notify_all();
     }
 
-    /// Time since the last command that has got a reply was sent.
+    /// Returns the time since we sent the most recent command that succeeded. The session expires
+    /// no earlier than `ttl` after that moment.
     fn time_since_contact(&self) -> Duration {
         let alive_until = Duration::from_millis(self.alive_until_ms.load(Ordering::Relaxed));
         (boot_time() + self.ttl).saturating_sub(alive_until)
     }
 
-    /// Whether an earlier command or a heartbeat has waited in vain, so that the next one probably
-    /// would too.
+    /// Whether the servers appear to be down, because a cleanup command is still pending or a
+    /// heartbeat is overdue. Waiting for another command would then probably be futile.
     fn is_stalled(&self) -> bool {
         !self.numbers.lock().cleanups.is_empty()
             || self.time_since_contact() > self.ttl / 3 + LEAVE_TIMEOUT
     }
 
-    /// Repeats [`Command::CloseSession`] until the servers reply, or until the session expires by
-    /// itself.
+    /// Retries [`Command::CloseSession`] until the servers reply, or until the session would have
+    /// expired anyway.
     fn close_until_expiry(&self) {
         let deadline = Instant::now() + self.ttl;
         while Instant::now() < deadline {
@@ -751,7 +795,8 @@ impl SessionInner {
         }
     }
 
-    /// Adds a nonce from the operating system, which differs in the copies of a virtual machine.
+    /// Builds the request for a command. It includes a nonce from the operating system's random
+    /// source, so that the servers can tell the clones of a virtual machine apart.
     fn request(&self, number: u64, command: Command) -> CommandRequest {
         CommandRequest {
             session: self.id,
@@ -762,10 +807,12 @@ impl SessionInner {
         }
     }
 
-    /// Sends a command, which also counts as a heartbeat.
+    /// Sends a command and updates the session's state from the reply. Every command also counts as
+    /// a heartbeat.
     fn send(&self, request: &CommandRequest, deadline: Instant) -> Result<CommandReply, Error> {
-        // The session may live on with a copy of this process, if the report of that copy has
-        // failed.
+        // Don't rely on the servers to reject a lost session. If we gave it up because a clone of
+        // this process shares it, and our report of that didn't arrive, the clone might be keeping
+        // it alive.
         if self.lost.load(Ordering::Relaxed) {
             let message = format!("session {} has ended or expired: open a new one", self.id);
             return Err(Error::Metadata {
@@ -774,8 +821,8 @@ impl SessionInner {
             });
         }
         let sent = boot_time();
-        // Replies may arrive between two attempts. Without their acknowledgement, the servers may
-        // stay busy.
+        // Recompute the acknowledgement for every attempt, because other replies can arrive in
+        // between. The servers might keep answering "busy" until we acknowledge those replies.
         let encode = || {
             control::encode(&CommandRequest {
                 acked_up_to: self.numbers.lock().acked_up_to(),
@@ -788,7 +835,8 @@ impl SessionInner {
                 let expiry_ms = (sent + self.ttl).as_millis() as u64;
                 self.alive_until_ms.fetch_max(expiry_ms, Ordering::Relaxed);
             }
-            // This may be about the other session. If not, the next heartbeat gets the same reply.
+            // For a lease transfer, the missing session might be the recipient. If it is ours, the
+            // next heartbeat will find out.
             Err(Error::Metadata {
                 status: Status::NoSession,
                 ..
@@ -797,7 +845,8 @@ impl SessionInner {
                 status: Status::NoSession,
                 ..
             }) => self.set_lost(),
-            // This process has not acknowledged the number, so a copy of it has.
+            // The servers have discarded the reply to this command number although we never
+            // acknowledged it. So a clone of this process must be using the same session.
             Err(Error::Metadata {
                 status: Status::ResultLost,
                 ..
@@ -812,12 +861,12 @@ impl SessionInner {
         self.wake.notify_all();
     }
 
-    /// Makes the other copy of this process lose the session too. Returns the error of the command
-    /// that has revealed the copy. Its outcome is unknown, because the other copy may have sent the
-    /// same command.
+    /// Reports that a clone of this process shares the session, so that both copies lose it.
+    /// Returns the error for the command that revealed the clone. Its outcome is unknown, because
+    /// the clone might have sent the same command.
     fn report_copy(&self, deadline: Instant) -> Error {
         self.set_lost();
-        // The servers reply that the session is lost.
+        // Ignore the reply. On success, it only says that the session is lost.
         let _ = send_command(
             &self.cluster,
             &self.request(0, Command::ReportCopy),
@@ -830,7 +879,7 @@ impl SessionInner {
         self.cluster.pool(0).label().unknown(message)
     }
 
-    /// Returns a new number. Waits while too many commands have no reply.
+    /// Assigns a number to a new command, blocking while too many commands are in flight.
     fn next_number(&self, may_wait: bool, deadline: Instant) -> Result<u64, Error> {
         let mut numbers = self.numbers.lock();
         let next = self.cluster.cancellation().wait(deadline, |time| {
@@ -846,10 +895,10 @@ impl SessionInner {
         })
     }
 
-    /// Sends heartbeats until the session ends. Releases doubtful locks first, which counts as a
-    /// heartbeat.
+    /// The heartbeat thread's main loop, which runs until the session is closed or lost. Pending
+    /// cleanup commands are sent first and double as heartbeats.
     fn send_heartbeats(&self) {
-        // Short, because the end of the session waits for a heartbeat that is in progress.
+        // Keep the timeout short, because closing the session waits for a heartbeat in progress.
         let timeout = (self.ttl / 3)
             .min(self.cluster.pool(0).timeout())
             .max(Duration::from_millis(100));
@@ -865,19 +914,21 @@ impl SessionInner {
         }
     }
 
-    /// Waits for `pause`, a doubtful lock, or the loss of the session. Returns whether this program
-    /// ends the session.
+    /// Sleeps for `pause`, waking early if a cleanup command is queued or the session is closed or
+    /// lost. Returns whether this program has closed the session.
     fn has_ended_after(&self, pause: Duration) -> bool {
         let mut ended = self.ended.lock();
-        // The session may have ended before the thread started.
+        // Check before sleeping, because we might have missed the notification, for example if the
+        // session was closed before this thread started.
         if !*ended && !self.lost.load(Ordering::Relaxed) {
             self.wake.wait_for(&mut ended, pause);
         }
         *ended
     }
 
-    /// A heartbeat has a number if one is free, so that it reveals a copy of this process as every
-    /// other command does.
+    /// Sends the oldest pending cleanup command, or otherwise a keep-alive. We give it a command
+    /// number if one is available, because numbered commands are how we detect that a clone of this
+    /// process shares the session.
     fn send_heartbeat(&self, deadline: Instant) -> Result<(), Error> {
         let mut numbers = self.numbers.lock();
         let command = numbers
@@ -896,7 +947,8 @@ impl SessionInner {
         let result = self.send(&request, deadline);
         let mut numbers = self.numbers.lock();
         numbers.close(number);
-        // The servers reject this if the program did not hold the lock.
+        // A rejection also completes a cleanup. It just means that we didn't hold the lock after
+        // all.
         let has_reply = matches!(result, Ok(_) | Err(Error::Metadata { .. }));
         if has_reply && numbers.cleanups.front() == Some(&request.command) {
             numbers.cleanups.pop_front();
@@ -913,23 +965,24 @@ impl SessionInner {
     }
 }
 
-/// A held lock, or a permit of a semaphore. Dropping it releases it.
+/// A held lock, or one permit of a semaphore. Dropping it releases the lock.
 ///
-/// A program that is paused for longer than the time to live of its session loses the lock without
-/// noticing. Writes that must not come too late should use [`Cluster::fenced`] with the
-/// [`fence`](Lock::fence) of the lock.
+/// If a program is paused for longer than its session's time to live, it loses the lock without
+/// noticing. To make sure that its delayed writes are rejected, pass the lock's
+/// [`fence`](Lock::fence) to [`Cluster::fenced`] and write through the result.
 #[derive(Debug)]
 pub struct Lock {
     session: Arc<SessionInner>,
     name: String,
-    /// Number of the command that took the lock.
+    /// The number of the command that acquired the lock. It identifies this acquisition when we
+    /// unlock.
     number: u64,
     fence: Fence,
     is_held: bool,
 }
 
 impl Lock {
-    /// Fencing token. Its number grows with each holder.
+    /// Returns the lock's fencing token, whose number increases with each new holder.
     pub fn fence(&self) -> Fence {
         self.fence
     }
@@ -954,7 +1007,8 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // If this fails, the lock ends with the session at the latest.
+        // If unlocking fails, the lock is released at the latest when the session is closed or
+        // expires.
         let _ = self.release();
     }
 }

@@ -1,7 +1,6 @@
-//! Gives the shared library the name under which programs load it. Its number is
-//! `MCOMP_ABI_VERSION`.
+//! Sets the shared library's soname, whose number must match `MCOMP_ABI_VERSION`.
 //!
-//! The library stays loaded after dlclose(3), because its threads may still run.
+//! We also keep the library loaded after dlclose(3), because its threads might still be running.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

@@ -1,10 +1,11 @@
-/* A linked list with raw pointers, which programs on any machine extend.
+/* A linked list in shared memory. It uses raw pointers, and programs on any machine can extend it.
  *
  *   mcomp alloc 1MiB --name list
  *   left$  ./list apples pears      # pears apples
  *   right$ ./list plums             # plums pears apples
  *
- * All programs map the memory at the same address, so a pointer into it is valid in each of them. */
+ * Every program maps the memory at the same address, so a pointer into it is valid in all of them.
+ */
 #include <mcomp.h>
 #include <stdatomic.h>
 #include <stdio.h>

@@ -1,4 +1,5 @@
-! Doubles a matrix in place, and stores the sums of its columns in a new array. Python has made the matrix:
+! Doubles a shared matrix in place, and stores its column sums in a new array. Create the matrix in
+! Python first:
 !     mcomp.put("field", numpy.asfortranarray(numpy.arange(6.0).reshape(2, 3)))
 include "mcomp.f90"
 

@@ -1,4 +1,5 @@
-/* Four processes fill one array through plain pointers. Their parent prints the sum. */
+/* Four processes fill a shared array through plain pointers and meet at a barrier. The parent then
+ * prints the sum. */
 #include <inttypes.h>
 #include <mcomp.h>
 #include <stdio.h>
@@ -26,7 +27,7 @@ int main(void) {
     check(mcomp_alloc(cluster, "squares", sizeof(struct shared), NULL));
     check(mcomp_open(cluster, "squares", &squares));
 
-    /* The children get the numbers from 3 down to 1, the parent gets 0. */
+    /* Fork three children, which become workers 3, 2 and 1. The parent is worker 0. */
     uint64_t worker = WORKERS - 1;
     while (worker > 0 && fork() != 0) worker--;
 

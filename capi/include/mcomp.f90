@@ -1,15 +1,26 @@
-! mcomp for Fortran. Put `include "mcomp.f90"` before the program, or compile this file with it. Then `use mcomp`.
+! mcomp for Fortran. Put `include "mcomp.f90"` before your program, or compile this file along with
+! it, and then `use mcomp`.
 !
-! mcomp.h describes the functions. Each returns 0, or the code of a failure whose text is mcomp_message(). Those with names take
-! strings of Fortran, and arrays have order "F" by default. Addresses are offsets in bytes, from 0.
+! mcomp.h documents each function in full, including its errors and thread safety. Functions return
+! 0 on success, or an error code whose message you get from mcomp_message(). The differences from C
+! are:
+! - Names are Fortran strings, and trailing blanks are ignored.
+! - Arrays are column-major (order "F") by default.
+! - Clients, handles and mappings are values of type(c_ptr). Free clients and handles with
+!   mcomp_close, and mappings with mcomp_unmap.
+!
+! As in C, addresses are byte offsets that start at 0, not element indices. Lengths of reads and
+! writes are in bytes, and timeouts are in milliseconds.
 module mcomp
     use, intrinsic :: iso_c_binding
     implicit none
     private :: text, order_or_f
 
+    ! A timeout that never expires.
     integer(c_int64_t), parameter :: mcomp_forever = -1
 
     interface
+        ! Call these functions directly. They take the same arguments as in mcomp.h.
         subroutine mcomp_close(handle) bind(c)
             import
             type(c_ptr), value :: handle
@@ -73,6 +84,7 @@ module mcomp
             type(c_ptr), value :: mapping
         end subroutine
 
+        ! These C functions are only for the wrappers below, which convert strings and arrays.
         integer(c_int) function c_connect(config, cluster) bind(c, name="mcomp_connect")
             import
             character(kind=c_char), intent(in), optional :: config(*)
@@ -141,6 +153,8 @@ module mcomp
 
 contains
 
+    ! Creates a client from the configuration file `config`, or from the default configuration if
+    ! `config` is absent.
     integer(c_int) function mcomp_connect(cluster, config) result(code)
         type(c_ptr), intent(out) :: cluster
         character(*), intent(in), optional :: config
@@ -151,12 +165,16 @@ contains
         end if
     end function
 
+    ! Creates a client without a configuration file. `seeds` is "HOST:PORT", or a comma-separated
+    ! list of such addresses.
     integer(c_int) function mcomp_connect_seeds(cluster, seeds) result(code)
         type(c_ptr), intent(out) :: cluster
         character(*), intent(in) :: seeds
         code = c_connect_seeds(text(seeds), cluster)
     end function
 
+    ! Opens a handle for the allocation `name`. Addresses in calls on the handle are byte offsets
+    ! into that allocation.
     integer(c_int) function mcomp_open(cluster, name, handle) result(code)
         type(c_ptr), intent(in) :: cluster
         character(*), intent(in) :: name
@@ -164,7 +182,12 @@ contains
         code = c_open(cluster, text(name), handle)
     end function
 
-    ! With `servers`, this is mcomp_create_array_on. To split the last index of Fortran, give order "C" and reverse `lengths`.
+    ! Allocates a zeroed array with the dimensions in `lengths`, and opens a handle for it. `dtype`
+    ! is a NumPy type name such as "float64".
+    !
+    ! With `servers`, the array is placed on those servers, as with mcomp_create_array_on. Only
+    ! arrays in order "C" can be split over several servers. To split along the last Fortran index,
+    ! pass order "C" and reverse `lengths`.
     integer(c_int) function mcomp_create_array(cluster, name, dtype, lengths, handle, order, servers) result(code)
         type(c_ptr), intent(in) :: cluster
         character(*), intent(in) :: name, dtype
@@ -182,7 +205,8 @@ contains
         end if
     end function
 
-    ! The size of `lengths` is the number of dimensions that the array must have.
+    ! Opens a handle for an existing array, and stores its dimensions in `lengths`. Fails unless the
+    ! array has this dtype and order, and exactly size(lengths) dimensions.
     integer(c_int) function mcomp_open_array(cluster, name, dtype, lengths, handle, order) result(code)
         type(c_ptr), intent(in) :: cluster
         character(*), intent(in) :: name, dtype
@@ -192,20 +216,21 @@ contains
         code = c_open_array(cluster, text(name), text(dtype), order_or_f(order), size(lengths, kind=c_size_t), lengths, handle)
     end function
 
-    ! Maps the allocation of a handle. c_f_pointer makes an array of `memory`.
+    ! Maps a handle's whole allocation. Use c_f_pointer to turn `memory` into a Fortran array, which
+    ! is valid until you call mcomp_unmap.
     integer(c_int) function mcomp_map(handle, mapping, memory) result(code)
         type(c_ptr), intent(in) :: handle
         type(c_ptr), intent(out) :: mapping, memory
         code = c_map(handle, c_null_ptr, mapping, memory)
     end function
 
-    ! Frees the allocation of a handle.
+    ! Frees a handle's allocation. You still have to close the handle with mcomp_close.
     integer(c_int) function mcomp_free(handle) result(code)
         type(c_ptr), intent(in) :: handle
         code = c_free(handle, c_null_ptr)
     end function
 
-    ! The last failure of this thread.
+    ! Returns the message of the calling thread's last error.
     function mcomp_message() result(message)
         character(:), allocatable :: message
         character(kind=c_char), pointer :: letters(:)
@@ -214,12 +239,14 @@ contains
         message = transfer(letters, message)
     end function
 
+    ! Converts a Fortran string to a NUL-terminated C string.
     function text(string)
         character(*), intent(in) :: string
         character(len_trim(string) + 1, c_char) :: text
         text = trim(string) // c_null_char
     end function
 
+    ! Returns the letter of the element order as a C character, with "F" as the default.
     integer(c_signed_char) function order_or_f(order)
         character, intent(in), optional :: order
         order_or_f = iachar("F", c_signed_char)

@@ -1,19 +1,34 @@
-/* mcomp: shared memory for processes on many machines. Compile with `pkg-config --cflags --libs mcomp`.
+/* mcomp: shared memory for processes on many machines.
  *
- * A function that returns int returns 0, or the exit code that the command `mcomp` has for the failure. After
- * MCOMP_UNKNOWN the call may have had an effect. Pointers for results may be NULL, except those for handles.
+ * Compile and link with `pkg-config --cflags --libs mcomp`.
  *
- * One `mcomp` serves all threads, and both processes after a fork. Addresses and lengths are in bytes. Times are in
- * milliseconds. A call inside one block of 4 KiB is atomic.
+ * Errors. A function that returns int returns MCOMP_OK or one of the error codes below, which are
+ * also the exit codes of the `mcomp` command. mcomp_error and mcomp_error_kind then describe the
+ * failure. After MCOMP_UNKNOWN or MCOMP_BUG, the call might have taken effect. After any other
+ * error, it had no effect on the cluster's memory.
  *
- * The library installs no signal handler, raises no SIGPIPE, and its threads block all signals except faults. It stays
- * loaded after dlclose(3). Link a shared library that contains libmcomp.a with `-z nodelete`.
+ * Arguments. Addresses, offsets and lengths are in bytes, and timeouts are in milliseconds. Strings
+ * are NUL-terminated, and the library doesn't keep strings or buffers after a call has returned.
+ * Pass NULL for an output that you don't need, unless the output is a new object.
  *
- * The child of a fork may close all descriptors at any time between calls, as with closefrom(3), and may go on using the
- * library. That holds until it calls exec, also if the fork came before the first call. Any other process must leave the
- * descriptors of the library open. It replaces a closed connection only if that was idle for 0.1 s. Otherwise a request
- * goes to the file that has the number now.
- */
+ * Ownership. You own the objects that the library returns. Free an `mcomp` with mcomp_close, an
+ * `mcomp_mapping` with mcomp_unmap, and an `mcomp_pinned` with mcomp_unpin. A call that fails
+ * creates no object, so there is nothing to free.
+ *
+ * Threads. Any number of threads can use an object at once, as long as none of them frees it. After
+ * a fork, both processes can keep using an `mcomp`. A read or write that stays within one aligned
+ * block of 4 KiB is atomic.
+ *
+ * Signals and unloading. The library installs no signal handlers and never raises SIGPIPE. Its
+ * threads block all signals except those caused by their own faults. It stays loaded after
+ * dlclose(3), because its threads might still be running. For the same reason, use `-z nodelete`
+ * when you link libmcomp.a into a shared library.
+ *
+ * File descriptors. A forked child is allowed to close all descriptors between calls, for example
+ * with closefrom(3), and can keep using the library. This holds until the child calls exec, even if
+ * the fork happened before the first call to the library. Any other process must leave the
+ * library's descriptors open. The library only notices a closed connection if it has been idle for
+ * 0.1 s. Otherwise, it sends the request to whichever file has reused the descriptor number. */
 #ifndef MCOMP_H
 #define MCOMP_H
 
@@ -25,156 +40,274 @@ extern "C" {
 #endif
 
 #define MCOMP_ABI_VERSION 1
-#define MCOMP_FOREVER UINT64_MAX
-#define MCOMP_MAX_DIMS 32
+#define MCOMP_FOREVER UINT64_MAX /* a timeout that never expires */
+#define MCOMP_MAX_DIMS 32        /* the maximum number of dimensions of an array */
 
 enum {
     MCOMP_OK = 0,
-    MCOMP_NO = 1, /* the name is missing or taken */
-    MCOMP_UNKNOWN = 2,
-    MCOMP_USAGE = 64,
-    MCOMP_BAD_DATA = 65,
-    MCOMP_UNAVAILABLE = 69,
-    MCOMP_BUG = 70,
-    MCOMP_FULL = 73,
-    MCOMP_LOCAL_IO = 74,
-    MCOMP_TRY_AGAIN = 75,
-    MCOMP_PROTOCOL = 76,
-    MCOMP_NOT_PERMITTED = 77,
-    MCOMP_CONFIGURATION = 78,
-    MCOMP_TIMED_OUT = 124,
-    MCOMP_CANCELLED = 130
+    MCOMP_NO = 1,             /* the allocation doesn't exist, or its name is already taken */
+    MCOMP_UNKNOWN = 2,        /* the call might have taken effect: read the memory before a retry */
+    MCOMP_USAGE = 64,         /* an argument is invalid, or a range is out of bounds */
+    MCOMP_BAD_DATA = 65,      /* a block is half written, or a checksum doesn't match */
+    MCOMP_UNAVAILABLE = 69,   /* a server is unreachable, or has lost its memory */
+    MCOMP_BUG = 70,           /* an internal error in mcomp: please report it */
+    MCOMP_FULL = 73,          /* there isn't enough free memory */
+    MCOMP_LOCAL_IO = 74,      /* a file or system call failed on this machine */
+    MCOMP_TRY_AGAIN = 75,     /* e.g. a server is busy, or the memory was restored */
+    MCOMP_PROTOCOL = 76,      /* the server has another version, or belongs to another cluster */
+    MCOMP_NOT_PERMITTED = 77, /* authentication failed, or the operation isn't allowed */
+    MCOMP_CONFIGURATION = 78, /* the configuration is missing or invalid */
+    MCOMP_TIMED_OUT = 124,    /* a server didn't reply in time, or a wait timed out */
+    MCOMP_CANCELLED = 130     /* mcomp_cancel interrupted the call */
 };
 
+/* A client for the whole cluster (mcomp_connect), or a handle for one allocation (mcomp_open). */
 typedef struct mcomp mcomp;
+/* Cluster memory that is mapped into this process (mcomp_map). */
 typedef struct mcomp_mapping mcomp_mapping;
+/* Mapped pages that are temporarily kept in this process for a system call (mcomp_pin). */
 typedef struct mcomp_pinned mcomp_pinned;
 
-/* MCOMP_ABI_VERSION of the library. It changes when existing programs would break. */
+/* Returns the MCOMP_ABI_VERSION that the library was built with. The version changes only when
+ * existing programs would break. */
 uint32_t mcomp_abi_version(void);
 
-/* The last failure of this thread as a sentence, and as a stable word such as "not_found". Both are empty before the
- * first failure, and stay valid until the next one. */
+/* Return the calling thread's last error, as a message for the user and as a stable identifier such
+ * as "not_found". Both strings are empty before the first error. They belong to the library, and
+ * stay valid until the thread's next error or its exit. */
 const char *mcomp_error(void);
 const char *mcomp_error_kind(void);
 
-/* Reads the file or bundle `config`; with NULL, $MCOMP_CONFIG, ./mcomp.cfg or that of `mcomp join`. Later calls connect. */
+/* Creates a client from the configuration file or bundle at the path `config`. If `config` is NULL,
+ * the library tries $MCOMP_CONFIG, ./mcomp.cfg, and the configuration that `mcomp join` has
+ * installed. Connections are opened lazily, by the first call that needs each server. */
 int mcomp_connect(const char *config, mcomp **cluster);
-/* Asks servers for the cluster, in place of a file. `seeds` is "HOST:PORT", or several with commas. mcomp_connect with NULL
- * does the same with $MCOMP_SEEDS, if that is set. Variables such as $MCOMP_SECURITY_SECRET_FILE set the other keys. */
+
+/* Creates a client without a configuration file, by asking a server about its cluster. `seeds` is
+ * "HOST:PORT", or a comma-separated list of such addresses. mcomp_connect(NULL, ...) does the same
+ * if $MCOMP_SEEDS is set. Other settings come from environment variables such as
+ * $MCOMP_SECURITY_SECRET_FILE. */
 int mcomp_connect_seeds(const char *seeds, mcomp **cluster);
-/* Makes a handle of the allocation `name`. All functions accept it in place of `cluster`. Their addresses are then offsets
- * in the allocation, and they never reach other memory. They fail with the kind "out_of_range" beyond its end, and with
- * "not_found" after it was freed, replaced, moved or shrunk. Functions for names still work on the whole cluster. */
+
+/* Opens a handle for the allocation `name`. Returns MCOMP_NO if there is no such allocation.
+ *
+ * You can pass the handle to any function in place of `cluster`. Addresses are then offsets into
+ * the allocation, and a call can never reach other memory. It fails with the error kind
+ * "out_of_range" beyond the allocation's end, and with "not_found" once the allocation has been
+ * freed, replaced, moved or shrunk. Functions that take a name still apply to the whole cluster. */
 int mcomp_open(const mcomp *cluster, const char *name, mcomp **handle);
-/* Bytes of the handle's allocation, or of the whole cluster, for which it asks the servers. 0 for NULL. */
+
+/* Returns the size in bytes of a handle's allocation, or of the whole cluster's memory. In the
+ * second case it asks the servers, and returns the last known size if none replies. Returns 0 for
+ * NULL. */
 uint64_t mcomp_size(const mcomp *cluster);
-/* Frees a result of mcomp_connect or mcomp_open, or NULL. Allocations, mappings and other handles stay. */
+
+/* Frees a client or a handle. NULL is allowed. This doesn't free any allocation, and mappings and
+ * other handles remain valid. */
 void mcomp_close(mcomp *cluster);
-/* Accepts the present memory after the failure "stale_epoch", which follows a restore. Open handles again. */
+
+/* After the cluster has been restored from a snapshot, calls fail with the error kind
+ * "stale_epoch". Call this function to accept the restored memory, and then open your handles
+ * again. */
 int mcomp_reconnect(const mcomp *cluster);
-/* After mcomp_cancel(1), all calls of this process that wait fail within 200 ms, until mcomp_cancel(0). They return
- * MCOMP_CANCELLED or MCOMP_UNKNOWN. A signal handler may call this. mcomp_unmap still delivers its stores, and an access
- * to mapped memory still waits for its page, also inside a call. */
+
+/* mcomp_cancel(1) makes all blocked calls in this process fail within 200 ms, with MCOMP_CANCELLED
+ * or MCOMP_UNKNOWN. This also applies to later calls, until mcomp_cancel(0). The function is
+ * async-signal-safe.
+ *
+ * Two things can't be cancelled: mcomp_unmap still writes back dirty pages, and an access to mapped
+ * memory still waits for its page, even if a library call makes the access. */
 void mcomp_cancel(int is_cancelled);
 
-/* Allocates zeros, which stay until mcomp_free. *addr is a raw address of the whole cluster, here and in mcomp_find. Calls
- * with raw addresses are unchecked: after a free they reach the memory of its next owner. So prefer mcomp_open. */
+/* Allocates `size` bytes of zeroed memory under `name`. The allocation outlives this process, until
+ * someone calls mcomp_free. Returns MCOMP_NO if the name is taken, and MCOMP_FULL if there isn't
+ * enough space.
+ *
+ * *addr receives a raw address in the whole cluster. Calls with raw addresses are unchecked: once
+ * the allocation is freed, they reach the memory of its next owner. Prefer mcomp_open. */
 int mcomp_alloc(const mcomp *cluster, const char *name, uint64_t size, uint64_t *addr);
+
+/* Looks up the raw address and the size of the allocation `name`. Returns MCOMP_NO if there is no
+ * such allocation. */
 int mcomp_find(const mcomp *cluster, const char *name, uint64_t *addr, uint64_t *size);
-/* With NULL for `name`, frees the allocation of a handle. The kind is "fenced" if a later one has its address. */
+
+/* Frees the allocation `name`. If `name` is NULL, `cluster` must be a handle, and its own
+ * allocation is freed; you still have to close the handle. Fails with the error kind "fenced" if a
+ * newer allocation has taken over the address. */
 int mcomp_free(const mcomp *cluster, const char *name);
 
-/* Like mcomp_alloc for `rows` rows of `row_bytes` bytes, divided equally among `count` servers in the given order. A count of
- * 0 means all servers. MCOMP_FULL names the server that has no room. Servers meet at the border of a block, and at that of a
- * row if one is near. With fewer rows or blocks than servers, the last servers get nothing. An allocation on several servers
- * is split: it has no raw address, so mcomp_find needs NULL for `addr`. Its handles and mappings work as usual. */
-int mcomp_alloc_on(const mcomp *cluster, const char *name, uint64_t rows, uint64_t row_bytes, const uint32_t *servers,
-                   size_t count);
-/* A shard is the *len bytes from *offset on, whose home is *server. The shards of a handle are in the order of its bytes. */
+/* Like mcomp_alloc, but allocates `rows` rows of `row_bytes` bytes, and divides them evenly among
+ * the `count` servers whose IDs are in `servers`, in that order. A count of 0 means all servers.
+ * After MCOMP_FULL, the message names the server that has no space.
+ *
+ * The boundary between two servers always falls on a multiple of 4 KiB, and also between two rows
+ * if that is possible nearby. If there are fewer rows or 4 KiB blocks than servers, the last
+ * servers get nothing.
+ *
+ * An allocation that is split over several servers has no raw address, so pass NULL as `addr` to
+ * mcomp_find. Its handles and mappings work as usual. */
+int mcomp_alloc_on(const mcomp *cluster, const char *name, uint64_t rows, uint64_t row_bytes,
+                   const uint32_t *servers, size_t count);
+
+/* Describe where a handle's bytes are stored. A shard is a contiguous range on one server: the *len
+ * bytes starting at *offset are on *server. Shards are ordered by offset, and `index` must be less
+ * than mcomp_shard_count. Neither function contacts a server. */
 size_t mcomp_shard_count(const mcomp *handle);
-int mcomp_shard(const mcomp *handle, size_t index, uint32_t *server, uint64_t *offset, uint64_t *len);
-/* Finds the first server on this machine, or returns MCOMP_NO. */
+int mcomp_shard(const mcomp *handle, size_t index, uint32_t *server, uint64_t *offset,
+                uint64_t *len);
+
+/* Finds the ID of the first server on this machine. Returns MCOMP_NO if there is none. */
 int mcomp_local_server(const mcomp *cluster, uint32_t *server);
 
-/* Allocates an array of zeros that Python can attach, and makes its handle. `dtype` is one of NumPy's bool, int8 to int64,
- * uint8 to uint64, float16 to float64, complex64 and complex128, or a short form such as "f8". In order 'C' the last index runs
- * fastest, in order 'F' the first one. */
-int mcomp_create_array(const mcomp *cluster, const char *name, const char *dtype, char order, size_t ndim,
-                       const uint64_t *shape, mcomp **handle);
-/* Like mcomp_create_array, with the servers of mcomp_alloc_on. Several servers divide the first dimension, in order 'C' only. */
-int mcomp_create_array_on(const mcomp *cluster, const char *name, const char *dtype, char order, size_t ndim,
-                          const uint64_t *shape, const uint32_t *servers, size_t count, mcomp **handle);
-/* Like mcomp_open, and stores the `ndim` lengths of the array in `shape`. Returns MCOMP_USAGE unless the array has this dtype
- * and this number of dimensions, and its elements follow each other in this order without gaps. */
-int mcomp_open_array(const mcomp *cluster, const char *name, const char *dtype, char order, size_t ndim, uint64_t *shape,
-                     mcomp **handle);
-/* Describes any array of the types above, also one with `align_rows`. *dtype is a name such as "float64", and stays valid.
- * `shape` and `strides` have space for MCOMP_MAX_DIMS numbers. Element (i, j) has the offset i * strides[0] + j * strides[1]. */
-int mcomp_describe_array(const mcomp *handle, const char **dtype, size_t *ndim, uint64_t *shape, uint64_t *strides);
+/* Allocates a zeroed array that Python can attach, and opens a handle for it. `shape` holds the
+ * lengths of the `ndim` dimensions, in elements. `order` is 'C' for row-major or 'F' for
+ * column-major.
+ *
+ * `dtype` is a NumPy type name (bool, int8 to int64, uint8 to uint64, float16 to float64, complex64
+ * or complex128), or a short form such as "f8". */
+int mcomp_create_array(const mcomp *cluster, const char *name, const char *dtype, char order,
+                       size_t ndim, const uint64_t *shape, mcomp **handle);
 
-/* The buffer may lie in a mapping, also in one of the same bytes. The result is that of memmove(3). A read
- * into a read-only mapping returns MCOMP_USAGE. */
+/* Like mcomp_create_array, but places the array on chosen servers, as mcomp_alloc_on does. With
+ * several servers, the array is split along its first dimension, which requires order 'C'. */
+int mcomp_create_array_on(const mcomp *cluster, const char *name, const char *dtype, char order,
+                          size_t ndim, const uint64_t *shape, const uint32_t *servers, size_t count,
+                          mcomp **handle);
+
+/* Like mcomp_open, but for an array, whose `ndim` lengths are stored in `shape`. Returns
+ * MCOMP_USAGE unless the array has this dtype and number of dimensions, and its elements are
+ * contiguous in this order. */
+int mcomp_open_array(const mcomp *cluster, const char *name, const char *dtype, char order,
+                     size_t ndim, uint64_t *shape, mcomp **handle);
+
+/* Describes an array of any of the types above, including one whose rows Python has padded with
+ * `align_rows`. *dtype receives a static string such as "float64". `shape` and `strides` must each
+ * have room for MCOMP_MAX_DIMS numbers. Strides are in bytes, so element (i, j) is at the offset i
+ * * strides[0] + j * strides[1]. */
+int mcomp_describe_array(const mcomp *handle, const char **dtype, size_t *ndim, uint64_t *shape,
+                         uint64_t *strides);
+
+/* Read, write or fill the `len` bytes starting at `addr`. The buffer can lie in a mapping, even one
+ * that overlaps these bytes; the call then behaves like memmove(3). Reading into a read-only
+ * mapping returns MCOMP_USAGE. */
 int mcomp_read(const mcomp *cluster, uint64_t addr, void *into, size_t len);
 int mcomp_write(const mcomp *cluster, uint64_t addr, const void *data, size_t len);
 int mcomp_fill(const mcomp *cluster, uint64_t addr, uint64_t len, uint8_t byte);
 
-/* Reads or writes a run of `len` bytes at each of `count` offsets. The buffer has the runs one after the other, and may lie in
- * a mapping. Up to 4,096 runs and 1 MiB for each server take one round trip. All offsets are checked first. The part of a run
- * in one block is atomic. The last of several runs for the same bytes wins. */
-int mcomp_gather(const mcomp *cluster, const uint64_t *offsets, size_t count, size_t len, void *into);
-int mcomp_scatter(const mcomp *cluster, const uint64_t *offsets, size_t count, size_t len, const void *data);
+/* Read or write `len` bytes at each of `count` offsets. The buffer holds these ranges back to back,
+ * count * len bytes in total, and can lie in a mapping.
+ *
+ * All offsets are checked before anything is sent. Up to 4,096 ranges and 1 MiB per server take a
+ * single round trip. The part of a range that lies within one 4 KiB block is accessed atomically.
+ * If written ranges overlap, the last one wins. */
+int mcomp_gather(const mcomp *cluster, const uint64_t *offsets, size_t count, size_t len,
+                 void *into);
+int mcomp_scatter(const mcomp *cluster, const uint64_t *offsets, size_t count, size_t len,
+                  const void *data);
 
-/* Like mcomp_scatter, but the servers combine each element with the one in `data`. Offsets and `len` are multiples of the
- * element's size. Every duplicate counts, integers wrap around, and NaN propagates. Each element changes atomically, the call
- * does not. Nothing counts twice: the call waits for `client.timeout` while a server restarts, and then continues. */
+/* The operations and element types for mcomp_accumulate. */
 enum { MCOMP_ADD = 1, MCOMP_MIN, MCOMP_MAX };
 enum {
     MCOMP_INT8 = 1, MCOMP_INT16, MCOMP_INT32, MCOMP_INT64,
     MCOMP_UINT8, MCOMP_UINT16, MCOMP_UINT32, MCOMP_UINT64,
     MCOMP_FLOAT32, MCOMP_FLOAT64
 };
-int mcomp_accumulate(const mcomp *cluster, int op, int type, const uint64_t *offsets, size_t count, size_t len,
-                     const void *data);
 
-/* Atomic operations on a word of 8 aligned bytes. The exchange has happened if *previous == expected. */
+/* Like mcomp_scatter, but instead of overwriting each element, the servers combine it with the
+ * corresponding element of `data`, using `op`. The offsets and `len` must be multiples of the
+ * element size. Repeated offsets accumulate, integers wrap around, and NaN propagates.
+ *
+ * Each element is updated atomically, but the call as a whole is not atomic. No operand is applied
+ * twice: if a server restarts, the call waits for up to `client.timeout` (see mcomp.cfg) and then
+ * resumes where it left off. */
+int mcomp_accumulate(const mcomp *cluster, int op, int type, const uint64_t *offsets, size_t count,
+                     size_t len, const void *data);
+
+/* Atomic operations on the 64-bit word at `addr`, which must be a multiple of 8. *previous receives
+ * the word's old value. A compare-exchange returns MCOMP_OK even if the comparison fails; it has
+ * stored `desired` if *previous == expected. */
 int mcomp_fetch_add(const mcomp *cluster, uint64_t addr, uint64_t delta, uint64_t *previous);
-int mcomp_compare_exchange(const mcomp *cluster, uint64_t addr, uint64_t expected, uint64_t desired, uint64_t *previous);
+int mcomp_compare_exchange(const mcomp *cluster, uint64_t addr, uint64_t expected, uint64_t desired,
+                           uint64_t *previous);
 
-/* Writes like mcomp_write, and then adds 1 to the word at `counter` in `counters`. The word never grows after an incomplete
- * write. Up to 1 MiB take one round trip if one server without replicas has the bytes and the word, and otherwise two. */
-int mcomp_write_signal(const mcomp *cluster, uint64_t addr, const void *data, size_t len, const mcomp *counters,
-                       uint64_t counter);
-/* Sleeps until the word differs from `seen` or reaches `minimum`, or returns MCOMP_TIMED_OUT. Each call that changes the word
- * wakes its waiters. A store through a mapping needs mcomp_notify, or is found within a second. */
-int mcomp_wait(const mcomp *cluster, uint64_t addr, uint64_t seen, uint64_t timeout_ms, uint64_t *value);
-int mcomp_wait_at_least(const mcomp *cluster, uint64_t addr, uint64_t minimum, uint64_t timeout_ms, uint64_t *value);
+/* Writes like mcomp_write, and then increments the 64-bit word at the address `counter` in
+ * `counters`, which can be a different handle. The counter is incremented only after a complete
+ * write, so whoever sees the new count also sees the data.
+ *
+ * This takes one round trip if `len` is at most 1 MiB and the data and the counter are on the same
+ * unreplicated server, and two otherwise. */
+int mcomp_write_signal(const mcomp *cluster, uint64_t addr, const void *data, size_t len,
+                       const mcomp *counters, uint64_t counter);
+
+/* Sleep until the 64-bit word at `addr` differs from `seen`, or is at least `minimum`, and store it
+ * in *value. Return MCOMP_TIMED_OUT after `timeout_ms`, which can be MCOMP_FOREVER. Any call that
+ * modifies the word wakes its waiters. */
+int mcomp_wait(const mcomp *cluster, uint64_t addr, uint64_t seen, uint64_t timeout_ms,
+               uint64_t *value);
+int mcomp_wait_at_least(const mcomp *cluster, uint64_t addr, uint64_t minimum, uint64_t timeout_ms,
+                        uint64_t *value);
+
+/* Wakes the waiters on the word at `addr`. Call this after storing to the word through a mapping.
+ * Otherwise the waiters can take up to a second to notice the store. */
 int mcomp_notify(const mcomp *cluster, uint64_t addr);
-/* Waits until `parties` callers have arrived at the word, which is zero before its first use. That takes two round trips. */
+
+/* Waits until `parties` callers have arrived at the barrier, which takes two round trips. The
+ * barrier lives in the 64-bit word at `addr`, which must be zero before its first use, and it can
+ * be reused for any number of rounds. After MCOMP_TIMED_OUT, the caller's arrival has been
+ * withdrawn, so the call can be retried. */
 int mcomp_barrier(const mcomp *cluster, uint64_t addr, uint32_t parties, uint64_t timeout_ms);
 
-/* Maps `place`, which is NAME or NAME[FROM:TO], as *len bytes at *data. With NULL, maps the allocation of a handle. The
- * child of a fork must renew it. An access waits while its server does not reply, at most for `mapping.wait_max`. */
-int mcomp_map(const mcomp *cluster, const char *place, mcomp_mapping **mapping, void **data, size_t *len);
-/* Like mcomp_map. Each store to the memory is a SIGSEGV. */
-int mcomp_map_read_only(const mcomp *cluster, const char *place, mcomp_mapping **mapping, const void **data, size_t *len);
-/* Like mcomp_map, with the first page at `start`, which is a multiple of 4096. Programs that choose the same `start` can keep
- * raw pointers in the memory. Fails if the program uses one of the pages. Those around 0x600000000000 are usually free. */
-int mcomp_map_at(const mcomp *cluster, const char *place, void *start, mcomp_mapping **mapping, void **data, size_t *len);
-/* Gives the child of a fork the memory of its parent's mapping, at the same address. Before that, each access is a SIGSEGV.
- * No other thread may use `mapping` meanwhile. In the process that has the memory, it does nothing. */
+/* Maps memory into this process. `place` is "NAME", or "NAME[FROM:TO]" for a byte range. If `place`
+ * is NULL, `cluster` must be a handle, and its whole allocation is mapped. *data and *len receive
+ * the memory's address and size, which are valid until mcomp_unmap. Replicated memory can't be
+ * mapped.
+ *
+ * While a server is unresponsive, accesses to its memory block, for at most `mapping.wait_max` (see
+ * mcomp.cfg). They raise SIGBUS after that time, or if the memory was restored or lost. A forked
+ * child must call mcomp_renew_after_fork before it accesses the memory. */
+int mcomp_map(const mcomp *cluster, const char *place, mcomp_mapping **mapping, void **data,
+              size_t *len);
+
+/* Like mcomp_map, but read-only. Any store to the memory raises SIGSEGV. */
+int mcomp_map_read_only(const mcomp *cluster, const char *place, mcomp_mapping **mapping,
+                        const void **data, size_t *len);
+
+/* Like mcomp_map, but places the first page at `start`, which must be a multiple of 4096. Programs
+ * that choose the same `start` can store raw pointers in the shared memory. Fails if any of the
+ * pages is already in use. The addresses around 0x600000000000 are usually free. */
+int mcomp_map_at(const mcomp *cluster, const char *place, void *start, mcomp_mapping **mapping,
+                 void **data, size_t *len);
+
+/* Maps the parent's memory again in a forked child, at the same address. Until then, any access in
+ * the child raises SIGSEGV. No other thread is allowed to use `mapping` during this call. In a
+ * process that already has the memory, this does nothing. */
 int mcomp_renew_after_fork(mcomp_mapping *mapping);
-/* Fetches `len` bytes from `offset` on in large runs. That saves round trips before loads in another order. */
+
+/* Fetches the `len` bytes starting at `offset` in the mapping, in large sequential transfers. This
+ * saves round trips if you are about to access them in a random order. */
 int mcomp_prefetch(const mcomp_mapping *mapping, size_t offset, size_t len);
-/* Keeps the pages of these bytes with this process, so that read(2), O_DIRECT and io_uring can use them. Others that need
- * them wait meanwhile. A pin lasts 1.5 s, or two fifths of `mapping.lease` if that is less. The mapping must be writable. */
+
+/* Keeps the pages of the `len` bytes starting at `offset` in this process, so that read(2),
+ * O_DIRECT and io_uring can use them as a buffer. Anyone else who needs the pages waits in the
+ * meantime. The mapping must be writable.
+ *
+ * A pin expires after 1.5 s, or after two fifths of `mapping.lease` (see mcomp.cfg) if that is
+ * shorter. */
 int mcomp_pin(const mcomp_mapping *mapping, size_t offset, size_t len, mcomp_pinned **pinned);
-/* Ends and frees the pin. Fails with the kind "map" if it had ended before: repeat the input or output then. */
+
+/* Releases the pin and frees `pinned`, even if the call fails. If the pin had already expired, this
+ * fails with the error kind "map", and you must repeat the IO that used the pages. */
 int mcomp_unpin(mcomp_pinned *pinned);
-/* Waits until the servers have all earlier stores, also through an outage. */
+
+/* Waits until this thread's earlier stores to the mapping have reached the servers. If a server is
+ * down, this keeps waiting for it. */
 int mcomp_sync(const mcomp_mapping *mapping);
-/* Ends the mapping, which may be NULL. Waits until the servers have its stores, for at most four fifths of `mapping.lease`
- * without progress. The pager keeps them after that. exit(3) does the same for all mappings. */
+
+/* Unmaps the memory and frees `mapping`. NULL is allowed.
+ *
+ * This waits until the stores have reached the servers, but gives up after four fifths of
+ * `mapping.lease` (see mcomp.cfg) without progress. The remaining stores then stay with the `mcomp
+ * pager` process that caches them on this machine. exit(3) does the same for all mappings. */
 void mcomp_unmap(mcomp_mapping *mapping);
 
 #ifdef __cplusplus

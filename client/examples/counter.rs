@@ -1,11 +1,10 @@
-//! Counts its own runs in shared memory. The guide shows this program.
+//! Counts in shared memory how often it has been run. This is the program from the guide.
 //!
-//! Run it where a cluster runs: start `mcomp up` in the top folder of the repository, and in a
-//! second terminal
+//! To run it, start `mcomp up` in the root of the repository, and then in a second terminal:
 //!
 //!     cargo run -p mcomp-client --example counter
 //!
-//! Every process that runs it, on any machine, gets another number.
+//! Each run gets a different number, no matter which machine it is on.
 
 use mcomp_client::Cluster;
 use mcomp_config::{Config, Search};

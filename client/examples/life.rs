@@ -1,17 +1,17 @@
-//! Conway's Game of Life on one grid in shared memory, computed by several processes.
+//! Conway's Game of Life, computed by several processes on one grid in shared memory.
 //!
-//! Run it where a cluster runs: start `mcomp up` in the top folder of the repository, and in a
-//! second terminal
+//! To run it, start `mcomp up` in the root of the repository, and then in a second terminal:
 //!
 //!     for part in 0 1 2; do cargo run -p mcomp-client --example life -- $part 3 100 & done; wait
 //!
-//! That is three processes, each with a third of the rows, until step 100. They read ./mcomp.cfg,
-//! or the file that $MCOMP_CONFIG names. A later run with a larger number continues.
+//! This starts three processes, which each compute a third of the rows up to step 100. They read
+//! ./mcomp.cfg, or the file named by $MCOMP_CONFIG. Run them again with a higher step to continue.
 //!
-//! Any snapshot is a checkpoint, without a line of code for it. There are two copies of the grid: a
-//! step reads one and writes the other. Each process stores the number of complete steps before it
-//! overwrites the older copy. A snapshot holds the memory of one instant, so the copy that this
-//! number names is always complete. After `mcomp restore`, the same command continues from there.
+//! Every snapshot of the cluster is a valid checkpoint, although the program has no checkpointing
+//! code. The grid is double-buffered: each step reads one copy and writes the other. A process
+//! records the number of completed steps before it overwrites the older copy. Since a snapshot
+//! captures the memory at a single instant, the copy for the recorded step is always complete.
+//! After `mcomp restore`, the same command continues from that step.
 
 use std::error::Error;
 use std::time::Duration;
@@ -20,12 +20,12 @@ use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{Cluster, Session};
 use mcomp_config::{Config, Search};
 
-/// Cells in a row, and rows. The grid has no edges: the last column is beside the first one.
+/// The width and height of the grid, in cells. The grid wraps around at its edges.
 const SIZE: u64 = 64;
-/// The first block holds the number of complete steps. The two copies of the grid follow, one byte
-/// a cell.
+/// The offset of the two copies of the grid, with one byte per cell. The block before them holds
+/// the number of completed steps.
 const GRID: u64 = 4096;
-/// Five living cells that keep changing for a thousand steps.
+/// The initial pattern: five live cells that keep evolving for a thousand steps.
 const START: [(u64, u64); 5] = [(33, 32), (34, 32), (32, 33), (33, 33), (33, 34)];
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -41,7 +41,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         create_grid(&session)?;
     }
     all_are_here()?;
-    // The addresses of a handle begin at 0. Its calls fail if the grid is freed.
+    // The handle's addresses are offsets into the allocation. Its calls fail if the grid is freed.
     let memory = session.cluster().open("life")?;
     let copy = |step: u64| GRID + step % 2 * SIZE * SIZE;
     let rows = SIZE * part / parts..SIZE * (part + 1) / parts;
@@ -97,9 +97,9 @@ fn complete_steps(memory: &Cluster) -> Result<u64, mcomp_client::Error> {
     Ok(u64::from_le_bytes(steps))
 }
 
-/// The cell at `x`, `y` after one step: 1 if it lives.
+/// Returns the state of the cell at (`x`, `y`) after one step: 1 if it is alive, otherwise 0.
 fn next(cells: &[u8], (x, y): (u64, u64)) -> u8 {
-    // One less than SIZE is the neighbour before.
+    // The offsets -1, 0 and 1, modulo SIZE.
     const NEAR: [u64; 3] = [SIZE - 1, 0, 1];
     let cell = |dx: u64, dy: u64| cells[((y + dy) % SIZE * SIZE + (x + dx) % SIZE) as usize];
     let living: u8 = NEAR

@@ -1,12 +1,12 @@
-//! Multiplies two matrices with several processes, which may run on different machines. All map the
-//! same memory.
+//! Multiplies two matrices with several processes, which all map the same memory and can run on
+//! different machines.
 //!
-//! Run it where a cluster runs: start `mcomp up` in the top folder of the repository, and in a
-//! second terminal
+//! To run it, start `mcomp up` in the root of the repository, and then in a second terminal:
 //!
 //!     for worker in 0 1 2; do cargo run -p mcomp-client --example matrix -- $worker 3 & done; wait
 //!
-//! Worker 0 prints the sum of the product. `mcomp free matrices` frees the memory.
+//! Worker 0 prints the sum of the product's elements. Free the memory afterwards with `mcomp free
+//! matrices`.
 
 use std::error::Error;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use mcomp_client::{Cluster, Status};
 use mcomp_config::{Config, Search};
 
 const N: usize = 192;
-/// Index of the first number of each matrix. The barrier has the first block for itself.
+/// Where each matrix starts, as an index into the `f64` values. The first 4 KiB block is reserved
+/// for the barrier.
 const A: usize = 512;
 const B: usize = A + N * N;
 const PRODUCT: usize = B + N * N;
@@ -41,7 +42,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         name,
         ..AllocationSpec::default()
     }) {
-        // Another process was faster.
+        // Another worker has already allocated the matrices.
         Err(mcomp_client::Error::Metadata {
             status: Status::Exists,
             ..
@@ -55,7 +56,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let memory = matrices.map_range(0, size)?;
     let numbers = memory.view::<f64>()?;
 
-    // Each worker has adjacent rows, so that two machines rarely store to one block.
+    // Give each worker adjacent rows, so that two machines rarely write to the same 4 KiB block.
     let rows = worker * N / workers..(worker + 1) * N / workers;
     let cells = rows.flat_map(|row| (0..N).map(move |column| (row, column)));
     for (row, column) in cells.clone() {

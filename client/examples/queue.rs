@@ -1,20 +1,19 @@
-//! A queue of jobs in shared memory. Any process of the cluster puts jobs in and takes them out.
+//! A job queue in shared memory. Any process in the cluster can add and remove jobs.
 //!
-//! Run it where a cluster runs: start `mcomp up` in the top folder of the repository, and in a
-//! second terminal
+//! To run it, start `mcomp up` in the root of the repository, and then in a second terminal:
 //!
 //!     cargo run -p mcomp-client --example queue -- put resize-photos send-mail
 //!     cargo run -p mcomp-client --example queue -- take
 //!
-//! It reads ./mcomp.cfg, or the file that $MCOMP_CONFIG names.
+//! It reads ./mcomp.cfg, or the file named by $MCOMP_CONFIG.
 //!
-//! - The queue is an allocation with a name, so that no process has to know its address. The
-//!   addresses of its handle begin at 0.
-//! - A job is written with a signal: the count of jobs grows only when the job is complete. `take`
-//!   sleeps until the count includes the next job.
-//! - One lock lets one process at a time put, and another one lets one take.
-//! - Every request carries the fencing token of its lock. A process that was paused and lost the
-//!   lock meanwhile gets an error, and changes nothing.
+//! The queue is a ring buffer in a named allocation, so no process needs to know its address. A
+//! producer uses `write_and_signal`, which increments the job count only after the job has been
+//! written completely. A consumer sleeps until the count includes the next job.
+//!
+//! One lock serializes the producers, and another the consumers. Every request carries its lock's
+//! fencing token, so a process that loses the lock while it is paused gets an error instead of
+//! corrupting the queue.
 
 use std::error::Error;
 use std::time::Duration;
@@ -23,14 +22,15 @@ use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{Cluster, Session, Signal, Status};
 use mcomp_config::{Config, Search};
 
-/// The first block holds two counters: jobs taken and jobs put. A ring of slots follows.
+/// The first 4 KiB block holds two counters, for the jobs taken and the jobs put. The ring of slots
+/// follows.
 const TAKEN: u64 = 0;
 const PUT: u64 = 8;
 const RING: u64 = 4096;
 const SLOTS: u64 = 1024;
-/// A slot holds the length of a job in one byte, and the job.
+/// A slot holds the job's length in one byte, followed by the job itself.
 const SLOT_LEN: u64 = 256;
-/// Time for which a process waits for a job, or for a free slot.
+/// How long a process waits for a job, or for a free slot.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -41,7 +41,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let verb = verb.ok_or("usage: queue put JOB..., or queue take")?;
     let config = Config::load(&Search::of_process(None))?;
     let session = Cluster::connect(&config)?.session()?;
-    // The lock ends with this variable, or with the process.
+    // The lock is released when this variable is dropped, or after the process dies.
     let lock = session.lock(&format!("jobs/{verb}"), Duration::from_secs(60))?;
     let queue = open_queue(&session)?.fenced(lock.fence());
     if verb == "put" {
@@ -54,7 +54,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Finds the queue, or makes an empty one: allocated memory is zero.
+/// Opens the queue, creating it if necessary. New memory is zeroed, which is an empty queue.
 fn open_queue(session: &Session) -> Result<Cluster, mcomp_client::Error> {
     let size = RING + SLOTS * SLOT_LEN;
     let name = Some("jobs".to_owned());
@@ -78,7 +78,7 @@ fn put(queue: &Cluster, job: &str) -> Result<(), Box<dyn Error>> {
     queue
         .wait_at_least(TAKEN, (number + 1).saturating_sub(SLOTS), TIMEOUT)?
         .ok_or("the queue is full")?;
-    // A process that dies before the signal leaves the queue as it was.
+    // If we die before the counter is incremented, consumers never see the partial job.
     queue.write_and_signal(
         slot(number),
         &[&[len], job.as_bytes()].concat(),
@@ -97,7 +97,7 @@ fn take(queue: &Cluster) -> Result<String, Box<dyn Error>> {
         .ok_or("the queue is empty")?;
     let slot = queue.read_vec(slot(number), SLOT_LEN)?;
     let job = String::from_utf8(slot[1..][..usize::from(slot[0])].to_vec())?;
-    // The addition wakes a process that waits for a free slot.
+    // Incrementing the counter also wakes a producer that is waiting for a free slot.
     queue.fetch_add(TAKEN, 1)?;
     Ok(job)
 }

@@ -1,13 +1,12 @@
-//! Finds prime numbers with several processes, which may run on different machines. All map the
-//! same memory.
+//! Runs the sieve of Eratosthenes with several processes, which all map the same memory and can run
+//! on different machines.
 //!
-//! Run it where a cluster runs: start `mcomp up` in the top folder of the repository, and in a
-//! second terminal
+//! To run it, start `mcomp up` in the root of the repository, and then in a second terminal:
 //!
 //!     for worker in 1 2 3; do cargo run -p mcomp-client --example sieve & done; wait
 //!
-//! The last process to finish prints how many prime numbers there are below a million: 78498.
-//! `mcomp free primes` frees the memory.
+//! The last process to finish prints the number of primes below one million, 78498. Free the memory
+//! afterwards with `mcomp free primes`.
 
 use std::error::Error;
 use std::sync::atomic::Ordering::SeqCst;
@@ -17,8 +16,8 @@ use mcomp_client::{Cluster, Status};
 use mcomp_config::{Config, Search};
 
 const NUMBERS: usize = 1_000_000;
-/// The first block holds two counters. One byte for each number follows, which is 1 if the number
-/// has a divisor.
+/// The offset of the sieve, which has one byte per number: 1 if the number is composite. The block
+/// before it holds two counters.
 const FLAGS: usize = 4096;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -30,7 +29,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         ..AllocationSpec::default()
     };
     match session.allocate(spec) {
-        // Another process was faster.
+        // Another process has already allocated the sieve.
         Err(mcomp_client::Error::Metadata {
             status: Status::Exists,
             ..
@@ -44,7 +43,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let bytes = memory.view::<u8>()?;
     running.fetch_add(1, SeqCst);
     loop {
-        // Each number is taken by one process.
+        // The shared counter hands each number to exactly one process.
         let number = 2 + next.fetch_add(1, SeqCst) as usize;
         if number * number >= NUMBERS {
             break;

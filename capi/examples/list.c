@@ -44,13 +44,15 @@ int main(int argc, char **argv) {
 
     for (int i = 1; i < argc; i++) {
         size_t index = atomic_fetch_add(&list->used, 1);
-        if (sizeof *list + (index + 1) * sizeof(struct node) > len) fail(MCOMP_FULL, "the list is full");
+        if (sizeof *list + (index + 1) * sizeof(struct node) > len)
+            fail(MCOMP_FULL, "the list is full");
         struct node *node = &list->nodes[index];
         snprintf(node->word, sizeof node->word, "%s", argv[i]);
         node->next = list->first;
         while (!atomic_compare_exchange_weak(&list->first, &node->next, node)) {}
     }
-    for (struct node *node = list->first; node; node = node->next) printf("%s%c", node->word, node->next ? ' ' : '\n');
+    for (struct node *node = list->first; node; node = node->next)
+        printf("%s%c", node->word, node->next ? ' ' : '\n');
 
     mcomp_unmap(mapping);
     mcomp_close(cluster);

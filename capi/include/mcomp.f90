@@ -39,7 +39,8 @@ module mcomp
             type(*), intent(in) :: values(*)
             integer(c_size_t), value :: bytes
         end function
-        integer(c_int) function mcomp_write_signal(handle, addr, values, bytes, counters, counter) bind(c)
+        integer(c_int) function mcomp_write_signal(handle, addr, values, bytes, counters, counter) &
+                bind(c)
             import
             type(c_ptr), value :: handle, counters
             integer(c_int64_t), value :: addr, counter
@@ -111,7 +112,8 @@ module mcomp
             integer(c_int64_t), intent(in) :: lengths(*)
             type(c_ptr), intent(out) :: handle
         end function
-        integer(c_int) function c_create_array_on(cluster, name, dtype, order, ndim, lengths, servers, count, handle) &
+        integer(c_int) function c_create_array_on(cluster, name, dtype, order, ndim, lengths, &
+                servers, count, handle) &
                 bind(c, name="mcomp_create_array_on")
             import
             type(c_ptr), value :: cluster
@@ -132,7 +134,8 @@ module mcomp
             integer(c_int64_t), intent(out) :: lengths(*)
             type(c_ptr), intent(out) :: handle
         end function
-        integer(c_int) function c_map(handle, place, mapping, memory, bytes) bind(c, name="mcomp_map")
+        integer(c_int) function c_map(handle, place, mapping, memory, bytes) &
+                bind(c, name="mcomp_map")
             import
             type(c_ptr), value :: handle, place
             type(c_ptr), intent(out) :: mapping, memory
@@ -188,7 +191,8 @@ contains
     ! With `servers`, the array is placed on those servers, as with mcomp_create_array_on. Only
     ! arrays in order "C" can be split over several servers. To split along the last Fortran index,
     ! pass order "C" and reverse `lengths`.
-    integer(c_int) function mcomp_create_array(cluster, name, dtype, lengths, handle, order, servers) result(code)
+    integer(c_int) function mcomp_create_array(cluster, name, dtype, lengths, handle, order, &
+            servers) result(code)
         type(c_ptr), intent(in) :: cluster
         character(*), intent(in) :: name, dtype
         integer(c_int64_t), intent(in) :: lengths(:)
@@ -198,22 +202,25 @@ contains
         integer(c_size_t) :: ndim
         ndim = size(lengths)
         if (present(servers)) then
-            code = c_create_array_on(cluster, text(name), text(dtype), order_or_f(order), ndim, lengths, &
-                servers, size(servers, kind=c_size_t), handle)
+            code = c_create_array_on(cluster, text(name), text(dtype), order_or_f(order), ndim, &
+                lengths, servers, size(servers, kind=c_size_t), handle)
         else
-            code = c_create_array(cluster, text(name), text(dtype), order_or_f(order), ndim, lengths, handle)
+            code = c_create_array(cluster, text(name), text(dtype), order_or_f(order), ndim, &
+                lengths, handle)
         end if
     end function
 
     ! Opens a handle for an existing array, and stores its dimensions in `lengths`. Fails unless the
     ! array has this dtype and order, and exactly size(lengths) dimensions.
-    integer(c_int) function mcomp_open_array(cluster, name, dtype, lengths, handle, order) result(code)
+    integer(c_int) function mcomp_open_array(cluster, name, dtype, lengths, handle, order) &
+            result(code)
         type(c_ptr), intent(in) :: cluster
         character(*), intent(in) :: name, dtype
         integer(c_int64_t), intent(out) :: lengths(:)
         type(c_ptr), intent(out) :: handle
         character, intent(in), optional :: order
-        code = c_open_array(cluster, text(name), text(dtype), order_or_f(order), size(lengths, kind=c_size_t), lengths, handle)
+        code = c_open_array(cluster, text(name), text(dtype), order_or_f(order), &
+            size(lengths, kind=c_size_t), lengths, handle)
     end function
 
     ! Maps a handle's whole allocation. Use c_f_pointer to turn `memory` into a Fortran array, which

@@ -1,4 +1,5 @@
-/* Results and failures of the functions of mcomp.h. The argument is the process id of the only server, which this kills. */
+/* Results and failures of the functions of mcomp.h. The argument is the process id of the only
+ * server, which this kills. */
 #include <assert.h>
 #include <mcomp.h>
 #include <pthread.h>
@@ -12,11 +13,13 @@ static mcomp *cluster;
 static uint64_t addr;
 static char large[64 << 10];
 
-#define FAILS(call, code, kind) assert((call) == (code) && !strcmp(mcomp_error_kind(), kind) && *mcomp_error())
+#define FAILS(call, code, kind) \
+    assert((call) == (code) && !strcmp(mcomp_error_kind(), kind) && *mcomp_error())
 
 static void *add(void *unused) {
     assert(!*mcomp_error());
-    for (int i = 0; i < ADDS; i++) assert(!mcomp_fetch_add(cluster, addr, 1, NULL) && !mcomp_notify(cluster, addr));
+    for (int i = 0; i < ADDS; i++)
+        assert(!mcomp_fetch_add(cluster, addr, 1, NULL) && !mcomp_notify(cluster, addr));
     return unused;
 }
 
@@ -55,7 +58,8 @@ static void threads_share_the_handle(void) {
     for (int i = 0; i < THREADS; i++) assert(!pthread_create(&threads[i], NULL, add, NULL));
     while (value < THREADS * ADDS) assert(!mcomp_wait(cluster, addr, value, MCOMP_FOREVER, &value));
     for (int i = 0; i < THREADS; i++) assert(!pthread_join(threads[i], NULL));
-    assert(!mcomp_compare_exchange(cluster, addr, THREADS * ADDS, 7, &value) && value == THREADS * ADDS);
+    assert(!mcomp_compare_exchange(cluster, addr, THREADS * ADDS, 7, &value) &&
+           value == THREADS * ADDS);
     assert(!mcomp_read(cluster, addr, &value, 8) && value == 7);
 }
 
@@ -66,8 +70,10 @@ static void a_handle_stays_in_its_allocation(void) {
     size_t len;
     FAILS(mcomp_open(cluster, "pair", &new), MCOMP_NO, "not_found");
     assert(!new && mcomp_size(NULL) == 0 && mcomp_size(cluster) == 1 << 20);
-    assert(!mcomp_alloc(cluster, "pair", 16, &at) && !mcomp_open(cluster, "pair", &old) && mcomp_size(old) == 16);
-    assert(!mcomp_fetch_add(old, 8, 5, NULL) && !mcomp_read(cluster, at + 8, &value, 8) && value == 5);
+    assert(!mcomp_alloc(cluster, "pair", 16, &at) && !mcomp_open(cluster, "pair", &old) &&
+           mcomp_size(old) == 16);
+    assert(!mcomp_fetch_add(old, 8, 5, NULL) && !mcomp_read(cluster, at + 8, &value, 8) &&
+           value == 5);
     assert(!mcomp_wait(old, 8, 0, 0, &value) && value == 5 && !mcomp_notify(old, 8));
     assert(!mcomp_map(old, NULL, &mapping, (void **)&words, &len) && len == 16 && words[1] == 5);
     mcomp_unmap(mapping);
@@ -75,7 +81,8 @@ static void a_handle_stays_in_its_allocation(void) {
     FAILS(mcomp_free(cluster, NULL), MCOMP_USAGE, "usage");
     FAILS(mcomp_map(cluster, NULL, &mapping, NULL, NULL), MCOMP_USAGE, "usage");
 
-    assert(!mcomp_free(old, NULL) && !mcomp_alloc(old, "pair", 16, NULL) && !mcomp_open(old, "pair", &new));
+    assert(!mcomp_free(old, NULL) && !mcomp_alloc(old, "pair", 16, NULL) &&
+           !mcomp_open(old, "pair", &new));
     assert(!mcomp_fill(new, 0, 16, 1));
     FAILS(mcomp_read(old, 0, &value, 8), MCOMP_NO, "not_found");
     assert(value == 0);
@@ -109,13 +116,17 @@ static void every_operand_counts(void) {
     mcomp *sums;
     const uint64_t offsets[] = {8, 0, 8}, odd[] = {0, 4};
     double found[2], values[] = {0.5, -2, 0.25};
-    assert(!mcomp_alloc(cluster, "sums", sizeof found, NULL) && !mcomp_open(cluster, "sums", &sums));
+    assert(!mcomp_alloc(cluster, "sums", sizeof found, NULL) &&
+           !mcomp_open(cluster, "sums", &sums));
     assert(!mcomp_accumulate(sums, MCOMP_ADD, MCOMP_FLOAT64, offsets, 3, 8, values));
     assert(!mcomp_accumulate(sums, MCOMP_MAX, MCOMP_FLOAT64, offsets, 2, 8, (double[]){0, -1}));
-    FAILS(mcomp_accumulate(sums, MCOMP_ADD, MCOMP_FLOAT64, odd, 2, 8, values), MCOMP_USAGE, "unaligned");
-    FAILS(mcomp_accumulate(sums, MCOMP_ADD, MCOMP_FLOAT64, offsets, 2, 4, values), MCOMP_USAGE, "usage");
+    FAILS(mcomp_accumulate(sums, MCOMP_ADD, MCOMP_FLOAT64, odd, 2, 8, values), MCOMP_USAGE,
+          "unaligned");
+    FAILS(mcomp_accumulate(sums, MCOMP_ADD, MCOMP_FLOAT64, offsets, 2, 4, values), MCOMP_USAGE,
+          "usage");
     FAILS(mcomp_accumulate(sums, 0, MCOMP_FLOAT64, offsets, 3, 8, values), MCOMP_USAGE, "usage");
-    FAILS(mcomp_accumulate(sums, MCOMP_MIN, 256 + MCOMP_INT8, offsets, 3, 8, values), MCOMP_USAGE, "usage");
+    FAILS(mcomp_accumulate(sums, MCOMP_MIN, 256 + MCOMP_INT8, offsets, 3, 8, values), MCOMP_USAGE,
+          "usage");
     assert(!mcomp_read(sums, 0, found, sizeof found) && found[0] == -1 && found[1] == 0.75);
     mcomp_close(sums);
 }

@@ -1,4 +1,5 @@
-/* Stores to the allocation "word", prints a line, and returns from main at the end of its input. The mapping stays. */
+/* Stores to the allocation "word", prints a line, and returns from main at the end of its input.
+ * The mapping stays. */
 #include <assert.h>
 #include <mcomp.h>
 #include <stdio.h>

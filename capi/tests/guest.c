@@ -1,4 +1,5 @@
-/* The library leaves signals and descriptors to the program. The argument is the process id of the only server. */
+/* The library leaves signals and descriptors to the program. The argument is the process id of the
+ * only server. */
 #define _GNU_SOURCE
 #include <assert.h>
 #include <errno.h>
@@ -18,17 +19,20 @@ static mcomp *cluster, *words;
 static mcomp_mapping *mapping;
 static atomic_int ticks;
 
-/* Gives the numbers of all descriptors to sockets of the program. Unlike files, they would accept requests. */
+/* Gives the numbers of all descriptors to sockets of the program. Unlike files, they would accept
+ * requests. */
 static void open_own_sockets(void) {
     int pair[2];
     closefrom(3);
-    for (int i = 0; i < FILES; i += 2) assert(!socketpair(AF_UNIX, SOCK_STREAM, 0, pair) && pair[0] == 3 + i);
+    for (int i = 0; i < FILES; i += 2)
+        assert(!socketpair(AF_UNIX, SOCK_STREAM, 0, pair) && pair[0] == 3 + i);
 }
 
 /* Each socket is open, was not shut down, and has received nothing. */
 static void check_own_sockets(void) {
     char byte;
-    for (int i = 0; i < FILES; i++) assert(recv(3 + i, &byte, 1, MSG_DONTWAIT) < 0 && errno == EAGAIN);
+    for (int i = 0; i < FILES; i++)
+        assert(recv(3 + i, &byte, 1, MSG_DONTWAIT) < 0 && errno == EAGAIN);
 }
 
 /* Uses a connection for memory, the local segment, and a connection for the metadata. */
@@ -106,7 +110,8 @@ static void a_wait_ends_under_the_signals_of_a_timer(pid_t server) {
     struct sigaction action = {.sa_handler = tick};
     struct itimerval often = {{0, 5000}, {0, 5000}}, never = {0};
     int code;
-    assert(!kill(server, SIGSTOP) && !sigaction(SIGALRM, &action, NULL) && !setitimer(ITIMER_REAL, &often, NULL));
+    assert(!kill(server, SIGSTOP) && !sigaction(SIGALRM, &action, NULL) &&
+           !setitimer(ITIMER_REAL, &often, NULL));
     do code = mcomp_fetch_add(words, 8, 1, NULL);
     while (code == MCOMP_OK);
     assert(!setitimer(ITIMER_REAL, &never, NULL) && !kill(server, SIGCONT));

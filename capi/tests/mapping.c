@@ -1,4 +1,5 @@
-/* Read-only mappings, prefetch, pins, and mapped buffers. The argument is a command that makes a snapshot. */
+/* Read-only mappings, prefetch, pins, and mapped buffers. The argument is a command that makes a
+ * snapshot. */
 #define _GNU_SOURCE
 #include <assert.h>
 #include <fcntl.h>
@@ -25,19 +26,23 @@ static void a_reader_changes_nothing(void) {
     mcomp_pinned *pinned;
     const void *data;
     int status;
-    assert(!mcomp_fill(first, 0, SIZE, 1) && !mcomp_map_read_only(first, NULL, &mapping, &data, NULL));
+    assert(!mcomp_fill(first, 0, SIZE, 1) &&
+           !mcomp_map_read_only(first, NULL, &mapping, &data, NULL));
     assert(!mcomp_write(second, 0, data, SIZE) && has_only(second, 1));
     assert(mcomp_read(second, 0, (void *)data, SIZE) == MCOMP_USAGE);
     assert(mcomp_pin(mapping, 0, SIZE, &pinned) && !pinned);
-    assert(!mcomp_prefetch(mapping, 1, SIZE - 1) && mcomp_prefetch(mapping, 1, SIZE) && mcomp_prefetch(mapping, 1, SIZE_MAX));
+    assert(!mcomp_prefetch(mapping, 1, SIZE - 1) && mcomp_prefetch(mapping, 1, SIZE) &&
+           mcomp_prefetch(mapping, 1, SIZE_MAX));
     mcomp_unmap(mapping);
     if (!fork()) {
-        assert(!mcomp_map_read_only(cluster, "first", &mapping, &data, NULL) && *(const char *)data == 1);
+        assert(!mcomp_map_read_only(cluster, "first", &mapping, &data, NULL) &&
+               *(const char *)data == 1);
         assert(!prctl(PR_SET_DUMPABLE, 0));
         *(volatile char *)data = 2;
         _exit(0);
     }
-    assert(wait(&status) > 0 && WIFSIGNALED(status) && WTERMSIG(status) == SIGSEGV && has_only(first, 1));
+    assert(wait(&status) > 0 && WIFSIGNALED(status) && WTERMSIG(status) == SIGSEGV &&
+           has_only(first, 1));
 }
 
 static void calls_take_mapped_buffers_after_a_snapshot(const char *snapshot) {
@@ -45,8 +50,10 @@ static void calls_take_mapped_buffers_after_a_snapshot(const char *snapshot) {
     void *data;
     assert(!mcomp_map(first, NULL, &mapping, &data, NULL));
     for (char byte = 3; byte < 5; byte++) {
-        assert(!mcomp_fill(second, 0, SIZE, byte) && !mcomp_read(second, 0, data, SIZE) && !system(snapshot));
-        assert(!mcomp_fill(second, 0, SIZE, 0) && !mcomp_write(second, 0, data, SIZE) && has_only(second, byte));
+        assert(!mcomp_fill(second, 0, SIZE, byte) && !mcomp_read(second, 0, data, SIZE) &&
+               !system(snapshot));
+        assert(!mcomp_fill(second, 0, SIZE, 0) && !mcomp_write(second, 0, data, SIZE) &&
+               has_only(second, byte));
     }
     mcomp_unmap(mapping);
 }
@@ -57,7 +64,8 @@ static void the_kernel_fills_pinned_pages(const char *program) {
     char *data, expected[PAGE];
     ssize_t count;
     int plain = open(program, O_RDONLY), direct = open(program, O_RDONLY | O_DIRECT);
-    assert(read(plain, expected, PAGE) == PAGE && !mcomp_map(first, NULL, &mapping, (void **)&data, NULL));
+    assert(read(plain, expected, PAGE) == PAGE &&
+           !mcomp_map(first, NULL, &mapping, (void **)&data, NULL));
     /* Some file systems have no direct input. */
     int files[] = {plain, direct < 0 ? plain : direct};
     for (size_t i = 0; i < 2; i++) {
@@ -65,7 +73,8 @@ static void the_kernel_fills_pinned_pages(const char *program) {
             assert(!mcomp_pin(mapping, i * PAGE, PAGE, &pinned));
             count = pread(files[i], data + i * PAGE, PAGE, 0);
         } while (mcomp_unpin(pinned));
-        assert(count == PAGE && !mcomp_read(first, i * PAGE, found, PAGE) && !memcmp(found, expected, PAGE));
+        assert(count == PAGE && !mcomp_read(first, i * PAGE, found, PAGE) &&
+               !memcmp(found, expected, PAGE));
     }
     assert(mcomp_pin(mapping, SIZE, 1, &pinned) && !mcomp_pin(mapping, 0, 1, &pinned));
     mcomp_unmap(mapping);
@@ -89,7 +98,8 @@ static void a_chosen_address_outlasts_a_fork(void) {
         assert(wait(&status) > 0 && status == 0 && *start == byte);
         mcomp_unmap(mapping);
     }
-    assert(mcomp_map_at(first, NULL, start + 1, &other, NULL, NULL) && strstr(mcomp_error(), "multiple of 4096"));
+    assert(mcomp_map_at(first, NULL, start + 1, &other, NULL, NULL) &&
+           strstr(mcomp_error(), "multiple of 4096"));
     assert(mcomp_map_at(first, NULL, NULL, &other, NULL, NULL) == MCOMP_USAGE);
 }
 

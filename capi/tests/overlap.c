@@ -1,4 +1,5 @@
-/* Reads into a mapping and writes from it have the result of memmove. The cluster has two servers of 8 MiB. */
+/* Reads into a mapping and writes from it have the result of memmove. The cluster has two servers
+ * of 8 MiB. */
 #include <assert.h>
 #include <mcomp.h>
 #include <string.h>
@@ -8,7 +9,8 @@ enum { SIZE = 9 << 20, SKIP = 100, RUN = 3 << 20 };
 static const struct {
     size_t to, from, len;
 } MOVES[] = {
-    {1, 0, 100}, {0, 1, 100}, {4099, 4000, 9000}, {4000, 4099, 9000}, {1, 0, SIZE - SKIP - 1}, {0, 70000, SIZE - SKIP - 70000},
+    {1, 0, 100}, {0, 1, 100}, {4099, 4000, 9000}, {4000, 4099, 9000}, {1, 0, SIZE - SKIP - 1},
+    {0, 70000, SIZE - SKIP - 70000},
 };
 
 static unsigned char expected[SIZE - SKIP], found[SIZE - SKIP];
@@ -20,7 +22,8 @@ int main(void) {
     uint64_t addr;
     /* Neither the allocation nor the mapping begins at address 0. */
     assert(!mcomp_connect(NULL, &cluster) && !mcomp_alloc(cluster, "first", 2 << 20, NULL));
-    assert(!mcomp_alloc(cluster, "bytes", SIZE, &addr) && addr > 0 && !mcomp_open(cluster, "bytes", &bytes));
+    assert(!mcomp_alloc(cluster, "bytes", SIZE, &addr) && addr > 0 &&
+           !mcomp_open(cluster, "bytes", &bytes));
     assert(!mcomp_map(cluster, "bytes+100", &mapping, &data, NULL));
     unsigned char *memory = data;
     for (size_t i = 0; i < sizeof expected; i++) expected[i] = i % 251;

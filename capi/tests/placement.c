@@ -1,10 +1,12 @@
-/* An allocation that is split over two of three servers is one sequence of bytes, for calls and for a mapping. */
+/* An allocation that is split over two of three servers is one sequence of bytes, for calls and for
+ * a mapping. */
 #include <mcomp.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
-#define CHECK(condition) ((condition) ? (void)0 : (fprintf(stderr, "line %d: %s\n", __LINE__, mcomp_error()), exit(1)))
+#define CHECK(condition) \
+    ((condition) ? (void)0 : (fprintf(stderr, "line %d: %s\n", __LINE__, mcomp_error()), exit(1)))
 
 int main(void) {
     mcomp *cluster, *rows;
@@ -19,18 +21,22 @@ int main(void) {
     CHECK(mcomp_alloc_on(cluster, "rows", 512, 400, servers, 3) == MCOMP_USAGE);
     CHECK(mcomp_alloc_on(cluster, "rows", 512, 400, NULL, 2) == MCOMP_USAGE);
     CHECK(mcomp_alloc_on(cluster, "rows", 0, 400, servers, 2) == MCOMP_USAGE);
-    CHECK(mcomp_alloc_on(cluster, "rows", 2, 1 << 20, servers, 1) == MCOMP_FULL && strstr(mcomp_error(), "server 2"));
+    CHECK(mcomp_alloc_on(cluster, "rows", 2, 1 << 20, servers, 1) == MCOMP_FULL &&
+          strstr(mcomp_error(), "server 2"));
     CHECK(!mcomp_alloc_on(cluster, "rows", 513, 400, servers, 2));
     CHECK(!mcomp_find(cluster, "rows", NULL, &len) && len == 513 * 400);
     CHECK(mcomp_find(cluster, "rows", &offset, NULL) == MCOMP_USAGE);
 
     CHECK(!mcomp_open(cluster, "rows", &rows) && mcomp_shard_count(rows) == 2);
-    CHECK(!mcomp_shard(rows, 0, &server, &offset, &len) && server == 2 && offset == 0 && len == 256 * 400);
-    CHECK(!mcomp_shard(rows, 1, &server, &offset, &len) && server == 0 && offset == 256 * 400 && len == 257 * 400);
+    CHECK(!mcomp_shard(rows, 0, &server, &offset, &len) && server == 2 && offset == 0 &&
+          len == 256 * 400);
+    CHECK(!mcomp_shard(rows, 1, &server, &offset, &len) && server == 0 && offset == 256 * 400 &&
+          len == 257 * 400);
     CHECK(mcomp_shard(rows, 2, NULL, NULL, NULL) == MCOMP_USAGE);
 
     CHECK(!mcomp_write(rows, offset - 3, "border", 6));
-    CHECK(!mcomp_map(rows, NULL, &mapping, &data, NULL) && !memcmp((char *)data + offset - 3, "border", 6));
+    CHECK(!mcomp_map(rows, NULL, &mapping, &data, NULL) &&
+          !memcmp((char *)data + offset - 3, "border", 6));
     mcomp_unmap(mapping);
     CHECK(!mcomp_free(rows, NULL));
     mcomp_close(rows);

@@ -342,8 +342,8 @@ impl Cluster {
     /// that memory. To make this work, all requests go through the server, even on the same
     /// machine.
     ///
-    /// A lock's token is enforced block by block. A program that has lost the lock can still write
-    /// to a block until the next holder has accessed that block with its own token.
+    /// For a lock, the fencing takes effect block by block: a program that has lost the lock can
+    /// still write to a block until the next holder has accessed that block with its own token.
     pub fn fenced(&self, fence: Fence) -> Cluster {
         self.with_fence(Some(fence))
     }

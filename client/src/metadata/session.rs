@@ -53,9 +53,9 @@ const MAX_WAIT: Duration = Duration::from_millis(limits::MAX_WAIT_MS);
 /// locks.
 ///
 /// A background thread keeps the session alive with heartbeats. When the session is closed or
-/// expires, its locks are released. Its allocations remain, unless they are leased: they pass to
-/// the cluster if the session was closed, and become *orphans* if it expired. Dropping a session
-/// closes it, like [`Session::close`].
+/// expires, its locks are released, but its unleased allocations remain. They pass to the cluster
+/// if the session was closed, and become *orphans* if it expired. Dropping a session closes it,
+/// like [`Session::close`].
 ///
 /// If a virtual machine is cloned while it has a session, both copies lose the session at their
 /// next heartbeats.

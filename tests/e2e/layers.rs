@@ -21,7 +21,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("crates/quorum", &["mutant"]),
     ("crates/consensus", &["wire", "meta"]),
     ("crates/coherence", &["mutant", "wire"]),
-    ("crates/moves", &["mutant"]),
+    ("crates/moves", &[]),
     ("crates/process", &[]),
     ("crates/shm", &["mutant", "moves"]),
     (
@@ -196,7 +196,7 @@ const MODULES: &[(&str, &str)] = &[
         "clock voters | persist | message wal | log | node",
     ),
     ("crates/coherence", "mutant | cache home overrun"),
-    ("crates/moves", "mutant"),
+    ("crates/moves", ""),
     ("crates/mutant", ""),
     (
         "crates/process",

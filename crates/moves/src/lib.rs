@@ -28,11 +28,6 @@
 //! Leaves out the copy, sockets and time (`server/src/moves.rs`), and replicated blocks, which
 //! their target rebuilds.
 
-pub mod mutant;
-
-pub use mcomp_mutant::mutant;
-use mutant::Mutant;
-
 /// The part of a segment in a move.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Stage {
@@ -109,8 +104,7 @@ impl Gate {
     pub fn may_apply(self, log: &LogView) -> bool {
         match self.stage {
             Stage::Open => !log.is_target,
-            Stage::Closed if mutant::active() == Mutant::ClosedSourceApplies => true,
-            _ if mutant::active() == Mutant::TargetAppliesEarly && log.is_target => true,
+
             Stage::Empty => log.is_server,
             Stage::Closed | Stage::Gone | Stage::Incoming | Stage::Complete => false,
         }
@@ -129,29 +123,21 @@ impl Gate {
 
     /// The next step, or `None` until the log or the gate changes.
     pub fn next_step(self, log: &LogView) -> Option<Step> {
-        if log.index < self.attempt && mutant::active() != Mutant::AnyCancelOpens {
+        if log.index < self.attempt {
             return None;
         }
         let is_decided = log.undecided != Some(self.attempt);
         match self.stage {
-            Stage::Closed if is_decided || mutant::active() == Mutant::OpenAfterTimeout => {
+            Stage::Closed if is_decided => {
                 let has_moved = log.switched >= self.attempt;
                 Some(self.step_to(if has_moved { Stage::Gone } else { Stage::Open }))
             }
             Stage::Closed => Some(Step::ProposeCancel(self.attempt)),
             Stage::Complete if log.switched == self.attempt => Some(self.step_to(Stage::Open)),
-            Stage::Complete if !is_decided && mutant::active() == Mutant::OpenBeforeCommit => {
-                Some(self.step_to(Stage::Open))
-            }
+
             Stage::Complete if !is_decided => Some(Step::ProposeSwitch(self.attempt)),
             _ if log.is_target => log.undecided.map(Step::Receive),
-            Stage::Empty
-                if log.is_server
-                    && log.switched > 0
-                    && mutant::active() == Mutant::OpenWithoutCopy =>
-            {
-                Some(self.step_to(Stage::Open))
-            }
+
             // An operator has given this memory up.
             Stage::Open if log.is_leaving => Some(Step::Set(Gate {
                 stage: Stage::Gone,

@@ -15,7 +15,6 @@ mod users;
 
 use std::collections::{HashMap, VecDeque};
 
-use mcomp_moves::mutant::{self, Mutant};
 use mcomp_moves::{Gate, LogView, Stage, Step};
 use mcomp_test_support::scale::doublings;
 
@@ -82,38 +81,28 @@ fn violation(users: Users, bug: Bug) -> Option<Violation> {
 
 #[test]
 fn each_mutant_of_the_rules_is_detected() {
-    for (mutant, users, expected) in [
+    for (bug, users, expected) in [
+        (Bug::OpenAfterTimeout, Users::Client, Violation::TwoServers),
+        (Bug::AnyCancelOpens, Users::Client, Violation::TwoServers),
+        (Bug::OpenBeforeCommit, Users::Client, Violation::TwoServers),
         (
-            Mutant::OpenAfterTimeout,
-            Users::Client,
-            Violation::TwoServers,
-        ),
-        (Mutant::AnyCancelOpens, Users::Client, Violation::TwoServers),
-        (
-            Mutant::OpenBeforeCommit,
-            Users::Client,
-            Violation::TwoServers,
-        ),
-        (
-            Mutant::OpenWithoutCopy,
+            Bug::OpenWithoutCopy,
             Users::Allocation,
             Violation::WrongBlock,
         ),
         (
-            Mutant::TargetAppliesEarly,
+            Bug::TargetAppliesEarly,
             Users::Allocation,
             Violation::WrongBlock,
         ),
         (
-            Mutant::ClosedSourceApplies,
+            Bug::ClosedSourceApplies,
             Users::Allocation,
             Violation::WrongBlock,
         ),
     ] {
-        mutant::set(mutant);
-        assert_eq!(violation(users, Bug::None), Some(expected), "{mutant:?}");
+        assert_eq!(violation(users, bug), Some(expected), "{bug:?}");
     }
-    mutant::set(Mutant::None);
 }
 
 #[test]

@@ -9,10 +9,22 @@ pub(super) const TARGET: usize = 1;
 /// Maximum number of attempts.
 const ATTEMPTS: usize = 2;
 
-/// A wrong version of a step outside of the rules.
+/// A known bug. The first six are in the rules of [`Gate`], the others in the steps around them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Bug {
     None,
+    /// A closed source reopens without waiting for the log's decision.
+    OpenAfterTimeout,
+    /// The cancellation of an earlier attempt reopens the source.
+    AnyCancelOpens,
+    /// A target opens as soon as it would propose the switch.
+    OpenBeforeCommit,
+    /// A target opens after the switch, although it has lost its copy.
+    OpenWithoutCopy,
+    /// A target applies entries before it opens.
+    TargetAppliesEarly,
+    /// A closed source applies entries.
+    ClosedSourceApplies,
     /// The last copy begins while a request is in progress.
     NoWaitForRequests,
     /// The last copy leaves out the blocks that were copied before.
@@ -37,6 +49,36 @@ pub(super) enum Bug {
     CutSurvivesClose,
     /// Closed memory joins a cut.
     CutOfClosedMemory,
+}
+
+impl Bug {
+    /// Calls [`Gate::next_step`], falsifying its input or its result according to this bug.
+    fn next_step(self, gate: Gate, mut log: LogView) -> Option<Step> {
+        match self {
+            Bug::OpenAfterTimeout if gate.stage == Stage::Closed => log.undecided = None,
+            Bug::AnyCancelOpens => log.index = log.index.max(gate.attempt),
+            _ => {}
+        }
+        let open = Step::Set(Gate {
+            stage: Stage::Open,
+            ..gate
+        });
+        let has_lost_copy = gate.stage == Stage::Empty && log.is_server && log.switched > 0;
+        match gate.next_step(&log) {
+            Some(Step::ProposeSwitch(_)) if self == Bug::OpenBeforeCommit => Some(open),
+            None if self == Bug::OpenWithoutCopy && has_lost_copy => Some(open),
+            step => step,
+        }
+    }
+
+    /// Calls [`Gate::may_apply`], falsifying its result according to this bug.
+    pub(super) fn may_apply(self, gate: Gate, log: &LogView) -> bool {
+        match self {
+            Bug::TargetAppliesEarly if log.is_target && gate.stage != Stage::Open => true,
+            Bug::ClosedSourceApplies if gate.stage == Stage::Closed => true,
+            _ => gate.may_apply(log),
+        }
+    }
 }
 
 /// A broken promise.
@@ -280,8 +322,8 @@ impl Model {
             next: Vec::new(),
         };
         self.add_log(state, &mut steps);
-        add_process(SOURCE, state, &mut steps);
-        add_process(TARGET, state, &mut steps);
+        add_process(self.bug, SOURCE, state, &mut steps);
+        add_process(self.bug, TARGET, state, &mut steps);
         self.add_transfer(state, &mut steps);
         self.add_faults(state, &mut steps);
         self.users.add_steps(self.bug, state, &mut steps);
@@ -378,7 +420,7 @@ impl Model {
 }
 
 /// Adds the steps that the rules demand of a process.
-fn add_process(at: usize, state: &State, steps: &mut Steps) {
+fn add_process(bug: Bug, at: usize, state: &State, steps: &mut Steps) {
     if state
         .log
         .get(usize::from(state.processes[at].applied))
@@ -388,7 +430,7 @@ fn add_process(at: usize, state: &State, steps: &mut Steps) {
             state.processes[at].applied += 1
         });
     }
-    match state.segments[at].gate.next_step(&state.view(at)) {
+    match bug.next_step(state.segments[at].gate, state.view(at)) {
         Some(Step::Set(gate)) => {
             steps.add(
                 ["set the source's gate", "set the target's gate"][at],

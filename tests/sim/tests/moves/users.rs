@@ -79,7 +79,7 @@ impl Users {
                 add_cut(bug, state, steps);
             }
             Users::Mappings => add_mappings(state, steps),
-            Users::Allocation => add_allocation(state, steps),
+            Users::Allocation => add_allocation(bug, state, steps),
         }
     }
 }
@@ -222,7 +222,7 @@ fn add_mappings(state: &State, steps: &mut Steps) {
     }
 }
 
-fn add_allocation(state: &State, steps: &mut Steps) {
+fn add_allocation(bug: Bug, state: &State, steps: &mut Steps) {
     let Some(index) = state.index_of(Entry::Allocate) else {
         return steps.add("allocate", |state| state.append(Entry::Allocate));
     };
@@ -230,7 +230,7 @@ fn add_allocation(state: &State, steps: &mut Steps) {
         let segment = state.segments[at];
         if state.processes[at].applied >= index
             && !segment.has_zeroed
-            && segment.gate.may_apply(&state.view(at))
+            && bug.may_apply(segment.gate, &state.view(at))
         {
             steps.add("zero", |state| {
                 write(at, 0, state);

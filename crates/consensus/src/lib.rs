@@ -59,6 +59,8 @@ mod voters;
 pub mod wal;
 
 pub use message::{DecodeError, LogState, PeerMessage, PeerState};
-pub use node::{CommittedBatch, Compaction, Links, Node, NodeConfig, Random, Ready, TICK_MS};
+pub use node::{
+    CommittedBatch, Compaction, Links, Node, NodeConfig, Random, Ready, RecoverError, TICK_MS,
+};
 pub use persist::{Disk, HardState, LogEntry, PersistBatch, RaftSnapshot, Recovered};
 pub use voters::{RaftPeer, VoterChange, VoterRole, Voters};

@@ -49,13 +49,10 @@ impl RaftLog {
         };
         // Entries in the snapshot may still be on disk. They are kept there for servers that are
         // slightly behind.
-        let covered: Vec<_> = entries.into_iter().map(into_entry).collect();
-        log.append(
-            covered
-                .into_iter()
-                .filter(|entry| entry.index > at_snapshot.0)
-                .collect(),
-        );
+        let after_snapshot = entries
+            .into_iter()
+            .filter(|entry| entry.index > at_snapshot.0);
+        log.append(after_snapshot.map(into_entry).collect());
         log
     }
 
@@ -181,18 +178,17 @@ impl Storage for RaftLog {
         );
         let max_bytes = max_bytes.into().unwrap_or(u64::MAX);
         let at = (low - self.compacted.0 - 1) as usize;
+        let mut entries = Vec::new();
         let mut bytes = 0;
-        let wanted = self
-            .entries
-            .iter()
-            .skip(at)
-            .take((high - low) as usize)
-            .enumerate();
-        let fits = wanted.take_while(|(at, entry)| {
+        for entry in self.entries.iter().skip(at).take((high - low) as usize) {
             bytes += entry.data.len() as u64;
-            *at == 0 || bytes <= max_bytes
-        });
-        Ok(fits.map(|(_, entry)| entry.clone()).collect())
+            // The engine expects at least one entry, even if that exceeds the size limit.
+            if bytes > max_bytes && !entries.is_empty() {
+                break;
+            }
+            entries.push(entry.clone());
+        }
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {

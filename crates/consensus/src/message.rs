@@ -111,10 +111,10 @@ impl PeerMessage {
     pub fn decode(bytes: &[u8], from: RaftPeer, to: u32) -> Result<PeerMessage, DecodeError> {
         let message: PeerMessage =
             control::decode(bytes).map_err(|error| DecodeError(error.to_string()))?;
-        match &message {
-            PeerMessage::Raft(raft) => raft.check(from, to).map(|()| message),
-            _ => Ok(message),
+        if let PeerMessage::Raft(raft) = &message {
+            raft.check(from, to)?;
         }
+        Ok(message)
     }
 
     /// Whether the message contains a Raft snapshot, which may be large.
@@ -213,7 +213,8 @@ impl RaftMessage {
         // A former leader forwards a ReadIndex request with the id of its original sender.
         let is_forwarded = self.kind == kind::READ_INDEX && self.from != 0;
         let is_for_us = RaftPeer::of_raft_id(self.to).is_some_and(|peer| peer.server == to);
-        if !is_for_us || !(is_forwarded || self.from == from.raft_id()) {
+        let has_valid_sender = is_forwarded || self.from == from.raft_id();
+        if !is_for_us || !has_valid_sender {
             return invalid(format!(
                 "it is from {} to {}, but came from {from:?} to server {to}",
                 self.from, self.to
@@ -229,22 +230,22 @@ impl RaftMessage {
         if KINDS.iter().all(|(kind, _)| *kind != self.kind) {
             return invalid(format!("unknown kind {}", self.kind));
         }
-        let mut in_order = self
+        let in_order = self
             .entries
             .windows(2)
-            .map(|pair| pair[0].index.checked_add(1) == Some(pair[1].index));
+            .all(|pair| pair[0].index.checked_add(1) == Some(pair[1].index));
         let starts_right = self.entries.first().is_none_or(|first| {
             matches!(self.kind, kind::READ_INDEX | kind::READ_INDEX_RESPONSE)
                 || self.index.checked_add(1) == Some(first.index)
         });
-        match starts_right && in_order.all(|in_order| in_order) {
-            true => Ok(()),
-            false => invalid(format!(
+        if !starts_right || !in_order {
+            return invalid(format!(
                 "the {} entries after {} are not consecutive",
                 self.entries.len(),
                 self.index
-            )),
+            ));
         }
+        Ok(())
     }
 
     /// Converts the message to the type of the engine.
@@ -299,9 +300,11 @@ pub(crate) fn entry_of(entry: eraftpb::Entry) -> LogEntry {
 }
 
 pub(crate) fn into_entry(entry: LogEntry) -> eraftpb::Entry {
-    let mut raft = eraftpb::Entry::default();
-    raft.index = entry.index;
-    raft.term = entry.term;
+    let mut raft = eraftpb::Entry {
+        index: entry.index,
+        term: entry.term,
+        ..eraftpb::Entry::default()
+    };
     match entry.change {
         None => raft.data = entry.data.into(),
         Some(change) => {

@@ -10,8 +10,7 @@ mod voter_changes;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use mcomp_meta::mutant::{self, Mutant};
-use mcomp_meta::{CorruptState, Entry, MAX_DISK, MetadataState, Stamp};
+use mcomp_meta::{CorruptState, Entry, MAX_DISK, MetadataState, Stamp, mutant};
 use mcomp_wire::members::{MemberState, ServerLocation};
 use mcomp_wire::meta::{Command, CommandRequest, ConsensusReport, Query, QueryResult};
 use mcomp_wire::{Space, control};
@@ -26,6 +25,7 @@ use crate::persist::{Disk, HardState, PersistBatch, RaftSnapshot, Recovered};
 use crate::voters::{RaftPeer, Voters};
 
 pub use batch::{CommittedBatch, Ready};
+pub use bootstrap::RecoverError;
 use learners::LazyLearners;
 pub use links::Links;
 use voter_changes::MemberReport;
@@ -201,9 +201,11 @@ impl Node {
                 disk.id
             )));
         }
-        let (raw, left) = match RaftLog::new(recovered) {
-            left if disk.has_left => (engine(own, RaftLog::empty(hard_state), 0)?, Some(left)),
-            log => (engine(own, log, state.index())?, None),
+        let log = RaftLog::new(recovered);
+        let (raw, left) = if disk.has_left {
+            (engine(own, RaftLog::empty(hard_state), 0)?, Some(log))
+        } else {
+            (engine(own, log, state.index())?, None)
         };
         let voters = raw.store().voters();
         let mut node = Node {
@@ -279,7 +281,10 @@ impl Node {
     pub fn leader(&self) -> Option<RaftPeer> {
         let is_recent = self.raw.raft.state == StateRole::Leader
             || self.ticks - self.leader_heard_at < QUIET_TICKS;
-        RaftPeer::of_raft_id(self.raw.raft.leader_id).filter(|_| is_recent)
+        if !is_recent {
+            return None;
+        }
+        RaftPeer::of_raft_id(self.raw.raft.leader_id)
     }
 
     /// The voters as of the last applied entry.
@@ -365,9 +370,10 @@ impl Node {
     /// deadlines.
     pub fn propose_expiry(&mut self) {
         let local_ms = self.clock.local_ms();
-        let (Some(deadline_ms), Some(now_ms)) =
-            (self.state.next_expiry_ms(), self.clock.leader_ms())
-        else {
+        let Some(deadline_ms) = self.state.next_expiry_ms() else {
+            return;
+        };
+        let Some(now_ms) = self.clock.leader_ms() else {
             return;
         };
         if deadline_ms <= now_ms {
@@ -410,9 +416,8 @@ impl Node {
     /// returned in [`CommittedBatch::readable`] when the state is recent enough. Without a leader
     /// it is dropped, and the client must repeat it.
     pub fn read(&mut self, read: u64) {
-        if mutant::active() == Mutant::StaleRead {
-            self.reads.push_back((0, read));
-        } else if self.has_log() {
+        mutant!(StaleRead, return self.reads.push_back((0, read)));
+        if self.has_log() {
             self.raw.read_index(self.read_context(read));
         }
     }
@@ -446,7 +451,10 @@ impl Node {
         let Some(now_ms) = self.clock.leader_ms() else {
             let may_wait = self.raw.raft.state == StateRole::Leader
                 && self.early_commands.len() < MAX_EARLY_COMMANDS;
-            return self.early_commands.extend(request.filter(|_| may_wait));
+            if may_wait && let Some(request) = request {
+                self.early_commands.push(request);
+            }
+            return;
         };
         let data = control::encode(&Entry {
             stamp: self.stamp(now_ms),
@@ -519,11 +527,8 @@ impl Node {
 }
 
 fn draw_disk_id(random: &mut Random) -> u64 {
-    if mutant::active() == Mutant::SameId {
-        1
-    } else {
-        1 + (random() % u128::from(MAX_DISK)) as u64
-    }
+    mutant!(SameId, return 1);
+    1 + (random() % u128::from(MAX_DISK)) as u64
 }
 
 /// The Raft engine for a server and its log.
@@ -548,27 +553,23 @@ fn engine(own: RaftPeer, log: RaftLog, applied: u64) -> Result<RawNode<RaftLog>,
 
 /// The metadata of the snapshot on disk, if the log is consistent.
 fn recovered_state(recovered: &Recovered, space: Space) -> Result<MetadataState, CorruptState> {
-    let contradiction = |what: String| Err(CorruptState::Contradiction(what));
     let (state, first) = match &recovered.snapshot {
         None => (MetadataState::new(space), 0),
         Some(snapshot) => (decode_snapshot(snapshot, space)?, snapshot.index + 1),
     };
-    let entries = || {
-        recovered
-            .entries
-            .iter()
-            .filter(|entry| entry.index >= first)
-    };
-    let gap = entries()
-        .zip(first..)
-        .find(|(entry, index)| entry.index != *index);
-    match gap {
-        Some((entry, index)) => contradiction(format!(
-            "entry {index} is missing before entry {}",
-            entry.index
-        )),
-        None => Ok(state),
+    let entries = recovered
+        .entries
+        .iter()
+        .filter(|entry| entry.index >= first);
+    for (entry, index) in entries.zip(first..) {
+        if entry.index != index {
+            return Err(CorruptState::Contradiction(format!(
+                "entry {index} is missing before entry {}",
+                entry.index
+            )));
+        }
     }
+    Ok(state)
 }
 
 /// The metadata in a snapshot.

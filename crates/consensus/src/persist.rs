@@ -82,9 +82,10 @@ impl PersistBatch {
 impl Recovered {
     /// The id of the log, as in [`MetadataState::log_id`]; 0 for an empty log.
     pub fn log_id(&self, space: Space) -> Result<u64, CorruptState> {
-        self.snapshot.as_ref().map_or(Ok(0), |snapshot| {
-            Ok(MetadataState::decode(&snapshot.data, space)?.log_id())
-        })
+        match &self.snapshot {
+            Some(snapshot) => Ok(MetadataState::decode(&snapshot.data, space)?.log_id()),
+            None => Ok(0),
+        }
     }
 
     /// Raises the commit index to entries that this server has applied. They were committed, but
@@ -95,12 +96,10 @@ impl Recovered {
 
     /// Index of the last entry, or of the snapshot; 0 for an empty log.
     pub fn last_index(&self) -> u64 {
-        let last = self
-            .entries
-            .last()
-            .map(|entry| entry.index)
-            .or(self.snapshot.as_ref().map(|snapshot| snapshot.index));
-        last.unwrap_or(0)
+        match self.entries.last() {
+            Some(entry) => entry.index,
+            None => self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index),
+        }
     }
 }
 

@@ -74,9 +74,9 @@ fn founded() -> (Recovered, Vec<(RaftPeer, PeerMessage)>) {
         node(config(0, 3), Recovered::default()),
         Recovered::default(),
     );
-    OTHERS
-        .into_iter()
-        .for_each(|peer| reply_as_new(&mut node, peer));
+    for peer in OTHERS {
+        reply_as_new(&mut node, peer);
+    }
     let sent = run(&mut node, &mut disk).send;
     (disk, sent)
 }
@@ -248,10 +248,12 @@ fn only_server_0_founds_and_only_with_all_replies() {
         (1, &[RaftPeer { server: 0, disk: 9 }, OTHERS[1]], false),
     ] {
         let mut node = node(config(id, 3), Recovered::default());
-        replies
-            .iter()
-            .for_each(|peer| reply_as_new(&mut node, *peer));
-        (0..100).for_each(|_| node.tick());
+        for peer in replies {
+            reply_as_new(&mut node, *peer);
+        }
+        for _ in 0..100 {
+            node.tick();
+        }
         let sent = run(&mut node, &mut Recovered::default()).send;
         assert_eq!(
             sent.iter()

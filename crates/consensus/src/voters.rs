@@ -26,16 +26,16 @@ impl RaftPeer {
 
     /// The id in the Raft engine: the disk in the high 48 bits, and the server in the low 16.
     pub fn raft_id(self) -> u64 {
-        self.disk << 16 | u64::from(self.server)
+        (self.disk << 16) | u64::from(self.server)
     }
 
     /// The inverse of [`RaftPeer::raft_id`].
     pub(crate) fn of_raft_id(id: u64) -> Option<RaftPeer> {
-        Some(RaftPeer {
+        let peer = RaftPeer {
             server: (id as u16).into(),
             disk: id >> 16,
-        })
-        .filter(|peer| peer.is_valid())
+        };
+        peer.is_valid().then_some(peer)
     }
 }
 

@@ -465,7 +465,10 @@ impl Driver {
                     .keep_seeds(std::iter::once((server, address)).chain(connector.book.kept()));
                 Ok(())
             }
-            RecoverStep::Found(reports) => self.node.recover(unix_ms(), &reports),
+            RecoverStep::Found(reports) => self
+                .node
+                .recover(unix_ms(), &reports)
+                .map_err(|error| error.to_string()),
         };
         self.process_ready()?;
         let rejected = |message| CommandError {

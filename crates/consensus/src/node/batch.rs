@@ -1,7 +1,8 @@
 //! Batches of the Raft engine: storing, sending and applying entries, and compaction of the log.
 
-use mcomp_meta::mutant::{self, Mutant};
-use mcomp_meta::{CommandError, CommandKey, CorruptState, Entry, MemoryEffect, MetadataState};
+use mcomp_meta::{
+    CommandError, CommandKey, CorruptState, Entry, MemoryEffect, MetadataState, mutant,
+};
 use mcomp_wire::control;
 use mcomp_wire::meta::{CommandReply, MembersReport};
 use raft::StateRole;
@@ -62,10 +63,9 @@ impl Node {
             .as_ref()
             .map(|snapshot| snapshot.voters.changed_at);
         persist.entries = raft.entries().iter().cloned().map(entry_of).collect();
-        self.unsaved_hard_state = raft
-            .hs()
-            .map(hard_state_of)
-            .or(self.unsaved_hard_state.take());
+        if let Some(hard_state) = raft.hs() {
+            self.unsaved_hard_state = Some(hard_state_of(hard_state));
+        }
         if raft.must_sync() || !persist.is_empty() {
             persist.hard_state = self.unsaved_hard_state.take();
         }
@@ -81,10 +81,9 @@ impl Node {
         let mut batch = CommittedBatch::default();
         let mut raft = self.current.take().expect("a batch is ready");
         for state in raft.take_read_states() {
-            self.reads.extend(
-                self.own_read(&state.request_ctx)
-                    .map(|read| (state.index, read)),
-            );
+            if let Some(read) = self.own_read(&state.request_ctx) {
+                self.reads.push_back((state.index, read));
+            }
         }
         // Entries in a batch with a snapshot are applied after the snapshot.
         if raft.snapshot().is_empty() {
@@ -141,10 +140,9 @@ impl Node {
             self.applied_bytes += entry.data.len();
             if entry.entry_type != EntryType::EntryNormal {
                 self.state.skip(index);
-                entry_of(entry)
-                    .change
-                    .into_iter()
-                    .for_each(|change| self.change_voters(change));
+                if let Some(change) = entry_of(entry).change {
+                    self.change_voters(change);
+                }
             } else if entry.data.is_empty() {
                 self.state.skip(index);
             } else {
@@ -181,9 +179,9 @@ impl Node {
                 self.needs_review = true;
                 self.is_confirmed = true;
                 self.resend_early_snapshots();
-                std::mem::take(&mut self.early_commands)
-                    .into_iter()
-                    .for_each(|request| self.propose(Some(request)));
+                for request in std::mem::take(&mut self.early_commands) {
+                    self.propose(Some(request));
+                }
             }
         }
         Ok(())
@@ -232,20 +230,24 @@ impl Node {
         if change.role == VoterRole::Removed {
             self.state.forget_disk(change.peer.server, change.peer.disk);
         }
-        // A restart must find the change, and the engine ignores a snapshot that does not name its
-        // receiver.
-        if mutant::active() == Mutant::CommitNotStored && !self.leads() {
-            self.stored_change = voters.changed_at;
-        } else {
-            self.needs_snapshot = true;
-        }
         self.needs_review = true;
         self.raw.mut_store().set_voters(voters);
         self.choose_lazy_learners();
+        mutant!(CommitNotStored, {
+            if !self.leads() {
+                self.stored_change = self.voters().changed_at;
+                return;
+            }
+        });
+        // Take a snapshot right away, for two reasons: the change must survive a restart, and the
+        // engine of a new member ignores any snapshot that does not list that member.
+        self.needs_snapshot = true;
     }
 
     fn after_batch(&mut self, batch: &mut CommittedBatch) {
-        if self.raw.raft.state != StateRole::Leader && mutant::active() != Mutant::EndlessClock {
+        let is_leader = self.raw.raft.state == StateRole::Leader;
+        mutant!(EndlessClock, is_leader = true);
+        if !is_leader {
             self.clock.stop_leading();
             self.early_commands.clear();
             self.proposed_expiry = None;
@@ -285,9 +287,8 @@ impl Node {
             .store()
             .last_snapshot()
             .map_or(0, |snapshot| snapshot.data.len());
-        if std::mem::take(&mut self.needs_snapshot)
-            || self.applied_bytes >= log_bytes.max(2 * snapshot_bytes)
-        {
+        let is_requested = std::mem::take(&mut self.needs_snapshot);
+        if is_requested || self.applied_bytes >= log_bytes.max(2 * snapshot_bytes) {
             self.take_snapshot(kept_entries);
         }
     }

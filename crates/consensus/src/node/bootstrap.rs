@@ -7,19 +7,44 @@
 //! - In a recovery, all servers leave their logs, and the one with the best log founds the next one
 //!   from all of its entries.
 
-use mcomp_meta::mutant::{self, Mutant};
-use mcomp_meta::{MetadataState, RECOVERY_GAP};
-use mcomp_wire::control;
+use mcomp_meta::{CorruptState, MetadataState, RECOVERY_GAP, mutant};
 use mcomp_wire::members::{ListPosition, ServerLocation};
 use mcomp_wire::recover::{LogEnd, LogReport, MemoryReport};
+use mcomp_wire::{Malformed, control};
 use raft::eraftpb::EntryType;
 
 use super::voter_changes::first_voters;
 use super::{Node, QUIET_TICKS, decode_snapshot, draw_disk_id, engine};
 use crate::log::RaftLog;
-use crate::message::{LogState, RaftMessage, kind};
+use crate::message::{DecodeError, LogState, RaftMessage, kind};
 use crate::persist::{Disk, HardState, RaftSnapshot};
 use crate::voters::{RaftPeer, VoterChange, VoterRole, Voters};
+
+/// Why this server cannot bootstrap a new log in a recovery.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverError {
+    /// This server has not left its log, or the reports do not include its current disk ID.
+    #[error("this server takes part in another recovery, or in none")]
+    NotParticipating,
+    /// Another server's log is more up to date, so that server must bootstrap.
+    #[error("another server has a better log")]
+    BetterLog,
+    /// Neither the old log, the reports nor mcomp.cfg have the address of this server ID.
+    #[error("the mcomp.cfg of this server must list server {0}")]
+    UnlistedServer(u32),
+    /// The snapshot of the old log is corrupt.
+    #[error(transparent)]
+    CorruptSnapshot(#[from] CorruptState),
+    /// An entry of the old log cannot be decoded.
+    #[error(transparent)]
+    CorruptEntry(#[from] Malformed),
+    /// The first snapshot of the new log fails the checks for incoming snapshots.
+    #[error(transparent)]
+    InvalidSnapshot(#[from] DecodeError),
+    /// The Raft engine rejected the first snapshot of the new log.
+    #[error(transparent)]
+    Engine(#[from] raft::Error),
+}
 
 impl Node {
     /// Whether this server has a log, or has had one.
@@ -57,12 +82,18 @@ impl Node {
 
     /// Whether only a recovery can give this server a leader again.
     pub fn needs_recovery(&self) -> bool {
+        if self.is_log_lost_everywhere() {
+            return true;
+        }
         let is_leaderless =
             self.leader().is_none() && self.ticks - self.leader_heard_at >= QUIET_TICKS;
-        let has_no_majority =
-            || self.has_log() && 2 * self.lost_voters().count() >= self.voters().voters.len();
-        self.is_log_lost_everywhere()
-            || is_leaderless && (self.disk.min_log_number > self.log_number() || has_no_majority())
+        if !is_leaderless {
+            return false;
+        }
+        let awaits_newer_log = self.disk.min_log_number > self.log_number();
+        let has_lost_majority =
+            self.has_log() && 2 * self.lost_voters().count() >= self.voters().voters.len();
+        awaits_newer_log || has_lost_majority
     }
 
     /// Voters at whose address there is another disk now.
@@ -80,7 +111,9 @@ impl Node {
     /// entries remain for a recovery until another log replaces them. Changes that are not on disk
     /// yet are lost, as in a crash.
     pub fn leave_log(&mut self, min_log_number: u64) {
-        if self.has_log() && mutant::active() != Mutant::RecoverDeletesLogsFirst {
+        let keeps_entries = self.has_log();
+        mutant!(RecoverDeletesLogsFirst, keeps_entries = false);
+        if keeps_entries {
             self.left = Some(self.raw.store().clone());
         }
         let id = draw_disk_id(&mut self.random);
@@ -142,21 +175,20 @@ impl Node {
     ///
     /// # Errors
     /// The reason why this server cannot found. Nothing has changed.
-    pub fn recover(&mut self, unix_ms: u64, reports: &[LogReport]) -> Result<(), String> {
+    pub fn recover(&mut self, unix_ms: u64, reports: &[LogReport]) -> Result<(), RecoverError> {
         let own = self.log_report(MemoryReport::default());
         let has_left =
             self.log_state() == LogState::Lost && own.min_log_number > own.end.log_number;
-        if !has_left
-            || reports
-                .iter()
-                .all(|report| (report.server, report.disk) != (own.server, own.disk))
-        {
-            return Err("this server takes part in another recovery, or in none".into());
+        let is_reported = reports
+            .iter()
+            .any(|report| report.server == own.server && report.disk == own.disk);
+        if !has_left || !is_reported {
+            return Err(RecoverError::NotParticipating);
         }
-        if reports.iter().any(|report| report.end > own.end)
-            && mutant::active() != Mutant::RecoverFromAnyLog
-        {
-            return Err("another server has a better log".into());
+        let has_best_log = reports.iter().all(|report| report.end <= own.end);
+        mutant!(RecoverFromAnyLog, has_best_log = true);
+        if !has_best_log {
+            return Err(RecoverError::BetterLog);
         }
         let highest = |number: fn(&LogReport) -> u64| reports.iter().map(number).max().unwrap_or(0);
         let state = self.state_of_left_log()?.recovered(unix_ms, reports);
@@ -169,46 +201,37 @@ impl Node {
         let term = highest(|report| report.term.max(report.end.term))
             .max(own.term)
             .saturating_add(1);
-        self.found(state, position, (term, unix_ms), reports)
+        self.bootstrap(state, position, term, unix_ms, reports)
     }
 
     /// The state after all entries of the log that this server has left. Without one, an empty
     /// state.
-    fn state_of_left_log(&self) -> Result<MetadataState, String> {
-        let Some((log, snapshot)) = self
-            .left
-            .as_ref()
-            .and_then(|log| Some((log, log.last_snapshot()?)))
-        else {
-            return Ok(MetadataState::new(self.config.space));
-        };
-        let mut state =
-            decode_snapshot(snapshot, self.config.space).map_err(|error| error.to_string())?;
-        for entry in log.entries_after(snapshot.index) {
-            if entry.entry_type == EntryType::EntryNormal && !entry.data.is_empty() {
-                state.apply(
-                    entry.index,
-                    control::decode(&entry.data).map_err(|error| error.to_string())?,
-                );
+    fn state_of_left_log(&self) -> Result<MetadataState, RecoverError> {
+        if let Some(log) = &self.left
+            && let Some(snapshot) = log.last_snapshot()
+        {
+            let mut state = decode_snapshot(snapshot, self.config.space)?;
+            for entry in log.entries_after(snapshot.index) {
+                if entry.entry_type == EntryType::EntryNormal && !entry.data.is_empty() {
+                    state.apply(entry.index, control::decode(&entry.data)?);
+                }
             }
+            return Ok(state);
         }
-        Ok(state)
+        Ok(MetadataState::new(self.config.space))
     }
 
     /// Founds the first log, if this is server 0 and the cluster is new.
     pub(super) fn found_new_cluster(&mut self) {
-        if mutant::active() == Mutant::OneOfTwoGoesOn
-            && self.needs_recovery()
-            && self.voters().voters.len() == 2
-        {
-            let lost = self.lost_voters().next();
-            lost.into_iter().for_each(|peer| {
-                self.change_voters(VoterChange {
-                    peer,
-                    role: VoterRole::Removed,
-                })
-            });
-        }
+        mutant!(OneOfTwoGoesOn, {
+            if self.needs_recovery() && self.voters().voters.len() == 2 {
+                let lost = self.lost_voters().next();
+                if let Some(peer) = lost {
+                    let role = VoterRole::Removed;
+                    self.change_voters(VoterChange { peer, role });
+                }
+            }
+        });
         if self.config.id != 0 || self.log_state() != LogState::New {
             return;
         }
@@ -225,33 +248,34 @@ impl Node {
         };
         let reports: Vec<LogReport> = (0..).zip(&self.config.listed).filter_map(report).collect();
         let listed = self.config.listed.len();
-        if reports.len() == listed
-            || mutant::active() == Mutant::MajorityIsNew && 2 * reports.len() > listed
-        {
+        let is_new_cluster = reports.len() == listed;
+        mutant!(MajorityIsNew, is_new_cluster = 2 * reports.len() > listed);
+        if is_new_cluster {
             let state = MetadataState::new(self.config.space);
             let position = ListPosition {
                 log_number: 1,
                 index: 1,
             };
-            let first = (self.raw.raft.term + 1, self.config.unix_ms);
-            self.found(state, position, first, &reports)
+            let term = self.raw.raft.term + 1;
+            self.bootstrap(state, position, term, self.config.unix_ms, &reports)
                 .expect("mcomp.cfg has valid addresses");
         }
     }
 
     /// Gives the engine the first snapshot of a log, as a leader would. An election follows when it
     /// is stored.
-    fn found(
+    fn bootstrap(
         &mut self,
         mut state: MetadataState,
         position: ListPosition,
-        (term, unix_ms): (u64, u64),
+        term: u64,
+        unix_ms: u64,
         reports: &[LogReport],
-    ) -> Result<(), String> {
+    ) -> Result<(), RecoverError> {
         let stamp = self.stamp(unix_ms);
-        let founded = state.found(position, stamp, &self.config.listed, reports);
-        founded
-            .map_err(|server| format!("the mcomp.cfg of this server must list server {server}"))?;
+        state
+            .bootstrap(position, stamp, &self.config.listed, reports)
+            .map_err(RecoverError::UnlistedServer)?;
         let voters = first_voters(state.members(), self.peer());
         let all = reports.iter().map(|report| RaftPeer {
             server: report.server,
@@ -275,11 +299,9 @@ impl Node {
             snapshot,
             ..RaftMessage::default()
         };
-        self.check_snapshot(&message)
-            .map_err(|error| error.to_string())?;
+        self.check_snapshot(&message)?;
         self.must_campaign = true;
-        self.raw
-            .step(message.into_raft())
-            .map_err(|error| error.to_string())
+        self.raw.step(message.into_raft())?;
+        Ok(())
     }
 }

@@ -62,13 +62,10 @@ impl Node {
                 "it responds to a request that was not sent yet".into()
             }
             kind::READ_INDEX | kind::READ_INDEX_RESPONSE => {
-                let is_read = matches!(&*message.entries, [read] if read.data.len() == READ_CONTEXT_BYTES && read.change.is_none());
-                let is_for_server = is_read && RaftPeer::of_raft_id(message.from).is_some();
-                return if is_for_server {
-                    Ok(())
-                } else {
-                    Err(DecodeError::new("a malformed read".into()))
-                };
+                if is_valid_read(message) {
+                    return Ok(());
+                }
+                "a malformed read".into()
             }
             _ => return Ok(()),
         };
@@ -129,6 +126,16 @@ fn check_entries(message: &RaftMessage) -> Result<(), DecodeError> {
         before = entry.term;
     }
     Ok(())
+}
+
+/// Whether a ReadIndex request or response carries exactly one read context and a valid sender.
+fn is_valid_read(message: &RaftMessage) -> bool {
+    let [read] = &*message.entries else {
+        return false;
+    };
+    read.data.len() == READ_CONTEXT_BYTES
+        && read.change.is_none()
+        && RaftPeer::of_raft_id(message.from).is_some()
 }
 
 fn is_applicable(entry: &LogEntry) -> bool {

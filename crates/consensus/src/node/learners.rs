@@ -19,8 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeInclusive;
 
-use mcomp_meta::mutant::{self, Mutant};
-use mcomp_meta::{CommandKey, MemoryEffect};
+use mcomp_meta::{CommandKey, MemoryEffect, mutant};
 use mcomp_wire::ReplicaPlacement;
 use raft::eraftpb::{self, MessageType};
 use raft::{ProgressState, StateRole};
@@ -54,7 +53,7 @@ impl Node {
     /// before a wait for an entry.
     pub fn hurry(&mut self) {
         let is_lazy = self.has_lazy_learners() && !self.voters().voters.contains(&self.peer());
-        if let Some(leader) = self.leader().filter(|_| is_lazy) {
+        if is_lazy && let Some(leader) = self.leader() {
             self.outbox.push((leader, PeerMessage::Hurry));
         }
     }
@@ -125,8 +124,10 @@ impl Node {
     /// reach only the voters, because it sends them five times a second and for each read index.
     pub(super) fn send_heartbeat(&mut self, peer: RaftPeer) {
         let raft = &self.raw.raft;
-        let is_learner = raft.state == StateRole::Leader && self.voters().learners.contains(&peer);
-        let Some(progress) = raft.prs().get(peer.raft_id()).filter(|_| is_learner) else {
+        if raft.state != StateRole::Leader || !self.voters().learners.contains(&peer) {
+            return;
+        }
+        let Some(progress) = raft.prs().get(peer.raft_id()) else {
             return;
         };
         let mut message = eraftpb::Message::default();
@@ -138,10 +139,9 @@ impl Node {
         if progress.matched < raft.raft_log.last_index() {
             // Entries may have been lost. The learner then rejects the next message, even an empty
             // one.
-            self.lazy
-                .sent_commit
-                .entry(peer)
-                .and_modify(|commit| *commit = 0);
+            if let Some(sent_commit) = self.lazy.sent_commit.get_mut(&peer) {
+                *sent_commit = 0;
+            }
         }
         let addressed = self.addressed(message);
         self.outbox.extend(addressed);
@@ -159,8 +159,8 @@ impl Node {
     /// lost its disk.
     pub(super) fn is_early_snapshot(&self, message: &eraftpb::Message) -> bool {
         let is_learner = |peer| self.voters().learners.contains(&peer);
-        let is_early = !self.leads() && mutant::active() != Mutant::LearnerFirst;
-        is_early
+        mutant!(LearnerFirst, return false);
+        !self.leads()
             && message.msg_type == MessageType::MsgSnapshot
             && RaftPeer::of_raft_id(message.to).is_some_and(is_learner)
     }
@@ -168,12 +168,8 @@ impl Node {
     /// Lets the engine send the snapshots again that were dropped as too early.
     pub(super) fn resend_early_snapshots(&mut self) {
         for peer in self.voters().learners.clone() {
-            if self
-                .raw
-                .raft
-                .prs()
-                .get(peer.raft_id())
-                .is_some_and(|progress| progress.state == ProgressState::Snapshot)
+            if let Some(progress) = self.raw.raft.prs().get(peer.raft_id())
+                && progress.state == ProgressState::Snapshot
             {
                 self.unreachable(peer);
                 self.send_heartbeat(peer);
@@ -219,13 +215,9 @@ impl Node {
             return;
         }
         for key in replied {
-            self.lazy.due.extend(
-                self.lazy
-                    .forwarded
-                    .remove(&key)
-                    .into_iter()
-                    .flat_map(|(servers, _)| servers),
-            );
+            if let Some((servers, _)) = self.lazy.forwarded.remove(&key) {
+                self.lazy.due.extend(servers);
+            }
         }
         for effect in effects {
             match *effect {
@@ -263,7 +255,8 @@ impl Node {
     /// Makes all lazy learners due after a change of the members. Further changes wait for the end
     /// of the tick, because each server makes two when a cluster starts.
     pub(super) fn note_member_change(&mut self) {
-        if !std::mem::replace(&mut self.lazy.has_member_change, true) {
+        if !self.lazy.has_member_change {
+            self.lazy.has_member_change = true;
             self.hurry_all();
         }
     }
@@ -317,8 +310,11 @@ impl Node {
         let sent_commit = self.lazy.sent_commit.entry(peer).or_default();
         raft.adjust_max_inflight_msgs(id, MAX_IN_FLIGHT);
         for _ in 0..MAX_IN_FLIGHT {
-            let open = raft.prs().get(id).filter(|progress| !progress.is_paused());
-            if open.is_none_or(|progress| progress.next_idx > last && *sent_commit == committed) {
+            let Some(progress) = raft.prs().get(id) else {
+                break;
+            };
+            let is_up_to_date = progress.next_idx > last && *sent_commit == committed;
+            if progress.is_paused() || is_up_to_date {
                 break;
             }
             raft.send_append(id);

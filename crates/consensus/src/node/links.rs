@@ -60,10 +60,12 @@ impl Node {
         } else {
             BTreeSet::new()
         };
-        let mut watched = match () {
-            () if leads => self.all_ids(),
-            () if !self.has_log() => self.asked_for_logs(),
-            () => voters.clone(),
+        let mut watched = if leads {
+            self.all_ids()
+        } else if self.has_log() {
+            voters.clone()
+        } else {
+            self.asked_for_logs()
         };
         watched.extend(leader);
         for server in watched.iter().copied().chain(self.visited()) {
@@ -130,8 +132,8 @@ impl Node {
             // one.
             return self.all_ids();
         }
-        let patience = LEADERLESS_TICKS + STAGGER_TICKS * u64::from(self.config.id);
-        if self.ticks - self.leader_heard_at >= patience {
+        let timeout = LEADERLESS_TICKS + STAGGER_TICKS * u64::from(self.config.id);
+        if self.ticks - self.leader_heard_at >= timeout {
             self.voter_ids()
         } else {
             BTreeSet::new()

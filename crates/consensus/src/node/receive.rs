@@ -1,6 +1,6 @@
 //! Messages from other servers, and the connections to them.
 
-use mcomp_meta::mutant::{self, Mutant};
+use mcomp_meta::mutant;
 
 use super::Node;
 use crate::message::{DecodeError, PeerMessage, RaftMessage, kind};
@@ -91,11 +91,12 @@ impl Node {
             .reached
             .iter()
             .any(|((server, _), disk)| (*server, *disk) == (from.server, from.disk));
-        let is_silenced =
-            mutant::active() == Mutant::EmptyDiskDoesNotVote && !message.is_from_leader();
-        (is_reached || mutant::active() == Mutant::OldFounderHeard)
-            && message.log_number >= self.disk.min_log_number
-            && !is_silenced
+        mutant!(OldFounderHeard, is_reached = true);
+        mutant!(
+            EmptyDiskDoesNotVote,
+            is_reached = is_reached && message.is_from_leader()
+        );
+        is_reached && message.log_number >= self.disk.min_log_number
     }
 
     fn step(&mut self, from: RaftPeer, message: RaftMessage) -> Result<(), DecodeError> {

@@ -10,8 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mcomp_meta::mutant::{self, Mutant};
-use mcomp_wire::members::{MemberState, ServerRecord, voters_for};
+use mcomp_meta::mutant;
+use mcomp_wire::members::{MemberState, voters_for};
 use mcomp_wire::meta::{Command, CommandRequest, MembersReport};
 
 use super::{Node, QUIET_TICKS};
@@ -58,15 +58,19 @@ impl MemberView<'_> {
     /// Whether its disk must be removed first. A leaving process that does not respond is as good
     /// as lost.
     fn is_lost(&self) -> bool {
-        let patience = if self.is_voter {
+        let timeout = if self.is_voter {
             QUIET_TICKS
         } else {
             SILENT_TICKS
         };
         match self.member_state {
-            None => !(self.is_voter && mutant::active() == Mutant::AddBeforeRemove),
+            None => {
+                mutant!(AddBeforeRemove, return !self.is_voter);
+                true
+            }
             Some(MemberState::Leaving) => {
-                self.silence >= patience || mutant::active() == Mutant::RemoveHealthyFirst
+                mutant!(RemoveHealthyFirst, return true);
+                self.silence >= timeout
             }
             Some(_) => false,
         }
@@ -90,11 +94,11 @@ impl Node {
     /// Whether this process was replaced, and may end. `list` and `is_ready` are those of another
     /// server.
     pub fn may_end(&self, list: &MembersReport, is_ready: bool) -> bool {
-        if mutant::active() == Mutant::LeaveAtOwnRemoval
-            && self.member_state() == Some(MemberState::Leaving)
-        {
-            return !self.voters().voters.contains(&self.peer());
-        }
+        mutant!(LeaveAtOwnRemoval, {
+            if self.member_state() == Some(MemberState::Leaving) {
+                return !self.voters().voters.contains(&self.peer());
+            }
+        });
         let mut records = list
             .processes()
             .filter(|(server, ..)| *server == self.config.id)
@@ -109,7 +113,8 @@ impl Node {
     pub(super) fn review_members(&mut self) {
         self.needs_review = false;
         if !self.leads() || self.raw.raft.state != raft::StateRole::Leader {
-            return self.reports.clear();
+            self.reports.clear();
+            return;
         }
         self.renew_reports();
         let admissions = self.admissions();
@@ -131,19 +136,27 @@ impl Node {
             .max_by_key(|member| member.matched)
             .map(|member| member.peer);
         self.announce_ready(is_ready);
-        match change {
-            _ if !admissions.is_empty() => self.admit(admissions),
-            Some(_) if self.raw.raft.has_pending_conf() => {}
-            Some(change) if change.peer == self.peer() && mutant::active() == Mutant::LeadsOn => {}
-            Some(change) if change.peer == self.peer() => {
-                successor
-                    .into_iter()
-                    .for_each(|peer| self.raw.transfer_leader(peer.raft_id()));
+        if !admissions.is_empty() {
+            self.admit(admissions);
+            return;
+        }
+        let Some(change) = change else {
+            return;
+        };
+        if self.raw.raft.has_pending_conf() {
+            return;
+        }
+        if change.peer == self.peer() {
+            mutant!(LeadsOn, return);
+            // A leader does not demote or remove itself. It hands over, and its successor makes the
+            // change.
+            if let Some(successor) = successor {
+                self.raw.transfer_leader(successor.raft_id());
             }
-            // The engine rejects this during a transfer of the leadership. The next leader proposes
-            // it again.
-            Some(change) => drop(self.raw.propose_conf_change(Vec::new(), change.to_raft())),
-            None => {}
+        } else {
+            // The engine rejects the proposal during a leadership transfer. The next leader will
+            // propose the change again.
+            let _ = self.raw.propose_conf_change(Vec::new(), change.to_raft());
         }
     }
 
@@ -202,29 +215,29 @@ impl Node {
     /// Commands that record the disks which were found in place of the recorded ones.
     fn admissions(&self) -> Vec<Command> {
         let members = self.state.members();
-        let admission = |(server, _, record): (u32, MemberState, &ServerRecord)| {
+        let mut admissions = Vec::new();
+        for (server, _, record) in members.processes() {
             let address = &record.location.address;
-            let disk = self
-                .disk_at(server, address)
-                .filter(|disk| record.disk != Some(*disk))?;
-            members
-                .process(server, disk)
-                .is_none()
-                .then(|| Command::AdmitDisk {
+            if let Some(disk) = self.disk_at(server, address)
+                && record.disk != Some(disk)
+                && members.process(server, disk).is_none()
+            {
+                admissions.push(Command::AdmitDisk {
                     server,
                     address: address.clone(),
                     disk,
-                })
-        };
-        members.processes().filter_map(admission).collect()
+                });
+            }
+        }
+        admissions
     }
 
     fn admit(&mut self, admissions: Vec<Command>) {
         if self.ticks >= self.admit_at {
             self.admit_at = self.ticks + ADMIT_TICKS;
-            admissions
-                .into_iter()
-                .for_each(|command| self.propose(Some(CommandRequest::without_session(command))));
+            for command in admissions {
+                self.propose(Some(CommandRequest::without_session(command)));
+            }
         }
     }
 
@@ -245,18 +258,16 @@ impl Node {
         let voters = || members.iter().filter(|member| member.is_voter);
         let is_complete =
             voters().count() == voters_for(servers) && voters().all(|member| member.stays);
-        let all = |has: &dyn Fn(&MemberView<'_>) -> bool| {
-            members
-                .iter()
-                .filter(|member| member.stays && has(member))
-                .count()
-                == servers as usize
-        };
-        match mutant::active() {
-            Mutant::ReadyWithLog => all(&|member| member.matched > 0),
-            Mutant::ReadyAtLeader => is_complete,
-            _ => is_complete && all(&|member| member.stored_change == self.voters().changed_at),
-        }
+        let staying = || members.iter().filter(|member| member.stays);
+        let changed_at = self.voters().changed_at;
+        let stored = staying()
+            .filter(|member| member.stored_change == changed_at)
+            .count();
+        mutant!(ReadyAtLeader, return is_complete);
+        mutant!(ReadyWithLog, {
+            return staying().filter(|member| member.matched > 0).count() == servers as usize;
+        });
+        is_complete && stored == servers as usize
     }
 
     /// Tells the members at once when the cluster becomes ready, or is no longer.
@@ -266,13 +277,12 @@ impl Node {
         } else {
             0
         };
-        if std::mem::replace(&mut self.ready_change, ready_change) != ready_change {
+        if self.ready_change != ready_change {
+            self.ready_change = ready_change;
             self.raw.ping();
-            self.voters()
-                .learners
-                .clone()
-                .into_iter()
-                .for_each(|peer| self.send_heartbeat(peer));
+            for peer in self.voters().learners.clone() {
+                self.send_heartbeat(peer);
+            }
         }
     }
 }

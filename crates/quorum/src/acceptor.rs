@@ -5,9 +5,8 @@
 //! ([`Replica::votes`]).
 
 use crate::history::{Proposal, Recalled, Search, Steps};
-use crate::mutant::{self, Mutant};
 use crate::register::Value;
-use crate::{Ballot, OpId};
+use crate::{Ballot, OpId, mutant};
 
 /// Result of an operation on the value of a replica.
 type OutputOf<R> = <<R as Replica>::Value as Value>::Output;
@@ -81,25 +80,28 @@ pub fn handle<R: Replica>(
     replica: &mut R,
     ask: ReplicaRequest<R::Value>,
 ) -> Option<ReplicaReply<R::Value>> {
-    if !replica.votes() && mutant::active() != Mutant::AmnesiacVoter {
+    let votes = replica.votes();
+    mutant!(AmnesiacVoter, votes = true);
+    if !votes {
         return None;
     }
     Some(match ask {
         ReplicaRequest::GetBallot => ReplicaReply::Ballot(replica.accepted()),
         ReplicaRequest::Prepare(ballot) if ballot >= replica.promised() => {
-            if mutant::active() != Mutant::PatchByAbd {
-                replica.promise(ballot);
-            }
+            mutant!(PatchByAbd, {
+                return Some(ReplicaReply::Promise(replica.accepted(), replica.value()));
+            });
+            replica.promise(ballot);
             ReplicaReply::Promise(replica.accepted(), replica.value())
         }
         ReplicaRequest::Accept(ballot, value) => {
             // A rejected value may become an ancestor of the chosen one.
             replica.witness(value.proposal(ballot));
-            let hold = |replica: &mut R, promised| {
+            let store = |replica: &mut R, promised| {
                 replica.accept(ballot, promised, &value);
                 true
             };
-            return accept(replica, ballot, hold);
+            return accept(replica, ballot, store);
         }
         ReplicaRequest::GetState => {
             ReplicaReply::State(replica.promised(), replica.accepted(), replica.value())
@@ -114,9 +116,11 @@ pub fn handle<R: Replica>(
 pub fn accept<R: Replica>(
     replica: &mut R,
     ballot: Ballot,
-    hold: impl FnOnce(&mut R, Ballot) -> bool,
+    store: impl FnOnce(&mut R, Ballot) -> bool,
 ) -> Option<ReplicaReply<R::Value>> {
-    if !replica.votes() && mutant::active() != Mutant::AmnesiacVoter {
+    let votes = replica.votes();
+    mutant!(AmnesiacVoter, votes = true);
+    if !votes {
         return None;
     }
     // This is a repetition, and the first reply may be lost. The replica has accepted the ballot,
@@ -126,12 +130,11 @@ pub fn accept<R: Replica>(
     }
     if ballot >= replica.promised() {
         let promised = ballot.next(ballot.incarnation())?;
-        return hold(replica, promised).then_some(ReplicaReply::Accepted);
+        let is_stored = store(replica, promised);
+        return is_stored.then_some(ReplicaReply::Accepted);
     }
-    match mutant::active() {
-        Mutant::PatchByAbd => Some(ReplicaReply::Accepted),
-        _ => Some(ReplicaReply::Nack(replica.promised())),
-    }
+    mutant!(PatchByAbd, return Some(ReplicaReply::Accepted));
+    Some(ReplicaReply::Nack(replica.promised()))
 }
 
 /// A replica in normal memory, for simulations and tests.

@@ -19,9 +19,8 @@ use std::vec::Drain;
 
 use crate::acceptor::{Replica, ReplicaReply, ReplicaRequest};
 use crate::group::{ReplicaGroup, ReplicaSet, Votes};
-use crate::mutant::{self, Mutant};
 use crate::register::{Applied, Object, Register};
-use crate::{Ballot, OpId};
+use crate::{Ballot, OpId, mutant};
 
 /// Id of an operation between the coordinator and its caller.
 pub type Ticket = u64;
@@ -224,9 +223,9 @@ impl<O: Object> Coordinator<O> {
         op: O::Op,
     ) {
         if !local.votes() {
-            return self
-                .out
+            self.out
                 .push(CoordinatorAction::Done(ticket, OpOutcome::NotApplied));
+            return;
         }
         self.writes.push_back(PendingWrite {
             ticket: Some(ticket),
@@ -245,9 +244,9 @@ impl<O: Object> Coordinator<O> {
     /// Starts a read.
     pub fn read(&mut self, local: &mut impl Replica<Value = Register<O>>, ticket: Ticket) {
         if !local.votes() {
-            return self
-                .out
+            self.out
                 .push(CoordinatorAction::Done(ticket, OpOutcome::NotApplied));
+            return;
         }
         self.reads.push(ticket);
         self.start_next_round(local);
@@ -304,10 +303,11 @@ impl<O: Object> Coordinator<O> {
             Round::Query(query) => !query.reads.is_empty(),
             Round::Prepare(prepare) => !prepare.reads.is_empty() || !self.writes.is_empty(),
             Round::Accept(accept) => {
-                accept
+                let has_reads = accept
                     .reads
                     .as_ref()
-                    .is_some_and(|(reads, _)| !reads.is_empty())
+                    .is_some_and(|(reads, _)| !reads.is_empty());
+                has_reads
                     || accept
                         .writes
                         .iter()
@@ -322,8 +322,12 @@ impl<O: Object> Coordinator<O> {
             Round::Prepare(prepare) => !prepare.rejected.from().is_empty(),
             Round::Accept(accept) => {
                 // Another coordinator may have replaced the value since.
-                let is_here = local.accepted() == accept.ballot || accept.late.is_some();
-                !is_here || !accept.rejected.from().is_empty()
+                let is_current = local.accepted() == accept.ballot;
+                mutant!(
+                    OthersFirst,
+                    is_current = is_current || accept.late.is_some()
+                );
+                !is_current || !accept.rejected.from().is_empty()
             }
             Round::Idle | Round::BackedOff | Round::Query(_) => false,
         };
@@ -372,9 +376,7 @@ impl<O: Object> Coordinator<O> {
 
     /// The membership epoch has changed, so earlier replies are no longer valid.
     pub fn on_epoch_change(&mut self) {
-        if mutant::active() == Mutant::OldVotes {
-            return;
-        }
+        mutant!(OldVotes, return);
         self.attempt += 1;
         self.leads = false;
         if !matches!(self.work, Round::Idle | Round::BackedOff) {
@@ -384,14 +386,17 @@ impl<O: Object> Coordinator<O> {
 
     /// Cancels an operation, and returns what is known of its outcome.
     pub fn cancel(&mut self, ticket: Ticket) -> CancelOutcome {
-        let of = |write: &PendingWrite<O>| write.ticket == Some(ticket);
+        let is_cancelled = |write: &PendingWrite<O>| write.ticket == Some(ticket);
         if let Round::Accept(accept) = &mut self.work
-            && let Some((write, _)) = accept.writes.iter_mut().find(|(write, _)| of(write))
+            && let Some((write, _)) = accept
+                .writes
+                .iter_mut()
+                .find(|(write, _)| is_cancelled(write))
         {
             write.ticket = None;
             return CancelOutcome::Unknown;
         }
-        if let Some(at) = self.writes.iter().position(of) {
+        if let Some(at) = self.writes.iter().position(is_cancelled) {
             let write = self.writes.remove(at).expect("it was found");
             return if write.was_tried {
                 CancelOutcome::Unknown
@@ -408,8 +413,8 @@ impl<O: Object> Coordinator<O> {
             }) => reads,
             Round::Idle | Round::BackedOff | Round::Accept(_) => &mut Vec::new(),
         };
-        in_work.retain(|of| *of != ticket);
-        self.reads.retain(|of| *of != ticket);
+        in_work.retain(|read| *read != ticket);
+        self.reads.retain(|read| *read != ticket);
         CancelOutcome::NotDone
     }
 

@@ -1,7 +1,6 @@
 //! Replicas of a block, and sets of them.
 
-use crate::Incarnation;
-use crate::mutant::{self, Mutant};
+use crate::{Incarnation, mutant};
 
 /// Maximum number of replicas.
 pub const MAX_REPLICAS: u8 = 5;
@@ -53,10 +52,10 @@ impl ReplicaGroup {
 
     /// Number of required replies. Suspicion does not change it.
     pub(crate) fn enough(self, suspected: ReplicaSet) -> u32 {
-        match mutant::active() {
-            Mutant::ShrunkQuorum => (u32::from(self.replicas) - suspected.len()) / 2 + 1,
-            _ => self.majority(),
-        }
+        mutant!(ShrunkQuorum, {
+            return (u32::from(self.replicas) - suspected.len()) / 2 + 1;
+        });
+        self.majority()
     }
 }
 
@@ -72,7 +71,7 @@ impl ReplicaSet {
 
     /// Whether the set contains a replica.
     pub fn has(self, replica: u8) -> bool {
-        self.0 >> replica & 1 == 1
+        (self.0 >> replica) & 1 == 1
     }
 
     /// Adds a replica.
@@ -137,7 +136,9 @@ impl Votes {
     }
 
     pub(crate) fn add(&mut self, replica: u8) {
-        if !self.from.has(replica) || mutant::active() == Mutant::CountTwice {
+        let is_new = !self.from.has(replica);
+        mutant!(CountTwice, is_new = true);
+        if is_new {
             self.from.add(replica);
             self.count += 1;
         }

@@ -22,8 +22,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::mutant::{self, Mutant};
-use crate::{Ballot, OpId};
+use crate::{Ballot, OpId, mutant};
 
 /// Maximum number of steps that a search holds while it looks for a later one. Beyond it, that step
 /// counts as missing.
@@ -337,16 +336,21 @@ impl<A: Clone> Search<A> {
     /// Continues with steps that were recorded before all that it has seen. Returns `None` if it
     /// needs earlier ones.
     pub fn resume(&mut self, block: u64, steps: &Steps<A>) -> Option<Recalled<A>> {
-        let mut of_block = steps.steps.iter().rev().filter(|step| step.block == block);
-        of_block.find_map(|step| self.visit(step.ballot, steps.finding(step, self.id)))
+        for step in steps.steps.iter().rev().filter(|step| step.block == block) {
+            if let Some(recalled) = self.visit(step.ballot, steps.finding(step, self.id)) {
+                return Some(recalled);
+            }
+        }
+        None
     }
 
     fn visit(&mut self, ballot: Ballot, finding: Finding<A>) -> Option<Recalled<A>> {
-        let is_wanted = match mutant::active() {
-            Mutant::AnyBranch if matches!(finding, Finding::End(Recalled::Done(_))) => true,
-            Mutant::SkipGap => ballot <= self.wanted,
-            _ => ballot == self.wanted,
-        };
+        let is_wanted = ballot == self.wanted;
+        mutant!(SkipGap, is_wanted = ballot <= self.wanted);
+        mutant!(
+            AnyBranch,
+            is_wanted = is_wanted || matches!(finding, Finding::End(Recalled::Done(_)))
+        );
         if is_wanted {
             return self.follow(finding);
         }
@@ -372,19 +376,18 @@ impl<A: Clone> Search<A> {
                     self.expired_parts |= expired_parts;
                 }
             }
-            while let Some(abandoned) = self
-                .early
-                .last_entry()
-                .filter(|last| *last.key() > self.wanted)
+            while let Some(highest) = self.early.last_entry()
+                && *highest.key() > self.wanted
             {
-                abandoned.remove();
+                highest.remove();
             }
             finding = self.early.remove(&self.wanted)?;
         }
     }
 
     fn has_expired(&self) -> bool {
-        self.parts & self.expired_parts != 0 && mutant::active() != Mutant::PastExpiry
+        mutant!(PastExpiry, return false);
+        self.parts & self.expired_parts != 0
     }
 }
 

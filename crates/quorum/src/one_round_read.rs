@@ -4,8 +4,7 @@
 //! If the replicas differ, the client must read through a coordinator, which writes the newest
 //! value back.
 
-use crate::Ballot;
-use crate::mutant::{self, Mutant};
+use crate::{Ballot, mutant};
 
 /// Version of a block at a replica that may vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -22,21 +21,22 @@ pub struct ReplicaVersion {
 /// They do if a majority has the same ballot. A majority that has accepted a newer value would have
 /// a member among these replicas. All replies must be of one membership epoch, because later
 /// another server may have replaced a replica.
-pub fn is_chosen(replicas: u8, stands: impl IntoIterator<Item = ReplicaVersion>) -> bool {
-    let mut stands = stands.into_iter();
-    let Some(first) = stands.next() else {
+pub fn is_chosen(replicas: u8, versions: impl IntoIterator<Item = ReplicaVersion>) -> bool {
+    let mut versions = versions.into_iter();
+    let Some(first) = versions.next() else {
         return false;
     };
-    let agrees = |stand: &ReplicaVersion| match mutant::active() {
-        Mutant::OneRoundRead => true,
-        Mutant::ReadOverEpochs => stand.accepted == first.accepted,
-        _ => *stand == first,
-    };
     let mut count = 1;
-    stands.all(|stand| {
+    for version in versions {
+        let agrees = version == first;
+        mutant!(OneRoundRead, agrees = true);
+        mutant!(ReadOverEpochs, agrees = version.accepted == first.accepted);
+        if !agrees {
+            return false;
+        }
         count += 1;
-        agrees(&stand)
-    }) && count > u32::from(replicas) / 2
+    }
+    count > u32::from(replicas) / 2
 }
 
 #[cfg(test)]

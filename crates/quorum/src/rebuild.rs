@@ -5,10 +5,9 @@
 //! ballots that the old replica had promised, and has at least the values that the old one helped
 //! to accept.
 
-use crate::Ballot;
 use crate::acceptor::{Replica, ReplicaReply};
 use crate::group::{ReplicaGroup, Votes};
-use crate::mutant::{self, Mutant};
+use crate::{Ballot, mutant};
 
 /// States that other replicas have sent for one block.
 ///
@@ -65,11 +64,13 @@ impl<V> Rebuild<V> {
         {
             self.newest = Some((accepted, value));
         }
-        let enough = match mutant::active() {
-            Mutant::FillFromOne => 1,
-            _ if self.needs_all => u32::from(self.place.replicas) - 1,
-            _ => u32::from(self.place.replicas) - self.place.majority() + 1,
+        let replicas = u32::from(self.place.replicas);
+        let enough = if self.needs_all {
+            replicas - 1
+        } else {
+            replicas - self.place.majority() + 1
         };
+        mutant!(FillFromOne, enough = 1);
         if !local.votes()
             && self.shown.count() >= enough
             && let Some((accepted, value)) = self.newest.take()

@@ -15,8 +15,7 @@ use std::fmt::Debug;
 use std::hash::Hash;
 
 use crate::history::{Origin, Proposal, Recalled, Search};
-use crate::mutant::{self, Mutant};
-use crate::{Ballot, OpId};
+use crate::{Ballot, OpId, mutant};
 
 /// Number of stored results of a block.
 pub const RESULTS: usize = 12;
@@ -184,11 +183,16 @@ impl<O: Object> Register<O> {
     }
 
     /// Restores a value from its parts.
-    pub fn kept(object: O, clock: u64, forgotten: u64, results: O::ResultWindow) -> Register<O> {
+    pub fn kept(
+        object: O,
+        clock: u64,
+        expired_up_to: u64,
+        results: O::ResultWindow,
+    ) -> Register<O> {
         Register {
             object,
             clock,
-            expired_up_to: forgotten,
+            expired_up_to,
             results,
             origin: Origin::NONE,
         }
@@ -220,7 +224,8 @@ impl<O: Object> Register<O> {
         if let Some(reply) = self.results.find(id) {
             return Recalled::Done(reply);
         }
-        if id.number > self.expired_up_to || mutant::active() == Mutant::ShortMemory {
+        mutant!(ShortMemory, return Recalled::New);
+        if id.number > self.expired_up_to {
             return Recalled::New;
         }
         if self.origin.parent == Ballot::ZERO {
@@ -241,13 +246,16 @@ impl<O: Object> Register<O> {
         op: &O::Op,
         history: impl FnOnce(Search<O::Output>) -> Recalled<O::Output>,
     ) -> Applied<O::Output> {
-        match self.recall(id, O::parts(op), history) {
-            _ if mutant::active() == Mutant::NoOpId => {}
+        let recalled = self.recall(id, O::parts(op), history);
+        mutant!(NoOpId, recalled = Recalled::New);
+        match recalled {
             Recalled::Done(reply) => return Applied::Done(reply),
             Recalled::Unknown => return Applied::RetryExpired,
             Recalled::New => {}
         }
-        if !self.object.admits(op) && mutant::active() != Mutant::AdmitAll {
+        let is_admitted = self.object.admits(op);
+        mutant!(AdmitAll, is_admitted = true);
+        if !is_admitted {
             return Applied::Rejected;
         }
         let reply = self.object.apply(op);

@@ -6,9 +6,8 @@ use crate::coordinator::{
 };
 use crate::group::{ReplicaSet, Votes};
 use crate::history::Origin;
-use crate::mutant::{self, Mutant};
 use crate::register::{Applied, Object, Register, Results, Value};
-use crate::{Ballot, Coordinator};
+use crate::{Ballot, Coordinator, mutant};
 
 /// Maximum number of writes in a round, including repeated ones. Each of those may search the whole
 /// history, and the caller can cancel overdue ones only between rounds.
@@ -48,12 +47,12 @@ impl<O: Object> Coordinator<O> {
         let Round::Query(query) = &mut self.work else {
             return;
         };
-        let agrees = ballot == query.here.0
-            || mutant::active() == Mutant::OneRoundRead && ballot < query.here.0;
+        let agrees = ballot == query.here.0;
+        mutant!(OneRoundRead, agrees = ballot <= query.here.0);
         if agrees {
-            query.agree.add(from)
+            query.agree.add(from);
         } else {
-            query.differ.add(from)
+            query.differ.add(from);
         }
         self.reply_to_reads(local);
     }
@@ -74,12 +73,8 @@ impl<O: Object> Coordinator<O> {
             self.work = Round::Idle;
             return self.start_next_round(local);
         }
-        if query
-            .asked
-            .without(query.agree.from())
-            .without(query.differ.from())
-            .is_empty()
-        {
+        let replied = query.agree.from().union(query.differ.from());
+        if query.asked.without(replied).is_empty() {
             self.write_back(local);
         }
     }
@@ -98,32 +93,40 @@ impl<O: Object> Coordinator<O> {
         local: &mut impl Replica<Value = Register<O>>,
         reads: Vec<u64>,
     ) {
-        if std::mem::take(&mut self.leads)
+        let can_skip_prepare = std::mem::take(&mut self.leads);
+        if can_skip_prepare
             && let Some(ballot) = local.accepted().next(self.place.incarnation)
             && local.promised() == ballot
         {
             let newest = (local.accepted(), self.value_for_writes(local));
             return self.propose_value(local, ballot, newest, reads);
         }
-        let Some(ballot) = self
-            .heard
-            .max(local.promised())
-            .next(self.place.incarnation)
+        let highest = self.heard.max(local.promised());
+        let Some(ballot) = highest.next(self.place.incarnation) else {
+            return self.give_up(reads);
+        };
+        mutant!(OthersFirst, {
+            let newest = (local.accepted(), local.value());
+            return self.start_prepare(local, ballot, newest, Votes::default(), reads);
+        });
+        let Some(ReplicaReply::Promise(accepted, value)) =
+            acceptor::handle(local, ReplicaRequest::Prepare(ballot))
         else {
             return self.give_up(reads);
         };
-        let mut promised = Votes::default();
-        let newest = if mutant::active() == Mutant::OthersFirst {
-            (local.accepted(), local.value())
-        } else {
-            let Some(ReplicaReply::Promise(accepted, value)) =
-                acceptor::handle(local, ReplicaRequest::Prepare(ballot))
-            else {
-                return self.give_up(reads);
-            };
-            promised.add(self.place.me);
-            (accepted, value)
-        };
+        let promised = Votes::of(self.place.me);
+        self.start_prepare(local, ballot, (accepted, value), promised, reads);
+    }
+
+    /// Asks the other replicas to promise `ballot`.
+    fn start_prepare(
+        &mut self,
+        local: &mut impl Replica<Value = Register<O>>,
+        ballot: Ballot,
+        newest: (Ballot, Register<O>),
+        promised: Votes,
+        reads: Vec<u64>,
+    ) {
         self.work = Round::Prepare(PrepareRound {
             ballot,
             reads,
@@ -139,7 +142,9 @@ impl<O: Object> Coordinator<O> {
     /// are not read.
     fn value_for_writes(&self, local: &impl Replica<Value = Register<O>>) -> Register<O> {
         let first = self.writes.iter().min_by_key(|write| write.id.number);
-        if let Some(first) = first.filter(|first| O::replaces(&first.op)) {
+        if let Some(first) = first
+            && O::replaces(&first.op)
+        {
             let outline = local.value_without_contents();
             if outline.is_new(first.id) && outline.object().admits(&first.op) {
                 return outline;
@@ -206,12 +211,6 @@ impl<O: Object> Coordinator<O> {
         }
         local.witness(register.proposal(ballot));
         reads.append(&mut self.reads);
-        let is_first = mutant::active() != Mutant::OthersFirst;
-        let is_accepted = !is_first
-            || acceptor::accept(local, ballot, |local, promised| {
-                local.accept(ballot, promised, &register);
-                true
-            }) == Some(ReplicaReply::Accepted);
         let mut round = AcceptRound {
             ballot,
             clock: register.clock(),
@@ -219,16 +218,34 @@ impl<O: Object> Coordinator<O> {
             reads: (!reads.is_empty()).then(|| (reads, register.object().clone())),
             accepted: Votes::default(),
             rejected: Votes::default(),
-            late: (!is_first).then(|| register.clone()),
+            late: None,
         };
+        mutant!(OthersFirst, {
+            round.late = Some(register.clone());
+            return self.start_accept(local, round, register);
+        });
+        let is_accepted = acceptor::accept(local, ballot, |local, promised| {
+            local.accept(ballot, promised, &register);
+            true
+        }) == Some(ReplicaReply::Accepted);
         if !is_accepted {
             // Another coordinator has used a higher ballot. No replica has seen this value.
             self.work = Round::Accept(round);
             return self.back_off();
         }
-        if is_first {
-            round.accepted.add(self.place.me);
-        }
+        round.accepted.add(self.place.me);
+        self.start_accept(local, round, register);
+    }
+
+    /// Asks the other replicas to accept `register` under the round's ballot.
+    #[inline]
+    fn start_accept(
+        &mut self,
+        local: &mut impl Replica<Value = Register<O>>,
+        round: AcceptRound<O>,
+        register: Register<O>,
+    ) {
+        let ballot = round.ballot;
         self.work = Round::Accept(round);
         self.ask(
             self.place.others(),
@@ -242,12 +259,14 @@ impl<O: Object> Coordinator<O> {
             return;
         };
         accept.accepted.add(from);
-        if let Some(register) = accept.late.take()
-            && acceptor::handle(local, ReplicaRequest::Accept(accept.ballot, register))
-                == Some(ReplicaReply::Accepted)
-        {
-            accept.accepted.add(self.place.me);
-        }
+        mutant!(OthersFirst, {
+            if let Some(register) = accept.late.take()
+                && acceptor::handle(local, ReplicaRequest::Accept(accept.ballot, register))
+                    == Some(ReplicaReply::Accepted)
+            {
+                accept.accepted.add(self.place.me);
+            }
+        });
         self.end_when_accepted(local);
     }
 
@@ -271,11 +290,9 @@ impl<O: Object> Coordinator<O> {
                 },
                 Applied::Rejected => OpOutcome::Rejected,
             };
-            self.out.extend(
-                write
-                    .ticket
-                    .map(|ticket| CoordinatorAction::Done(ticket, outcome)),
-            );
+            if let Some(ticket) = write.ticket {
+                self.out.push(CoordinatorAction::Done(ticket, outcome));
+            }
         }
         self.room = accept.writes;
         if let Some((reads, value)) = accept.reads {
@@ -303,17 +320,19 @@ impl<O: Object> Coordinator<O> {
             Round::Query(query) => self.reads.extend(query.reads),
             Round::Prepare(prepare) => self.reads.extend(prepare.reads),
             Round::Accept(accept) => {
-                self.reads
-                    .extend(accept.reads.into_iter().flat_map(|(reads, _)| reads));
+                if let Some((reads, _)) = accept.reads {
+                    self.reads.extend(reads);
+                }
                 for (mut write, told) in accept.writes.into_iter().rev() {
                     write.was_tried |= matches!(told, Applied::Done(_));
-                    match write.ticket {
-                        Some(ticket) if mutant::active() == Mutant::NackIsFail => {
+                    mutant!(NackIsFail, {
+                        if let Some(ticket) = write.ticket.take() {
                             self.out
                                 .push(CoordinatorAction::Done(ticket, OpOutcome::NotApplied));
                         }
-                        Some(_) => self.writes.push_front(write),
-                        None => {}
+                    });
+                    if write.ticket.is_some() {
+                        self.writes.push_front(write);
                     }
                 }
             }
@@ -325,29 +344,25 @@ impl<O: Object> Coordinator<O> {
     /// Ends all operations, because this replica may no longer vote, or the block has no further
     /// ballot.
     fn give_up(&mut self, reads: Vec<u64>) {
-        let writes = std::mem::take(&mut self.writes).into_iter();
-        let writes =
-            writes.filter_map(|write| write.ticket.map(|ticket| (ticket, write.was_tried)));
-        let reads = reads
-            .into_iter()
-            .chain(std::mem::take(&mut self.reads))
-            .map(|ticket| (ticket, false));
-        self.out
-            .extend(writes.chain(reads).map(|(ticket, was_tried)| {
-                // Other replicas may have accepted the write, and this one will not learn of it.
-                let unknown = OpOutcome::RetryExpired {
-                    was_tried,
+        for write in std::mem::take(&mut self.writes) {
+            let Some(ticket) = write.ticket else {
+                continue;
+            };
+            let outcome = if write.was_tried {
+                // Other replicas might have accepted the write, and we will never find out.
+                OpOutcome::RetryExpired {
+                    was_tried: true,
                     clock: 0,
-                };
-                CoordinatorAction::Done(
-                    ticket,
-                    if was_tried {
-                        unknown
-                    } else {
-                        OpOutcome::NotApplied
-                    },
-                )
-            }));
+                }
+            } else {
+                OpOutcome::NotApplied
+            };
+            self.out.push(CoordinatorAction::Done(ticket, outcome));
+        }
+        for ticket in reads.into_iter().chain(std::mem::take(&mut self.reads)) {
+            self.out
+                .push(CoordinatorAction::Done(ticket, OpOutcome::NotApplied));
+        }
     }
 
     fn end_reads(&mut self, reads: Vec<u64>, value: &O) {

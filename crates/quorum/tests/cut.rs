@@ -191,8 +191,9 @@ impl State {
         for effect in effects {
             match effect {
                 CoordinatorAction::Send { to, attempt, ask } => {
-                    to.iter()
-                        .for_each(|to| self.send(me, to, Body::Ask(block, attempt, ask.clone())));
+                    for to in to.iter() {
+                        self.send(me, to, Body::Ask(block, attempt, ask.clone()));
+                    }
                 }
                 CoordinatorAction::Done(SETTLE, _) => self.send(me, MASTER, Body::Settled(block)),
                 CoordinatorAction::Done(_, OpOutcome::Wrote { .. }) => self.replied += 1,
@@ -243,9 +244,9 @@ impl Cluster {
                 server.phase = Phase::Busy;
                 let blocks: Vec<usize> = server.coordinators.keys().copied().collect();
                 // Servers that switched earlier have deferred the first request.
-                blocks
-                    .into_iter()
-                    .for_each(|block| state.drive(me, block, Coordinator::resend));
+                for block in blocks {
+                    state.drive(me, block, Coordinator::resend);
+                }
                 state.look_if_quiet(me);
             }
             Body::Settle(block) => state.drive(me, block, |coordinator, copy| {
@@ -256,9 +257,9 @@ impl Cluster {
                 let held = [0, 1].map(|block: usize| server.copies[block].value().object().0);
                 let aside = std::mem::take(&mut server.aside);
                 state.send(me, MASTER, Body::Released(held));
-                aside
-                    .into_iter()
-                    .for_each(|message| self.deliver(state, message));
+                for message in aside {
+                    self.deliver(state, message);
+                }
             }
             Body::Quiet | Body::Settled(_) | Body::Released(_) => {
                 unreachable!("those are for the master")
@@ -279,9 +280,11 @@ impl Cluster {
                         Master::Settling(sources, [self.broken == Broken::Settle; BLOCKS]);
                     match self.broken {
                         Broken::Settle => self.release(state),
-                        _ => (0..BLOCKS).for_each(|block| {
-                            state.send(MASTER, sources[block], Body::Settle(block))
-                        }),
+                        _ => {
+                            for (block, source) in sources.into_iter().enumerate() {
+                                state.send(MASTER, source, Body::Settle(block));
+                            }
+                        }
                     }
                 }
             }
@@ -301,7 +304,9 @@ impl Cluster {
     fn release(&self, state: &mut State) {
         if let Master::Settling(sources, [true, true]) = state.master {
             state.master = Master::Releasing(sources, [None; BLOCKS]);
-            (REACHED..SERVERS).for_each(|server| state.send(MASTER, server, Body::Release));
+            for server in REACHED..SERVERS {
+                state.send(MASTER, server, Body::Release);
+            }
         }
     }
 
@@ -387,7 +392,9 @@ impl Model for Cluster {
             }
             Action::Cut => {
                 state.master = Master::Switching(Vec::new());
-                (REACHED..SERVERS).for_each(|server| state.send(MASTER, server, Body::Switch));
+                for server in REACHED..SERVERS {
+                    state.send(MASTER, server, Body::Switch);
+                }
             }
             Action::Retry(server, block) => {
                 state.beaten.retain(|beaten| *beaten != (server, block));

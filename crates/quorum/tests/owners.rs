@@ -152,14 +152,14 @@ impl State {
         for action in actions {
             match action {
                 CoordinatorAction::Send { to, attempt, ask } => {
-                    to.iter().for_each(|to| {
+                    for to in to.iter() {
                         self.send(Message::Request {
                             from: server,
                             to,
                             attempt,
                             request: ask.clone(),
                         });
-                    });
+                    }
                 }
                 CoordinatorAction::BackOff => self.backed_off[at] = true,
                 CoordinatorAction::Done(0, OpOutcome::Wrote { .. }) => {

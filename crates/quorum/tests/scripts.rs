@@ -178,9 +178,9 @@ impl Runner {
                 *coordinator = Coordinator::new(*group, coordinator.attempt() + 1);
                 // Messages and votes of the old membership epoch are invalid.
                 self.network.clear();
-                self.servers
-                    .iter_mut()
-                    .for_each(|server| server.coordinator.on_epoch_change());
+                for server in &mut self.servers {
+                    server.coordinator.on_epoch_change();
+                }
             }
             other => panic!("unknown command {other}"),
         }
@@ -199,9 +199,10 @@ impl Runner {
             }
         }
         let replica = &self.servers[at].replica;
-        self.trace.push(match replica.votes() {
-            true => format!("{me}: rebuilt with value {}", replica.value().object().0),
-            false => format!("{me}: needs more states"),
+        self.trace.push(if replica.votes() {
+            format!("{me}: rebuilt with value {}", replica.value().object().0)
+        } else {
+            format!("{me}: needs more states")
         });
     }
 

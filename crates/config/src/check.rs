@@ -11,12 +11,12 @@ use crate::config::{
 };
 use crate::consistency::{TLS_KEYS, check_consistency};
 use crate::duration::format_duration;
-use crate::endpoint::{HostPort, parse_zone};
+use crate::endpoint::HostPort;
 use crate::error::ConfigProblem;
 use crate::origin::{EffectiveValue, Origin, Value};
 use crate::raw::{RawConfig, RawEntry};
-use crate::scalar::Scalar;
-use crate::size::{BLOCK_BYTES, format_size};
+use crate::scalar::{Scalar, ValueError};
+use crate::size::BLOCK_BYTES;
 use crate::store::{StoreEndpoint, is_bucket_name, is_plain};
 
 const SERVERS_MAX: i64 = 256;
@@ -117,26 +117,26 @@ impl Checker {
     fn name(&mut self) -> Option<String> {
         self.read("cluster.name", |typed| {
             let name = typed.text()?.to_string();
-            match is_cluster_name(&name) {
-                true => Ok((name.clone(), Value::String(name))),
-                false => Err(format!(
-                    "{typed} cannot be part of a segment's name: write 1 to {NAME_LEN_MAX} of \
-                     a-z, 0-9, _ and -, a letter or digit first"
-                )),
+            if !is_cluster_name(&name) {
+                return Err(ValueError::ClusterName {
+                    value: typed.clone(),
+                    max_len: NAME_LEN_MAX,
+                });
             }
+            Ok((name.clone(), Value::String(name)))
         })
     }
 
     fn k(&mut self) -> Option<u64> {
         self.read("cluster.k", |typed| {
             let bytes = typed.size()?;
-            match bytes > 0 && bytes.is_multiple_of(BLOCK_BYTES) {
-                true => Ok((bytes, Value::Size(bytes))),
-                false => Err(format!(
-                    "{typed} is not a multiple of {BLOCK_BYTES}: write {}",
-                    nearest_multiples(bytes)
-                )),
+            if bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES) {
+                return Err(ValueError::NotWholeBlocks {
+                    value: typed.clone(),
+                    bytes,
+                });
             }
+            Ok((bytes, Value::Size(bytes)))
         })
     }
 
@@ -145,7 +145,7 @@ impl Checker {
             Ok(1) => Ok((1, Value::Integer(1))),
             Ok(3) => Ok((3, Value::Integer(3))),
             Ok(5) => Ok((5, Value::Integer(5))),
-            _ => Err(format!("{typed} is not 1, 3 or 5")),
+            _ => Err(typed.unexpected("1, 3 or 5")),
         })
     }
 
@@ -181,14 +181,13 @@ impl Checker {
         let key = format!("server.{id}.zone");
         let (zone, origin) = match self.raw.servers[id].zone.clone() {
             None => (address?.default_zone(), Origin::Default),
-            Some(entry) => {
-                let zone = entry.value.text().and_then(parse_zone);
-                (
-                    zone.map_err(|text| self.raw.reject(&key, &entry, text))
-                        .ok()?,
-                    Origin::File,
-                )
-            }
+            Some(entry) => match entry.value.zone() {
+                Ok(zone) => (zone, Origin::File),
+                Err(error) => {
+                    self.raw.reject(&key, &entry, error.to_string());
+                    return None;
+                }
+            },
         };
         self.show(key, Value::String(zone.clone()), origin);
         Some(zone)
@@ -228,8 +227,8 @@ impl Checker {
                 self.show(key, Value::String(endpoint.to_string()), Origin::File);
                 Some(endpoint)
             }
-            Err(text) => {
-                self.raw.reject(&key, entry, text);
+            Err(error) => {
+                self.raw.reject(&key, entry, error.to_string());
                 None
             }
         }
@@ -253,7 +252,7 @@ impl Checker {
             name if !name.is_empty() && is_plain(name, "-_") => {
                 Ok((name.to_owned(), Value::String(name.to_owned())))
             }
-            _ => Err(format!("{typed} is not a region such as \"eu-west-1\"")),
+            _ => Err(typed.unexpected("a region such as \"eu-west-1\"")),
         });
         let restore_on_loss = self.boolean("snapshot.restore_on_loss");
         Some(SnapshotConfig {
@@ -280,17 +279,10 @@ impl Checker {
                 Some(("s3", rest)) if rest.split('/').next().is_some_and(is_bucket_name) => {
                     typed.text()?.into()
                 }
-                // The value may have a password.
-                Some(_) => {
-                    return Err(
-                        "is not a folder or \"s3://BUCKET/PREFIX\" without credentials".to_owned(),
-                    );
-                }
+                Some(_) => return Err(ValueError::BackupUrl),
             };
             if Some(place.as_path()) == snapshots {
-                return Err(format!(
-                    "{typed} is the same as snapshot.dir: name a folder on another disk"
-                ));
+                return Err(ValueError::BackupIsSnapshotDir(typed.clone()));
             }
             let shown = Value::String(place.display().to_string());
             Ok((place, shown))
@@ -355,9 +347,7 @@ impl Checker {
             Ok(text @ ("error" | "last_write_back")) => {
                 Ok((text != "error", Value::String(text.to_owned())))
             }
-            _ => Err(format!(
-                "{typed} is unknown: write \"error\" or \"last_write_back\""
-            )),
+            _ => Err(ValueError::UnknownLossPolicy(typed.clone())),
         });
         let wait_max = self.duration_or_off("mapping.wait_max", WAIT_MAX);
         let cache_bytes = self.read("mapping.cache", |typed| match typed.text() {
@@ -374,7 +364,7 @@ impl Checker {
                 .map(str::parse)
                 .collect::<Result<_, _>>();
             let ids = ids.map_err(|_| {
-                format!("{typed} is not a list of user ids: write them as in \"1000, 1001\"")
+                typed.unexpected("a list of user ids: write them as in \"1000, 1001\"")
             })?;
             Ok((ids, Value::String(text.to_owned())))
         });
@@ -433,7 +423,7 @@ impl Checker {
     ) -> Option<T> {
         self.read(dotted, |typed| {
             let number = typed.integer(range)?;
-            let fits = T::try_from(number).map_err(|_| format!("{typed} is out of range"))?;
+            let fits = T::try_from(number).map_err(|_| ValueError::Overflow(typed.clone()))?;
             Ok((fits, Value::Integer(number)))
         })
     }
@@ -447,7 +437,7 @@ impl Checker {
             let Some(number) = typed.integer_or_off(range)? else {
                 return Ok((None, Value::String("off".into())));
             };
-            let fits = u32::try_from(number).map_err(|_| format!("{typed} is out of range"))?;
+            let fits = u32::try_from(number).map_err(|_| ValueError::Overflow(typed.clone()))?;
             Ok((Some(fits), Value::Integer(number)))
         })
     }
@@ -465,11 +455,10 @@ impl Checker {
 
     fn path(&mut self, dotted: &'static str) -> Option<PathBuf> {
         let folder = if dotted.starts_with("security.") {
-            &self.own_folder
+            self.own_folder.clone()
         } else {
-            &self.folder
-        }
-        .clone();
+            self.folder.clone()
+        };
         self.read(dotted, |typed| {
             let path = folder.join(typed.path()?);
             let shown = Value::String(path.display().to_string());
@@ -498,7 +487,7 @@ impl Checker {
     fn optional<T>(
         &mut self,
         dotted: &'static str,
-        reading: impl FnOnce(&Scalar) -> Result<(T, Value), String>,
+        reading: impl FnOnce(&Scalar) -> Result<(T, Value), ValueError>,
     ) -> Option<T> {
         if self.raw.entries.contains_key(dotted) {
             return self.read(dotted, reading);
@@ -511,7 +500,7 @@ impl Checker {
     fn read<T>(
         &mut self,
         dotted: &'static str,
-        reading: impl FnOnce(&Scalar) -> Result<(T, Value), String>,
+        reading: impl FnOnce(&Scalar) -> Result<(T, Value), ValueError>,
     ) -> Option<T> {
         let Some(entry) = self.raw.entries.get(dotted).cloned() else {
             let text = "is missing, and it has no default: see the sample mcomp.cfg";
@@ -523,8 +512,8 @@ impl Checker {
                 self.show(dotted.into(), shown, entry.origin);
                 Some(value)
             }
-            Err(text) => {
-                self.raw.reject(dotted, &entry, text);
+            Err(error) => {
+                self.raw.reject(dotted, &entry, error.to_string());
                 None
             }
         }
@@ -535,29 +524,29 @@ impl Checker {
     }
 }
 
-fn placement(typed: &Scalar) -> Result<(AllocationPolicy, Value), String> {
+fn placement(typed: &Scalar) -> Result<(AllocationPolicy, Value), ValueError> {
     let (placement, word) = match typed.text() {
         Ok("pack") => (AllocationPolicy::Pack, "pack"),
         Ok("spread") => (AllocationPolicy::Spread, "spread"),
-        _ => return Err(format!("{typed} is not \"pack\" or \"spread\"")),
+        _ => return Err(typed.unexpected("\"pack\" or \"spread\"")),
     };
     Ok((placement, Value::String(word.into())))
 }
 
-fn checksum(typed: &Scalar) -> Result<(Checksum, Value), String> {
+fn checksum(typed: &Scalar) -> Result<(Checksum, Value), ValueError> {
     let (checksum, word) = match typed.text() {
         Ok("auto") => (Checksum::Auto, "auto"),
         Ok("on") => (Checksum::On, "on"),
         Ok("off") => (Checksum::Off, "off"),
-        _ => return Err(format!("{typed} is not \"auto\", \"on\" or \"off\"")),
+        _ => return Err(typed.unexpected("\"auto\", \"on\" or \"off\"")),
     };
     Ok((checksum, Value::String(word.into())))
 }
 
-fn log_level(typed: &Scalar) -> Result<(&'static str, Value), String> {
+fn log_level(typed: &Scalar) -> Result<(&'static str, Value), ValueError> {
     let levels = ["error", "warn", "info", "debug", "trace"];
     let level = levels.into_iter().find(|level| typed.text() == Ok(level));
-    let level = level.ok_or_else(|| format!("{typed} is not one of {}", levels.join(", ")))?;
+    let level = level.ok_or_else(|| typed.unexpected("one of error, warn, info, debug, trace"))?;
     Ok((level, Value::String(level.into())))
 }
 
@@ -565,15 +554,6 @@ pub(crate) fn is_cluster_name(name: &str) -> bool {
     let allowed = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-');
     let begins_well = !name.starts_with(['_', '-']);
     (1..=NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(allowed) && begins_well
-}
-
-/// Returns the next multiples of the block size, such as "60 KiB or 64 KiB".
-fn nearest_multiples(bytes: u64) -> String {
-    let below = bytes / BLOCK_BYTES * BLOCK_BYTES;
-    let above = below.checked_add(BLOCK_BYTES);
-    let multiples = [Some(below).filter(|below| *below > 0), above];
-    let multiples: Vec<String> = multiples.into_iter().flatten().map(format_size).collect();
-    multiples.join(" or ")
 }
 
 #[cfg(test)]

@@ -50,14 +50,14 @@ fn check_tls(raw: &mut RawConfig) {
     let (named, missing): (Vec<&str>, Vec<&str>) = TLS_KEYS
         .iter()
         .partition(|dotted| raw.entries.contains_key(**dotted));
-    let (Some(first), false) = (named.first(), missing.is_empty()) else {
+    if named.is_empty() || missing.is_empty() {
         return;
-    };
+    }
     let text = format!(
         "is of no use without {}: name all three files, or none",
         missing.join(" and ")
     );
-    reject_key(raw, first, text);
+    reject_key(raw, named[0], text);
 }
 
 fn check_count(raw: &mut RawConfig, n: u32) {
@@ -116,9 +116,10 @@ fn check_duplicates(raw: &mut RawConfig) {
             entry,
             ..
         } = &claim;
-        let place = match taken.contains_key(endpoint.as_str()) {
-            true => endpoint.to_string(),
-            false => claim.place(raw),
+        let place = if taken.contains_key(endpoint.as_str()) {
+            endpoint.to_string()
+        } else {
+            claim.place(raw)
         };
         if let Some(by) = taken.get(&place) {
             let text = format!("{endpoint} is already {by}: give each process its own");

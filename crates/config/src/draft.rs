@@ -87,12 +87,13 @@ impl fmt::Display for Draft {
             "# Configuration of an mcomp cluster. `mcomp config init` writes a file that explains \
              all keys."
         )?;
-        keys::sections()
-            .into_iter()
-            .try_for_each(|section| self.write_section(f, section))?;
-        self.servers
-            .iter()
-            .try_for_each(|server| write_server(f, server))
+        for section in keys::sections() {
+            self.write_section(f, section)?;
+        }
+        for server in &self.servers {
+            write_server(f, server)?;
+        }
+        Ok(())
     }
 }
 

@@ -83,17 +83,18 @@ impl HostPort {
             Host::Literal(address) => return Ok(vec![*address]),
             Host::Name(name) => name,
         };
-        let addresses: std::io::Result<Vec<SocketAddr>> = (name.as_str(), self.port)
-            .to_socket_addrs()
-            .map(Iterator::collect);
-        let addresses = addresses.and_then(|addresses| match addresses.is_empty() {
-            true => Err(std::io::Error::other("the name has no address")),
-            false => Ok(addresses),
-        });
-        addresses.map_err(|source| ConfigError::Unresolved {
+        let unresolved = |source| ConfigError::Unresolved {
             endpoint: self.text.clone(),
             source,
-        })
+        };
+        let addresses: Vec<SocketAddr> = (name.as_str(), self.port)
+            .to_socket_addrs()
+            .map_err(unresolved)?
+            .collect();
+        if addresses.is_empty() {
+            return Err(unresolved(std::io::Error::other("the name has no address")));
+        }
+        Ok(addresses)
     }
 
     fn of_literal(address: SocketAddr) -> Result<Self, HostPortError> {
@@ -103,28 +104,27 @@ impl HostPort {
             IpAddr::V6(_) => address, // keeps the scope of a link-local address
         };
         let text = address.to_string();
-        match () {
-            () if address.port() == 0 => Err(HostPortError::PortZero { text }),
-            () if ip.is_unspecified() || ip.is_multicast() => {
-                Err(HostPortError::Unreachable { text })
-            }
-            () => Ok(Self {
-                text,
-                port: address.port(),
-                host: Host::Literal(address),
-            }),
+        if address.port() == 0 {
+            return Err(HostPortError::PortZero { text });
         }
+        if ip.is_unspecified() || ip.is_multicast() {
+            return Err(HostPortError::Unreachable { text });
+        }
+        Ok(Self {
+            text,
+            port: address.port(),
+            host: Host::Literal(address),
+        })
     }
 
     fn of_name(text: &str) -> Result<Self, HostPortError> {
         let malformed = || HostPortError::Malformed { text: text.into() };
         let (name, port) = text.rsplit_once(':').ok_or_else(malformed)?;
         // `parse` alone would accept a sign.
-        let digits = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
-        let port: u16 = match digits {
-            true => port.parse().map_err(|_| malformed())?,
-            false => return Err(malformed()),
-        };
+        if !port.bytes().all(|b| b.is_ascii_digit()) {
+            return Err(malformed());
+        }
+        let port: u16 = port.parse().map_err(|_| malformed())?;
         if port == 0 {
             return Err(HostPortError::PortZero { text: text.into() });
         }
@@ -140,11 +140,18 @@ impl HostPort {
     }
 }
 
-/// Checks the name of a zone. Each host is a valid one.
-///
-/// # Errors
-/// A sentence with the value and the remedy.
-pub fn parse_zone(name: &str) -> Result<String, String> {
+/// A string that is not a valid zone name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{name:?} is not a zone: write 1 to {HOST_LEN_MAX} letters, digits and . _ - : /, such as \
+     \"rack-1\""
+)]
+pub struct ZoneError {
+    name: String,
+}
+
+/// Validates a zone name. Every host name and IP address is also a valid zone name.
+pub fn parse_zone(name: &str) -> Result<String, ZoneError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || " ._-:/".contains(c);
     if (1..=HOST_LEN_MAX).contains(&name.len())
         && name.chars().all(is_allowed)
@@ -152,10 +159,9 @@ pub fn parse_zone(name: &str) -> Result<String, String> {
     {
         return Ok(name.to_owned());
     }
-    Err(format!(
-        "{name:?} is not a zone: write 1 to {HOST_LEN_MAX} letters, digits and . _ - : /, such as \
-         \"rack-1\""
-    ))
+    Err(ZoneError {
+        name: name.to_owned(),
+    })
 }
 
 impl FromStr for HostPort {
@@ -279,7 +285,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics_and_what_parses_parses_again(text in "\\PC*", near in "[a-z0-9.:\\[\\]-]{0,24}:[0-9]{0,6}") {
+        fn no_text_panics_and_what_parses_parses_again(
+            text in "\\PC*",
+            near in "[a-z0-9.:\\[\\]-]{0,24}:[0-9]{0,6}",
+        ) {
             for text in [text, near] {
                 if let Ok(endpoint) = text.parse::<HostPort>() {
                     prop_assert_eq!(endpoint.as_str().parse::<HostPort>().unwrap(), endpoint);

@@ -13,7 +13,11 @@ use crate::ownership::PassedFile;
 #[non_exhaustive]
 pub enum ConfigError {
     /// No file was found.
-    #[error("no configuration: looked for {}{}; `mcomp config init` writes one, `mcomp join` installs one, and --config names another", list(.looked), reasons(.passed))]
+    #[error(
+        "no configuration: looked for {}{}; `mcomp config init` writes one, `mcomp join` installs \
+         one, and --config names another",
+        list(.looked), reasons(.passed)
+    )]
     NotFound {
         /// The searched paths, in order.
         looked: Vec<PathBuf>,
@@ -29,7 +33,10 @@ pub enum ConfigError {
         source: io::Error,
     },
     /// The folder of `--base-dir` does not exist, or is not a folder.
-    #[error("the folder of --base-dir, {}, cannot be used: {source}; make it first, or name another", .path.display())]
+    #[error(
+        "the folder of --base-dir, {}, cannot be used: {source}; make it first, or name another",
+        .path.display()
+    )]
     Data {
         /// The path.
         path: PathBuf,
@@ -37,7 +44,11 @@ pub enum ConfigError {
         source: io::Error,
     },
     /// The file is too long, so it is probably a device or a memory image.
-    #[error("{}: longer than {limit_bytes} bytes, so it is not an mcomp.cfg: name another with --config", .path.display())]
+    #[error(
+        "{}: longer than {limit_bytes} bytes, so it is not an mcomp.cfg: name another with \
+         --config",
+        .path.display()
+    )]
     TooLong {
         /// Path of the file.
         path: PathBuf,
@@ -59,7 +70,8 @@ pub enum ConfigError {
     },
     /// No server has an address of this machine.
     #[error(
-        "no server of {} has an address of this machine; it lists {}: pass --id, or correct the addresses",
+        "no server of {} has an address of this machine; it lists {}: pass --id, or correct the \
+         addresses",
         .path.display(), .addresses.join(", ")
     )]
     NoneLocal {
@@ -69,7 +81,10 @@ pub enum ConfigError {
         addresses: Vec<String>,
     },
     /// Several servers have addresses of this machine.
-    #[error("servers {} of {} have addresses of this machine: pass --id", join(.ids), .path.display())]
+    #[error(
+        "servers {} of {} have addresses of this machine: pass --id",
+        join(.ids), .path.display()
+    )]
     SeveralLocal {
         /// Path of the file.
         path: PathBuf,

@@ -150,9 +150,10 @@ fn scalar(value: &DeValue<'_>) -> Scalar {
 
 /// Converts an integer. The TOML parser has checked its form, so only its size can be wrong.
 fn saturated(integer: &DeInteger<'_>) -> i128 {
-    let max = match integer.as_str().starts_with('-') {
-        true => i128::MIN,
-        false => i128::MAX,
+    let max = if integer.as_str().starts_with('-') {
+        i128::MIN
+    } else {
+        i128::MAX
     };
     i128::from_str_radix(integer.as_str(), integer.radix()).unwrap_or(max)
 }
@@ -165,11 +166,12 @@ fn syntax(text: &str, error: &toml::de::Error) -> String {
     let line_start = before.map_or(0, |before| before.rfind('\n').map_or(0, |at| at + 1));
     let line = text[line_start..].lines().next().unwrap_or_default();
     let shown: String = line.trim().chars().take(SHOWN_LEN_MAX).collect();
-    let way_out = match shown.starts_with("[server]") {
-        true => "; settings of all servers belong in [limits]",
-        false => "",
+    let hint = if shown.starts_with("[server]") {
+        "; settings of all servers belong in [limits]"
+    } else {
+        ""
     };
-    format!("is not TOML: {message} in {shown:?}{way_out}")
+    format!("is not TOML: {message} in {shown:?}{hint}")
 }
 
 fn unknown_of_server(name: &str) -> String {

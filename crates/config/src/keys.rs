@@ -179,11 +179,26 @@ const FOREIGN: [&str; 4] = [
     "MCOMP_STRETCH_",
 ];
 
-/// Returns the key that an environment variable sets, or an error message if the name seems
+/// Why an environment variable that looks like one of ours sets no key.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum VariableError {
+    /// The name has no known section, but resembles this variable.
+    #[error("sets nothing; did you mean {0}?")]
+    Misspelled(String),
+    /// The name has a known section, and resembles this variable.
+    #[error("sets no key; did you mean {0}?")]
+    MisspelledKey(String),
+    #[error("sets no key; [[server]] can be set only in the file: unset it")]
+    ServerKey,
+    #[error("sets no key: unset it, or see `mcomp config show` for the keys")]
+    UnknownKey,
+}
+
+/// Returns the key that an environment variable sets, or an error if the name seems
 /// misspelled.
 ///
 /// Other variables are ignored, because other programs may use them.
-pub(crate) fn of_variable(name: &str) -> Option<Result<&'static ConfigKey, String>> {
+pub(crate) fn of_variable(name: &str) -> Option<Result<&'static ConfigKey, VariableError>> {
     let rest = name.strip_prefix("MCOMP_")?;
     if OTHER_VARIABLES.contains(&name)
         || FOREIGN.iter().any(|beginning| name.starts_with(beginning))
@@ -199,18 +214,16 @@ pub(crate) fn of_variable(name: &str) -> Option<Result<&'static ConfigKey, Strin
     };
     // A single word probably belongs to another program.
     let is_word = |word: &str| word.eq_ignore_ascii_case(rest);
-    if KEYS.iter().any(|key| is_word(key.name()))
-        || sections()
-            .iter()
-            .chain(&["server"])
-            .any(|word| is_word(word))
-    {
+    let mut sections = sections();
+    sections.push("server");
+    if KEYS.iter().any(|key| is_word(key.name())) || sections.iter().any(|word| is_word(word)) {
         return None;
     }
-    match sections().iter().chain(&["server"]).any(in_section) {
-        true => Some(Err(unknown_variable(name, rest))),
-        false => misspelled(rest).map(|meant| Err(format!("sets nothing; did you mean {meant}?"))),
+    if sections.iter().any(in_section) {
+        return Some(Err(unknown_variable(name, rest)));
     }
+    let meant = misspelled(rest)?;
+    Some(Err(VariableError::Misspelled(meant)))
 }
 
 /// Returns a variable with a similar name.
@@ -226,7 +239,7 @@ fn misspelled(rest: &str) -> Option<String> {
     nearest(rest, rests).map(|rest| format!("MCOMP_{rest}"))
 }
 
-fn unknown_variable(name: &str, rest: &str) -> String {
+fn unknown_variable(name: &str, rest: &str) -> VariableError {
     let variables: Vec<String> = KEYS.iter().map(ConfigKey::variable).collect();
     let key_name = rest
         .split_once('_')
@@ -238,11 +251,9 @@ fn unknown_variable(name: &str, rest: &str) -> String {
         .map(ConfigKey::variable);
     let meant = nearest(name, variables.iter().map(String::as_str)).map(String::from);
     match same_name.or(meant) {
-        Some(meant) => format!("sets no key; did you mean {meant}?"),
-        None if rest.starts_with("SERVER_") => {
-            "sets no key; [[server]] can be set only in the file: unset it".into()
-        }
-        None => "sets no key: unset it, or see `mcomp config show` for the keys".into(),
+        Some(meant) => VariableError::MisspelledKey(meant),
+        None if rest.starts_with("SERVER_") => VariableError::ServerKey,
+        None => VariableError::UnknownKey,
     }
 }
 
@@ -312,7 +323,7 @@ mod tests {
             ("MCOMP_CONFG", "did you mean MCOMP_CONFIG?"),
             ("MCOMP_CLIENTTIMEOUT", "did you mean MCOMP_CLIENT_TIMEOUT?"),
         ] {
-            let message = of_variable(name).unwrap().err().unwrap();
+            let message = of_variable(name).unwrap().err().unwrap().to_string();
             assert!(message.contains(part), "{message}");
         }
     }

@@ -41,7 +41,7 @@ pub use config::{
 };
 pub use draft::Draft;
 pub use duration::{format_duration, parse_duration};
-pub use endpoint::{HostPort, HostPortError, parse_zone};
+pub use endpoint::{HostPort, HostPortError, ZoneError, parse_zone};
 pub use error::{ConfigError, ConfigProblem, SourceLocation};
 pub use keys::CREDENTIAL_KEYS;
 pub use origin::{EffectiveValue, Origin, Value};
@@ -51,4 +51,4 @@ pub use reload::Reloaded;
 pub use search::{Overrides, SYSTEM_FILE, Search};
 pub use seeds::{SEEDS_VARIABLE, parse_seeds};
 pub use size::{format_size, parse_address, parse_size};
-pub use store::{StoreEndpoint, is_bucket_name};
+pub use store::{StoreEndpoint, StoreEndpointError, is_bucket_name};

@@ -19,15 +19,14 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 impl Config {
     /// Finds, reads and checks the file.
     pub fn load(search: &Search) -> Result<Self, ConfigError> {
-        search
-            .overrides
-            .base_dir
-            .as_deref()
-            .map_or(Ok(()), check_folder)?;
+        if let Some(base_dir) = &search.overrides.base_dir {
+            check_folder(base_dir)?;
+        }
         let named = search.named();
-        let looked = named
-            .clone()
-            .map_or_else(|| search.places.clone(), |named| vec![named]);
+        let looked = match &named {
+            Some(path) => vec![path.clone()],
+            None => search.places.clone(),
+        };
         let mut passed = Vec::new();
         for path in &looked {
             let opened = if named.is_some() {
@@ -49,10 +48,11 @@ impl Config {
             }
         }
         // The variable with the path may be misspelled.
-        match misspelled_variables(&search.overrides) {
-            problems if problems.is_empty() => Err(ConfigError::NotFound { looked, passed }),
-            problems => Err(ConfigError::Invalid(problems)),
+        let problems = misspelled_variables(&search.overrides);
+        if !problems.is_empty() {
+            return Err(ConfigError::Invalid(problems));
         }
+        Err(ConfigError::NotFound { looked, passed })
     }
 
     /// Checks `text`, the contents of the file at `path`, with `overrides` applied.
@@ -108,11 +108,12 @@ fn folder(path: &Path, data: Option<&Path>) -> Result<PathBuf, ConfigError> {
 
 /// A given folder must exist. Otherwise a typing error would look like a folder without snapshots.
 fn check_folder(path: &Path) -> Result<(), ConfigError> {
-    let is_folder = path.metadata().and_then(|facts| match facts.is_dir() {
-        true => Ok(()),
-        false => Err(io::ErrorKind::NotADirectory.into()),
-    });
-    is_folder.map_err(|source| ConfigError::Data {
+    let source = match path.metadata() {
+        Ok(metadata) if metadata.is_dir() => return Ok(()),
+        Ok(_) => io::ErrorKind::NotADirectory.into(),
+        Err(error) => error,
+    };
+    Err(ConfigError::Data {
         path: path.into(),
         source,
     })
@@ -179,9 +180,10 @@ mod tests {
         by_variable.overrides.environment = vec![("MCOMP_CONFIG".into(), missing.clone().into())];
         for search in [by_flag, by_variable] {
             let error = Config::load(&search).unwrap_err();
-            assert!(
-                matches!(&error, ConfigError::NotFound { looked, .. } if *looked == [missing.clone()])
-            );
+            assert!(matches!(
+                &error,
+                ConfigError::NotFound { looked, .. } if *looked == [missing.clone()]
+            ));
         }
     }
 

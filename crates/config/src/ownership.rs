@@ -81,8 +81,10 @@ pub(crate) fn check_file(file: &Metadata, path: &Path) -> Result<(), PassReason>
 
 /// Under sudo, root also trusts the user that has called it.
 fn is_trusted(user: u32) -> bool {
-    let is_caller = || std::env::var("SUDO_UID").is_ok_and(|caller| caller.parse() == Ok(user));
-    user == ROOT || user == geteuid().as_raw() || geteuid().is_root() && is_caller()
+    if user == ROOT || user == geteuid().as_raw() {
+        return true;
+    }
+    geteuid().is_root() && std::env::var("SUDO_UID").is_ok_and(|caller| caller.parse() == Ok(user))
 }
 
 /// The primary group does not count. Many systems give each user a group of its own, and the

@@ -124,8 +124,8 @@ impl RawConfig {
 
     fn apply_environment(&mut self, overrides: &Overrides) {
         for (name, value) in &overrides.environment {
-            let set = |value: &&OsStr| !value.is_empty();
-            if let (Some(name), Some(value)) = (name.to_str(), Some(value.as_os_str()).filter(set))
+            if let Some(name) = name.to_str()
+                && !value.is_empty()
             {
                 self.apply_variable(name, value);
             }
@@ -138,7 +138,7 @@ impl RawConfig {
             (None, _) => {}
             (Some(Ok(key)), Some(text)) => self.lay(key, text, Origin::Variable(name.into())),
             (Some(Ok(key)), None) => self.reject_at(place, key.dotted, "is not UTF-8 text"),
-            (Some(Err(why)), _) => self.reject_at(place, "", why),
+            (Some(Err(error)), _) => self.reject_at(place, "", error.to_string()),
         }
     }
 
@@ -164,20 +164,20 @@ impl RawConfig {
 
 /// Returns the problems of misspelled variables.
 pub(crate) fn misspelled_variables(overrides: &Overrides) -> Vec<ConfigProblem> {
-    let set = overrides
-        .environment
-        .iter()
-        .filter(|(_, value)| !value.is_empty());
-    let names = set.filter_map(|(name, _)| name.to_str());
-    let problem = |name: &str| {
-        let text = keys::of_variable(name)?.err()?;
-        Some(ConfigProblem {
-            place: SourceLocation::Variable(name.into()),
-            key: String::new(),
-            text,
-        })
-    };
-    names.filter_map(problem).collect()
+    let mut problems = Vec::new();
+    for (name, value) in &overrides.environment {
+        if let Some(name) = name.to_str()
+            && !value.is_empty()
+            && let Some(Err(error)) = keys::of_variable(name)
+        {
+            problems.push(ConfigProblem {
+                place: SourceLocation::Variable(name.into()),
+                key: String::new(),
+                text: error.to_string(),
+            });
+        }
+    }
+    problems
 }
 
 fn unknown_flag(section: &str, name: &str) -> String {

@@ -29,22 +29,37 @@ impl StoreEndpoint {
     }
 }
 
-impl FromStr for StoreEndpoint {
-    /// The end of a sentence about the text. It does not repeat the text, which may have a
-    /// password.
-    type Err = &'static str;
+/// Why a string is not the URL of an object store.
+///
+/// The message continues a subject that the caller supplies, such as the name of a key. It never
+/// quotes the string, which might contain a password.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StoreEndpointError {
+    /// The string is not an HTTP or HTTPS URL.
+    #[error("is not a URL such as \"https://HOST:PORT\"")]
+    Malformed,
+    /// The URL has a user name or a query, either of which could carry credentials.
+    #[error(
+        "must not have a user or a query: put credentials into $AWS_ACCESS_KEY_ID and \
+         $AWS_SECRET_ACCESS_KEY"
+    )]
+    Credentials,
+}
 
-    fn from_str(text: &str) -> Result<StoreEndpoint, &'static str> {
-        const NO_URL: &str = "is not a URL such as \"https://HOST:PORT\"";
+impl FromStr for StoreEndpoint {
+    type Err = StoreEndpointError;
+
+    fn from_str(text: &str) -> Result<StoreEndpoint, StoreEndpointError> {
         if text.contains(['@', '?']) {
-            return Err("must not have a user or a query: put credentials into \
-                        $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY");
+            return Err(StoreEndpointError::Credentials);
         }
-        let (scheme, rest) = text.split_once("://").ok_or(NO_URL)?;
+        let (scheme, rest) = text
+            .split_once("://")
+            .ok_or(StoreEndpointError::Malformed)?;
         let scheme = ["http", "https"]
             .into_iter()
             .find(|known| known.eq_ignore_ascii_case(scheme))
-            .ok_or(NO_URL)?;
+            .ok_or(StoreEndpointError::Malformed)?;
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let port = host
             .rsplit(']')
@@ -57,7 +72,7 @@ impl FromStr for StoreEndpoint {
             || !is_plain(host, ".-_:[]")
             || !is_plain(path, ".-_~/")
         {
-            return Err(NO_URL);
+            return Err(StoreEndpointError::Malformed);
         }
         Ok(StoreEndpoint {
             scheme,

@@ -247,17 +247,15 @@ impl Allocator {
         let on_server = self
             .preferred(policy)
             .and_then(|within| self.pages.first_run_in(count, &within));
-        if let FitPolicy::On(_) = policy {
+        if on_server.is_some() || matches!(policy, FitPolicy::On(_)) {
             return on_server;
         }
-        let buddy = || {
-            count
-                .is_power_of_two()
-                .then(|| self.pages.best_buddy(count))
-                .flatten()
-        };
-        let anywhere = || self.pages.first_run(count);
-        on_server.or_else(buddy).or_else(anywhere)
+        if count.is_power_of_two()
+            && let Some(buddy) = self.pages.best_buddy(count)
+        {
+            return Some(buddy);
+        }
+        self.pages.first_run(count)
     }
 
     /// The pages to search first, or exclusively with [`FitPolicy::On`].

@@ -20,7 +20,7 @@ impl MetadataState {
     ///
     /// # Errors
     /// The id of a server without any location.
-    pub fn found(
+    pub fn bootstrap(
         &mut self,
         position: ListPosition,
         stamp: Stamp,
@@ -77,8 +77,12 @@ impl MetadataState {
         self.follow_segments(reports);
         // The missing entries have used lower numbers than a new log would, unless the clock is
         // wrong.
-        let by_clock = Some(first_serial(unix_ms)).filter(|serial| *serial > self.serial);
-        let mut serial = by_clock.unwrap_or(self.serial.saturating_add(RECOVERY_GAP));
+        let by_clock = first_serial(unix_ms);
+        let mut serial = if by_clock > self.serial {
+            by_clock
+        } else {
+            self.serial.saturating_add(RECOVERY_GAP)
+        };
         let owners: Vec<Owner> = self
             .all_allocations()
             .map(|allocation| allocation.owner_after_restore())
@@ -119,12 +123,13 @@ impl MetadataState {
                 .max()
                 .unwrap_or(0);
         }
-        let newest = newest_memory(reports)
-            .filter(|memory| memory.has_later_size(&self.members, self.index));
-        let newest = newest.filter(|memory| memory.size.is_sound());
-        let Some((memory, space)) =
-            newest.and_then(|one| Some((one, Space::new(self.space.k(), one.size.n)?)))
-        else {
+        let Some(memory) = newest_memory(reports) else {
+            return;
+        };
+        if !memory.has_later_size(&self.members, self.index) || !memory.size.is_sound() {
+            return;
+        }
+        let Some(space) = Space::new(self.space.k(), memory.size.n) else {
             return;
         };
         let members = &mut self.members;
@@ -182,15 +187,16 @@ fn bootstrap_record(
         ..ServerRecord::default()
     };
     let Some(process) = process_of(server, members, processes) else {
+        let record = old.or_else(|| listed.get(server as usize).map(at))?;
         return Some(ServerRecord {
             disk: None,
-            ..old.or_else(|| listed.get(server as usize).map(at))?
+            ..record
         });
     };
     let known_switch = old.as_ref().map_or(0, |old| old.switched);
-    let record = old
-        .filter(|old| old.location.address == process.location.address)
-        .unwrap_or_else(|| {
+    let record = match old {
+        Some(old) if old.location.address == process.location.address => old,
+        _ => {
             // Open memory beside a copy of the same attempt is that of the source: the attempt was
             // cancelled.
             let is_copied = |attempt| {
@@ -207,7 +213,8 @@ fn bootstrap_record(
                 switched,
                 ..at(&process.location)
             }
-        });
+        }
+    };
     Some(ServerRecord {
         disk: Some(process.disk),
         ..record

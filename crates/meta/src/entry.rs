@@ -32,7 +32,7 @@ impl Stamp {
     /// Id of the log that begins with this stamp. It is never 0.
     pub fn log_id(&self) -> u64 {
         let random = self.random.as_u128() as u64 % (1 << CLUSTER_ID_RANDOM_BITS);
-        (self.now_ms << CLUSTER_ID_RANDOM_BITS | random).max(1)
+        ((self.now_ms << CLUSTER_ID_RANDOM_BITS) | random).max(1)
     }
 }
 
@@ -78,13 +78,13 @@ impl CommandKey {
                 server,
                 memory,
                 replaces,
-            } => (memory, u64::from(replaces) << 32 | u64::from(server)),
+            } => (memory, (u64::from(replaces) << 32) | u64::from(server)),
             Command::CopiesReceived {
                 server,
                 memory,
                 shape,
                 ..
-            } => (memory, u64::from(shape.step) << 32 | u64::from(server)),
+            } => (memory, (u64::from(shape.step) << 32) | u64::from(server)),
             Command::Describe { server, disk, .. } | Command::AdmitDisk { server, disk, .. } => {
                 (Uuid::from_u128(disk.into()), server.into())
             }
@@ -97,7 +97,7 @@ impl CommandKey {
                 switches,
             } => (
                 Uuid::from_u64_pair(1, attempt),
-                u64::from(switches) << 32 | u64::from(server),
+                (u64::from(switches) << 32) | u64::from(server),
             ),
             _ => (request.session, request.number),
         };

@@ -125,46 +125,40 @@ impl MetadataState {
                 .reserve(run)
                 .expect("the runs do not overlap");
         }
-        closed_slabs
-            .into_iter()
-            .for_each(|addr| self.allocator.close_slab(addr));
+        for addr in closed_slabs {
+            self.allocator.close_slab(addr);
+        }
     }
 
     /// The address space with one more server.
     fn extended_space(&self) -> Result<Space, CommandError> {
         let n = self.space.n() + 1;
-        let extended =
-            Space::new(self.space.k(), n).filter(|space| space.size() <= MAX_SPACE_BYTES);
-        let too_many = || {
-            CommandError::new(
+        match Space::new(self.space.k(), n) {
+            Some(space) if space.size() <= MAX_SPACE_BYTES && n <= limits::MAX_SERVERS => Ok(space),
+            _ => Err(CommandError::new(
                 Status::Full,
                 format!("a cluster of this size cannot have {n} servers"),
-            )
-        };
-        extended
-            .filter(|_| n <= limits::MAX_SERVERS)
-            .ok_or_else(too_many)
+            )),
+        }
     }
 
     /// Rejects a command that is based on an older membership epoch. Its sender saw that all
     /// servers had their memory, and one may have lost it since: each loss begins a new epoch.
     pub(crate) fn check_epoch(&self, epoch: u64) -> Result<(), CommandError> {
-        match epoch == self.members.epoch {
-            true => Ok(()),
-            false => Err(CommandError::new(
-                Status::Busy,
-                "the members have changed: check all servers and try again",
-            )),
+        if epoch != self.members.epoch {
+            let message = "the members have changed: check all servers and try again";
+            return Err(CommandError::new(Status::Busy, message));
         }
+        Ok(())
     }
 
     /// Rejects a step while a server is moved: it arrives without its memory, and the receiver of
     /// copies lacks some too.
     pub(crate) fn check_no_move(&self) -> Result<(), CommandError> {
-        self.members
-            .moving
-            .as_ref()
-            .map_or(Ok(()), |moving| Err(being_replaced(moving.server)))
+        match &self.members.moving {
+            Some(moving) => Err(being_replaced(moving.server)),
+            None => Ok(()),
+        }
     }
 
     /// Rejects a change of the address space while an allocation table for the present one is

@@ -17,7 +17,7 @@ use crate::entry::CommandId;
 use crate::history::{AllocationMap, Entries};
 use crate::records::{BarrierEntry, LeaseState, LockEntry, Retained, SessionEntry};
 use crate::reset::StoredTable;
-use crate::state::{Expiry, IncomingTable};
+use crate::state::{Expiry, IncomingTable, InvariantResult};
 use crate::{MemoryEffect, MetadataState, size};
 
 /// The reason why bytes are not a valid state.
@@ -148,10 +148,9 @@ impl MetadataState {
             .check_removals()
             .map_err(CorruptState::Contradiction)?;
         state.derive().map_err(CorruptState::Contradiction)?;
-        stored
-            .closed_slabs
-            .iter()
-            .for_each(|addr| state.allocator.close_slab(*addr));
+        for addr in &stored.closed_slabs {
+            state.allocator.close_slab(*addr);
+        }
         if state.allocator.closed_slabs() != stored.closed_slabs {
             return Err(CorruptState::Contradiction(
                 "a closed slab has no allocation".into(),
@@ -209,16 +208,13 @@ impl MetadataState {
                     },
                 ));
             }
-            let moved_at = allocation.lease.map(|id| self.leases[&id].moved_at);
-            effects.extend(moved_at.map(|moved_at| {
-                (
-                    moved_at,
-                    MemoryEffect::Seal {
-                        addr,
-                        len: end - addr,
-                    },
-                )
-            }));
+            if let Some(id) = allocation.lease {
+                let seal = MemoryEffect::Seal {
+                    addr,
+                    len: end - addr,
+                };
+                effects.push((self.leases[&id].moved_at, seal));
+            }
         }
         effects.retain(|(entry, _)| *entry > index);
         effects.sort_by_key(|(entry, _)| *entry);
@@ -226,7 +222,7 @@ impl MetadataState {
     }
 
     /// Computes the derived fields.
-    pub(crate) fn derive(&mut self) -> Result<(), String> {
+    pub(crate) fn derive(&mut self) -> InvariantResult {
         for (&addr, allocation) in self.allocations.iter() {
             if !are_extents(
                 &allocation.extents,
@@ -287,7 +283,7 @@ impl MetadataState {
         Ok(())
     }
 
-    fn derive_locks(&mut self) -> Result<(), String> {
+    fn derive_locks(&mut self) -> InvariantResult {
         let mut linked: BTreeSet<(CommandId, String)> = BTreeSet::new();
         for (name, lock) in &self.locks {
             linked.extend(lock.holders.keys().map(|key| (*key, name.clone())));

@@ -7,7 +7,7 @@ use mcomp_wire::meta::{Owner, are_extents, is_name};
 use crate::allocator::Run;
 use crate::entry::CommandId;
 use crate::records::AllocationEntry;
-use crate::state::Expiry;
+use crate::state::{Expiry, InvariantResult};
 use crate::{MetadataState, size};
 
 impl MetadataState {
@@ -21,7 +21,7 @@ impl MetadataState {
         }
     }
 
-    pub(crate) fn check_invariants(&self) -> Result<(), String> {
+    pub(crate) fn check_invariants(&self) -> InvariantResult {
         ensure(self.space.n() == self.members.shape.n, || {
             format!("{:?} of {:?}", self.space, self.members.shape)
         })?;
@@ -34,7 +34,7 @@ impl MetadataState {
         self.check_expiries()
     }
 
-    fn check_incoming(&self) -> Result<(), String> {
+    fn check_incoming(&self) -> InvariantResult {
         let Some(incoming) = &self.incoming else {
             return Ok(());
         };
@@ -57,7 +57,7 @@ impl MetadataState {
         incoming.table.check_table()
     }
 
-    fn check_table(&self) -> Result<(), String> {
+    fn check_table(&self) -> InvariantResult {
         let mut runs: Vec<(u64, u64)> = self
             .taken_runs()
             .iter()
@@ -128,7 +128,7 @@ impl MetadataState {
         self.check_extents()
     }
 
-    fn check_extents(&self) -> Result<(), String> {
+    fn check_extents(&self) -> InvariantResult {
         let mut extents = BTreeMap::new();
         for (&addr, allocation) in self
             .allocations
@@ -155,7 +155,7 @@ impl MetadataState {
         })
     }
 
-    fn check_leases(&self) -> Result<(), String> {
+    fn check_leases(&self) -> InvariantResult {
         for (id, lease) in &self.leases {
             let is_linked = self
                 .allocations
@@ -181,7 +181,7 @@ impl MetadataState {
         })
     }
 
-    fn check_sessions(&self) -> Result<(), String> {
+    fn check_sessions(&self) -> InvariantResult {
         for (id, session) in &self.sessions {
             for addr in &session.owned {
                 let owner = self.allocations.get(addr).map(|a| a.owner);
@@ -229,7 +229,7 @@ impl MetadataState {
         })
     }
 
-    fn check_references(&self) -> Result<(), String> {
+    fn check_references(&self) -> InvariantResult {
         let mut counts = BTreeMap::<u64, u64>::new();
         for addr in self
             .sessions
@@ -262,7 +262,7 @@ impl MetadataState {
         Ok(())
     }
 
-    fn check_locks(&self) -> Result<(), String> {
+    fn check_locks(&self) -> InvariantResult {
         for (name, lock) in &self.locks {
             let held = lock.holders.len();
             let permits = lock.permits as usize;
@@ -293,15 +293,15 @@ impl MetadataState {
                     session: *id,
                     number: *number,
                 };
-                let holds = self.locks.get(name).is_some_and(|lock| {
+                let is_at_lock = self.locks.get(name).is_some_and(|lock| {
                     lock.holders.contains_key(&key)
                         || lock.waiting.iter().any(|waiter| waiter.id() == key)
                 });
-                holds
-                    || self
-                        .barriers
-                        .get(name)
-                        .is_some_and(|b| b.arrived.iter().any(|w| w.id() == key))
+                let is_at_barrier = self
+                    .barriers
+                    .get(name)
+                    .is_some_and(|barrier| barrier.arrived.iter().any(|waiter| waiter.id() == key));
+                is_at_lock || is_at_barrier
             });
             ensure(are_linked, || {
                 format!(
@@ -313,7 +313,7 @@ impl MetadataState {
         Ok(())
     }
 
-    fn check_expiries(&self) -> Result<(), String> {
+    fn check_expiries(&self) -> InvariantResult {
         let waiting: usize = self.locks.values().map(|lock| lock.waiting.len()).sum();
         let arrived: usize = self
             .barriers
@@ -350,6 +350,6 @@ impl MetadataState {
     }
 }
 
-fn ensure(holds: bool, message: impl FnOnce() -> String) -> Result<(), String> {
+fn ensure(holds: bool, message: impl FnOnce() -> String) -> InvariantResult {
     if holds { Ok(()) } else { Err(message()) }
 }

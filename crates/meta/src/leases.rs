@@ -8,22 +8,26 @@ use crate::records::LeaseState;
 use crate::state::{ApplyContext, Expiry, invalid};
 use crate::{CommandError, MemoryEffect, MetadataState};
 
+fn check_duration(lease_ms: u64) -> Result<(), CommandError> {
+    let min = limits::LEASE_MS.start();
+    let max = limits::LEASE_MS.end();
+    if !limits::LEASE_MS.contains(&lease_ms) {
+        return Err(invalid(format!(
+            "a lease of {lease_ms} ms is not allowed: choose {min} to {max} ms"
+        )));
+    }
+    Ok(())
+}
+
 impl MetadataState {
+    /// Checks the duration of a new lease, and that the limit on the number of leases allows it.
     pub(crate) fn check_lease(&self, lease_ms: u64) -> Result<(), CommandError> {
-        let min = limits::LEASE_MS.start();
-        let max = limits::LEASE_MS.end();
-        if !limits::LEASE_MS.contains(&lease_ms) {
-            return Err(invalid(format!(
-                "a lease of {lease_ms} ms is not allowed: choose {min} to {max} ms"
-            )));
+        check_duration(lease_ms)?;
+        if self.leases.len() >= limits::MAX_LEASES {
+            let message = format!("the limit of {} leases is reached", limits::MAX_LEASES);
+            return Err(CommandError::new(Status::Full, message));
         }
-        match self.leases.len() < limits::MAX_LEASES {
-            true => Ok(()),
-            false => Err(CommandError::new(
-                Status::Full,
-                format!("the limit of {} leases is reached", limits::MAX_LEASES),
-            )),
-        }
+        Ok(())
     }
 
     /// Creates the lease of the new allocation at `addr`.
@@ -58,13 +62,7 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         self.find_lease(id)?;
-        self.check_lease(lease_ms).or_else(|error| {
-            if error.status == Status::Full {
-                Ok(())
-            } else {
-                Err(error)
-            }
-        })?;
+        check_duration(lease_ms)?;
         let deadline_ms = self.deadline_in(lease_ms);
         let lease = self.leases.get_mut(&id).expect("it was found");
         let before_ms = std::mem::replace(&mut lease.deadline_ms, deadline_ms);

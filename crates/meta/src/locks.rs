@@ -300,21 +300,20 @@ impl MetadataState {
         locks: &BTreeSet<(String, u64)>,
         context: &mut ApplyContext,
     ) {
-        let locks = locks.iter().map(|(name, number)| {
-            (
-                name,
-                CommandId {
-                    session,
-                    number: *number,
-                },
-            )
-        });
-        // First all waits end, so that no permit passes to the ended session.
-        let held: Vec<_> = locks
-            .filter(|(name, id)| !self.stop_waiting(name, *id))
-            .collect();
-        held.into_iter()
-            .for_each(|(name, id)| self.release_permit(name, id, context));
+        // Cancel all waits first, so that a released permit cannot go to the session that is ending.
+        let mut held = Vec::new();
+        for (name, number) in locks {
+            let id = CommandId {
+                session,
+                number: *number,
+            };
+            if !self.stop_waiting(name, id) {
+                held.push((name, id));
+            }
+        }
+        for (name, id) in held {
+            self.release_permit(name, id, context);
+        }
     }
 
     /// Adds a lock of a command to its session, or removes it.
@@ -325,10 +324,10 @@ impl MetadataState {
             usage.lock_links -= session.locks.len();
             self.lock_links -= session.locks.len();
             if is_linked {
-                session.locks.insert(lock)
+                session.locks.insert(lock);
             } else {
-                session.locks.remove(&lock)
-            };
+                session.locks.remove(&lock);
+            }
             usage.lock_links += session.locks.len();
             self.lock_links += session.locks.len();
         }

@@ -9,10 +9,9 @@ use mcomp_wire::members::MemberState;
 use mcomp_wire::meta::{CommandResult, Member, MembersReport};
 use uuid::Uuid;
 
-use crate::mutant::{self, Mutant};
 use crate::servers::{check_records, not_a_member};
-use crate::state::invalid;
-use crate::{CommandError, MetadataState};
+use crate::state::{InvariantResult, invalid};
+use crate::{CommandError, MetadataState, mutant};
 
 impl MetadataState {
     /// The servers, with their records and their memory.
@@ -30,11 +29,14 @@ impl MetadataState {
         disk: u64,
         epoch: u64,
     ) -> Result<CommandResult, CommandError> {
-        let member_state = match self.members.process(server, disk) {
-            Some((member_state @ (MemberState::Present | MemberState::Target), _)) => member_state,
-            Some(_) if mutant::active() == Mutant::AnyMember => MemberState::Present,
-            _ => return Err(not_a_member(server)),
+        let Some((member_state, _)) = self.members.process(server, disk) else {
+            return Err(not_a_member(server));
         };
+        let may_join = matches!(member_state, MemberState::Present | MemberState::Target);
+        mutant!(AnyMember, may_join = true);
+        if !may_join {
+            return Err(not_a_member(server));
+        }
         if member_state == MemberState::Target {
             self.check_no_incoming()?;
         }
@@ -71,11 +73,12 @@ impl MetadataState {
         self.log_was_lost |= has_voted && self.members.members.is_empty();
         let previous = self.members.members.get(&server);
         // The blocks of an added server were stored by other servers before.
-        let is_added =
-            server >= self.members.first_servers && mutant::active() != Mutant::EmptyVoter;
+        let is_added = server >= self.members.first_servers;
+        mutant!(EmptyVoter, is_added = false);
         // If only the log was lost, the other servers have older memory, and this one has lost its
         // own.
-        let lost_memory = previous.is_some() || is_added || self.log_was_lost && !has_voted;
+        let is_lost_with_log = self.log_was_lost && !has_voted;
+        let lost_memory = previous.is_some() || is_added || is_lost_with_log;
         if let Some(member) = previous.filter(|member| member.memory == memory) {
             return Ok(CommandResult::Joined(member.clone()));
         }
@@ -128,7 +131,7 @@ impl MetadataState {
     }
 
     /// Checks the members of a decoded state.
-    pub(crate) fn check_members(&self) -> Result<(), String> {
+    pub(crate) fn check_members(&self) -> InvariantResult {
         let mut used: Vec<u16> = self
             .members
             .members
@@ -137,23 +140,15 @@ impl MetadataState {
             .collect();
         used.sort_unstable();
         let repeats = used.windows(2).any(|pair| pair[0] == pair[1]);
-        let is_known = |server: &u32| *server < self.members.shape.servers();
-        if repeats
-            || used
-                .last()
-                .is_some_and(|last| *last > self.last_incarnation)
-            || used.first() == Some(&0)
-        {
+        let are_in_range = used
+            .iter()
+            .all(|incarnation| (1..=self.last_incarnation).contains(incarnation));
+        if repeats || !are_in_range {
             return Err("the incarnations of the members are invalid".into());
         }
-        if !self
-            .members
-            .members
-            .keys()
-            .chain(self.memories.keys())
-            .all(is_known)
-            || self.members.epoch < u64::from(self.last_incarnation)
-        {
+        let mut servers = self.members.members.keys().chain(self.memories.keys());
+        let are_known = servers.all(|server| *server < self.members.shape.servers());
+        if !are_known || self.members.epoch < u64::from(self.last_incarnation) {
             return Err("a member is unknown, or the membership epoch is too low".into());
         }
         check_records(&self.members)

@@ -113,11 +113,7 @@ impl MetadataState {
             .copied()
             .filter(is_meant)
             .collect();
-        let bytes = addrs.iter().map(|addr| self.remove(*addr, context)).sum();
-        CommandResult::Freed {
-            allocations: addrs.len() as u64,
-            bytes,
-        }
+        self.free_all(&addrs, context)
     }
 
     /// Fails unless `replaces` allows the end of the allocation that has the name.

@@ -94,13 +94,12 @@ impl MetadataState {
         if spec.avoid.is_empty() {
             return self.allocator.allocate(spec.size, policy);
         }
-        let mut servers = (0..self.space.n()).filter(|server| !spec.avoid.contains(server));
-        let found = servers.find_map(|server| {
-            self.allocator
-                .allocate(spec.size, FitPolicy::On(server))
-                .ok()
-        });
-        found.ok_or(AllocError::Full {
+        for server in (0..self.space.n()).filter(|server| !spec.avoid.contains(server)) {
+            if let Ok(run) = self.allocator.allocate(spec.size, FitPolicy::On(server)) {
+                return Ok(run);
+            }
+        }
+        Err(AllocError::Full {
             size: spec.size,
             free: self.allocator.stats().free_bytes,
             largest: self.allocator.largest_free_run(),
@@ -143,10 +142,8 @@ impl MetadataState {
     }
 
     fn server_full(&self, server: u32, size: u64) -> CommandError {
-        if self
-            .members
-            .open_removal()
-            .is_some_and(|check| check.server == server)
+        if let Some(check) = self.members.open_removal()
+            && check.server == server
         {
             return CommandError::new(
                 Status::Full,

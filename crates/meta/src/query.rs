@@ -1,6 +1,5 @@
 //! Queries. They change nothing.
 
-use std::iter::Peekable;
 use std::ops::Bound::{Included, Unbounded};
 
 use mcomp_wire::limits;
@@ -96,11 +95,7 @@ impl MetadataState {
     }
 
     fn allocations(&self, from: u64) -> QueryResult {
-        let mut addrs = self
-            .allocations
-            .range(from..)
-            .map(|(addr, _)| *addr)
-            .peekable();
+        let mut addrs = self.allocations.range(from..).map(|(addr, _)| *addr);
         let allocations = self.first_allocations(&mut addrs);
         QueryResult::Allocations {
             allocations,
@@ -113,7 +108,7 @@ impl MetadataState {
             .names
             .range::<str, _>((Included(from.max(prefix)), Unbounded))
             .take_while(|(name, _)| name.starts_with(prefix));
-        let mut addrs = names.map(|(_, addr)| *addr).peekable();
+        let mut addrs = names.map(|(_, addr)| *addr);
         let allocations = self.first_allocations(&mut addrs);
         let next = addrs
             .next()
@@ -122,33 +117,34 @@ impl MetadataState {
     }
 
     /// As many allocations as fit into a reply.
-    fn first_allocations(
-        &self,
-        addrs: &mut Peekable<impl Iterator<Item = u64>>,
-    ) -> Vec<Allocation> {
+    fn first_allocations(&self, addrs: &mut impl Iterator<Item = u64>) -> Vec<Allocation> {
+        let mut allocations = Vec::new();
         let mut bytes = 0;
-        std::iter::from_fn(|| {
-            let allocation = self.allocation(addrs.next_if(|_| bytes <= LIST_BYTES)?);
+        while bytes <= LIST_BYTES
+            && let Some(addr) = addrs.next()
+        {
+            let allocation = self.allocation(addr);
             bytes += bytes_in_list(&allocation);
-            Some(allocation)
-        })
-        .collect()
+            allocations.push(allocation);
+        }
+        allocations
     }
 
     /// As many changes as fit into a reply.
     fn changes(&self, from: (u64, u64), all_until: u64) -> ChangesReport {
-        let mut rest = self.allocations.changes(from, all_until).peekable();
+        let mut rest = self.allocations.changes(from, all_until);
         let mut changes = Vec::new();
         let mut bytes = 0;
-        while let Some(change) = rest.next_if(|_| bytes <= LIST_BYTES) {
+        while bytes <= LIST_BYTES
+            && let Some(change) = rest.next()
+        {
             bytes += CHANGE_BYTES + change.before.as_ref().map_or(0, bytes_in_list);
             changes.push(change);
         }
-        let next = rest
-            .next()
-            .map_or((self.index.saturating_add(1), 0), |change| {
-                (change.index, change.addr)
-            });
+        let next = match rest.next() {
+            Some(change) => (change.index, change.addr),
+            None => (self.index.saturating_add(1), 0),
+        };
         ChangesReport {
             index: self.index,
             complete_after: self.allocations.complete_after(),

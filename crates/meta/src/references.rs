@@ -42,14 +42,12 @@ impl MetadataState {
         self.change_session(id.session, |session| {
             session.references.insert(id.number, addr)
         });
-        self.retained
-            .entry(addr)
-            .or_insert(Retained {
-                generation,
-                count: 0,
-                freed: None,
-            })
-            .count += 1;
+        let retained = self.retained.entry(addr).or_insert(Retained {
+            generation,
+            count: 0,
+            freed: None,
+        });
+        retained.count += 1;
         self.allocator.close_slab(addr);
         Ok(CommandResult::Done)
     }
@@ -62,11 +60,11 @@ impl MetadataState {
         let addr = self
             .change_session(id.session, |session| session.references.remove(&id.number))
             .flatten();
-        let missing = || format!("command {} of this session holds no reference", id.number);
-        self.end_reference(
-            addr.ok_or_else(|| CommandError::new(Status::NotFound, missing()))?,
-            context,
-        );
+        let Some(addr) = addr else {
+            let message = format!("command {} of this session holds no reference", id.number);
+            return Err(CommandError::new(Status::NotFound, message));
+        };
+        self.end_reference(addr, context);
         Ok(CommandResult::Done)
     }
 
@@ -76,13 +74,13 @@ impl MetadataState {
             .get_mut(&addr)
             .expect("each reference is counted");
         retained.count -= 1;
-        if retained.count == 0
-            && let Some(Retained {
-                freed: Some(runs), ..
-            }) = self.retained.remove(&addr)
-        {
-            runs.into_iter()
-                .for_each(|run| self.free_memory(run, context));
+        if retained.count > 0 {
+            return;
+        }
+        let freed = retained.freed.take();
+        self.retained.remove(&addr);
+        for run in freed.unwrap_or_default() {
+            self.free_memory(run, context);
         }
     }
 

@@ -21,7 +21,7 @@ use mcomp_wire::{ClusterSize, ReplicaPlacement, Space, Status, limits};
 use uuid::Uuid;
 
 use crate::allocator::Run;
-use crate::state::invalid;
+use crate::state::{InvariantResult, invalid};
 use crate::{CommandError, MetadataState};
 
 /// Number of allocations that an error names.
@@ -239,30 +239,23 @@ impl MetadataState {
     }
 
     /// Checks the removals of a decoded state.
-    pub(crate) fn check_removals(&self) -> Result<(), String> {
+    pub(crate) fn check_removals(&self) -> InvariantResult {
         let ClusterSize { n, step } = self.members.shape;
-        let is_valid = |check: &RemovalCheck| {
-            let rest = ReplicaPlacement::new(
-                ClusterSize {
-                    n: check.server,
-                    step,
-                },
-                check.replicas,
-            );
-            rest.is_some() && (check.server, step) == (n - 1, 0) && !self.members.servers.is_empty()
-        };
-        let has_room = self.members.removals < u16::MAX;
-        if self
-            .members
-            .open_removal()
-            .is_some_and(|check| !is_valid(check) || !has_room)
-        {
-            return Err("the server that is being removed cannot be removed".into());
+        if let Some(check) = self.members.open_removal() {
+            let remaining = ClusterSize {
+                n: check.server,
+                step,
+            };
+            let fits_replicas = ReplicaPlacement::new(remaining, check.replicas).is_some();
+            let is_last = check.server == n - 1 && step == 0 && !self.members.servers.is_empty();
+            if !fits_replicas || !is_last || self.members.removals == u16::MAX {
+                return Err("the server that is being removed cannot be removed".into());
+            }
         }
-        match self.members.removed.len() <= limits::MAX_SERVERS as usize {
-            true => Ok(()),
-            false => Err("too many removed servers are listed".into()),
+        if self.members.removed.len() > limits::MAX_SERVERS as usize {
+            return Err("too many removed servers are listed".into());
         }
+        Ok(())
     }
 }
 

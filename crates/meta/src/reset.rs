@@ -18,7 +18,7 @@ use uuid::Uuid;
 use crate::allocator::Run;
 use crate::history::{AllocationMap, Entries};
 use crate::records::AllocationEntry;
-use crate::state::{ApplyContext, IncomingTable};
+use crate::state::{ApplyContext, IncomingTable, InvariantResult};
 use crate::table::{check_labels, check_name};
 use crate::{CommandError, MetadataState};
 
@@ -194,9 +194,10 @@ impl IncomingTable {
             return Err(CommandError::new(Status::Full, message));
         }
         self.table.check_memory_for_allocation(None)?;
-        allocations
-            .into_iter()
-            .try_for_each(|allocation| self.table.add_restored(allocation))
+        for allocation in allocations {
+            self.table.add_restored(allocation)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn into_stored(self) -> StoredTable {
@@ -208,7 +209,7 @@ impl IncomingTable {
     }
 
     /// Decodes a stored table. The caller checks its invariants with those of the whole state.
-    pub(crate) fn from_stored(stored: StoredTable, space: Space) -> Result<IncomingTable, String> {
+    pub(crate) fn from_stored(stored: StoredTable, space: Space) -> InvariantResult<IncomingTable> {
         let allocations = AllocationMap::new(stored.allocations, 0);
         let mut table = MetadataState {
             allocations,

@@ -50,11 +50,8 @@ impl MetadataState {
         {
             return Ok(CommandResult::Done);
         }
-        if let Some(other) = self
-            .members
-            .moving
-            .as_ref()
-            .filter(|moving| moving.server != server)
+        if let Some(other) = &self.members.moving
+            && other.server != server
         {
             return Err(being_replaced(other.server));
         }
@@ -85,21 +82,21 @@ impl MetadataState {
         attempt: u64,
         switches: bool,
     ) -> Result<CommandResult, CommandError> {
-        match self
-            .members
-            .moving
-            .as_ref()
-            .filter(|moving| (moving.server, moving.attempt) == (server, attempt))
-        {
-            None => {}
-            Some(_) if !switches => return self.move_server(server, None),
-            Some(moving) if moving.target.disk.is_none() => {
-                return Err(invalid(format!(
-                    "the target of server {server} has not joined the log: start it"
-                )));
-            }
-            Some(_) => self.switch_move(),
+        let Some(moving) = &self.members.moving else {
+            return Ok(CommandResult::Done);
+        };
+        if moving.server != server || moving.attempt != attempt {
+            return Ok(CommandResult::Done);
         }
+        if !switches {
+            return self.move_server(server, None);
+        }
+        if moving.target.disk.is_none() {
+            return Err(invalid(format!(
+                "the target of server {server} has not joined the log: start it"
+            )));
+        }
+        self.switch_move();
         Ok(CommandResult::Done)
     }
 
@@ -258,6 +255,8 @@ impl MetadataState {
 ///
 /// # Errors
 /// The rule that the list breaks.
+// This is an invariant check, and no caller distinguishes between the violations.
+// ast-grep-ignore: string-error
 pub fn check_records(members: &MembersReport) -> Result<(), String> {
     let servers = members.shape.servers();
     let expected = if members.position.log_number == 0 {
@@ -278,10 +277,8 @@ pub fn check_records(members: &MembersReport) -> Result<(), String> {
             members.first_servers
         ));
     }
-    if members
-        .moving
-        .as_ref()
-        .is_some_and(|moving| moving.server >= expected)
+    if let Some(moving) = &members.moving
+        && moving.server >= expected
     {
         return Err("an unknown server is being moved".into());
     }

@@ -17,10 +17,9 @@ use mcomp_wire::{Status, limits};
 use uuid::Uuid;
 
 use crate::entry::CommandId;
-use crate::mutant::{self, Mutant};
 use crate::records::{OriginUsage, SessionEntry, StoredCommand, StoredReply, WaitingCommands};
 use crate::state::{ApplyContext, Expiry, invalid};
-use crate::{CommandError, CommandKey, MetadataState, size};
+use crate::{CommandError, CommandKey, MetadataState, mutant, size};
 
 /// Commands without an acknowledged reply that a session may have while the metadata or its share
 /// is full.
@@ -29,7 +28,9 @@ const FULL_WINDOW: usize = 4;
 impl StoredCommand {
     /// Compares this command with a request that has its number.
     fn compare(&self, request: &CommandRequest) -> Known {
-        if self.nonce != request.nonce && mutant::active() != Mutant::AnyNonce {
+        let is_same_request = self.nonce == request.nonce;
+        mutant!(AnyNonce, is_same_request = true);
+        if !is_same_request {
             return Known::Copied;
         }
         self.reply.clone().map_or(Known::Waits, Known::Done)
@@ -162,13 +163,12 @@ impl MetadataState {
             return;
         }
         self.change_session(id, |SessionEntry { waits, .. }| {
-            for _ in FULL_WINDOW
-                ..waits
-                    .replies
-                    .values()
-                    .filter(|command| command.reply.is_some())
-                    .count()
-            {
+            let completed = waits
+                .replies
+                .values()
+                .filter(|command| command.reply.is_some())
+                .count();
+            for _ in FULL_WINDOW..completed {
                 waits.drop_oldest_reply();
             }
             while bytes >= share && waits.unused.len() > FULL_WINDOW {
@@ -229,9 +229,7 @@ impl MetadataState {
 
     /// Stores the reply to a command in case the client sends it again.
     pub(crate) fn store_reply(&mut self, key: CommandKey, reply: Option<StoredReply>) {
-        if mutant::active() == Mutant::NoMemory {
-            return;
-        }
+        mutant!(NoMemory, return);
         let command = StoredCommand {
             nonce: key.nonce,
             reply,
@@ -274,7 +272,8 @@ impl MetadataState {
             .sessions
             .get_mut(&session)
             .expect("the session was found");
-        if !std::mem::replace(&mut entry.is_copied, true) {
+        if !entry.is_copied {
+            entry.is_copied = true;
             for (name, number) in entry.locks.clone() {
                 let id = CommandId { session, number };
                 if self.stop_waiting(&name, id) {
@@ -304,10 +303,9 @@ impl MetadataState {
         self.drop_incoming(id);
         self.expiries
             .remove(&(session.deadline_ms, Expiry::Session(id)));
-        session
-            .references
-            .values()
-            .for_each(|addr| self.end_reference(*addr, context));
+        for addr in session.references.values() {
+            self.end_reference(*addr, context);
+        }
         self.leave_allocations(&session, owner, context);
         self.leave_all(id, &session.locks, context);
     }
@@ -393,7 +391,11 @@ impl WaitingCommands {
             .iter()
             .find(|(_, command)| command.reply.is_some())
             .map(|(number, _)| *number);
-        oldest.is_some_and(|number| self.replies.remove(&number).is_some())
+        let Some(number) = oldest else {
+            return false;
+        };
+        self.replies.remove(&number);
+        true
     }
 
     /// Uses a number. Returns whether it was unused.

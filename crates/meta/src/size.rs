@@ -98,20 +98,17 @@ pub(crate) fn of_texts(name: Option<&String>, labels: &[(String, String)]) -> us
 }
 
 pub(crate) fn of_reply(reply: &Result<CommandReply, CommandError>) -> usize {
-    REPLY
-        + match reply {
-            Err(error) => error.message.len(),
-            Ok(CommandReply {
-                result: CommandResult::Allocation(allocation),
-                ..
-            }) => {
-                size_of_val(&**allocation)
-                    + size_of_val(allocation.extents.as_slice())
-                    + of_texts(allocation.name.as_ref(), &allocation.labels)
-            }
-            Ok(_) => 0,
+    let reply = match reply {
+        Ok(reply) => reply,
+        Err(error) => return REPLY + error.message.len(),
+    };
+    let result_bytes = match &reply.result {
+        CommandResult::Allocation(allocation) => {
+            size_of_val(&**allocation)
+                + size_of_val(allocation.extents.as_slice())
+                + of_texts(allocation.name.as_ref(), &allocation.labels)
         }
-        + reply
-            .as_ref()
-            .map_or(0, |reply| size_of_val(reply.ended_on.as_slice()))
+        _ => 0,
+    };
+    REPLY + result_bytes + size_of_val(reply.ended_on.as_slice())
 }

@@ -108,6 +108,11 @@ pub(crate) enum Expiry {
 /// Result of a command; `None` while it waits.
 pub(crate) type CommandOutcome = Result<Option<CommandResult>, CommandError>;
 
+/// The result of checking the state's invariants. The error describes the violated invariant.
+// No caller distinguishes between violations, so a description is enough.
+// ast-grep-ignore: string-error
+pub(crate) type InvariantResult<T = ()> = Result<T, String>;
+
 /// The entry that is being applied, and its results so far.
 pub(crate) struct ApplyContext {
     pub(crate) stamp: Stamp,

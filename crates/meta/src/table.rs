@@ -13,11 +13,10 @@ use mcomp_wire::{BLOCK_SIZE, Status, limits};
 use uuid::Uuid;
 
 use crate::allocator::Run;
-use crate::mutant::{self, Mutant};
 use crate::placement::Placement;
 use crate::records::AllocationEntry;
 use crate::state::{ApplyContext, Expiry, invalid};
-use crate::{CommandError, MemoryEffect, MetadataState, size};
+use crate::{CommandError, MemoryEffect, MetadataState, mutant, size};
 
 impl AllocationEntry {
     /// The effects that end the present generation.
@@ -44,9 +43,10 @@ impl AllocationEntry {
         let old_capacity = self.capacity;
         self.size = size;
         self.capacity = capacity;
-        let (from, to) = match capacity > old_capacity {
-            true => (addr + old_capacity, addr + capacity),
-            false => (addr + size, addr + old_size.min(capacity)),
+        let (from, to) = if capacity > old_capacity {
+            (addr + old_capacity, addr + capacity)
+        } else {
+            (addr + size, addr + old_size.min(capacity))
         };
         self.zeroed.retain(|(at, _)| *at < addr + capacity);
         if from >= to {
@@ -184,13 +184,19 @@ impl MetadataState {
         // The end that is cut off must be zeroed, which would wait for an expired pager like a new
         // allocation.
         let must_move = shrinks && self.allocator.is_slab_closed(addr);
-        let Some(run) = (!must_move).then(|| self.resize_run(old, size)).flatten() else {
+        let resized = if must_move {
+            None
+        } else {
+            self.resize_run(old, size)
+        };
+        let Some(run) = resized else {
             self.check_unmapped(addr)?;
             let message =
                 format!("the allocation at {addr} cannot have {size} bytes at its present address");
             return Err(CommandError::new(Status::Full, message));
         };
-        if shrinks && mutant::active() != Mutant::ShrinkingKeepsGeneration {
+        mutant!(ShrinkingKeepsGeneration, shrinks = false);
+        if shrinks {
             self.renew_generation(addr, context);
         }
         if run.capacity < old.capacity {
@@ -205,10 +211,9 @@ impl MetadataState {
             .get_mut(&addr)
             .expect("the allocation was found");
         self.requested_bytes = self.requested_bytes - allocation.size + size;
-        context
-            .result
-            .effects
-            .extend(allocation.resize(addr, size, run.capacity, index));
+        if let Some(zero) = allocation.resize(addr, size, run.capacity, index) {
+            context.effect(zero);
+        }
         self.emit_guard(addr, context);
         Ok(CommandResult::Allocation(Box::new(self.allocation(addr))))
     }
@@ -227,12 +232,17 @@ impl MetadataState {
 
     /// The memory of a new size at the same address. An allocation that shrinks always has room.
     fn resize_run(&mut self, old: Run, size: u64) -> Option<Run> {
-        let fits = (size <= old.capacity).then_some(old);
-        let page = (size <= BLOCK_SIZE && old.capacity > BLOCK_SIZE).then_some(BLOCK_SIZE);
-        self.allocator
-            .resize(old, size)
-            .or_else(|| self.allocator.resize(old, page?))
-            .or(fits)
+        if let Some(run) = self.allocator.resize(old, size) {
+            return Some(run);
+        }
+        // A run of whole pages cannot turn into a slab slot in place, so we shrink it to one page.
+        if size <= BLOCK_SIZE
+            && old.capacity > BLOCK_SIZE
+            && let Some(run) = self.allocator.resize(old, BLOCK_SIZE)
+        {
+            return Some(run);
+        }
+        (size <= old.capacity).then_some(old)
     }
 
     /// Moves the name, lease, owner and labels of the allocation at `from` to the one at `to`, and
@@ -309,7 +319,15 @@ impl MetadataState {
             .filter(|(_, allocation)| is_orphan(allocation))
             .map(|(addr, _)| *addr);
         let addrs: Vec<u64> = addrs.collect();
-        let bytes = addrs.iter().map(|addr| self.remove(*addr, context)).sum();
+        self.free_all(&addrs, context)
+    }
+
+    /// Frees the allocations at `addrs`, and reports their number and total size.
+    pub(crate) fn free_all(&mut self, addrs: &[u64], context: &mut ApplyContext) -> CommandResult {
+        let mut bytes = 0;
+        for addr in addrs {
+            bytes += self.remove(*addr, context);
+        }
         CommandResult::Freed {
             allocations: addrs.len() as u64,
             bytes,
@@ -349,9 +367,11 @@ impl MetadataState {
         self.text_bytes -= size::of_texts(allocation.name.as_ref(), &allocation.labels);
         match self.retained.get_mut(&addr) {
             Some(retained) => retained.freed = Some(allocation.runs(addr).collect()),
-            None => allocation
-                .runs(addr)
-                .for_each(|run| self.free_memory(run, context)),
+            None => {
+                for run in allocation.runs(addr) {
+                    self.free_memory(run, context);
+                }
+            }
         }
         allocation.size
     }
@@ -360,16 +380,18 @@ impl MetadataState {
     pub(crate) fn free_memory(&mut self, run: Run, context: &mut ApplyContext) {
         self.allocator.free(run);
         let Run { addr, capacity } = run;
-        context.effect(match self.allocator.is_page_free(addr) {
-            true => MemoryEffect::Free {
+        let effect = if self.allocator.is_page_free(addr) {
+            MemoryEffect::Free {
                 addr: addr - addr % BLOCK_SIZE,
                 len: capacity.max(BLOCK_SIZE),
-            },
-            false => MemoryEffect::Free {
+            }
+        } else {
+            MemoryEffect::Free {
                 addr,
                 len: capacity,
-            },
-        });
+            }
+        };
+        context.effect(effect);
     }
 
     /// Changes the owner of an allocation.
@@ -379,16 +401,15 @@ impl MetadataState {
             .get_mut(&addr)
             .expect("the allocation was found");
         let before = std::mem::replace(&mut allocation.owner, owner);
-        for (changed, now_owns) in [(before, false), (owner, true)] {
-            if let Owner::Session(id) = changed
-                && let Some(session) = self.sessions.get_mut(&id)
-            {
-                if now_owns {
-                    session.owned.insert(addr)
-                } else {
-                    session.owned.remove(&addr)
-                };
-            }
+        if let Owner::Session(id) = before
+            && let Some(session) = self.sessions.get_mut(&id)
+        {
+            session.owned.remove(&addr);
+        }
+        if let Owner::Session(id) = owner
+            && let Some(session) = self.sessions.get_mut(&id)
+        {
+            session.owned.insert(addr);
         }
     }
 
@@ -609,11 +630,11 @@ pub(crate) fn check_labels(labels: &[(String, String)]) -> Result<(), CommandErr
 
 /// Rejects an invalid name.
 pub(crate) fn check_name(name: &str) -> Result<(), CommandError> {
-    match is_name(name) {
-        true => Ok(()),
-        false => Err(invalid(format!(
-            "{name:?} is not a valid name: use 1 to {} bytes without control characters",
-            limits::MAX_NAME
-        ))),
+    if is_name(name) {
+        return Ok(());
     }
+    Err(invalid(format!(
+        "{name:?} is not a valid name: use 1 to {} bytes without control characters",
+        limits::MAX_NAME
+    )))
 }

@@ -104,7 +104,6 @@ impl Gate {
     pub fn may_apply(self, log: &LogView) -> bool {
         match self.stage {
             Stage::Open => !log.is_target,
-
             Stage::Empty => log.is_server,
             Stage::Closed | Stage::Gone | Stage::Incoming | Stage::Complete => false,
         }
@@ -134,10 +133,8 @@ impl Gate {
             }
             Stage::Closed => Some(Step::ProposeCancel(self.attempt)),
             Stage::Complete if log.switched == self.attempt => Some(self.step_to(Stage::Open)),
-
             Stage::Complete if !is_decided => Some(Step::ProposeSwitch(self.attempt)),
             _ if log.is_target => log.undecided.map(Step::Receive),
-
             // An operator has given this memory up.
             Stage::Open if log.is_leaving => Some(Step::Set(Gate {
                 stage: Stage::Gone,

@@ -56,7 +56,7 @@ fn reports() -> Vec<LogReport> {
 pub(crate) fn first_state() -> MetadataState {
     let mut state = MetadataState::new(space());
     state
-        .found(
+        .bootstrap(
             ListPosition {
                 log_number: 1,
                 index: 1,

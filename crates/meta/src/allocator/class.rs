@@ -65,11 +65,12 @@ impl Class {
     /// Bytes of a run.
     pub(super) fn capacity(self) -> u64 {
         let index = u32::from(self.0);
-        u64::from(if index < 16 {
+        let grains = if index < 16 {
             index + 1
         } else {
             GRAINS / (31 - index)
-        }) * GRAIN_BYTES
+        };
+        u64::from(grains) * GRAIN_BYTES
     }
 
     /// Number of runs in a page.

@@ -186,16 +186,16 @@ impl PageTree {
             apply_to_word(word, from - base, to - from, change);
             return word.link(link.number);
         }
-        if from == base && to == end && !(change == PageChange::Run && base == pages.start) {
+        let covers_subtree = from == base && to == end;
+        let starts_run_here = change == PageChange::Run && base == pages.start;
+        if covers_subtree && !starts_run_here {
             self.release(link.number, level);
-            return ChildSummary::uniform(
-                if change == PageChange::Free {
-                    FREE
-                } else {
-                    TAKEN
-                },
-                level,
-            );
+            let uniform = if change == PageChange::Free {
+                FREE
+            } else {
+                TAKEN
+            };
+            return ChildSummary::uniform(uniform, level);
         }
         let number = self.create_node(link.number, level);
         let part = pages_of(level - 1);
@@ -279,8 +279,10 @@ impl PageTree {
         if number >= TAKEN {
             return;
         }
-        for child in (0..CHILDREN as usize).filter(|_| level > 1) {
-            self.release(self.nodes.child(number, level, child), level - 1);
+        if level > 1 {
+            for child in 0..CHILDREN as usize {
+                self.release(self.nodes.child(number, level, child), level - 1);
+            }
         }
         self.nodes.release(number, level);
     }

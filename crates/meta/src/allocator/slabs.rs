@@ -81,18 +81,18 @@ impl Slabs {
 
     /// Closes the slab in a page, if there is one.
     pub(super) fn close(&mut self, page: u64) {
-        self.many.iter_mut().for_each(|slabs| slabs.close(page));
-        self.few.iter_mut().for_each(|slabs| slabs.close(page));
+        for slabs in &mut self.many {
+            slabs.close(page);
+        }
+        for slabs in &mut self.few {
+            slabs.close(page);
+        }
     }
 
     /// Whether a page is a closed slab.
     pub(super) fn is_closed(&self, page: u64) -> bool {
-        let mut all = self
-            .many
-            .iter()
-            .map(|slabs| &slabs.closed)
-            .chain(self.few.iter().map(|slabs| &slabs.closed));
-        all.any(|closed| closed.contains(&page))
+        self.many.iter().any(|slabs| slabs.closed.contains(&page))
+            || self.few.iter().any(|slabs| slabs.closed.contains(&page))
     }
 
     /// Pages of the closed slabs.
@@ -119,7 +119,9 @@ struct ClassSlabs<const WORDS: usize> {
 impl<const WORDS: usize> ClassSlabs<WORDS> {
     fn new(class: Class) -> ClassSlabs<WORDS> {
         let mut full = [0; WORDS];
-        (0..class.slots()).for_each(|slot| full[slot as usize / 64] |= 1 << (slot % 64));
+        for slot in 0..class.slots() {
+            full[slot as usize / 64] |= 1 << (slot % 64);
+        }
         ClassSlabs {
             used: HashMap::default(),
             with_room: BTreeSet::new(),
@@ -176,7 +178,7 @@ impl<const WORDS: usize> ClassSlabs<WORDS> {
 }
 
 fn is_set<const WORDS: usize>(set: &[u64; WORDS], slot: u32) -> bool {
-    set[slot as usize / 64] >> (slot % 64) & 1 == 1
+    (set[slot as usize / 64] >> (slot % 64)) & 1 == 1
 }
 
 fn first_clear<const WORDS: usize>(set: &[u64; WORDS]) -> u32 {

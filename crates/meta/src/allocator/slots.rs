@@ -38,9 +38,10 @@ impl Allocator {
 
     /// Whether a slot is free: in a slab of its class, or in a free page.
     pub(super) fn is_vacant(&self, page: u64, class: Class, slot: u32) -> bool {
-        self.slabs
-            .holds(page, class, slot)
-            .map_or_else(|| self.pages.is_free(page), |is_used| !is_used)
+        match self.slabs.holds(page, class, slot) {
+            Some(is_used) => !is_used,
+            None => self.pages.is_free(page),
+        }
     }
 
     /// Frees a slot, and returns whether it was in use.

@@ -29,7 +29,8 @@ fn size() -> impl Strategy<Value = u64> {
     prop_oneof![
         4 => 0..400_u64,
         4 => 1..=5000_u64,
-        4 => (0..6_u64, 0..3_u64).prop_map(|(pages, more)| (pages * PAGE_BYTES + more).saturating_sub(1)),
+        4 => (0..6_u64, 0..3_u64)
+            .prop_map(|(pages, more)| (pages * PAGE_BYTES + more).saturating_sub(1)),
         2 => (1..200_u64).prop_map(|pages| pages * PAGE_BYTES),
         1 => (1..2000_u64).prop_map(|pages| pages * PAGE_BYTES - 7),
         1 => (20..60_u32, any::<u16>()).prop_map(|(order, odd)| (1 << order) + u64::from(odd)),
@@ -40,7 +41,8 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         5 => (size(), any::<bool>()).prop_map(|(size, spread)| Step::Allocate { size, spread }),
         3 => any::<prop::sample::Index>().prop_map(|which| Step::Free { which }),
-        2 => (any::<prop::sample::Index>(), size()).prop_map(|(which, size)| Step::Resize { which, size }),
+        2 => (any::<prop::sample::Index>(), size())
+            .prop_map(|(which, size)| Step::Resize { which, size }),
     ]
 }
 
@@ -137,7 +139,8 @@ proptest! {
             } else {
                 Run { addr: addr / 16 * 16, capacity: size / 16 * 16 }
             };
-            prop_assert_eq!(allocator.holds(candidate), model.live.get(&candidate.addr) == Some(&candidate.capacity));
+            let is_live = model.live.get(&candidate.addr) == Some(&candidate.capacity);
+            prop_assert_eq!(allocator.holds(candidate), is_live);
             if allocator.reserve(candidate).is_ok() {
                 model.add(candidate);
             }

@@ -75,7 +75,9 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         2 => (0u64..800).prop_map(Step::Wait),
         6 => (0..4usize, size.clone(), prop::option::of(1u64..2000), prop::option::of(0u8..6))
-            .prop_map(|(client, size, lease_ms, name)| Step::Allocate { client, size, lease_ms, name }),
+            .prop_map(|(client, size, lease_ms, name)| {
+                Step::Allocate { client, size, lease_ms, name }
+            }),
         3 => (0..4usize, parts(), prop::option::of(0u8..6))
             .prop_map(|(client, parts, name)| Step::Place { client, parts, name }),
         3 => (0..9usize).prop_map(|nth| Step::Free { nth }),
@@ -85,7 +87,8 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0u8..6, 0u8..6).prop_map(|(from, to)| Step::Rename { from, to }),
         2 => (0..9usize, 1u64..3000).prop_map(|(nth, lease_ms)| Step::Renew { nth, lease_ms }),
         1 => (0..9usize).prop_map(|nth| Step::Release { nth }),
-        3 => (0..4usize, 0u8..3, 0u64..900).prop_map(|(client, name, wait_ms)| Step::Acquire { client, name, wait_ms }),
+        3 => (0..4usize, 0u8..3, 0u64..900)
+            .prop_map(|(client, name, wait_ms)| Step::Acquire { client, name, wait_ms }),
         2 => (0..4usize, 0u8..3).prop_map(|(client, name)| Step::Unlock { client, name }),
         2 => (0..4usize).prop_map(|client| Step::KeepAlive { client }),
         1 => (0..4usize).prop_map(|client| Step::Repeat { client }),
@@ -418,9 +421,10 @@ impl Model {
             let found = state.query(&Query::At {
                 addr: addr + len - 1,
             });
-            assert!(
-                matches!(found, QueryResult::Allocation(Some(found)) if found.generation == new.generation)
-            );
+            assert!(matches!(
+                found,
+                QueryResult::Allocation(Some(found)) if found.generation == new.generation
+            ));
         }
         let on_one_server = |(addr, size): (u64, u64)| {
             assert_eq!(addr / K_BYTES, (addr + size - 1) / K_BYTES, "{new:?}");

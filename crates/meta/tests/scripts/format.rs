@@ -87,9 +87,9 @@ fn trace(script: &str, mut run: Run) -> String {
         traced += &format!("{line}\n");
         if !line.is_empty() && !line.starts_with('#') && !line.starts_with("mutant ") {
             println!("{line}");
-            run(line)
-                .iter()
-                .for_each(|event| traced += &format!("  {event}\n"));
+            for event in run(line) {
+                traced += &format!("  {event}\n");
+            }
         }
     }
     traced

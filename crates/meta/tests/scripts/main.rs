@@ -110,7 +110,7 @@ impl Runner {
         };
         let reports: Vec<_> = (0..).zip(&listed).map(report).collect();
         state
-            .found(
+            .bootstrap(
                 ListPosition {
                     log_number: 1,
                     index: 1,
@@ -272,7 +272,7 @@ impl Runner {
         let wait_ms = words.option("wait").map_or(0, time);
         match words.at(1) {
             "open" => Command::OpenSession {
-                token: Uuid::from_u128(1 << 80 | self.random),
+                token: Uuid::from_u128((1 << 80) | self.random),
                 ttl_ms: time(words.at(2)),
             },
             "keep-alive" => Command::KeepAlive,
@@ -584,10 +584,9 @@ impl Runner {
         shown += &allocation.lease.as_ref().map_or(String::new(), |lease| {
             format!(", {}", self.show_lease(lease))
         });
-        allocation
-            .labels
-            .iter()
-            .for_each(|(key, value)| shown += &format!(", {key}={value}"));
+        for (key, value) in &allocation.labels {
+            shown += &format!(", {key}={value}");
+        }
         for Extent { addr, size } in &allocation.extents {
             shown += &format!(", {} at {}", show_number(*size), show_number(*addr));
         }
@@ -820,5 +819,5 @@ fn time(text: &str) -> u64 {
 }
 
 fn memory(text: &str) -> Uuid {
-    Uuid::from_u128(1 << 64 | u128::from(number(text)))
+    Uuid::from_u128((1 << 64) | u128::from(number(text)))
 }

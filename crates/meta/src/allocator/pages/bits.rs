@@ -28,7 +28,7 @@ fn groups(ones: u64, mut visit: impl FnMut(u32, u64) -> bool) {
         let half = 1 << order;
         let merged = whole & pairs;
         let merged = merged & (whole >> half);
-        if visit(order, whole & !(merged | merged << half)) {
+        if visit(order, whole & !(merged | (merged << half))) {
             return;
         }
         whole = merged;
@@ -67,17 +67,17 @@ pub(super) fn longest(ones: u64) -> u64 {
     // smaller steps.
     let mut at = [ones; 6];
     let mut top = 0;
-    while top < 5 && at[top] & at[top] >> (1 << top) != 0 {
-        at[top + 1] = at[top] & at[top] >> (1 << top);
+    while top < 5 && at[top] & (at[top] >> (1 << top)) != 0 {
+        at[top + 1] = at[top] & (at[top] >> (1 << top));
         top += 1;
     }
     let mut starts = at[top];
     let mut length = u64::from(ones != 0) << top;
     for step in (0..top).rev() {
-        let longer = starts & at[step] >> length;
+        let longer = starts & (at[step] >> length);
         if longer != 0 {
             starts = longer;
-            length = length + (1 << step);
+            length += 1 << step;
         }
     }
     length
@@ -104,7 +104,7 @@ mod tests {
 
     fn naive_runs(ones: u64) -> Vec<(u64, u64)> {
         let mut runs: Vec<(u64, u64)> = Vec::new();
-        for bit in (0..64).filter(|bit| ones >> bit & 1 == 1) {
+        for bit in (0..64).filter(|bit| (ones >> bit) & 1 == 1) {
             match runs.last_mut() {
                 Some((start, length)) if *start + *length == bit => *length += 1,
                 _ => runs.push((bit, 1)),
@@ -150,7 +150,7 @@ mod tests {
             );
             assert_eq!(
                 orders(word),
-                groups.iter().fold(0, |set, group| set | 1 << group.1),
+                groups.iter().fold(0, |set, group| set | (1 << group.1)),
                 "{word:#x}"
             );
             for length in 1..=65 {

@@ -61,12 +61,13 @@ impl PageWord {
 
     /// Whether this page is free.
     pub(super) fn is_free(self, page: u64) -> bool {
-        self.free() >> (page % 64) & 1 == 1
+        (self.free() >> (page % 64)) & 1 == 1
     }
 
     /// Whether this page is the first of a run.
     pub(super) fn starts_run(self, page: u64) -> bool {
-        (self.start & !self.open) >> (page % 64) & 1 == 1
+        let first_pages = self.start & !self.open;
+        (first_pages >> (page % 64)) & 1 == 1
     }
 }
 
@@ -99,7 +100,7 @@ impl Leaf {
     /// One bit for each word that is completely free.
     pub(super) fn whole(&self) -> u64 {
         // Bit 6 of a length is set only for 64. The product collects these bits from all bytes.
-        let whole = u64::from_le_bytes(self.parts.longest) >> 6 & 0x0101_0101_0101_0101;
+        let whole = (u64::from_le_bytes(self.parts.longest) >> 6) & 0x0101_0101_0101_0101;
         whole.wrapping_mul(0x0102_0408_1020_4080) >> 56
     }
 

@@ -168,24 +168,20 @@ impl<W: Width> ChildSummaries<W> {
             longest = longest
                 .max(carry + self.prefix[child].into())
                 .max(self.longest[child].into());
-            let is_whole = whole >> child & 1 == 1;
-            carry = if is_whole {
-                carry + part
+            let is_whole = (whole >> child) & 1 == 1;
+            if is_whole {
+                carry += part;
             } else {
-                self.suffix[child].into()
-            };
-            orders |= if is_whole {
-                0
-            } else {
-                self.orders[child].into()
-            };
+                carry = self.suffix[child].into();
+                orders |= self.orders[child].into();
+            }
         }
         let low = whole.trailing_ones();
         ChildSummary {
             prefix: u64::from(low) * part + self.prefix[low as usize].into(),
             suffix: carry,
             longest,
-            orders: orders | bits::orders(whole) << order,
+            orders: orders | (bits::orders(whole) << order),
             number,
         }
     }
@@ -227,7 +223,7 @@ impl<W: Width> ChildSummaries<W> {
             if self.longest[child].into() >= count {
                 return Some(Start::Inside(child));
             }
-            *carry = if whole >> child & 1 == 1 {
+            *carry = if (whole >> child) & 1 == 1 {
                 *carry + size
             } else {
                 self.suffix[child].into()
@@ -240,7 +236,7 @@ impl<W: Width> ChildSummaries<W> {
     pub(super) fn first_with_order(&self, order: u32) -> Option<usize> {
         self.orders
             .iter()
-            .position(|&orders| orders.into() >> order & 1 == 1)
+            .position(|&orders| (orders.into() >> order) & 1 == 1)
     }
 }
 

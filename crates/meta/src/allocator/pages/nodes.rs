@@ -107,17 +107,19 @@ impl Nodes {
         child: usize,
         link: ChildSummary,
     ) -> Option<ChildSummary> {
-        match level {
+        let has_changed = match level {
             LEAF => self.leaves[number].update(child, link),
             ..WIDE => self.narrow[number].update(child, link),
             _ => self.wide[number].update(child, link),
-        }
-        .then(|| self.summary(number, level))
+        };
+        has_changed.then(|| self.summary(number, level))
     }
 
     /// The link to a node, or [`FREE`] or [`TAKEN`] if its pages are all alike.
     pub(super) fn summary(&self, number: u32, level: u32) -> ChildSummary {
-        at!(self, number, level, node => node.parts.summary(node.whole(), || node.is_taken(), level, number))
+        at!(self, number, level, node => {
+            node.parts.summary(node.whole(), || node.is_taken(), level, number)
+        })
     }
 
     /// One bit for each child that is completely free.
@@ -136,7 +138,9 @@ impl Nodes {
         carry: &mut u64,
     ) -> Option<Start> {
         let size = pages_of(level - 1);
-        at!(self, number, level, node => node.parts.first_run(count, parts, node.whole(), size, carry))
+        at!(self, number, level, node => {
+            node.parts.first_run(count, parts, node.whole(), size, carry)
+        })
     }
 
     /// The lowest child with a buddy of this order, which must be lower than that of the child.

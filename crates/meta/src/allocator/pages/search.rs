@@ -215,9 +215,10 @@ impl PageTree {
             }
         }
         let has_more = first <= last && part.base + last * size < to;
-        has_more
-            .then(|| self.run_in(self.part_of(part, last as usize), count, within, carry))
-            .flatten()
+        if !has_more {
+            return None;
+        }
+        self.run_in(self.part_of(part, last as usize), count, within, carry)
     }
 
     /// Like [`PageTree::run_in`], in one word.
@@ -299,9 +300,10 @@ impl PageTree {
                 )
             }
             _ => {
-                return self
-                    .parts(part, from..to)
-                    .for_each(|child| self.measure(child, within, longest, carry));
+                for child in self.parts(part, from..to) {
+                    self.measure(child, within, longest, carry);
+                }
+                return;
             }
         };
         *longest = (*longest).max(inner).max(*carry + prefix);

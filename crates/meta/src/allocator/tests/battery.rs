@@ -142,7 +142,9 @@ fn thousands_of_runs_are_allocated_and_freed() {
     let mut sorted = runs.clone();
     sorted.sort();
     assert!(sorted.is_sorted_by(|a, b| a.addr + a.capacity <= b.addr));
-    runs.into_iter().for_each(|run| allocator.free(run));
+    for run in runs {
+        allocator.free(run);
+    }
     assert_unused(&allocator, 1 << 25, 3);
 }
 
@@ -152,7 +154,9 @@ fn freed_memory_is_reused() {
     for _ in 0..10_000 {
         let runs = [4096, 8193, 1].map(|size| allocator.allocate(size, PACK).expect("room"));
         assert_eq!(allocator.stats().taken_bytes, 4096 + 3 * 4096 + 16);
-        runs.into_iter().rev().for_each(|run| allocator.free(run));
+        for run in runs.into_iter().rev() {
+            allocator.free(run);
+        }
     }
     assert_unused(&allocator, pages(5), 1);
 }
@@ -166,7 +170,9 @@ fn holes_are_filled() {
             .collect();
         let full = allocator.stats();
         let mut holes: Vec<Run> = runs.iter().copied().step_by(2).collect();
-        holes.iter().for_each(|&run| allocator.free(run));
+        for &run in &holes {
+            allocator.free(run);
+        }
         let mut again: Vec<Run> = holes
             .iter()
             .map(|_| allocator.allocate(size, PACK).expect("room"))
@@ -178,7 +184,9 @@ fn holes_are_filled() {
             (again, full),
             "blocks of {size}"
         );
-        runs.drain(..).for_each(|run| allocator.free(run));
+        for run in runs.drain(..) {
+            allocator.free(run);
+        }
         assert_unused(&allocator, 1 << 24, 1);
     }
 }
@@ -350,9 +358,9 @@ fn freeing_a_run_that_is_not_live_panics() {
             "{message}"
         );
     }
-    [a, b, small]
-        .into_iter()
-        .for_each(|run| allocator.free(run));
+    for run in [a, b, small] {
+        allocator.free(run);
+    }
     assert_unused(&allocator, pages(16), 1);
 }
 

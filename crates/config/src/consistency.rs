@@ -109,17 +109,17 @@ fn check_snapshotters(raw: &mut RawConfig) {
 fn check_duplicates(raw: &mut RawConfig) {
     // Endpoints in use, with their keys.
     let mut taken: BTreeMap<String, String> = BTreeMap::new();
-    for claim in claims(raw) {
+    for endpoint_use in endpoint_uses(raw) {
         let EndpointUse {
             key,
             endpoint,
             entry,
             ..
-        } = &claim;
+        } = &endpoint_use;
         let place = if taken.contains_key(endpoint.as_str()) {
             endpoint.to_string()
         } else {
-            claim.place(raw)
+            endpoint_use.place(raw)
         };
         if let Some(by) = taken.get(&place) {
             let text = format!("{endpoint} is already {by}: give each process its own");
@@ -168,8 +168,8 @@ impl EndpointUse {
 }
 
 /// All valid endpoints: first those of the cluster, then those for HTTP.
-fn claims(raw: &RawConfig) -> Vec<EndpointUse> {
-    let mut claims = Vec::new();
+fn endpoint_uses(raw: &RawConfig) -> Vec<EndpointUse> {
+    let mut endpoint_uses = Vec::new();
     for (id, server) in raw.servers.iter().enumerate() {
         for (name, entry) in [
             ("address", &server.address),
@@ -180,7 +180,7 @@ fn claims(raw: &RawConfig) -> Vec<EndpointUse> {
             let Some(entry) = entry else { continue };
             if let Ok(endpoint) = entry.value.endpoint() {
                 let key = format!("server.{id}.{name}");
-                claims.push(EndpointUse {
+                endpoint_uses.push(EndpointUse {
                     id,
                     key,
                     endpoint,
@@ -190,8 +190,8 @@ fn claims(raw: &RawConfig) -> Vec<EndpointUse> {
             }
         }
     }
-    claims.sort_by_key(|claim| claim.is_http);
-    claims
+    endpoint_uses.sort_by_key(|endpoint_use| endpoint_use.is_http);
+    endpoint_uses
 }
 
 /// Adds a problem of a key that has a value.

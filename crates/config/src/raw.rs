@@ -101,7 +101,7 @@ impl RawConfig {
     fn apply_defaults(&mut self) {
         for key in &KEYS {
             if let Fallback::Text(text) = key.default {
-                self.lay(key, text, Origin::Default);
+                self.set_untyped(key, text, Origin::Default);
             }
         }
     }
@@ -118,7 +118,7 @@ impl RawConfig {
             .iter()
             .filter(|key| CREDENTIAL_KEYS.contains(&key.dotted))
         {
-            self.lay(key, &name, Origin::File);
+            self.set_untyped(key, &name, Origin::File);
         }
     }
 
@@ -136,7 +136,9 @@ impl RawConfig {
         let place = SourceLocation::Variable(name.into());
         match (keys::of_variable(name), value.to_str()) {
             (None, _) => {}
-            (Some(Ok(key)), Some(text)) => self.lay(key, text, Origin::Variable(name.into())),
+            (Some(Ok(key)), Some(text)) => {
+                self.set_untyped(key, text, Origin::Variable(name.into()))
+            }
             (Some(Ok(key)), None) => self.reject_at(place, key.dotted, "is not UTF-8 text"),
             (Some(Err(error)), _) => self.reject_at(place, "", error.to_string()),
         }
@@ -146,13 +148,13 @@ impl RawConfig {
         for (dotted, text) in &overrides.flags {
             let (section, name) = dotted.split_once('.').unwrap_or((dotted, ""));
             match keys::find(section, name) {
-                Some(key) => self.lay(key, text, Origin::Flag),
+                Some(key) => self.set_untyped(key, text, Origin::Flag),
                 None => self.reject_at(SourceLocation::Flag, dotted, unknown_flag(section, name)),
             }
         }
     }
 
-    fn lay(&mut self, key: &ConfigKey, text: &str, origin: Origin) {
+    fn set_untyped(&mut self, key: &ConfigKey, text: &str, origin: Origin) {
         let entry = RawEntry {
             value: Scalar::Untyped(text.into()),
             origin,

@@ -249,7 +249,7 @@ impl Node {
         if std::mem::take(&mut node.must_campaign) {
             let _ = node.raw.campaign();
         }
-        node.found_new_cluster();
+        node.bootstrap_new_cluster();
         node.draw_election_timeout();
         node.review_links();
         Ok(node)
@@ -326,7 +326,7 @@ impl Node {
         }
         self.raw.tick();
         self.draw_election_timeout();
-        self.found_new_cluster();
+        self.bootstrap_new_cluster();
         self.resend_snapshots();
         self.propose_expiry();
         self.review_members();

@@ -9,7 +9,7 @@ use mcomp_wire::{Status, limits};
 use uuid::Uuid;
 
 use crate::entry::CommandId;
-use crate::sessions::Known;
+use crate::sessions::CommandStatus;
 use crate::state::{ApplyContext, CommandOutcome, Expiry, invalid};
 use crate::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, MetadataState};
 
@@ -103,11 +103,13 @@ impl MetadataState {
         }
         let key = CommandKey::of(&request);
         match self.session_for(&request) {
-            Ok(Known::New) => {}
-            Ok(Known::Waits) => return None,
-            Ok(Known::Done(reply)) => return Some(reply),
-            Ok(Known::Heartbeat) => return Some(Ok(self.reply_with(CommandResult::Done))),
-            Ok(Known::Copied) => return Some(Err(self.reject_copies(key.session, context))),
+            Ok(CommandStatus::New) => {}
+            Ok(CommandStatus::Waits) => return None,
+            Ok(CommandStatus::Done(reply)) => return Some(reply),
+            Ok(CommandStatus::Heartbeat) => return Some(Ok(self.reply_with(CommandResult::Done))),
+            Ok(CommandStatus::Copied) => {
+                return Some(Err(self.reject_copies(key.session, context)));
+            }
             Err(error) => return Some(Err(error)),
         }
         let outcome = self.run_command(key.session, key.number, request.command, context);

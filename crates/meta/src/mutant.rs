@@ -32,7 +32,7 @@ pub enum Mutant {
     /// Breaks "a cluster is new if all servers say so": a majority is enough.
     MajorityIsNew,
     /// Breaks "a server that replies to the founder no longer hears its earlier disk".
-    OldFounderHeard,
+    OldBootstrapperHeard,
     /// A learner may get a new log before a majority of the voters has it.
     LearnerFirst,
     /// Breaks "a recovery continues the best log": any log will do.

@@ -27,18 +27,20 @@ const FULL_WINDOW: usize = 4;
 
 impl StoredCommand {
     /// Compares this command with a request that has its number.
-    fn compare(&self, request: &CommandRequest) -> Known {
+    fn compare(&self, request: &CommandRequest) -> CommandStatus {
         let is_same_request = self.nonce == request.nonce;
         mutant!(AnyNonce, is_same_request = true);
         if !is_same_request {
-            return Known::Copied;
+            return CommandStatus::Copied;
         }
-        self.reply.clone().map_or(Known::Waits, Known::Done)
+        self.reply
+            .clone()
+            .map_or(CommandStatus::Waits, CommandStatus::Done)
     }
 }
 
 /// Whether a command was executed before.
-pub(crate) enum Known {
+pub(crate) enum CommandStatus {
     New,
     /// It still waits.
     Waits,
@@ -114,7 +116,10 @@ impl MetadataState {
     }
 
     /// Renews the session of a request, and looks up the stored reply.
-    pub(crate) fn session_for(&mut self, request: &CommandRequest) -> Result<Known, CommandError> {
+    pub(crate) fn session_for(
+        &mut self,
+        request: &CommandRequest,
+    ) -> Result<CommandStatus, CommandError> {
         let id = request.session;
         let now_ms = self.now_ms;
         let Some(session) = self.sessions.get_mut(&id) else {
@@ -122,7 +127,7 @@ impl MetadataState {
             return Err(CommandError::new(Status::NoSession, message));
         };
         if session.is_copied || request.command == Command::ReportCopy {
-            return Ok(Known::Copied);
+            return Ok(CommandStatus::Copied);
         }
         let deadline_ms = now_ms.saturating_add(session.ttl_ms);
         self.expiries
@@ -130,7 +135,7 @@ impl MetadataState {
         self.expiries.insert((deadline_ms, Expiry::Session(id)));
         session.deadline_ms = deadline_ms;
         if request.command == Command::KeepAlive && request.number == 0 {
-            return Ok(Known::Heartbeat);
+            return Ok(CommandStatus::Heartbeat);
         }
         if request.command.may_wait() != (request.number >= FIRST_WAIT) {
             let message = format!(
@@ -145,12 +150,12 @@ impl MetadataState {
         } else {
             FULL_WINDOW
         };
-        let known = self.change_session(id, |session| match request.number {
+        let status = self.change_session(id, |session| match request.number {
             FIRST_WAIT.. => session.waits.begin(request),
             _ => session.begin(request, window as u64),
         });
         self.trim_waits(id);
-        known.expect("the session was found")
+        status.expect("the session was found")
     }
 
     /// Drops old replies of commands that have waited, once the origin has half of its share.
@@ -331,7 +336,11 @@ impl MetadataState {
 }
 
 impl SessionEntry {
-    fn begin(&mut self, request: &CommandRequest, window: u64) -> Result<Known, CommandError> {
+    fn begin(
+        &mut self,
+        request: &CommandRequest,
+        window: u64,
+    ) -> Result<CommandStatus, CommandError> {
         let number = request.number;
         if let Some(stored) = self.replies.get(&number) {
             return Ok(stored.compare(request));
@@ -349,7 +358,7 @@ impl SessionEntry {
                 format!("more than {window} commands of this session have no acknowledged reply");
             return Err(CommandError::new(Status::Busy, message));
         }
-        Ok(Known::New)
+        Ok(CommandStatus::New)
     }
 
     /// Estimated bytes of the stored replies, the skipped numbers and the references.
@@ -366,7 +375,7 @@ impl SessionEntry {
 
 impl WaitingCommands {
     /// Looks up a command. A new one uses its number.
-    fn begin(&mut self, request: &CommandRequest) -> Result<Known, CommandError> {
+    fn begin(&mut self, request: &CommandRequest) -> Result<CommandStatus, CommandError> {
         let number = request.number;
         if let Some(stored) = self.replies.get(&number) {
             return Ok(stored.compare(request));
@@ -379,7 +388,7 @@ impl WaitingCommands {
             return Err(CommandError::new(Status::Busy, message));
         }
         if self.use_up(number) {
-            Ok(Known::New)
+            Ok(CommandStatus::New)
         } else {
             Err(result_lost(number))
         }

@@ -113,7 +113,7 @@ pub(crate) enum Round<O: Object> {
 pub(crate) struct QueryRound<O: Object> {
     pub(crate) reads: Vec<Ticket>,
     /// Ballot and value of the own replica at the start of the round.
-    pub(crate) here: (Ballot, O),
+    pub(crate) own: (Ballot, O),
     pub(crate) asked: ReplicaSet,
     pub(crate) agree: Votes,
     pub(crate) differ: Votes,
@@ -159,54 +159,54 @@ pub(crate) struct AcceptRound<O: Object> {
 /// or damaged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Coordinator<O: Object> {
-    pub(crate) place: ReplicaGroup,
+    pub(crate) group: ReplicaGroup,
     pub(crate) attempt: u64,
     /// Highest ballot in a rejection.
-    pub(crate) heard: Ballot,
+    pub(crate) highest_nack: Ballot,
     pub(crate) leads: bool,
-    pub(crate) work: Round<O>,
+    pub(crate) round: Round<O>,
     pub(crate) writes: VecDeque<PendingWrite<O>>,
     /// Empty buffer that the next round reuses.
-    pub(crate) room: Vec<(PendingWrite<O>, Applied<O::Output>)>,
+    pub(crate) spare_writes: Vec<(PendingWrite<O>, Applied<O::Output>)>,
     pub(crate) reads: Vec<Ticket>,
     /// Replicas that get requests last.
     pub(crate) suspected: ReplicaSet,
-    pub(crate) out: Vec<CoordinatorAction<O>>,
+    pub(crate) actions: Vec<CoordinatorAction<O>>,
 }
 
 impl<O: Object> Coordinator<O> {
     /// Creates an idle coordinator. `attempt` must be higher than any that an earlier coordinator
     /// of this replica has used.
-    pub fn new(place: ReplicaGroup, attempt: u64) -> Coordinator<O> {
-        place.assert_valid();
+    pub fn new(group: ReplicaGroup, attempt: u64) -> Coordinator<O> {
+        group.assert_valid();
         Coordinator {
-            place,
+            group,
             attempt,
-            heard: Ballot::ZERO,
+            highest_nack: Ballot::ZERO,
             leads: false,
-            work: Round::Idle,
+            round: Round::Idle,
             writes: VecDeque::new(),
-            room: Vec::new(),
+            spare_writes: Vec::new(),
             reads: Vec::new(),
             suspected: ReplicaSet::default(),
-            out: Vec::new(),
+            actions: Vec::new(),
         }
     }
 
     /// Reuses an idle coordinator for another block. `leads` is the last value of
     /// [`Coordinator::can_skip_prepare`] for that block, if the membership epoch is still the same.
-    pub fn begin(&mut self, place: ReplicaGroup, attempt: u64, leads: bool) {
-        place.assert_valid();
+    pub fn begin(&mut self, group: ReplicaGroup, attempt: u64, leads: bool) {
+        group.assert_valid();
         assert!(
             self.is_idle(),
             "{:?} is reused during attempt {}",
-            self.place,
+            self.group,
             self.attempt
         );
-        self.place = place;
+        self.group = group;
         self.attempt = attempt;
         self.leads = leads;
-        self.heard = Ballot::ZERO;
+        self.highest_nack = Ballot::ZERO;
     }
 
     /// Whether the next round can skip the prepare phase.
@@ -223,7 +223,7 @@ impl<O: Object> Coordinator<O> {
         op: O::Op,
     ) {
         if !local.votes() {
-            self.out
+            self.actions
                 .push(CoordinatorAction::Done(ticket, OpOutcome::NotApplied));
             return;
         }
@@ -234,9 +234,9 @@ impl<O: Object> Coordinator<O> {
             was_tried: false,
         });
         // The write also determines the value that the waiting reads get.
-        if let Round::Query(query) = &mut self.work {
+        if let Round::Query(query) = &mut self.round {
             self.reads.append(&mut query.reads);
-            self.work = Round::Idle;
+            self.round = Round::Idle;
         }
         self.start_next_round(local);
     }
@@ -244,7 +244,7 @@ impl<O: Object> Coordinator<O> {
     /// Starts a read.
     pub fn read(&mut self, local: &mut impl Replica<Value = Register<O>>, ticket: Ticket) {
         if !local.votes() {
-            self.out
+            self.actions
                 .push(CoordinatorAction::Done(ticket, OpOutcome::NotApplied));
             return;
         }
@@ -265,28 +265,28 @@ impl<O: Object> Coordinator<O> {
         attempt: u64,
         reply: RegisterReply<O>,
     ) {
-        if !self.place.is_other(from) {
+        if !self.group.is_other(from) {
             return;
         }
         if let ReplicaReply::Nack(ballot) = reply {
-            self.heard = self.heard.max(ballot);
+            self.highest_nack = self.highest_nack.max(ballot);
         }
         if attempt != self.attempt {
             return;
         }
-        match (&mut self.work, reply) {
-            (Round::Query(_), ReplicaReply::Ballot(ballot)) => self.reported(local, from, ballot),
+        match (&mut self.round, reply) {
+            (Round::Query(_), ReplicaReply::Ballot(ballot)) => self.on_ballot(local, from, ballot),
             (Round::Prepare(_), ReplicaReply::Promise(ballot, value)) => {
-                self.promised(local, from, ballot, value)
+                self.on_promise(local, from, ballot, value)
             }
             (Round::Prepare(prepare), ReplicaReply::Nack(_)) => {
                 prepare.rejected.add(from);
-                self.rejected();
+                self.on_nack();
             }
-            (Round::Accept(_), ReplicaReply::Accepted) => self.accepted(local, from),
+            (Round::Accept(_), ReplicaReply::Accepted) => self.on_accepted(local, from),
             (Round::Accept(accept), ReplicaReply::Nack(_)) => {
                 accept.rejected.add(from);
-                self.rejected();
+                self.on_nack();
             }
             // The reply belongs to an earlier phase.
             _ => {}
@@ -298,7 +298,7 @@ impl<O: Object> Coordinator<O> {
     /// A round with a rejection is given up instead, because the missing replies may never arrive.
     /// A round is also given up if all its operations were cancelled.
     pub fn resend(&mut self, local: &mut impl Replica<Value = Register<O>>) {
-        let has_asker = match &self.work {
+        let has_caller = match &self.round {
             Round::Idle | Round::BackedOff => return,
             Round::Query(query) => !query.reads.is_empty(),
             Round::Prepare(prepare) => !prepare.reads.is_empty() || !self.writes.is_empty(),
@@ -314,11 +314,11 @@ impl<O: Object> Coordinator<O> {
                         .any(|(write, _)| write.ticket.is_some())
             }
         };
-        if !has_asker {
-            self.work = Round::Idle;
+        if !has_caller {
+            self.round = Round::Idle;
             return self.start_next_round(local);
         }
-        let was_rejected = match &self.work {
+        let was_rejected = match &self.round {
             Round::Prepare(prepare) => !prepare.rejected.from().is_empty(),
             Round::Accept(accept) => {
                 // Another coordinator may have replaced the value since.
@@ -335,14 +335,14 @@ impl<O: Object> Coordinator<O> {
             return self.back_off();
         }
         let attempt = self.attempt;
-        let others = self.place.others();
-        let (replied, ask) = match &mut self.work {
+        let others = self.group.others();
+        let (replied, ask) = match &mut self.round {
             Round::Idle | Round::BackedOff => return,
             Round::Query(query) => {
-                let replied = ReplicaSet::of(self.place.me)
+                let replied = ReplicaSet::of(self.group.me)
                     .union(query.agree.from())
                     .union(query.differ.from());
-                if replied.len() >= self.place.majority() {
+                if replied.len() >= self.group.majority() {
                     return self.write_back(local);
                 }
                 query.asked = others;
@@ -362,14 +362,15 @@ impl<O: Object> Coordinator<O> {
         };
         let to = others.without(replied);
         if !to.is_empty() {
-            self.out.push(CoordinatorAction::Send { to, attempt, ask });
+            self.actions
+                .push(CoordinatorAction::Send { to, attempt, ask });
         }
     }
 
     /// Continues after a lost round.
     pub fn retry(&mut self, local: &mut impl Replica<Value = Register<O>>) {
-        if matches!(self.work, Round::BackedOff) {
-            self.work = Round::Idle;
+        if matches!(self.round, Round::BackedOff) {
+            self.round = Round::Idle;
             self.start_next_round(local);
         }
     }
@@ -379,7 +380,7 @@ impl<O: Object> Coordinator<O> {
         mutant!(OldVotes, return);
         self.attempt += 1;
         self.leads = false;
-        if !matches!(self.work, Round::Idle | Round::BackedOff) {
+        if !matches!(self.round, Round::Idle | Round::BackedOff) {
             self.back_off();
         }
     }
@@ -387,7 +388,7 @@ impl<O: Object> Coordinator<O> {
     /// Cancels an operation, and returns what is known of its outcome.
     pub fn cancel(&mut self, ticket: Ticket) -> CancelOutcome {
         let is_cancelled = |write: &PendingWrite<O>| write.ticket == Some(ticket);
-        if let Round::Accept(accept) = &mut self.work
+        if let Round::Accept(accept) = &mut self.round
             && let Some((write, _)) = accept
                 .writes
                 .iter_mut()
@@ -404,7 +405,7 @@ impl<O: Object> Coordinator<O> {
                 CancelOutcome::NotDone
             };
         }
-        let in_work = match &mut self.work {
+        let round_reads = match &mut self.round {
             Round::Query(query) => &mut query.reads,
             Round::Prepare(prepare) => &mut prepare.reads,
             Round::Accept(AcceptRound {
@@ -413,7 +414,7 @@ impl<O: Object> Coordinator<O> {
             }) => reads,
             Round::Idle | Round::BackedOff | Round::Accept(_) => &mut Vec::new(),
         };
-        in_work.retain(|read| *read != ticket);
+        round_reads.retain(|read| *read != ticket);
         self.reads.retain(|read| *read != ticket);
         CancelOutcome::NotDone
     }
@@ -427,17 +428,17 @@ impl<O: Object> Coordinator<O> {
     /// Returns the actions that the caller must take, in order.
     pub fn take_effects(&mut self) -> Drain<'_, CoordinatorAction<O>> {
         self.assert_invariants();
-        self.out.drain(..)
+        self.actions.drain(..)
     }
 
     /// Whether there is no operation. An idle coordinator can be dropped.
     pub fn is_idle(&self) -> bool {
-        matches!(self.work, Round::Idle) && self.out.is_empty()
+        matches!(self.round, Round::Idle) && self.actions.is_empty()
     }
 
     /// Starts the next round if there is work and no round is running.
     pub(crate) fn start_next_round(&mut self, local: &mut impl Replica<Value = Register<O>>) {
-        if !matches!(self.work, Round::Idle) {
+        if !matches!(self.round, Round::Idle) {
             return;
         }
         if !self.writes.is_empty() {
@@ -448,7 +449,7 @@ impl<O: Object> Coordinator<O> {
     }
 
     fn assert_invariants(&self) {
-        let group = self.place;
+        let group = self.group;
         let leads = self.leads;
         let writes = self.writes.len();
         let reads = self.reads.len();
@@ -463,7 +464,7 @@ impl<O: Object> Coordinator<O> {
                 "{group:?} may skip the next prepare phase before ballot {ballot:?} is accepted"
             );
         };
-        match &self.work {
+        match &self.round {
             Round::Idle => assert!(
                 writes + reads == 0,
                 "{group:?} is idle with {writes} writes and {reads} reads"

@@ -51,7 +51,7 @@ impl ReplicaGroup {
     }
 
     /// Number of required replies. Suspicion does not change it.
-    pub(crate) fn enough(self, suspected: ReplicaSet) -> u32 {
+    pub(crate) fn quorum_size(self, suspected: ReplicaSet) -> u32 {
         mutant!(ShrunkQuorum, {
             return (u32::from(self.replicas) - suspected.len()) / 2 + 1;
         });
@@ -160,13 +160,13 @@ mod tests {
     #[test]
     fn majorities() {
         for (replicas, majority) in [(1, 1), (3, 2), (5, 3)] {
-            let place = ReplicaGroup {
+            let group = ReplicaGroup {
                 me: 0,
                 replicas,
                 incarnation: Incarnation(1),
             };
-            assert_eq!(place.majority(), majority);
-            assert_eq!(place.others().len(), u32::from(replicas) - 1);
+            assert_eq!(group.majority(), majority);
+            assert_eq!(group.others().len(), u32::from(replicas) - 1);
         }
     }
 

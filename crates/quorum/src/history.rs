@@ -100,14 +100,14 @@ pub enum Recalled<A> {
 /// Steps of any blocks, in the order in which a replica has seen them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Steps<A> {
-    steps: Vec<Step>,
+    steps: Vec<HistoryStep>,
     results: Vec<(OpId, A)>,
 }
 
 /// Invariant: each operation in the value with a number above `floor` is among the results of this
 /// step.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Step {
+struct HistoryStep {
     block: u64,
     ballot: Ballot,
     parent: Ballot,
@@ -156,7 +156,7 @@ impl<A: Clone> Steps<A> {
             .fold(u64::MAX, u64::min);
         let start = start as u32;
         let end = self.results.len() as u32;
-        self.steps.push(Step {
+        self.steps.push(HistoryStep {
             block,
             ballot,
             parent,
@@ -200,12 +200,12 @@ impl<A: Clone> Steps<A> {
         self.results.clear();
     }
 
-    fn results_of(&self, step: &Step) -> &[(OpId, A)] {
+    fn results_of(&self, step: &HistoryStep) -> &[(OpId, A)] {
         &self.results[step.start as usize..step.end as usize]
     }
 
     /// The result of an operation in a step, or else the place where a search continues.
-    fn finding(&self, step: &Step, id: OpId) -> Finding<A> {
+    fn finding(&self, step: &HistoryStep, id: OpId) -> Finding<A> {
         let candidates = if id.number < step.lowest {
             &[]
         } else {

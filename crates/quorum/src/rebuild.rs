@@ -15,8 +15,8 @@ use crate::{Ballot, mutant};
 /// the states.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Rebuild<V> {
-    place: ReplicaGroup,
-    shown: Votes,
+    group: ReplicaGroup,
+    replied: Votes,
     promised: Ballot,
     newest: Option<(Ballot, V)>,
     needs_all: bool,
@@ -25,11 +25,11 @@ pub struct Rebuild<V> {
 impl<V> Rebuild<V> {
     /// Starts a rebuild. The caller sends [`crate::ReplicaRequest::GetState`] to all other
     /// replicas.
-    pub fn new(place: ReplicaGroup) -> Rebuild<V> {
-        place.assert_valid();
+    pub fn new(group: ReplicaGroup) -> Rebuild<V> {
+        group.assert_valid();
         Rebuild {
-            place,
-            shown: Votes::default(),
+            group,
+            replied: Votes::default(),
             promised: Ballot::ZERO,
             newest: None,
             needs_all: false,
@@ -52,10 +52,10 @@ impl<V> Rebuild<V> {
         let ReplicaReply::State(promised, accepted, value) = reply else {
             return local.votes();
         };
-        if !self.place.is_other(from) {
+        if !self.group.is_other(from) {
             return local.votes();
         }
-        self.shown.add(from);
+        self.replied.add(from);
         self.promised = self.promised.max(promised);
         if self
             .newest
@@ -64,15 +64,15 @@ impl<V> Rebuild<V> {
         {
             self.newest = Some((accepted, value));
         }
-        let replicas = u32::from(self.place.replicas);
+        let replicas = u32::from(self.group.replicas);
         let enough = if self.needs_all {
             replicas - 1
         } else {
-            replicas - self.place.majority() + 1
+            replicas - self.group.majority() + 1
         };
         mutant!(FillFromOne, enough = 1);
         if !local.votes()
-            && self.shown.count() >= enough
+            && self.replied.count() >= enough
             && let Some((accepted, value)) = self.newest.take()
         {
             self.assert_meets_every_majority();
@@ -82,8 +82,8 @@ impl<V> Rebuild<V> {
     }
 
     fn assert_meets_every_majority(&self) {
-        let group = self.place;
-        let senders = self.shown.from();
+        let group = self.group;
+        let senders = self.replied.from();
         let unheard = u32::from(group.replicas) - senders.len();
         assert!(
             unheard < group.majority() || mutant::is_any_active(),

@@ -16,20 +16,20 @@ const MAX_WRITES: usize = 256;
 impl<O: Object> Coordinator<O> {
     /// Asks other replicas for their ballots: as few as a majority needs, and suspected ones last.
     pub(crate) fn query(&mut self, local: &mut impl Replica<Value = Register<O>>) {
-        let here = (local.accepted(), local.value().object().clone());
-        let others = self.place.others();
-        let wanted = self.place.majority() - 1;
+        let own = (local.accepted(), local.value().object().clone());
+        let others = self.group.others();
+        let wanted = self.group.majority() - 1;
         let likely = others.without(self.suspected);
         let asked = if likely.len() >= wanted {
             likely.first(wanted)
         } else {
             others
         };
-        let agree = Votes::of(self.place.me);
+        let agree = Votes::of(self.group.me);
         let reads = std::mem::take(&mut self.reads);
-        self.work = Round::Query(QueryRound {
+        self.round = Round::Query(QueryRound {
             reads,
-            here,
+            own,
             asked,
             agree,
             differ: Votes::default(),
@@ -38,17 +38,17 @@ impl<O: Object> Coordinator<O> {
         self.reply_to_reads(local);
     }
 
-    pub(crate) fn reported(
+    pub(crate) fn on_ballot(
         &mut self,
         local: &mut impl Replica<Value = Register<O>>,
         from: u8,
         ballot: Ballot,
     ) {
-        let Round::Query(query) = &mut self.work else {
+        let Round::Query(query) = &mut self.round else {
             return;
         };
-        let agrees = ballot == query.here.0;
-        mutant!(OneRoundRead, agrees = ballot <= query.here.0);
+        let agrees = ballot == query.own.0;
+        mutant!(OneRoundRead, agrees = ballot <= query.own.0);
         if agrees {
             query.agree.add(from);
         } else {
@@ -61,16 +61,16 @@ impl<O: Object> Coordinator<O> {
     /// final, and contains every write that ended before the query. If the replies differ, the
     /// newest value is written back.
     fn reply_to_reads(&mut self, local: &mut impl Replica<Value = Register<O>>) {
-        let enough = self.place.enough(self.suspected);
-        let Round::Query(query) = &mut self.work else {
+        let enough = self.group.quorum_size(self.suspected);
+        let Round::Query(query) = &mut self.round else {
             return;
         };
         if query.agree.count() >= enough {
-            self.place.assert_majority(query.agree);
-            let value = query.here.1.clone();
+            self.group.assert_majority(query.agree);
+            let value = query.own.1.clone();
             let reads = std::mem::take(&mut query.reads);
-            self.end_reads(reads, &value);
-            self.work = Round::Idle;
+            self.complete_reads(reads, &value);
+            self.round = Round::Idle;
             return self.start_next_round(local);
         }
         let replied = query.agree.from().union(query.differ.from());
@@ -81,7 +81,7 @@ impl<O: Object> Coordinator<O> {
 
     /// Ends a query, and makes a majority accept the newest value.
     pub(crate) fn write_back(&mut self, local: &mut impl Replica<Value = Register<O>>) {
-        let Round::Query(query) = std::mem::replace(&mut self.work, Round::Idle) else {
+        let Round::Query(query) = std::mem::replace(&mut self.round, Round::Idle) else {
             return;
         };
         self.propose(local, query.reads);
@@ -95,15 +95,15 @@ impl<O: Object> Coordinator<O> {
     ) {
         let can_skip_prepare = std::mem::take(&mut self.leads);
         if can_skip_prepare
-            && let Some(ballot) = local.accepted().next(self.place.incarnation)
+            && let Some(ballot) = local.accepted().next(self.group.incarnation)
             && local.promised() == ballot
         {
             let newest = (local.accepted(), self.value_for_writes(local));
             return self.propose_value(local, ballot, newest, reads);
         }
-        let highest = self.heard.max(local.promised());
-        let Some(ballot) = highest.next(self.place.incarnation) else {
-            return self.give_up(reads);
+        let highest = self.highest_nack.max(local.promised());
+        let Some(ballot) = highest.next(self.group.incarnation) else {
+            return self.abort_all(reads);
         };
         mutant!(OthersFirst, {
             let newest = (local.accepted(), local.value());
@@ -112,9 +112,9 @@ impl<O: Object> Coordinator<O> {
         let Some(ReplicaReply::Promise(accepted, value)) =
             acceptor::handle(local, ReplicaRequest::Prepare(ballot))
         else {
-            return self.give_up(reads);
+            return self.abort_all(reads);
         };
-        let promised = Votes::of(self.place.me);
+        let promised = Votes::of(self.group.me);
         self.start_prepare(local, ballot, (accepted, value), promised, reads);
     }
 
@@ -127,15 +127,15 @@ impl<O: Object> Coordinator<O> {
         promised: Votes,
         reads: Vec<u64>,
     ) {
-        self.work = Round::Prepare(PrepareRound {
+        self.round = Round::Prepare(PrepareRound {
             ballot,
             reads,
             newest,
             promised,
             rejected: Votes::default(),
         });
-        self.ask(self.place.others(), ReplicaRequest::Prepare(ballot));
-        self.go_on_when_promised(local);
+        self.ask(self.group.others(), ReplicaRequest::Prepare(ballot));
+        self.finish_prepare(local);
     }
 
     /// The value on which the waiting writes operate. If the first one replaces the contents, they
@@ -145,37 +145,37 @@ impl<O: Object> Coordinator<O> {
         if let Some(first) = first
             && O::replaces(&first.op)
         {
-            let outline = local.value_without_contents();
-            if outline.is_new(first.id) && outline.object().admits(&first.op) {
-                return outline;
+            let without_contents = local.value_without_contents();
+            if without_contents.is_new(first.id) && without_contents.object().admits(&first.op) {
+                return without_contents;
             }
         }
         local.value()
     }
 
-    pub(crate) fn promised(
+    pub(crate) fn on_promise(
         &mut self,
         local: &mut impl Replica<Value = Register<O>>,
         from: u8,
         accepted: Ballot,
         value: Register<O>,
     ) {
-        let Round::Prepare(prepare) = &mut self.work else {
+        let Round::Prepare(prepare) = &mut self.round else {
             return;
         };
         prepare.promised.add(from);
         if accepted > prepare.newest.0 {
             prepare.newest = (accepted, value);
         }
-        self.go_on_when_promised(local);
+        self.finish_prepare(local);
     }
 
-    fn go_on_when_promised(&mut self, local: &mut impl Replica<Value = Register<O>>) {
-        let enough = self.place.enough(self.suspected);
-        if matches!(&self.work, Round::Prepare(prepare) if prepare.promised.count() >= enough)
-            && let Round::Prepare(prepare) = std::mem::replace(&mut self.work, Round::Idle)
+    fn finish_prepare(&mut self, local: &mut impl Replica<Value = Register<O>>) {
+        let enough = self.group.quorum_size(self.suspected);
+        if matches!(&self.round, Round::Prepare(prepare) if prepare.promised.count() >= enough)
+            && let Round::Prepare(prepare) = std::mem::replace(&mut self.round, Round::Idle)
         {
-            self.place.assert_majority(prepare.promised);
+            self.group.assert_majority(prepare.promised);
             let (accepted, value) = &prepare.newest;
             if *accepted > Ballot::ZERO {
                 local.witness(value.proposal(*accepted).with_all_results());
@@ -199,15 +199,16 @@ impl<O: Object> Coordinator<O> {
             parent,
             ..Origin::NONE
         });
-        let mut writes = std::mem::take(&mut self.room);
+        let mut writes = std::mem::take(&mut self.spare_writes);
         // The value must have the results of this round. Repeated writes add none, so they delay no
         // new ones.
         while usize::from(register.origin().added) < O::ResultWindow::MAX
             && writes.len() < MAX_WRITES
             && let Some(write) = self.writes.pop_front()
         {
-            let told = register.apply_knowing(write.id, &write.op, |search| local.search(search));
-            writes.push((write, told));
+            let applied =
+                register.apply_knowing(write.id, &write.op, |search| local.search(search));
+            writes.push((write, applied));
         }
         local.witness(register.proposal(ballot));
         reads.append(&mut self.reads);
@@ -230,10 +231,10 @@ impl<O: Object> Coordinator<O> {
         }) == Some(ReplicaReply::Accepted);
         if !is_accepted {
             // Another coordinator has used a higher ballot. No replica has seen this value.
-            self.work = Round::Accept(round);
+            self.round = Round::Accept(round);
             return self.back_off();
         }
-        round.accepted.add(self.place.me);
+        round.accepted.add(self.group.me);
         self.start_accept(local, round, register);
     }
 
@@ -246,16 +247,16 @@ impl<O: Object> Coordinator<O> {
         register: Register<O>,
     ) {
         let ballot = round.ballot;
-        self.work = Round::Accept(round);
+        self.round = Round::Accept(round);
         self.ask(
-            self.place.others(),
+            self.group.others(),
             ReplicaRequest::Accept(ballot, register),
         );
-        self.end_when_accepted(local);
+        self.finish_accept(local);
     }
 
-    pub(crate) fn accepted(&mut self, local: &mut impl Replica<Value = Register<O>>, from: u8) {
-        let Round::Accept(accept) = &mut self.work else {
+    pub(crate) fn on_accepted(&mut self, local: &mut impl Replica<Value = Register<O>>, from: u8) {
+        let Round::Accept(accept) = &mut self.round else {
             return;
         };
         accept.accepted.add(from);
@@ -264,25 +265,25 @@ impl<O: Object> Coordinator<O> {
                 && acceptor::handle(local, ReplicaRequest::Accept(accept.ballot, register))
                     == Some(ReplicaReply::Accepted)
             {
-                accept.accepted.add(self.place.me);
+                accept.accepted.add(self.group.me);
             }
         });
-        self.end_when_accepted(local);
+        self.finish_accept(local);
     }
 
-    fn end_when_accepted(&mut self, local: &mut impl Replica<Value = Register<O>>) {
-        let enough = self.place.enough(self.suspected);
-        if !matches!(&self.work, Round::Accept(accept) if accept.accepted.count() >= enough) {
+    fn finish_accept(&mut self, local: &mut impl Replica<Value = Register<O>>) {
+        let enough = self.group.quorum_size(self.suspected);
+        if !matches!(&self.round, Round::Accept(accept) if accept.accepted.count() >= enough) {
             return;
         }
-        let Round::Accept(mut accept) = std::mem::replace(&mut self.work, Round::Idle) else {
+        let Round::Accept(mut accept) = std::mem::replace(&mut self.round, Round::Idle) else {
             return;
         };
-        self.place.assert_majority(accept.accepted);
+        self.group.assert_majority(accept.accepted);
         self.leads = true;
         let clock = accept.clock;
-        for (write, told) in accept.writes.drain(..) {
-            let outcome = match told {
+        for (write, applied) in accept.writes.drain(..) {
+            let outcome = match applied {
                 Applied::Done(reply) => OpOutcome::Wrote { reply, clock },
                 Applied::RetryExpired => OpOutcome::RetryExpired {
                     was_tried: write.was_tried,
@@ -291,12 +292,12 @@ impl<O: Object> Coordinator<O> {
                 Applied::Rejected => OpOutcome::Rejected,
             };
             if let Some(ticket) = write.ticket {
-                self.out.push(CoordinatorAction::Done(ticket, outcome));
+                self.actions.push(CoordinatorAction::Done(ticket, outcome));
             }
         }
-        self.room = accept.writes;
+        self.spare_writes = accept.writes;
         if let Some((reads, value)) = accept.reads {
-            self.end_reads(reads, &value);
+            self.complete_reads(reads, &value);
         }
         self.start_next_round(local);
     }
@@ -304,30 +305,30 @@ impl<O: Object> Coordinator<O> {
     /// Gives up the round if a majority is no longer possible. If some replicas have accepted the
     /// value, another coordinator may still complete it. So its writes are repeated and not
     /// reported as failed.
-    pub(crate) fn rejected(&mut self) {
-        let rejected = match &self.work {
+    pub(crate) fn on_nack(&mut self) {
+        let rejected = match &self.round {
             Round::Prepare(prepare) => prepare.rejected,
             Round::Accept(accept) => accept.rejected,
             _ => return,
         };
-        if rejected.count() + self.place.majority() > u32::from(self.place.replicas) {
+        if rejected.count() + self.group.majority() > u32::from(self.group.replicas) {
             self.back_off();
         }
     }
 
     pub(crate) fn back_off(&mut self) {
-        match std::mem::replace(&mut self.work, Round::BackedOff) {
+        match std::mem::replace(&mut self.round, Round::BackedOff) {
             Round::Query(query) => self.reads.extend(query.reads),
             Round::Prepare(prepare) => self.reads.extend(prepare.reads),
             Round::Accept(accept) => {
                 if let Some((reads, _)) = accept.reads {
                     self.reads.extend(reads);
                 }
-                for (mut write, told) in accept.writes.into_iter().rev() {
-                    write.was_tried |= matches!(told, Applied::Done(_));
+                for (mut write, applied) in accept.writes.into_iter().rev() {
+                    write.was_tried |= matches!(applied, Applied::Done(_));
                     mutant!(NackIsFail, {
                         if let Some(ticket) = write.ticket.take() {
-                            self.out
+                            self.actions
                                 .push(CoordinatorAction::Done(ticket, OpOutcome::NotApplied));
                         }
                     });
@@ -338,12 +339,12 @@ impl<O: Object> Coordinator<O> {
             }
             _ => {}
         }
-        self.out.push(CoordinatorAction::BackOff);
+        self.actions.push(CoordinatorAction::BackOff);
     }
 
     /// Ends all operations, because this replica may no longer vote, or the block has no further
     /// ballot.
-    fn give_up(&mut self, reads: Vec<u64>) {
+    fn abort_all(&mut self, reads: Vec<u64>) {
         for write in std::mem::take(&mut self.writes) {
             let Some(ticket) = write.ticket else {
                 continue;
@@ -357,16 +358,16 @@ impl<O: Object> Coordinator<O> {
             } else {
                 OpOutcome::NotApplied
             };
-            self.out.push(CoordinatorAction::Done(ticket, outcome));
+            self.actions.push(CoordinatorAction::Done(ticket, outcome));
         }
         for ticket in reads.into_iter().chain(std::mem::take(&mut self.reads)) {
-            self.out
+            self.actions
                 .push(CoordinatorAction::Done(ticket, OpOutcome::NotApplied));
         }
     }
 
-    fn end_reads(&mut self, reads: Vec<u64>, value: &O) {
-        self.out.extend(
+    fn complete_reads(&mut self, reads: Vec<u64>, value: &O) {
+        self.actions.extend(
             reads
                 .into_iter()
                 .map(|ticket| CoordinatorAction::Done(ticket, OpOutcome::Read(value.clone()))),
@@ -377,7 +378,7 @@ impl<O: Object> Coordinator<O> {
     fn ask(&mut self, to: ReplicaSet, ask: ReplicaRequest<Register<O>>) {
         self.attempt += 1;
         if !to.is_empty() {
-            self.out.push(CoordinatorAction::Send {
+            self.actions.push(CoordinatorAction::Send {
                 to,
                 attempt: self.attempt,
                 ask,

@@ -351,7 +351,7 @@ fn the_log_of_a_lost_founder_arrives_late() {
         assert_one_log(&world);
         world.heal();
     };
-    check(story, &[(Mutant::OldFounderHeard, "two logs")]);
+    check(story, &[(Mutant::OldBootstrapperHeard, "two logs")]);
 }
 
 /// Without the vote of the source, the two other voters could not afford a loss.

@@ -222,7 +222,7 @@ impl Node {
     }
 
     /// Founds the first log, if this is server 0 and the cluster is new.
-    pub(super) fn found_new_cluster(&mut self) {
+    pub(super) fn bootstrap_new_cluster(&mut self) {
         mutant!(OneOfTwoGoesOn, {
             if self.needs_recovery() && self.voters().voters.len() == 2 {
                 let lost = self.lost_voters().next();

@@ -25,7 +25,7 @@ impl Node {
             PeerMessage::Forward(request) => self.propose(Some(request)),
             PeerMessage::Log(state) => {
                 self.peer_logs.insert(from.server, (from, state));
-                self.found_new_cluster();
+                self.bootstrap_new_cluster();
                 // Its responses were lost until it had this connection.
                 self.send_heartbeat(from);
             }
@@ -91,7 +91,7 @@ impl Node {
             .reached
             .iter()
             .any(|((server, _), disk)| (*server, *disk) == (from.server, from.disk));
-        mutant!(OldFounderHeard, is_reached = true);
+        mutant!(OldBootstrapperHeard, is_reached = true);
         mutant!(
             EmptyDiskDoesNotVote,
             is_reached = is_reached && message.is_from_leader()

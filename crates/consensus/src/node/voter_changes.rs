@@ -18,7 +18,7 @@ use super::{Node, QUIET_TICKS};
 use crate::voters::{RaftPeer, VoterChange, VoterRole};
 
 /// A member is unfit after so many ticks without a message.
-const SILENT_TICKS: u64 = 300;
+const UNRESPONSIVE_TICKS: u64 = 300;
 /// Ticks after which the leader proposes again to record a disk.
 const ADMIT_TICKS: u64 = 3;
 
@@ -43,7 +43,7 @@ struct MemberView<'a> {
     stays: bool,
     zone: &'a str,
     /// Ticks since its last message.
-    silence: u64,
+    idle_ticks: u64,
     /// Last entry that it has confirmed in this term.
     matched: u64,
     stored_change: u64,
@@ -52,7 +52,7 @@ struct MemberView<'a> {
 impl MemberView<'_> {
     /// Whether it can take a vote or the leadership now.
     fn is_available(&self) -> bool {
-        self.stays && self.silence < QUIET_TICKS && self.matched > 0
+        self.stays && self.idle_ticks < QUIET_TICKS && self.matched > 0
     }
 
     /// Whether its disk must be removed first. A leaving process that does not respond is as good
@@ -61,7 +61,7 @@ impl MemberView<'_> {
         let timeout = if self.is_voter {
             QUIET_TICKS
         } else {
-            SILENT_TICKS
+            UNRESPONSIVE_TICKS
         };
         match self.member_state {
             None => {
@@ -70,7 +70,7 @@ impl MemberView<'_> {
             }
             Some(MemberState::Leaving) => {
                 mutant!(RemoveHealthyFirst, return true);
-                self.silence >= timeout
+                self.idle_ticks >= timeout
             }
             Some(_) => false,
         }
@@ -199,7 +199,7 @@ impl Node {
                 member_state,
                 stays: member_state == Some(MemberState::Present),
                 zone: record.map_or("", |(_, record)| &record.location.zone),
-                silence: self.ticks - report.heard_at,
+                idle_ticks: self.ticks - report.heard_at,
                 matched: self
                     .raw
                     .raft
@@ -320,13 +320,13 @@ fn next_change(
     let healthy = || {
         voters
             .iter()
-            .filter(|member| member.stays && member.silence < SILENT_TICKS)
+            .filter(|member| member.stays && member.idle_ticks < UNRESPONSIVE_TICKS)
     };
     let in_zone = |of: &MemberView<'_>| healthy().filter(|member| member.zone == of.zone).count();
     if voters.len() > wanted {
         let unfitness = |member: &&&MemberView<'_>| {
             (
-                member.silence.saturating_sub(QUIET_TICKS),
+                member.idle_ticks.saturating_sub(QUIET_TICKS),
                 !member.stays,
                 in_zone(member),
                 !member.is_leader,
@@ -349,7 +349,7 @@ fn next_change(
 
 /// The voters with which a log begins: the founder, and then servers from the zones with the fewest
 /// voters.
-pub(super) fn first_voters(members: &MembersReport, founder: RaftPeer) -> BTreeSet<RaftPeer> {
+pub(super) fn first_voters(members: &MembersReport, bootstrapper: RaftPeer) -> BTreeSet<RaftPeer> {
     let present = (0..).zip(&members.servers);
     let zones: BTreeMap<RaftPeer, &str> = present
         .filter_map(|(server, record)| {
@@ -362,7 +362,7 @@ pub(super) fn first_voters(members: &MembersReport, founder: RaftPeer) -> BTreeS
             ))
         })
         .collect();
-    let mut voters = BTreeSet::from([founder]);
+    let mut voters = BTreeSet::from([bootstrapper]);
     for _ in 1..voters_for(members.shape.servers()) {
         let in_zone = |peer: &RaftPeer| {
             voters

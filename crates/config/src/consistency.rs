@@ -28,8 +28,7 @@ pub(crate) fn check_consistency(
     if let (Some(replicas), Some(n)) = (replicas, n)
         && replicas > n
     {
-        let text =
-            format!("{replicas} copies of each block take {replicas} servers, and there are {n}");
+        let text = format!("{replicas} replicas need {replicas} servers, but there are only {n}");
         reject_key(raw, "cluster.replicas", text);
     }
     if let (Some(k), Some(n)) = (k, n) {
@@ -54,7 +53,7 @@ fn check_tls(raw: &mut RawConfig) {
         return;
     }
     let text = format!(
-        "is of no use without {}: name all three files, or none",
+        "cannot be used without {}: name all three files, or none",
         missing.join(" and ")
     );
     reject_key(raw, named[0], text);
@@ -122,7 +121,7 @@ fn check_duplicates(raw: &mut RawConfig) {
             endpoint_use.place(raw)
         };
         if let Some(by) = taken.get(&place) {
-            let text = format!("{endpoint} is already {by}: give each process its own");
+            let text = format!("{endpoint} is already used by {by}: give each process its own");
             raw.reject(key, entry, text);
         } else {
             let line = entry

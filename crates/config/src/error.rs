@@ -34,7 +34,7 @@ pub enum ConfigError {
     },
     /// The folder of `--base-dir` does not exist, or is not a folder.
     #[error(
-        "the folder of --base-dir, {}, cannot be used: {source}; make it first, or name another",
+        "the folder of --base-dir, {}, cannot be used: {source}; create it, or name another",
         .path.display()
     )]
     Data {

@@ -177,7 +177,7 @@ fn syntax(text: &str, error: &toml::de::Error) -> String {
 fn unknown_of_server(name: &str) -> String {
     match nearest(name, SERVER_KEYS) {
         Some(known) => format!("unknown key; did you mean {known:?}?"),
-        None => format!("unknown key; [[server]] knows {}", SERVER_KEYS.join(", ")),
+        None => format!("unknown key; [[server]] accepts {}", SERVER_KEYS.join(", ")),
     }
 }
 

@@ -136,7 +136,7 @@ pub(crate) fn unknown_key(section: &str, name: &str) -> String {
         format!("unknown key; {name:?} belongs in [{}]", key.section())
     } else {
         let names: Vec<&str> = siblings().map(ConfigKey::name).collect();
-        format!("unknown key; [{section}] knows {}", names.join(", "))
+        format!("unknown key; [{section}] accepts {}", names.join(", "))
     }
 }
 
@@ -297,7 +297,7 @@ mod tests {
             (
                 "cluster",
                 "password",
-                "[cluster] knows name, k, n, replicas",
+                "[cluster] accepts name, k, n, replicas",
             ),
         ] {
             let message = unknown_key(section, name);

@@ -39,8 +39,8 @@ pub enum PassReason {
     Writable(u32),
     /// The file has a second name, and other users may write to the folder.
     #[error(
-        "another user may have made it as a hard link: name it with --config or $MCOMP_CONFIG if \
-         you trust it"
+        "another user may have created it as a hard link: name it with --config or $MCOMP_CONFIG \
+         if you trust it"
     )]
     Linked,
 }

@@ -33,8 +33,8 @@ impl Quantity {
 
     fn limit(self) -> &'static str {
         match self {
-            Self::Size | Self::Address => "the most is 18446744073709551615, 64 bits",
-            Self::Duration => "the most is 5000000h",
+            Self::Size | Self::Address => "the maximum is 18446744073709551615 (64 bits)",
+            Self::Duration => "the maximum is 5000000h",
         }
     }
 }
@@ -68,7 +68,7 @@ pub enum QuantityError {
         text: String,
     },
     /// The unit is unknown.
-    #[error("{text:?} ends in {unit:?}, which is no unit of {quantity}: {}", .quantity.units())]
+    #[error("{text:?} ends in {unit:?}, which is not a unit of {quantity}: {}", .quantity.units())]
     Unit {
         /// The expected kind.
         quantity: Quantity,

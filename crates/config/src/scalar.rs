@@ -54,7 +54,7 @@ pub(crate) enum ValueError {
     SizeOutOfRange(Scalar),
     #[error("{0} is not a size: write bytes, or a string such as \"64MiB\"")]
     NotSize(Scalar),
-    #[error("{value} is too small: the least is {}", format_size(*.min_bytes))]
+    #[error("{value} is too small: the minimum is {}", format_size(*.min_bytes))]
     TooSmall { value: Scalar, min_bytes: u64 },
     #[error("{value} is not a multiple of {BLOCK_BYTES}: write {}", nearest_multiples(*.bytes))]
     NotWholeBlocks { value: Scalar, bytes: u64 },

@@ -300,7 +300,7 @@ impl MetadataState {
         locks: &BTreeSet<(String, u64)>,
         context: &mut ApplyContext,
     ) {
-        // Cancel all waits first, so that a released permit cannot go to the session that is ending.
+        // Cancel all waits first, so that a released permit cannot go to the ending session.
         let mut held = Vec::new();
         for (name, number) in locks {
             let id = CommandId {

@@ -460,7 +460,7 @@ mod tests {
         ];
         for split in 0..1 << steps.len() {
             let [own, other] = [0, 1].map(|side| {
-                let indexes = (0..steps.len()).filter(|index| split >> index & 1 == side);
+                let indexes = (0..steps.len()).filter(|index| (split >> index) & 1 == side);
                 recorded(&indexes.map(|index| steps[index]).collect::<Vec<_>>())
             });
             let in_other =

@@ -163,7 +163,7 @@ fn cluster_values_are_checked() {
         ),
         (
             "name = \"a\"\nk = 4096\nn = 2\nreplicas = 3",
-            "3 copies of each block take 3 servers, and there are 2",
+            "3 replicas need 3 servers, but there are only 2",
         ),
         (
             "name = \"a\"\nk = 4096\nn = 2\nreplicas = 2",
@@ -218,7 +218,7 @@ fn section_values_are_checked() {
             "[limits]\nframe_timeout = \"0s\"",
             "\"0s\" is not between 1ms and 24h",
         ),
-        ("[limits]\nbuffer_budget = \"1K\"", "the least is 1 MiB"),
+        ("[limits]\nbuffer_budget = \"1K\"", "the minimum is 1 MiB"),
         ("[client]\nunix = \"yes\"", "neither true nor false"),
         (
             "[client]\nchecksum = true",
@@ -261,11 +261,11 @@ fn servers_are_checked() {
         ),
         (
             "[[server]]\naddress = 'a:1'\n[[server]]\naddress = 'A:1'",
-            ":8: server.1.address: a:1 is already server.0.address at line 6",
+            ":8: server.1.address: a:1 is already used by server.0.address at line 6",
         ),
         (
             "[[server]]\naddress = 'a:1'\nsnapshot = 'a:1'\n[[server]]\naddress = 'b:1'",
-            ":7: server.0.snapshot: a:1 is already server.0.address at line 6",
+            ":7: server.0.snapshot: a:1 is already used by server.0.address at line 6",
         ),
         (
             "[[server]]\naddress = 'a:1'\nhttp = 'b'\n[[server]]",
@@ -274,16 +274,16 @@ fn servers_are_checked() {
         (
             "[[server]]\naddress = '127.0.0.1:1'\nhttp = '127.0.0.1:2'\n[[server]]\naddress = \
              '127.0.0.1:2'",
-            ":7: server.0.http: 127.0.0.1:2 is already server.1.address at line 9",
+            ":7: server.0.http: 127.0.0.1:2 is already used by server.1.address at line 9",
         ),
         (
             "[[server]]\naddress = 'a:1'\nhttp = '127.0.0.1:9'\n[[server]]\naddress = 'a:2'\nhttp \
              = '127.0.0.1:9'",
-            ":10: server.1.http: 127.0.0.1:9 is already server.0.http at line 7",
+            ":10: server.1.http: 127.0.0.1:9 is already used by server.0.http at line 7",
         ),
         (
             "[[server]]\naddress = 'a:1'\nhttp = 'm:9'\n[[server]]\naddress = 'b:1'\nhttp = 'm:9'",
-            ":10: server.1.http: m:9 is already server.0.http at line 7",
+            ":10: server.1.http: m:9 is already used by server.0.http at line 7",
         ),
     ] {
         assert_rejected(parse(&format!("{cluster}{servers}")), part);
@@ -458,7 +458,7 @@ fn the_files_of_tls_are_named_together() {
             .to_string();
         let key = ["security.tls_ca", "security.tls_cert", "security.tls_key"][missing];
         assert!(
-            error.contains(&format!("of no use without {key}")),
+            error.contains(&format!("cannot be used without {key}")),
             "{error}"
         );
     }

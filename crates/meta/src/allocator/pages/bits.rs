@@ -120,8 +120,8 @@ mod tests {
             while length > 0 {
                 let order = start.trailing_zeros().min(length.ilog2()).min(6);
                 groups.push((start, order));
-                start = start + (1 << order);
-                length = length - (1 << order);
+                start += 1 << order;
+                length -= 1 << order;
             }
         }
         groups

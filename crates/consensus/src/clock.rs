@@ -1,27 +1,31 @@
-//! The cluster's time: milliseconds that pass while there is a leader.
+//! The cluster time: a clock in milliseconds that survives changes of leader, and by which leases
+//! and sessions expire.
 //!
-//! The log contains the time of each entry. A new leader adds the time since it applied the last
-//! entry, so a change of the leader costs no time, and nothing ends before its time has really
-//! passed. Time without a leader is different, because nothing can be renewed then. It counts too,
-//! except for the last [`GRACE_MS`] before the next deadline.
+//! The leader stamps each log entry with the cluster time. A new leader continues from the last
+//! stamp plus the time that has passed since it applied that entry. So an election loses no time,
+//! and the cluster time never runs ahead of real time.
+//!
+//! Clients cannot renew anything while there is no leader, though. Leaderless time therefore counts
+//! only up to [`GRACE_MS`] before the next deadline, which gives clients a chance to renew.
 
-/// Time that a new leader leaves before the next deadline, for renewals that could not arrive
-/// without a leader.
+/// After a period without a leader, the new leader sets the cluster time at least this far before
+/// the next deadline, so that clients can catch up on the renewals that they could not make.
 const GRACE_MS: u64 = 2000;
 
-/// The cluster's time at this server: exact on the leader, an estimate elsewhere.
+/// This server's view of the cluster time: exact on the leader, an estimate elsewhere.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
-    /// The latest time of this machine's clock; 0 before the first one is known.
+    /// The latest reading of this machine's clock, or 0 before the first reading.
     local_ms: u64,
-    /// The start of the leadership in the cluster's time and in local time, if this server is
-    /// leader.
+    /// The cluster time and the local time at which this server began to lead. `None` unless it is
+    /// the leader.
     leading_since: Option<(u64, u64)>,
-    /// The last entry with a time that was applied.
+    /// The most recently applied entry that carries a timestamp.
     applied: AppliedTime,
-    /// Index of an entry, and local time at which it had been applied according to another server.
+    /// The latest hint from a peer: an entry's index, and the local time at which the peer applied
+    /// that entry.
     heard: (u64, u64),
-    /// Local time of the last message from a leader.
+    /// Local time at which we last heard from a leader, or stopped being the leader ourselves.
     heard_at_ms: u64,
 }
 
@@ -34,7 +38,8 @@ struct AppliedTime {
 }
 
 impl Clock {
-    /// The clock of a server that starts with this time in its log.
+    /// Creates the clock of a starting server, whose state has the timestamp `cluster_ms` as of
+    /// entry `index`.
     pub(crate) fn new(index: u64, cluster_ms: u64) -> Clock {
         let applied = AppliedTime {
             index,
@@ -50,8 +55,8 @@ impl Clock {
         }
     }
 
-    /// Sets the time of this machine's clock, which also runs while the machine sleeps. Earlier
-    /// times are ignored.
+    /// Records a reading of this machine's clock, which must keep running while the machine is
+    /// suspended. Readings that go backwards are ignored.
     pub(crate) fn set(&mut self, local_ms: u64) {
         if self.local_ms == 0 {
             self.applied.at_ms = local_ms;
@@ -63,12 +68,14 @@ impl Clock {
         self.local_ms
     }
 
-    /// Makes this server's clock the cluster's clock. `next_expiry_ms` is the next deadline in the
-    /// cluster's time.
+    /// Starts to advance the cluster time by this machine's clock, because this server has become
+    /// the leader. `next_expiry_ms` is the earliest pending deadline, in cluster time.
     pub(crate) fn start_leading(&mut self, next_expiry_ms: Option<u64>) {
         let AppliedTime {
             cluster_ms, at_ms, ..
         } = self.applied;
+        // Time during which there was a leader always counts. The rest counts only up to the grace
+        // period before the next deadline.
         let with_leader_ms = cluster_ms + self.heard_at_ms.saturating_sub(at_ms);
         let latest_ms = next_expiry_ms
             .unwrap_or(u64::MAX)
@@ -83,12 +90,12 @@ impl Clock {
         }
     }
 
-    /// Notes a message from the present leader.
+    /// Records that a message from the current leader has arrived.
     pub(crate) fn heard_leader(&mut self) {
         self.heard_at_ms = self.local_ms;
     }
 
-    /// Notes the time in the log after an entry was applied.
+    /// Records that entry `index` was just applied, and advanced the state's time to `cluster_ms`.
     pub(crate) fn entry_applied(&mut self, index: u64, cluster_ms: u64) {
         self.applied = AppliedTime {
             index,
@@ -98,8 +105,9 @@ impl Clock {
         self.use_heard();
     }
 
-    /// Notes that another server applied an entry so long ago. All servers have the same entry at
-    /// an index.
+    /// Records that a peer applied entry `index` `ms` milliseconds ago. If we applied the same
+    /// entry later, for example while replaying the log after a restart, the peer's time improves
+    /// our estimate.
     pub(crate) fn heard_elapsed(&mut self, index: u64, ms: u64) {
         self.heard = (index, self.local_ms.saturating_sub(ms));
         self.use_heard();
@@ -112,19 +120,20 @@ impl Clock {
         }
     }
 
-    /// Index of the last entry with a time, and the time since it was applied.
+    /// Returns the index of the last applied entry with a timestamp, and the milliseconds since it
+    /// was applied.
     pub(crate) fn elapsed(&self) -> (u64, u64) {
         (self.applied.index, self.local_ms - self.applied.at_ms)
     }
 
-    /// The cluster's time, if this server is leader.
+    /// Returns the cluster time if this server is the leader.
     pub(crate) fn leader_ms(&self) -> Option<u64> {
         self.leading_since
             .map(|(cluster_ms, since_ms)| cluster_ms + (self.local_ms - since_ms))
     }
 
-    /// The cluster's time as far as this server knows. It is never ahead of the time that has
-    /// really passed.
+    /// Returns the best available estimate of the cluster time. The estimate never advances by more
+    /// than the real time that has passed since the last applied entry.
     pub(crate) fn estimate_ms(&self) -> u64 {
         self.leader_ms()
             .unwrap_or(self.applied.cluster_ms + self.elapsed().1)

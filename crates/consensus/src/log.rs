@@ -1,4 +1,4 @@
-//! The Raft log in memory, with the same content as on disk.
+//! The in-memory copy of the persisted Raft log, from which the Raft engine reads.
 
 use std::collections::VecDeque;
 
@@ -9,12 +9,12 @@ use crate::message::{into_entry, into_snapshot};
 use crate::persist::{HardState, RaftSnapshot, Recovered};
 use crate::voters::Voters;
 
-/// Storage of the Raft engine.
+/// Implements the Raft engine's [`Storage`] trait.
 ///
 /// Invariants:
-/// - The first of `entries` follows the last compacted entry, without a gap.
-/// - `snapshot` is not older than the last compacted entry.
-/// - `voters` are those of the last applied entry.
+/// - `entries` starts right after the last compacted entry, and has no gaps.
+/// - `snapshot` covers at least the compacted entries.
+/// - `voters` is the membership as of the last applied entry.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RaftLog {
     voters: Voters,
@@ -47,8 +47,8 @@ impl RaftLog {
             entries: VecDeque::new(),
             snapshot,
         };
-        // Entries in the snapshot may still be on disk. They are kept there for servers that are
-        // slightly behind.
+        // The disk can still hold entries that the snapshot covers, because compaction keeps some
+        // for lagging followers. We don't load those.
         let after_snapshot = entries
             .into_iter()
             .filter(|entry| entry.index > at_snapshot.0);
@@ -56,7 +56,7 @@ impl RaftLog {
         log
     }
 
-    /// A log without entries, of a server with this term and vote.
+    /// Creates an empty log that keeps the term and vote of `hard_state`.
     pub(crate) fn empty(hard_state: HardState) -> RaftLog {
         RaftLog {
             hard_state: HardState {
@@ -67,7 +67,7 @@ impl RaftLog {
         }
     }
 
-    /// Appends entries, and replaces those with the same or higher indices.
+    /// Appends entries, first truncating any existing entries at or after the first new index.
     pub(crate) fn append(&mut self, new: Vec<Entry>) {
         let Some(first) = new.first().map(|entry| entry.index) else {
             return;
@@ -91,7 +91,7 @@ impl RaftLog {
         self.hard_state = hard_state;
     }
 
-    /// Installs a snapshot from the leader. It replaces the whole log.
+    /// Replaces the whole log with a snapshot received from the leader.
     pub(crate) fn install_snapshot(&mut self, snapshot: RaftSnapshot) {
         self.compacted = (snapshot.index, snapshot.term);
         self.hard_state.commit = self.hard_state.commit.max(snapshot.index);
@@ -100,8 +100,8 @@ impl RaftLog {
         self.snapshot = Some(snapshot);
     }
 
-    /// Stores a snapshot of this server, and drops the entries in it except the last `keep`.
-    /// Returns the index of the last dropped entry.
+    /// Stores a locally taken snapshot, and drops the entries that it covers except for the last
+    /// `keep`. Returns the index of the last dropped entry.
     pub(crate) fn compact(&mut self, snapshot: RaftSnapshot, keep: u64) -> u64 {
         let up_to = snapshot.index.saturating_sub(keep).max(self.compacted.0);
         while self
@@ -120,7 +120,7 @@ impl RaftLog {
         self.snapshot.as_ref()
     }
 
-    /// The entries after `index`, committed or not.
+    /// Returns the entries after `index`, whether committed or not.
     pub(crate) fn entries_after(&self, index: u64) -> impl Iterator<Item = &Entry> {
         self.entries.iter().filter(move |entry| entry.index > index)
     }

@@ -1,8 +1,9 @@
-//! Messages between servers about the metadata.
+//! The messages that servers exchange to replicate the metadata.
 //!
-//! They have an encoding of their own, so Raft's decoder never sees bytes from a socket or a disk.
-//! A decoded message has a valid form and a matching sender. [`crate::Node::receive`] checks its
-//! numbers.
+//! We use our own encoding rather than the Raft engine's protobuf, so that the engine's decoder
+//! never sees bytes from a socket or a disk. Decoding checks that a message is well-formed and
+//! comes from the sender that it names. [`crate::Node::receive`] then checks its terms and indices
+//! against the local log.
 
 use mcomp_wire::control;
 use mcomp_wire::meta::CommandRequest;
@@ -15,59 +16,62 @@ use crate::voters::{RaftPeer, VoterChange};
 /// A message from one server to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerMessage {
-    /// A message of the Raft engine.
+    /// A Raft protocol message.
     Raft(Box<RaftMessage>),
-    /// A command that is forwarded to the leader.
+    /// A client's command, forwarded to the leader.
     Forward(CommandRequest),
-    /// The sender's log. Sent when a connection begins.
+    /// Tells the receiver whether the sender has a Raft log. Sent on every new connection.
     Log(LogState),
-    /// The sender has applied the entries up to this index to its memory. The node ignores this
-    /// message.
+    /// The sender has applied the effects of all entries up to this index to its shared memory.
+    /// Handled by the server, and ignored by the Raft node.
     Applied(u64),
-    /// State of the sender, sent over each link at a fixed interval and after a change. The node
-    /// ignores this message.
+    /// The sender's health, sent on every connection periodically and whenever it changes. Handled
+    /// by the server, and ignored by the Raft node.
     Alive(PeerState),
-    /// The sender applied the last entry with a time so long ago. A restarted server does not know
-    /// that itself.
+    /// Tells the receiver how long ago the sender applied its last timestamped entry. A restarted
+    /// server needs this to estimate how far the cluster's clock has advanced since that entry.
     Elapsed {
         /// Index of the entry.
         index: u64,
-        /// Time since then in milliseconds.
+        /// Milliseconds since the sender applied the entry.
         ms: u64,
     },
-    /// The list of the leader, sent with its [`PeerMessage::Alive`]. The node ignores this message.
+    /// The leader's list of unhealthy servers, sent along with its [`PeerMessage::Alive`]. Handled
+    /// by the server, and ignored by the Raft node.
     Unwell {
-        /// Number of servers. Those that are not in the list are whole.
+        /// Total number of servers. Those missing from `unwell` are healthy.
         servers: u32,
-        /// Ids of the servers that are not whole, each with its state, or with `None` if it is
-        /// gone.
+        /// The ID and state of each unhealthy server. The state is `None` if the server is
+        /// unreachable.
         unwell: Vec<(u32, Option<PeerState>)>,
     },
-    /// The sender is a lazy learner, and waits for an entry.
+    /// Asks the leader to send all pending entries now. In large clusters the leader otherwise
+    /// delays the entries for learners, to send them in batches.
     Hurry,
 }
 
-/// State of a server as it tells it to the others.
+/// The health that a server reports to its peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerState {
-    /// The server has all of its memory and metadata.
+    /// Whether the server is fully healthy, with complete memory and metadata.
     pub is_whole: bool,
-    /// The server has all of its blocks. False while they are rebuilt.
+    /// Whether the server has all its blocks. False while it rebuilds them from other replicas.
     pub has_memory: bool,
 }
 
-/// State of a server's log.
+/// Whether a server has a Raft log, or ever had one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogState {
-    /// It has no log, and its memory is new too.
+    /// The server has no log, and its shared memory is new as well.
     New,
-    /// It has a log.
+    /// The server has a log.
     Present,
-    /// It has no log, but its memory has followed one. So the cluster is not new.
+    /// The server has no log now, but had one before. So the cluster is not new, and must not be
+    /// bootstrapped from scratch.
     Lost,
 }
 
-/// A message of the Raft engine.
+/// The wire form of a Raft protocol message. Undocumented fields mirror the engine's message type.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftMessage {
     pub(crate) kind: u8,
@@ -83,14 +87,16 @@ pub struct RaftMessage {
     pub(crate) reject: bool,
     pub(crate) reject_hint: u64,
     pub(crate) context: Vec<u8>,
-    /// Number of the sender's log.
+    /// Identifies the sender's log. The number increases with each `mcomp member recover`, which
+    /// starts a new log.
     pub(crate) log_number: u64,
-    /// A [`crate::Voters::changed_at`]. A leader sends the one that all servers have stored if the
-    /// cluster is ready, and otherwise 0. Other members send the one that they have stored.
+    /// The index of a change to the set of voters ([`crate::Voters::changed_at`]). A follower sends
+    /// the latest change that it has persisted. The leader sends the current change once all
+    /// servers have persisted it and the set is final, and 0 until then.
     pub(crate) stored_change: u64,
 }
 
-/// The reason why a message is invalid, or not from this peer.
+/// A peer's message is malformed, names the wrong sender, or could not come from a correct server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid message about the metadata: {0}")]
 pub struct DecodeError(String);
@@ -107,7 +113,7 @@ impl PeerMessage {
         control::encode(self)
     }
 
-    /// Decodes a message that `from` has sent to server `to`.
+    /// Decodes and validates a message that arrived from `from` at server `to`.
     pub fn decode(bytes: &[u8], from: RaftPeer, to: u32) -> Result<PeerMessage, DecodeError> {
         let message: PeerMessage =
             control::decode(bytes).map_err(|error| DecodeError(error.to_string()))?;
@@ -123,7 +129,7 @@ impl PeerMessage {
     }
 }
 
-/// Numbers of the kinds on the wire.
+/// Wire codes of the Raft message types.
 pub(crate) mod kind {
     pub(crate) const APPEND: u8 = 1;
     pub(crate) const APPEND_RESPONSE: u8 = 2;
@@ -131,7 +137,8 @@ pub(crate) mod kind {
     pub(crate) const VOTE_RESPONSE: u8 = 4;
     pub(crate) const SNAPSHOT: u8 = 5;
     pub(crate) const HEARTBEAT: u8 = 6;
-    /// The entries of the next two kinds are not log entries.
+    /// ReadIndex requests and responses use `entries` to carry the read's context rather than log
+    /// entries.
     pub(crate) const READ_INDEX: u8 = 8;
     pub(crate) const READ_INDEX_RESPONSE: u8 = 9;
     pub(crate) const PRE_VOTE: u8 = 10;
@@ -139,7 +146,7 @@ pub(crate) mod kind {
     pub(crate) const TIMEOUT_NOW: u8 = 12;
 }
 
-/// The kinds of messages between servers, and their numbers on the wire.
+/// Maps wire codes to the engine's message types. Types missing here never leave a server.
 const KINDS: [(u8, eraftpb::MessageType); 12] = [
     (kind::APPEND, eraftpb::MessageType::MsgAppend),
     (
@@ -176,13 +183,14 @@ impl RaftMessage {
         self.kind == kind::READ_INDEX
     }
 
-    /// Whether a leader or a candidate sends this message. All others respond to such a one.
+    /// Whether this message comes from a leader or a candidate, rather than responding to one.
     pub(crate) fn is_request(&self) -> bool {
         self.is_from_leader()
             || matches!(self.kind, kind::VOTE | kind::PRE_VOTE | kind::TIMEOUT_NOW)
     }
 
-    /// Converts a message of the engine; `None` for kinds that stay inside a server.
+    /// Converts one of the engine's messages to wire form. Returns `None` for message types that
+    /// never leave a server.
     pub(crate) fn of(mut message: eraftpb::Message) -> Option<RaftMessage> {
         let (kind, _) = KINDS
             .into_iter()
@@ -210,7 +218,7 @@ impl RaftMessage {
 
     fn check(&self, from: RaftPeer, to: u32) -> Result<(), DecodeError> {
         let invalid = |reason: String| Err(DecodeError(reason));
-        // A former leader forwards a ReadIndex request with the id of its original sender.
+        // A former leader forwards ReadIndex requests to the new one without changing `from`.
         let is_forwarded = self.kind == kind::READ_INDEX && self.from != 0;
         let is_for_us = RaftPeer::of_raft_id(self.to).is_some_and(|peer| peer.server == to);
         let has_valid_sender = is_forwarded || self.from == from.raft_id();
@@ -248,7 +256,7 @@ impl RaftMessage {
         Ok(())
     }
 
-    /// Converts the message to the type of the engine.
+    /// Converts this message to the engine's type.
     pub(crate) fn into_raft(self) -> eraftpb::Message {
         let kind = KINDS
             .into_iter()
@@ -320,7 +328,8 @@ pub(crate) fn snapshot_of(snapshot: &eraftpb::Snapshot) -> RaftSnapshot {
     control::decode(&snapshot.data).expect("this process has encoded the snapshot")
 }
 
-/// The engine only passes the data on, so they contain the whole snapshot.
+/// Converts a snapshot to the engine's type. The engine treats `data` as opaque, so we encode our
+/// whole snapshot there, including the header fields.
 pub(crate) fn into_snapshot(snapshot: &RaftSnapshot) -> eraftpb::Snapshot {
     let mut raft = eraftpb::Snapshot::default();
     let metadata = raft.mut_metadata();

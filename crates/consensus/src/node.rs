@@ -1,4 +1,8 @@
-//! The Raft node: the engine, the metadata, and the rules that connect them.
+//! The Raft node, which ties together the Raft engine, the metadata state machine and the cluster
+//! time.
+//!
+//! This file handles startup, ticks, commands and queries. The submodules add the other parts of
+//! [`Node`].
 
 mod batch;
 mod bootstrap;
@@ -30,59 +34,65 @@ use learners::LazyLearners;
 pub use links::Links;
 use voter_changes::MemberReport;
 
-/// Interval of [`Node::tick`], in milliseconds.
+/// The interval at which [`Node::tick`] must be called, in milliseconds.
 pub const TICK_MS: u64 = 100;
-/// A follower without heartbeats starts an election after 8 to 16 ticks.
+/// The minimum election timeout. The actual timeout is random, up to twice as long.
 const ELECTION_TICKS: usize = 8;
-/// A leader sends heartbeats to the voters every 2 ticks.
+/// The interval between the leader's heartbeats to the voters.
 const HEARTBEAT_TICKS: usize = 2;
-/// Maximum number of messages with entries that a member has not confirmed.
+/// Maximum number of unacknowledged append messages per member.
 const MAX_IN_FLIGHT: usize = 256;
-/// A cluster with more servers has lazy learners.
+/// In clusters with more servers than this, the leader batches the entries for learners, and
+/// servers without a log contact only server 0.
 const MAX_SMALL_CLUSTER: u32 = 8;
-/// After this many ticks without a message, a leader or a member counts as absent for now.
+/// A leader or member that has sent nothing for this many ticks counts as temporarily unavailable.
 const QUIET_TICKS: u64 = 25;
-/// After this many ticks without a confirmation, the Raft snapshot is sent again.
+/// The leader resends a Raft snapshot that is still unacknowledged after this many ticks.
 const SNAPSHOT_TICKS: u64 = 100;
-/// Maximum number of commands that wait until a new leader knows the cluster's time.
+/// Maximum number of commands that a new leader queues until it has committed its first entry, and
+/// can timestamp them.
 const MAX_EARLY_COMMANDS: usize = 1024;
-/// Time after which an entry for the same deadline is proposed again.
+/// If the entry that should expire a deadline has not been applied after this long, the leader
+/// proposes another.
 const EXPIRY_TIMEOUT_MS: u64 = 1000;
-/// Maximum difference between the log's time and the cluster's time while something has a deadline.
-/// After a restart of all servers, the time continues from the log's time.
+/// While any deadline is pending, the leader logs a timestamp at least this often. If all servers
+/// restart, the cluster's clock resumes from the last logged timestamp, so this bounds the time
+/// that is lost.
 const MAX_LAG_MS: u64 = 10_000;
 
-/// Source of random numbers, 128 bits at a time. They become ids, so on a server they must be
-/// unpredictable.
+/// A source of random numbers. They become session, lease and disk IDs, so outside of simulations
+/// they must be unpredictable.
 pub type Random = Box<dyn FnMut() -> u128 + Send>;
 
 /// Configuration of a node.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// Id of this server.
+    /// This server's ID.
     pub id: u32,
-    /// The address space of mcomp.cfg.
+    /// The address space configured in mcomp.cfg.
     pub space: Space,
-    /// The servers of mcomp.cfg, including this one. Those of server 0 found a new cluster.
+    /// The servers listed in mcomp.cfg, including this one. A new cluster starts with server 0's
+    /// list.
     pub listed: Vec<ServerLocation>,
     /// Number of replicas of each block.
     pub replicas: u32,
-    /// Whether allocations are spread over the servers instead of packed.
+    /// Whether to spread allocations over the servers, rather than pack them at low addresses.
     pub spread: bool,
-    /// Thresholds for the compaction of the log.
+    /// When to compact the log.
     pub compaction: Compaction,
-    /// The time of day in milliseconds since 1970, at which the time of a new log begins. So the
-    /// fencing tokens of a new log are higher than those of earlier ones.
+    /// The current Unix time in milliseconds. A new log starts its clock here and derives its first
+    /// fencing token from it, so that its tokens are higher than those of any earlier log.
     pub unix_ms: u64,
 }
 
-/// Limits for the compaction of the log. A new snapshot is made when the entries since the last one
-/// exceed `log_bytes` and twice the size of the last one.
+/// Thresholds for log compaction. We take a snapshot once the entries applied since the last
+/// snapshot reach both `log_bytes` and twice that snapshot's size.
 #[derive(Clone, Copy, Debug)]
 pub struct Compaction {
-    /// Size below which the log is not compacted.
+    /// The log is not compacted until this many bytes of new entries have been applied.
     pub log_bytes: usize,
-    /// Entries in the snapshot that are kept for servers that are slightly behind.
+    /// How many entries to keep although the snapshot covers them, so that slightly lagging
+    /// followers can catch up without a snapshot.
     pub kept_entries: u64,
 }
 
@@ -95,74 +105,86 @@ impl Default for Compaction {
     }
 }
 
-/// A Raft node with the metadata.
+/// One server's Raft node, together with its copy of the metadata.
 pub struct Node {
     config: NodeConfig,
     disk: Disk,
     raw: RawNode<RaftLog>,
-    /// The log that this server has left. `state` then remains one of that log.
+    /// The log that this server has abandoned, kept because a recovery might continue from it.
+    /// While this is set, `state` still belongs to the abandoned log.
     left: Option<RaftLog>,
     state: MetadataState,
     clock: Clock,
     random: Random,
-    /// The engine's batch between [`Node::ready`] and [`Node::advance`].
+    /// The engine's batch in progress, between [`Node::ready`] and [`Node::advance`].
     current: Option<raft::Ready>,
     outbox: Vec<(RaftPeer, PeerMessage)>,
     /// Entries to propose with the next batch.
     proposals: Vec<eraftpb::Entry>,
-    /// Commands that arrived after the election of this server, and before it knew the cluster's
-    /// time.
+    /// Commands that arrived after this server won an election, but before it applied an entry of
+    /// its own term. Until then it cannot timestamp them.
     early_commands: Vec<CommandRequest>,
-    /// Changes by the node itself for the next batch: a snapshot, or a new identity.
+    /// Changes to persist with the next batch that come from us rather than the engine: a local
+    /// snapshot, or a new disk ID.
     to_persist: PersistBatch,
-    /// A hard state in which only the commit index has changed. It is stored with the next batch,
-    /// because a server that loses it receives it again.
+    /// A hard state that is not worth a disk write of its own, typically because only the commit
+    /// index changed. It goes out with the next write. Losing it is harmless, since the leader
+    /// resends the commit index.
     unsaved_hard_state: Option<HardState>,
-    /// Ticks since the start.
+    /// Ticks since this node was created.
     ticks: u64,
-    /// Tick of the last message from a leader. The engine of a learner never forgets its leader.
+    /// The tick at which we last heard from a leader. We track this ourselves because a learner's
+    /// engine never forgets its leader.
     leader_heard_at: u64,
-    /// Whether this server has led since the start, or has got a heartbeat that fits its log.
+    /// Whether we know that our log file is current, rather than a restored old copy. Set once we
+    /// become leader, or receive a heartbeat that is consistent with our log.
     is_confirmed: bool,
-    /// Whether an election begins without a timeout, because there can be no leader.
+    /// Whether to start an election without waiting for the timeout, because there cannot be a
+    /// leader yet.
     must_campaign: bool,
-    /// The disk at the other end of each connection, by server and address.
+    /// The disk ID that the peer reported on each open connection, keyed by server ID and address.
     reached: BTreeMap<(u32, String), u64>,
-    /// The [`Voters::changed_at`] on disk, and the one in the batch that is being stored.
+    /// The latest change of voters ([`Voters::changed_at`]) that we have persisted.
+    /// `storing_change` is the one in the batch currently being written.
     stored_change: u64,
     storing_change: Option<u64>,
-    /// The change that all servers have stored according to the leader; 0 unless the cluster is
-    /// ready.
+    /// The change of voters that, according to the leader, all servers have persisted. 0 while
+    /// [`Node::is_ready`] is false on the leader.
     ready_change: u64,
-    /// Empty unless this server leads.
+    /// What the leader last heard from each member. Empty on other servers.
     reports: BTreeMap<RaftPeer, MemberReport>,
     lazy: LazyLearners,
     links: Links,
-    /// For each server of `links`: the tick at which its link ends without a new reason.
+    /// For each server that we keep a connection to, the tick at which we drop the connection
+    /// unless it is needed again.
     linked_until: BTreeMap<u32, u64>,
-    /// Whether the leader must look at the members before the next tick.
+    /// Whether the leader should check for membership changes after the current batch, rather than
+    /// wait for the next tick.
     needs_review: bool,
-    /// Tick from which the leader may propose to record a disk.
+    /// The earliest tick at which the leader may propose another `AdmitDisk` command, which records
+    /// a server's new disk ID.
     admit_at: u64,
-    /// Random part of the context of each read. It distinguishes the reads of this process from all
-    /// others.
+    /// A random number included in every ReadIndex context, so that we never mistake a response
+    /// meant for another process for our own.
     read_nonce: u64,
-    /// The logs of the other servers, as far as they have reported them.
+    /// Whether each peer has a log, as last reported by that peer. Keyed by server ID.
     peer_logs: BTreeMap<u32, (RaftPeer, LogState)>,
-    /// See [`Recovered::is_lost`].
+    /// Whether this server once had a log that is now missing. See [`Recovered::is_lost`].
     is_lost: bool,
-    /// Queries that wait for an applied index: the index, and the id of the query.
+    /// Queries waiting for the state machine to reach their read index, as (read index, query ID).
     reads: VecDeque<(u64, u64)>,
-    /// Ticks since a server was sent a snapshot that it has not confirmed.
+    /// For each member with an unacknowledged snapshot, the ticks since we sent it. Keyed by Raft
+    /// ID.
     snapshot_ticks: BTreeMap<u64, u64>,
-    /// The deadline that was proposed last, and the local time of the proposal.
+    /// The last deadline for which we proposed an expiry entry, and the local time of that
+    /// proposal.
     proposed_expiry: Option<(u64, u64)>,
-    /// Local time when an entry was last proposed only to advance the time in the log.
+    /// The local time at which we last proposed an entry just to log a fresh timestamp.
     proposed_time_ms: u64,
-    /// Bytes of the entries that were applied since the last snapshot.
+    /// Total size of the entries applied since the last snapshot.
     applied_bytes: usize,
-    /// Whether a new snapshot is needed because the voters or the number of servers have changed. A
-    /// start reads both from the snapshot.
+    /// Whether to take a snapshot after this batch because the Raft members, the number of servers
+    /// or the cluster version changed. A restarting server reads these from the snapshot.
     needs_snapshot: bool,
 }
 
@@ -176,7 +198,7 @@ impl std::fmt::Debug for Node {
 }
 
 impl Node {
-    /// Creates a node from its persistent state.
+    /// Creates a node from the state that was recovered from disk.
     pub fn new(
         config: NodeConfig,
         recovered: Recovered,
@@ -255,7 +277,7 @@ impl Node {
         Ok(node)
     }
 
-    /// This server with its disk.
+    /// Returns this server's identity in Raft.
     pub fn peer(&self) -> RaftPeer {
         RaftPeer {
             server: self.config.id,
@@ -263,13 +285,13 @@ impl Node {
         }
     }
 
-    /// The entry of this server in its mcomp.cfg.
+    /// Returns this server's addresses, as listed in its own mcomp.cfg.
     pub fn location(&self) -> &ServerLocation {
         &self.config.listed[self.config.id as usize]
     }
 
-    /// The part of this process in the cluster as of the last applied entry. `None` if no record
-    /// has its disk.
+    /// Returns this process's role in the cluster as of the last applied entry, or `None` if the
+    /// metadata has no record with our disk ID.
     pub fn member_state(&self) -> Option<MemberState> {
         self.state
             .members()
@@ -277,7 +299,7 @@ impl Node {
             .map(|(member_state, _)| member_state)
     }
 
-    /// The leader, as far as this server knows.
+    /// Returns the current leader, or `None` if we have not heard from one recently.
     pub fn leader(&self) -> Option<RaftPeer> {
         let is_recent = self.raw.raft.state == StateRole::Leader
             || self.ticks - self.leader_heard_at < QUIET_TICKS;
@@ -287,22 +309,24 @@ impl Node {
         RaftPeer::of_raft_id(self.raw.raft.leader_id)
     }
 
-    /// The voters as of the last applied entry.
+    /// Returns the Raft members as of the last applied entry.
     pub fn voters(&self) -> &Voters {
         self.raw.store().voters()
     }
 
-    /// The metadata as of the last applied entry.
+    /// Returns the metadata as of the last applied entry.
     pub fn state(&self) -> &MetadataState {
         &self.state
     }
 
-    /// Whether this server is leader and knows the cluster's time.
+    /// Whether this server is the leader and has applied an entry of its own term, so that it can
+    /// timestamp new entries.
     pub fn leads(&self) -> bool {
         self.clock.leader_ms().is_some()
     }
 
-    /// Whether this server follows a log, and has stored a snapshot of it.
+    /// Whether this server has a Raft log. Every log begins with a snapshot, so this is false until
+    /// we have persisted one.
     pub fn has_log(&self) -> bool {
         self.raw.store().last_snapshot().is_some()
     }
@@ -311,14 +335,14 @@ impl Node {
         self.state.members().position.log_number
     }
 
-    /// Sets the time of this machine's clock in milliseconds, which must also run while the machine
-    /// sleeps. Call it before every other method that depends on the time, including
-    /// [`Node::advance`] after a slow write to disk.
+    /// Tells the node the local time in milliseconds, from a clock that keeps running while the
+    /// machine is suspended. Call this before any method that depends on the time, including
+    /// [`Node::advance`] after a slow disk write.
     pub fn set_time(&mut self, local_ms: u64) {
         self.clock.set(local_ms);
     }
 
-    /// Call this every [`TICK_MS`].
+    /// Advances the node's timers. Call this every [`TICK_MS`] milliseconds.
     pub fn tick(&mut self) {
         self.ticks += 1;
         if self.leads() {
@@ -335,8 +359,8 @@ impl Node {
         self.repeat_calls();
     }
 
-    /// The engine waits without a timeout for the confirmation of a snapshot. This reports a
-    /// failure after a while, so that it is sent again.
+    /// Retries snapshots that remain unacknowledged. The engine would wait forever, so after a
+    /// timeout we tell it that the transfer failed.
     fn resend_snapshots(&mut self) {
         let progress = self.raw.raft.prs().iter();
         let waits = progress
@@ -354,7 +378,8 @@ impl Node {
         }
     }
 
-    /// Local time at which the leader must call [`Node::propose_expiry`] again.
+    /// Returns the local time at which to call [`Node::propose_expiry`] next, or `None` if we are
+    /// not the leader or no deadline is pending.
     pub fn next_expiry_local_ms(&self) -> Option<u64> {
         let now_ms = self.clock.leader_ms()?;
         let deadline_ms = self.state.next_expiry_ms()?;
@@ -366,8 +391,10 @@ impl Node {
         }
     }
 
-    /// Proposes an entry if a deadline has passed, or if the log's time is too old while there are
-    /// deadlines.
+    /// Proposes an entry that only carries a timestamp, if we are the leader and one is needed.
+    /// That is the case when a deadline has passed, since the state machine expires things only
+    /// while applying an entry. It is also the case when deadlines are pending and the last logged
+    /// timestamp is getting old.
     pub fn propose_expiry(&mut self) {
         let local_ms = self.clock.local_ms();
         let Some(deadline_ms) = self.state.next_expiry_ms() else {
@@ -392,9 +419,12 @@ impl Node {
         }
     }
 
-    /// Proposes a command, or forwards it to the leader. Without a known leader it is dropped. The
-    /// client resends it until there is a reply, and it is executed once. A Join gets the id of
-    /// this disk, and is dropped while the log would reject that.
+    /// Proposes a command, or forwards it to the leader. If no leader is known, the command is
+    /// dropped. That is safe because clients retry until they get a reply, and the state machine
+    /// deduplicates the retries.
+    ///
+    /// For a `Join` command we fill in our disk ID. We drop the command until the metadata lists
+    /// that disk, because the state machine would reject it.
     pub fn submit(&mut self, mut request: CommandRequest) {
         if let Command::Join { disk, .. } = &mut request.command {
             if !matches!(
@@ -412,9 +442,9 @@ impl Node {
         }
     }
 
-    /// Begins a linearizable query with ReadIndex (Raft dissertation, section 6.4). Its id is
-    /// returned in [`CommittedBatch::readable`] when the state is recent enough. Without a leader
-    /// it is dropped, and the client must repeat it.
+    /// Starts a linearizable query using ReadIndex (Raft dissertation, section 6.4). The ID `read`
+    /// appears in [`CommittedBatch::readable`] once the local state is fresh enough to answer. If
+    /// there is no leader, the query is dropped and the client must retry.
     pub fn read(&mut self, read: u64) {
         mutant!(StaleRead, return self.reads.push_back((0, read)));
         if self.has_log() {
@@ -422,22 +452,25 @@ impl Node {
         }
     }
 
-    /// Context by which the leader and this server recognize a read.
+    /// Builds the ReadIndex context, which the leader echoes so that we can match its response to
+    /// the query.
     fn read_context(&self, read: u64) -> Vec<u8> {
         [read, self.read_nonce].map(u64::to_le_bytes).concat()
     }
 
-    /// Id of the read with this context, if this process has begun it.
+    /// Extracts the query ID from a ReadIndex context, unless another process created the context.
     fn own_read(&self, context: &[u8]) -> Option<u64> {
         let read = u64::from_le_bytes(*context.first_chunk()?);
         (context == self.read_context(read)).then_some(read)
     }
 
-    /// Executes a query on the local state.
+    /// Runs a query against the local state. To make it linearizable, call [`Node::read`] first.
     pub fn query(&self, query: &Query) -> QueryResult {
         match self.state.query(query) {
             QueryResult::Consensus(_) => QueryResult::Consensus(self.report()),
             mut result => {
+                // The state's clock stands still between entries, so we subtract the time since the
+                // last entry from what remains of each lease.
                 let elapsed_ms = self.clock.estimate_ms().saturating_sub(self.state.now_ms());
                 for lease in leases_of(&mut result) {
                     lease.remaining_ms = lease.remaining_ms.saturating_sub(elapsed_ms);
@@ -475,9 +508,9 @@ impl Node {
         }
     }
 
-    /// Proposes all new entries in one message, so that the other servers confirm them together.
-    /// The engine's own `batch_append` is not used, because it can append entries to a message that
-    /// they do not follow.
+    /// Hands all pending proposals to the engine in one message, so that followers persist and
+    /// acknowledge them together. We avoid the engine's `batch_append` option, because it can merge
+    /// non-consecutive entries into one message.
     fn propose_together(&mut self) {
         if self.proposals.is_empty() {
             return;
@@ -486,8 +519,8 @@ impl Node {
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.raw.raft.id;
         message.set_entries(std::mem::take(&mut self.proposals).into());
-        // The engine rejects this if the server is no longer leader, or if too much is in progress.
-        // The clients resend their commands.
+        // The engine drops the proposals if we are no longer the leader, or if too many entries are
+        // uncommitted. Clients will retry their commands.
         let _ = self.raw.raft.step(message);
     }
 
@@ -514,10 +547,12 @@ impl Node {
         }
     }
 
-    /// Sets the election timeout from [`Random`], because the engine uses the system's randomness
-    /// and a simulation must be repeatable. The engine draws a new timeout whenever it resets its
-    /// counter, and may draw the same value again. So a new timeout is set whenever the counter
-    /// is 0.
+    /// Replaces the engine's randomized election timeout with one drawn from [`Random`], so that
+    /// simulations are reproducible.
+    ///
+    /// The engine picks a new timeout whenever it resets its election timer. It might pick the same
+    /// value again, so we cannot detect this from the timeout. Instead we override the timeout
+    /// whenever the timer is at 0.
     fn draw_election_timeout(&mut self) {
         if self.raw.raft.election_elapsed == 0 {
             let timeout = ELECTION_TICKS + ((self.random)() % ELECTION_TICKS as u128) as usize;
@@ -531,7 +566,8 @@ fn draw_disk_id(random: &mut Random) -> u64 {
     1 + (random() % u128::from(MAX_DISK)) as u64
 }
 
-/// The Raft engine for a server and its log.
+/// Creates the Raft engine for member `own`, whose state machine has applied `log` up to index
+/// `applied`.
 fn engine(own: RaftPeer, log: RaftLog, applied: u64) -> Result<RawNode<RaftLog>, CorruptState> {
     let config = raft::Config {
         id: own.raft_id(),
@@ -551,7 +587,8 @@ fn engine(own: RaftPeer, log: RaftLog, applied: u64) -> Result<RawNode<RaftLog>,
         .map_err(|error| CorruptState::Contradiction(error.to_string()))
 }
 
-/// The metadata of the snapshot on disk, if the log is consistent.
+/// Decodes the metadata in the recovered snapshot, and checks that the recovered entries follow it
+/// without a gap.
 fn recovered_state(recovered: &Recovered, space: Space) -> Result<MetadataState, CorruptState> {
     let (state, first) = match &recovered.snapshot {
         None => (MetadataState::new(space), 0),
@@ -572,7 +609,7 @@ fn recovered_state(recovered: &Recovered, space: Space) -> Result<MetadataState,
     Ok(state)
 }
 
-/// The metadata in a snapshot.
+/// Decodes the metadata in a snapshot, and checks that it matches the snapshot's header.
 fn decode_snapshot(snapshot: &RaftSnapshot, space: Space) -> Result<MetadataState, CorruptState> {
     let state = MetadataState::decode(&snapshot.data, space)?;
     if state.index() != snapshot.index

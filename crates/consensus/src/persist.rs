@@ -1,4 +1,4 @@
-//! The persistent state of a Raft node.
+//! The state that a Raft node keeps on disk, and the batches that update it.
 
 use mcomp_meta::{CorruptState, MetadataState};
 use mcomp_wire::Space;
@@ -13,62 +13,64 @@ pub struct LogEntry {
     pub index: u64,
     /// Term in which the entry was proposed.
     pub term: u64,
-    /// The encoded [`mcomp_meta::Entry`]; empty for the first entry of a new leader.
+    /// The encoded [`mcomp_meta::Entry`]. Empty for a membership change, and for the no-op entry
+    /// that starts a leader's term.
     pub data: Vec<u8>,
-    /// A change of the voters, instead of `data`.
+    /// The membership change, if this entry is one.
     pub change: Option<VoterChange>,
 }
 
-/// The values that Raft must store before it replies (currentTerm and votedFor in the Raft paper),
-/// and the commit index.
+/// The state that Raft must persist before responding (`currentTerm` and `votedFor` in the Raft
+/// paper), plus the commit index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardState {
     /// The latest known term.
     pub term: u64,
-    /// The voter that got this server's vote in this term; 0 for none.
+    /// The Raft ID of the candidate that we voted for in this term, or 0 if we have not voted.
     pub vote: u64,
     /// Index of the last entry that is known to be committed.
     pub commit: u64,
 }
 
-/// The identity of a log file.
+/// The identity of a server's log file, which determines its identity as a Raft member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
-    /// Random id; 0 until the first batch. See [`crate::RaftPeer`].
+    /// The random disk ID, or 0 if none has been persisted yet. See [`crate::RaftPeer`].
     pub id: u64,
-    /// Logs with a lower number are ignored.
+    /// We ignore logs with a lower number than this. Each `mcomp member recover` starts a log with
+    /// a higher number, and we must not rejoin the one that it replaces.
     pub min_log_number: u64,
-    /// Whether the snapshot and the entries belong to an earlier id. Only a recovery reads them
-    /// then.
+    /// Whether the stored snapshot and entries belong to a log that we abandoned when we took this
+    /// ID. If so, only `mcomp member recover` uses them.
     pub has_left: bool,
 }
 
-/// The metadata as of one entry. It replaces the log up to that entry.
+/// A copy of the metadata as of one log entry, which replaces the log up to that entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftSnapshot {
-    /// Index of the entry.
+    /// Index of the last entry that the snapshot covers.
     pub index: u64,
-    /// Term of the entry.
+    /// Term of the last entry that the snapshot covers.
     pub term: u64,
-    /// The voters at that entry.
+    /// The Raft members as of that entry.
     pub voters: Voters,
     /// The encoded [`MetadataState`].
     pub data: Vec<u8>,
 }
 
-/// A batch of changes that is stored completely or not at all, before the node continues.
+/// Changes to the persistent state, which must be written atomically before the node continues.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PersistBatch {
-    /// Replaces the snapshot. Without `forget_up_to`, it comes from the leader and also replaces
-    /// all entries.
+    /// A new snapshot. If `forget_up_to` is `None`, the snapshot came from the leader, and all
+    /// stored entries must be discarded too.
     pub snapshot: Option<RaftSnapshot>,
-    /// Replaces the entries from the index of the first one on.
+    /// Entries to append. They replace any stored entries at or after the first one's index.
     pub entries: Vec<LogEntry>,
-    /// Replaces the hard state.
+    /// The new term, vote and commit index.
     pub hard_state: Option<HardState>,
-    /// Entries up to this index can be deleted.
+    /// Entries up to and including this index can be deleted.
     pub forget_up_to: Option<u64>,
-    /// Replaces the identity.
+    /// A new identity for the log file.
     pub disk: Option<Disk>,
 }
 
@@ -80,7 +82,7 @@ impl PersistBatch {
 }
 
 impl Recovered {
-    /// The id of the log, as in [`MetadataState::log_id`]; 0 for an empty log.
+    /// Returns the log's ID ([`MetadataState::log_id`]), or 0 if the log is empty.
     pub fn log_id(&self, space: Space) -> Result<u64, CorruptState> {
         match &self.snapshot {
             Some(snapshot) => Ok(MetadataState::decode(&snapshot.data, space)?.log_id()),
@@ -88,13 +90,14 @@ impl Recovered {
         }
     }
 
-    /// Raises the commit index to entries that this server has applied. They were committed, but
-    /// the commit index may not have been stored.
+    /// Raises the commit index to `index`, which this server is known to have applied before it
+    /// restarted. We persist the commit index lazily, so the stored one can lag behind.
     pub fn was_applied_up_to(&mut self, index: u64) {
         self.hard_state.commit = self.hard_state.commit.max(index.min(self.last_index()));
     }
 
-    /// Index of the last entry, or of the snapshot; 0 for an empty log.
+    /// Returns the index of the last entry. Without entries, returns the snapshot's index, or 0 if
+    /// there is no snapshot either.
     pub fn last_index(&self) -> u64 {
         match self.entries.last() {
             Some(entry) => entry.index,
@@ -103,17 +106,18 @@ impl Recovered {
     }
 }
 
-/// The persistent state that a server finds when it starts.
+/// The persistent state that a server reads from disk when it starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
-    /// The latest snapshot. Each log begins with one.
+    /// The latest snapshot. Every log starts with a snapshot, so `None` means that there is no log.
     pub snapshot: Option<RaftSnapshot>,
-    /// The remaining entries, without a gap.
+    /// The consecutive entries that have not been compacted away.
     pub entries: Vec<LogEntry>,
-    /// The hard state.
+    /// The term, vote and commit index.
     pub hard_state: HardState,
-    /// The identity.
+    /// The identity of the log file.
     pub disk: Disk,
-    /// Whether there was a log that is missing now: this server's memory has followed one.
+    /// Whether the log file has gone missing. We can tell because this server's shared memory shows
+    /// that log entries were applied to it.
     pub is_lost: bool,
 }

@@ -1,4 +1,5 @@
-//! The members of Raft, and entries that change them.
+//! Raft membership: member identities, the set of voters and learners, and the log entries that
+//! change it.
 
 use std::collections::BTreeSet;
 
@@ -8,23 +9,25 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState};
 use serde::{Deserialize, Serialize};
 
-/// A member of Raft: one disk of a server. A server that has lost its disk is a member that Raft
-/// has never seen.
+/// The identity of a Raft member: a server together with its log file. Raft is unsafe if a member
+/// forgets its log or its vote, so a server that loses the file gets a new disk ID and counts as a
+/// brand-new member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RaftPeer {
-    /// Id of the server.
+    /// The server ID.
     pub server: u32,
-    /// Random id of its log.
+    /// The disk ID, which is chosen at random when the server creates its log file.
     pub disk: u64,
 }
 
 impl RaftPeer {
-    /// Whether both ids are in their ranges. Values from peers and files must be checked.
+    /// Whether both IDs are in range. Check this for any value that comes from a peer or a file.
     pub fn is_valid(self) -> bool {
         self.server < limits::MAX_SERVERS && (1..=MAX_DISK).contains(&self.disk)
     }
 
-    /// The id in the Raft engine: the disk in the high 48 bits, and the server in the low 16.
+    /// Returns the member's ID in the Raft engine: the disk ID in the high 48 bits, and the server
+    /// ID in the low 16.
     pub fn raft_id(self) -> u64 {
         (self.disk << 16) | u64::from(self.server)
     }
@@ -39,26 +42,26 @@ impl RaftPeer {
     }
 }
 
-/// The members as of an entry.
+/// The Raft members as of some log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Voters {
-    /// The voters. A decision needs a majority of them.
+    /// Members that vote in elections and count towards the quorum.
     pub voters: BTreeSet<RaftPeer>,
     /// Members that receive the log but do not vote.
     pub learners: BTreeSet<RaftPeer>,
-    /// Index of the last entry that has changed `voters`.
+    /// Index of the last entry that changed `voters`. Changes to `learners` alone don't count.
     pub changed_at: u64,
 }
 
 impl Voters {
-    /// Whether the Raft engine accepts these members. It would panic otherwise.
+    /// Whether this is a valid configuration for the Raft engine, which panics on an invalid one.
     pub(crate) fn are_valid(&self) -> bool {
         !self.voters.is_empty()
             && self.voters.is_disjoint(&self.learners)
             && self.all().all(RaftPeer::is_valid)
     }
 
-    /// The voters, and then the learners.
+    /// Returns all members, voters first.
     pub(crate) fn all(&self) -> impl Iterator<Item = RaftPeer> {
         self.voters.iter().chain(&self.learners).copied()
     }
@@ -85,28 +88,28 @@ impl Voters {
     }
 }
 
-/// The new role of a member.
+/// The role that a membership change gives to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VoterRole {
-    /// It votes.
+    /// The member votes and counts towards the quorum.
     Voter,
-    /// It receives the log but does not vote.
+    /// The member receives the log but does not vote.
     Learner,
-    /// It leaves the configuration.
+    /// The member is removed from the Raft group.
     Removed,
 }
 
-/// An entry that changes the role of one member.
+/// A membership change, which adds, promotes, demotes or removes a single member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterChange {
-    /// The member.
+    /// The member to change.
     pub peer: RaftPeer,
-    /// Its new role.
+    /// The member's new role.
     pub role: VoterRole,
 }
 
 impl VoterChange {
-    /// The change in the type of the Raft engine.
+    /// Converts the change to the Raft engine's type.
     pub(crate) fn to_raft(self) -> ConfChange {
         let change_type = match self.role {
             VoterRole::Voter => ConfChangeType::AddNode,
@@ -120,14 +123,14 @@ impl VoterChange {
         }
     }
 
-    /// The change as the Raft engine encodes it in an entry.
+    /// Encodes the change as the Raft engine expects it in a log entry.
     pub(crate) fn to_raft_bytes(self) -> Vec<u8> {
         self.to_raft()
             .write_to_bytes()
             .expect("writing to memory succeeds")
     }
 
-    /// Decodes the bytes of [`VoterChange::to_raft_bytes`]. `None` for an invalid member.
+    /// The inverse of [`VoterChange::to_raft_bytes`]. Returns `None` if the member's ID is invalid.
     pub(crate) fn of_raft_bytes(bytes: &[u8]) -> Option<VoterChange> {
         let change =
             ConfChange::parse_from_bytes(bytes).expect("this process has encoded the change");

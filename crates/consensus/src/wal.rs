@@ -1,21 +1,24 @@
-//! The format of the write-ahead log (WAL): one record for each [`PersistBatch`].
+//! The record format of the write-ahead log (WAL), with one record per [`PersistBatch`].
 //!
-//! A record contains the length and the CRC-32 of its body, then the body in postcard. It is padded
-//! to whole pages. The server fills the file from the start, and begins a new *lap* with a new
-//! number when the database has taken over the records. Data after the last record of a lap is
-//! older or incomplete.
+//! A record consists of the length and CRC-32 of its body, followed by the body in postcard
+//! encoding, and is padded to whole pages. The server fills the WAL file from the start. After
+//! checkpointing the records into its database, it starts over at the beginning of the file; each
+//! such pass is a *lap*. Every record carries its lap number and sequence number, so that a reader
+//! can recognize leftovers from earlier laps. The checksum reveals a torn last record.
 //!
-//! Leaves out: the file, and the end of a lap (`server/src/metadata/wal.rs`).
+//! The file IO and the checkpoints are in `server/src/metadata/wal.rs`.
 
 use mcomp_wire::control;
 
 use crate::persist::PersistBatch;
 
-/// Records begin at multiples of this, so a write never touches a page with an earlier record.
+/// Records are aligned to this size, so that a torn write cannot damage an earlier record in the
+/// same page.
 const PAGE_BYTES: usize = 4096;
 const HEAD_LEN: usize = 8;
 
-/// Encodes the record with this number in a lap, padded to whole pages.
+/// Encodes `batch` as a record, padded to whole pages. `lap` counts how often the file has been
+/// reused from the start, and `number` is the record's position within that pass.
 pub fn encode_record(lap: u64, number: u64, batch: &PersistBatch) -> Vec<u8> {
     let body = control::encode(&(lap, number, batch));
     let length = u32::try_from(body.len()).expect("a batch is smaller than 4 GiB");
@@ -27,7 +30,8 @@ pub fn encode_record(lap: u64, number: u64, batch: &PersistBatch) -> Vec<u8> {
     bytes
 }
 
-/// Decodes the records of a lap, in order.
+/// Decodes the records written in pass `lap` over the file, in order. Stops at the first record
+/// that is torn or left over from an earlier pass.
 pub fn decode_records(mut wal: &[u8], lap: u64) -> impl Iterator<Item = PersistBatch> {
     (0..).map_while(move |number| {
         let (place, batch, rest) = decode_record(wal)?;
@@ -36,7 +40,8 @@ pub fn decode_records(mut wal: &[u8], lap: u64) -> impl Iterator<Item = PersistB
     })
 }
 
-/// Decodes the first record: its lap and number, the batch, and the bytes after the record.
+/// Decodes the record at the start of `bytes`. Returns its `(lap, number)`, its batch, and the
+/// bytes that follow it.
 fn decode_record(bytes: &[u8]) -> Option<((u64, u64), PersistBatch, &[u8])> {
     let (head, rest) = bytes.split_first_chunk::<HEAD_LEN>()?;
     let [length, checksum] =

@@ -1,4 +1,5 @@
-//! Batches of the Raft engine: storing, sending and applying entries, and compaction of the log.
+//! The ready/advance cycle, in which the caller persists and sends the Raft engine's output and we
+//! apply committed entries. Also log compaction.
 
 use mcomp_meta::{
     CommandError, CommandKey, CorruptState, Entry, MemoryEffect, MetadataState, mutant,
@@ -13,34 +14,36 @@ use crate::message::{PeerMessage, RaftMessage, entry_of, snapshot_of};
 use crate::persist::{HardState, PersistBatch, RaftSnapshot};
 use crate::voters::{RaftPeer, VoterChange, VoterRole, Voters};
 
-/// The first part of a batch: send `send`, and store `persist`. Then call [`Node::advance`].
-/// Meanwhile, [`Node::apply_committed`] is possible.
+/// The IO that the caller must do for one batch. Send `send`, write `persist` to disk, and then
+/// call [`Node::advance`]. You can call [`Node::apply_committed`] before the write finishes.
 #[derive(Debug, Default)]
 pub struct Ready {
-    /// Messages that can be sent before `persist` is stored.
+    /// Messages that can be sent without waiting for `persist` to reach the disk.
     pub send: Vec<(RaftPeer, PeerMessage)>,
-    /// Changes that must be on disk before [`Node::advance`].
+    /// Changes that must be durable before [`Node::advance`] is called.
     pub persist: PersistBatch,
 }
 
-/// Results of a batch.
+/// The output of [`Node::advance`] and [`Node::apply_committed`].
 #[derive(Debug, Default)]
 pub struct CommittedBatch {
-    /// Messages to send.
+    /// Messages to send to peers.
     pub send: Vec<(RaftPeer, PeerMessage)>,
-    /// Replies to commands.
+    /// Replies to the commands that have completed.
     pub replies: Vec<(CommandKey, Result<CommandReply, CommandError>)>,
-    /// Effects on the memory, in order, with the index of their entry.
+    /// Effects to apply to the shared memory, in order, each with the index of the entry that
+    /// caused it.
     pub effects: Vec<(u64, MemoryEffect)>,
-    /// Ids of the queries of [`Node::read`] that can now be executed with [`Node::query`].
+    /// IDs passed to [`Node::read`] whose queries can now be answered with [`Node::query`].
     pub readable: Vec<u64>,
-    /// The state was replaced by a Raft snapshot. The server must apply [`MetadataState::guards`]
-    /// and [`MetadataState::new_owners_since`].
+    /// Whether a Raft snapshot has replaced the state. The server has then missed the effects of
+    /// the skipped entries, and must apply [`MetadataState::guards`] and
+    /// [`MetadataState::new_owners_since`] instead.
     pub is_new_state: bool,
 }
 
 impl Node {
-    /// The next batch to store and send, if there is one.
+    /// Returns the next batch to persist and send, or `None` if there is nothing to do.
     pub fn ready(&mut self) -> Option<Ready> {
         self.propose_together();
         self.send_due_entries();
@@ -75,8 +78,8 @@ impl Node {
         Some(Ready { send, persist })
     }
 
-    /// Applies the entries that are committed already. It can be called between [`Node::ready`] and
-    /// [`Node::advance`], so that replies do not wait for the disk.
+    /// Applies the entries that are already committed. Calling this between [`Node::ready`] and
+    /// [`Node::advance`] is optional, and keeps their replies from waiting for the disk write.
     pub fn apply_committed(&mut self) -> Result<CommittedBatch, CorruptState> {
         let mut batch = CommittedBatch::default();
         let mut raft = self.current.take().expect("a batch is ready");
@@ -85,7 +88,8 @@ impl Node {
                 self.reads.push_back((state.index, read));
             }
         }
-        // Entries in a batch with a snapshot are applied after the snapshot.
+        // If the batch contains a snapshot, its entries must wait until `advance` has installed the
+        // snapshot.
         if raft.snapshot().is_empty() {
             self.apply(raft.take_committed_entries(), &mut batch)?;
         }
@@ -94,8 +98,8 @@ impl Node {
         Ok(batch)
     }
 
-    /// Continues after the batch of [`Node::ready`] is on disk. This includes
-    /// [`Node::apply_committed`] if it was not called.
+    /// Completes the batch returned by [`Node::ready`], which must be durable by now. This also
+    /// does the work of [`Node::apply_committed`], if the caller skipped that.
     pub fn advance(&mut self) -> Result<CommittedBatch, CorruptState> {
         let mut batch = self.apply_committed()?;
         let mut raft = self.current.take().expect("a batch is ready");
@@ -161,7 +165,8 @@ impl Node {
                     self.note_member_change();
                 }
                 self.needs_snapshot |= self.state.members().shape != shape;
-                // A later release may be unable to apply the entries of the old version.
+                // Snapshot after an upgrade, because a later release might be unable to replay
+                // entries of the old cluster version.
                 self.needs_snapshot |= self.state.members().version != version;
                 self.needs_review |= self.state.members().position != position;
                 batch.replies.extend(result.replies);
@@ -170,8 +175,8 @@ impl Node {
                     .extend(result.effects.into_iter().map(|effect| (index, effect)));
                 self.clock.entry_applied(index, self.state.now_ms());
             }
-            // After an entry of its own term, a leader has applied all earlier ones, and so knows
-            // the cluster's time.
+            // Once a leader applies an entry of its own term, it has applied all earlier
+            // timestamps, so it can take over the cluster's clock.
             let is_own_term =
                 self.raw.raft.state == StateRole::Leader && term == self.raw.raft.term;
             if is_own_term && !self.leads() {
@@ -197,7 +202,8 @@ impl Node {
         wanted.filter_map(|message| self.addressed(message))
     }
 
-    /// A message of the engine with its receiver; `None` for kinds that stay inside a server.
+    /// Converts one of the engine's messages to wire form and pairs it with its recipient. Returns
+    /// `None` for message types that never leave a server.
     pub(super) fn addressed(&self, message: eraftpb::Message) -> Option<(RaftPeer, PeerMessage)> {
         let mut message = RaftMessage::of(message)?;
         message.log_number = self.log_number();
@@ -212,10 +218,11 @@ impl Node {
         ))
     }
 
-    /// Applies a change, which is the last applied entry.
+    /// Applies a committed membership change. The state machine must already be at the index of the
+    /// change's entry.
     pub(super) fn change_voters(&mut self, change: VoterChange) {
-        // The engine rejects a change that does not fit the present voters. Such an entry has no
-        // effect.
+        // The engine rejects a change that is invalid for the current members. Such an entry is a
+        // no-op.
         let Ok(conf) = self.raw.apply_conf_change(&change.to_raft()) else {
             return;
         };
@@ -275,8 +282,9 @@ impl Node {
         });
     }
 
-    /// Compacts a long log. Only entries since the last snapshot count, because another snapshot
-    /// would not remove the rest.
+    /// Takes a snapshot if one was requested or the log has grown too long. We only count entries
+    /// applied since the last snapshot, because the older ones are kept on purpose and compacting
+    /// again would not help.
     fn compact(&mut self) {
         let Compaction {
             log_bytes,
@@ -294,7 +302,8 @@ impl Node {
     }
 
     fn take_snapshot(&mut self, kept_entries: u64) {
-        // Afterwards, a lazy learner might need the whole snapshot.
+        // First flush the entries that we are holding back from learners. Once these are compacted
+        // away, a learner would need the whole snapshot.
         self.hurry_all();
         self.send_due_entries();
         let index = self.state.index();

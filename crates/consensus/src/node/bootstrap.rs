@@ -1,11 +1,15 @@
-//! The beginning of a log. One server writes a Raft snapshot that names the members by their disks,
-//! and starts an election. The others vote with empty logs, and get the snapshot from the leader.
+//! Bootstrapping a new Raft log, at the cluster's first start or in a recovery.
 //!
-//! - At the first start, server 0 founds when *all* listed servers have replied that they never had
-//!   a log. A majority is not enough, because the others may have the log of an earlier disk of
-//!   server 0.
-//! - In a recovery, all servers leave their logs, and the one with the best log founds the next one
-//!   from all of its entries.
+//! One server writes the log's first snapshot, which lists the members by disk ID, and starts an
+//! election. The others vote although their logs are empty, and then receive the snapshot from the
+//! new leader.
+//!
+//! - At the first start, server 0 bootstraps once *all* servers in mcomp.cfg have reported that
+//!   they never had a log. A majority would not be enough: server 0 might have lost its disk after
+//!   bootstrapping once, and a remaining server might hold that log.
+//! - In a recovery (`mcomp member recover`), all servers abandon their logs. The server with the
+//!   most up-to-date log then replays all its entries, committed or not, and bootstraps the next
+//!   log from the result.
 
 use mcomp_meta::{CorruptState, MetadataState, RECOVERY_GAP, mutant};
 use mcomp_wire::members::{ListPosition, ServerLocation};
@@ -47,7 +51,7 @@ pub enum RecoverError {
 }
 
 impl Node {
-    /// Whether this server has a log, or has had one.
+    /// Returns whether this server has a Raft log, has lost one, or never had one.
     pub fn log_state(&self) -> LogState {
         if self.raw.raft.raft_log.last_index() > 0 {
             LogState::Present
@@ -58,7 +62,8 @@ impl Node {
         }
     }
 
-    /// The last reply of each listed server about its log, and the state of this one's.
+    /// Returns the log state of each server in mcomp.cfg, including this one, in order of ID. An
+    /// item is `None` if that server has not reported yet.
     pub fn listed_logs(&self) -> impl Iterator<Item = Option<LogState>> + Clone {
         let of_peer = |server| self.peer_logs.get(&server).map(|(_, state)| *state);
         (0..self.config.space.n()).map(move |id| {
@@ -70,7 +75,7 @@ impl Node {
         })
     }
 
-    /// Whether no server has a log, though the cluster is not new.
+    /// Whether the cluster once had a Raft log, but no server has it any more.
     pub fn is_log_lost_everywhere(&self) -> bool {
         !self.has_log()
             && self.leader().is_none()
@@ -80,7 +85,7 @@ impl Node {
             && self.listed_logs().any(|log| log == Some(LogState::Lost))
     }
 
-    /// Whether only a recovery can give this server a leader again.
+    /// Whether no leader can be elected until an operator runs `mcomp member recover`.
     pub fn needs_recovery(&self) -> bool {
         if self.is_log_lost_everywhere() {
             return true;
@@ -96,7 +101,8 @@ impl Node {
         awaits_newer_log || has_lost_majority
     }
 
-    /// Voters at whose address there is another disk now.
+    /// Returns the voters whose logs are gone: the metadata no longer lists their disk ID, or the
+    /// process at their address reports a different one.
     fn lost_voters(&self) -> impl Iterator<Item = RaftPeer> {
         self.voters().voters.iter().copied().filter(|voter| {
             let Some((_, record)) = self.state.members().process(voter.server, voter.disk) else {
@@ -107,9 +113,11 @@ impl Node {
         })
     }
 
-    /// Leaves the log for good, as a new disk that follows only logs from `min_log_number` on. The
-    /// entries remain for a recovery until another log replaces them. Changes that are not on disk
-    /// yet are lost, as in a crash.
+    /// Abandons the current log for good. This server takes a new disk ID, so it is a new Raft
+    /// member, and from now on it joins only logs numbered `min_log_number` or higher.
+    ///
+    /// We keep the old entries until a new log replaces them, because a recovery might need them.
+    /// Changes that have not been persisted are lost, as in a crash.
     pub fn leave_log(&mut self, min_log_number: u64) {
         let keeps_entries = self.has_log();
         mutant!(RecoverDeletesLogsFirst, keeps_entries = false);
@@ -139,15 +147,16 @@ impl Node {
         self.clock.stop_leading();
     }
 
-    /// Leaves a log that a recovery has replaced without this server. Another server has the log
-    /// with this number.
+    /// Reports that a peer follows the log with this number. If that is newer than ours, a recovery
+    /// happened without us, and we abandon our log.
     pub fn hear_of_log(&mut self, log_number: u64) {
         if self.has_log() && log_number > self.log_number() {
             self.leave_log(log_number);
         }
     }
 
-    /// The reply of this server in a recovery.
+    /// Describes this server's log for `mcomp member recover`. `memory` describes its shared
+    /// memory, and is passed through.
     pub fn log_report(&self, memory: MemoryReport) -> LogReport {
         let log = self.left.as_ref().unwrap_or(self.raw.store());
         let index = log.last();
@@ -170,11 +179,12 @@ impl Node {
         }
     }
 
-    /// Founds the next log at the time of day `unix_ms`. `reports` are those of all servers after
-    /// they have left the last one.
+    /// Bootstraps the next log from the one that this server has abandoned. `reports` must come
+    /// from all participating servers, after they have abandoned their logs too. `unix_ms` is the
+    /// current Unix time.
     ///
     /// # Errors
-    /// The reason why this server cannot found. Nothing has changed.
+    /// Fails without changing anything if this server cannot bootstrap.
     pub fn recover(&mut self, unix_ms: u64, reports: &[LogReport]) -> Result<(), RecoverError> {
         let own = self.log_report(MemoryReport::default());
         let has_left =
@@ -204,8 +214,8 @@ impl Node {
         self.bootstrap(state, position, term, unix_ms, reports)
     }
 
-    /// The state after all entries of the log that this server has left. Without one, an empty
-    /// state.
+    /// Replays all entries of the abandoned log, committed or not, and returns the resulting state.
+    /// Returns an empty state if there is no such log.
     fn state_of_left_log(&self) -> Result<MetadataState, RecoverError> {
         if let Some(log) = &self.left
             && let Some(snapshot) = log.last_snapshot()
@@ -221,7 +231,8 @@ impl Node {
         Ok(MetadataState::new(self.config.space))
     }
 
-    /// Founds the first log, if this is server 0 and the cluster is new.
+    /// Bootstraps the cluster's first log, if this is server 0 and all servers have reported that
+    /// they are new.
     pub(super) fn bootstrap_new_cluster(&mut self) {
         mutant!(OneOfTwoGoesOn, {
             if self.needs_recovery() && self.voters().voters.len() == 2 {
@@ -262,8 +273,8 @@ impl Node {
         }
     }
 
-    /// Gives the engine the first snapshot of a log, as a leader would. An election follows when it
-    /// is stored.
+    /// Builds the first snapshot of a new log, and feeds it to the engine as if a leader had sent
+    /// it. We start an election as soon as the snapshot is persisted.
     fn bootstrap(
         &mut self,
         mut state: MetadataState,

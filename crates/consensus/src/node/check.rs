@@ -1,7 +1,8 @@
-//! Checks of Raft messages against the state of this server, before it changes or stores anything.
+//! Validates incoming Raft messages against our own state before the engine sees them.
 //!
-//! The engine trusts its peers: it panics, overflows or stores nonsense after messages that no
-//! correct server sends. [`crate::PeerMessage::decode`] has checked the form and the sender before.
+//! The engine trusts its peers. A message that no correct server would send can make it panic,
+//! overflow, or persist garbage. [`crate::PeerMessage::decode`] has already checked each message's
+//! format and sender.
 
 use mcomp_meta::Entry;
 use mcomp_wire::control;
@@ -12,18 +13,17 @@ use crate::message::{DecodeError, RaftMessage, kind};
 use crate::persist::{LogEntry, RaftSnapshot};
 use crate::voters::RaftPeer;
 
-/// Maximum difference between the terms of two servers. Each election raises the term by one, so
-/// years pass until one server is that far behind.
+/// How far a peer's term may be ahead of ours. Each election adds one to the term, so it would take
+/// years to fall this far behind.
 const MAX_TERM_RISE: u64 = 1 << 24;
-/// Maximum index of an entry, and maximum time in one, in milliseconds. A log gets there after
-/// millions of years, and sums with these numbers cannot overflow.
+/// The limit for log indices, and for timestamps in milliseconds. No real log ever reaches it, and
+/// sums of values below it cannot overflow.
 const MAX_INDEX: u64 = 1 << 53;
-/// Bytes of the context of a ReadIndex request: the number of the read, and a random number of its
-/// process.
+/// The size of a ReadIndex context: the query ID and the requesting process's nonce.
 const READ_CONTEXT_BYTES: usize = 16;
 
 impl Node {
-    /// Returns an error for a message that a correct server does not send to this one.
+    /// Rejects a message that no correct server would send to us in our current state.
     pub(super) fn check(&self, message: &RaftMessage) -> Result<(), DecodeError> {
         let raft = &self.raw.raft;
         let last = self.raw.raft.raft_log.last_index();
@@ -36,7 +36,8 @@ impl Node {
         let leads = raft.state == StateRole::Leader;
         let is_candidate = matches!(raft.state, StateRole::Candidate | StateRole::PreCandidate);
         let error = match message.kind {
-            // The engine treats messages without a term as its own.
+            // The engine treats messages with term 0 as local ones. Of the messages from peers,
+            // exactly the ReadIndex requests have no term.
             _ if is_read != (message.term == 0) => {
                 format!("its kind {} has the term {}", message.kind, message.term)
             }
@@ -55,7 +56,8 @@ impl Node {
             kind::APPEND_RESPONSE if leads && is_same_term && highest > last => {
                 format!("it confirms entry {highest}, and the last one is {last}")
             }
-            // The response would make this server a leader whose last entries are not on its disk.
+            // We send vote requests only after persisting our log, so this response is bogus. It
+            // could make us a leader whose last entries are not on disk.
             kind::VOTE_RESPONSE | kind::PRE_VOTE_RESPONSE
                 if is_candidate && self.has_unsaved_entries() =>
             {
@@ -77,7 +79,8 @@ impl Node {
         !log.unstable_entries().is_empty() || log.unstable_snapshot().is_some()
     }
 
-    /// Checks that a snapshot can replace the state of this server. Older ones are ignored later.
+    /// Checks that the message's snapshot is safe to install. We skip decoding a snapshot that is
+    /// older than our commit index, because the engine will ignore it.
     pub(super) fn check_snapshot(&self, message: &RaftMessage) -> Result<(), DecodeError> {
         let Some(snapshot) = &message.snapshot else {
             return Err(DecodeError::new("a snapshot is missing".into()));
@@ -101,7 +104,8 @@ impl Node {
     }
 }
 
-/// Checks that the entries can follow the one before them, and can be applied.
+/// Checks that the entries of an append message have plausible terms, and that the state machine
+/// can decode them.
 fn check_entries(message: &RaftMessage) -> Result<(), DecodeError> {
     if message.index == 0 || message.log_term == 0 {
         return Err(DecodeError::new(format!(
@@ -141,7 +145,7 @@ fn is_valid_read(message: &RaftMessage) -> bool {
 fn is_applicable(entry: &LogEntry) -> bool {
     match &entry.change {
         Some(change) => entry.data.is_empty() && change.peer.is_valid(),
-        // The first entry of a leader is empty.
+        // A new leader starts its term with an empty entry.
         None if entry.data.is_empty() => true,
         None => {
             control::decode::<Entry>(&entry.data).is_ok_and(|entry| entry.stamp.now_ms <= MAX_INDEX)

@@ -1,20 +1,20 @@
-//! The messages of the leader to its learners: one heartbeat a second, and in a large cluster the
-//! entries of a tick together.
+//! Reduces the leader's traffic to learners. They get only one heartbeat per second, and in
+//! clusters of more than eight servers they are *lazy*: they get each tick's entries in one batch.
 //!
-//! Example: 100 servers commit 50 allocations in a tick. The voters store each entry at once, and
-//! so does the home of its new memory. The other learners are *lazy*: they get all 50 in one
-//! message, and need one disk write for them.
+//! For example, suppose that 100 servers commit 50 allocations within one tick. The voters receive
+//! each entry immediately, and so does the server that holds the allocated memory. The other
+//! learners receive all 50 entries in one message, and persist them with one disk write.
 //!
-//! A lazy learner is *due*, and gets all entries at once, in these cases:
-//! - An entry gives memory of that server to a new owner, or ends an owner's right to memory of
-//!   which it has a replica.
-//! - An entry is the first in its tick that changes the members, or has the reply to a command that
-//!   the learner has forwarded.
-//! - The learner has forwarded a command, asked for a read index, or asked for the entries
+//! A lazy learner becomes *due*, and is sent its pending entries immediately, when:
+//! - An entry gives memory on that server to a new owner, or revokes access to memory that the
+//!   server replicates.
+//! - An entry is the first in this tick to change the cluster's members.
+//! - An entry completes a command that the learner forwarded.
+//! - The learner forwards a command, requests a read index, or asks for the entries
 //!   ([`Node::hurry`]).
 //!
-//! No promise of Raft depends on this, because to the engine a lazy learner is only slow: its
-//! window of messages is closed.
+//! None of this affects Raft's safety. We hold entries back by setting the learner's flow-control
+//! window to zero, so to the engine it just looks like a slow follower.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeInclusive;
@@ -28,29 +28,33 @@ use super::{HEARTBEAT_TICKS, MAX_IN_FLIGHT, MAX_SMALL_CLUSTER, Node};
 use crate::message::PeerMessage;
 use crate::voters::RaftPeer;
 
-/// A learner gets a heartbeat after so many ticks, unless the leader waits for it to store a
-/// change.
+/// The interval between heartbeats to a learner. While we are waiting for the learner to persist a
+/// change of voters, we use the voters' shorter interval instead.
 const LEARNER_HEARTBEAT_TICKS: u64 = 10;
-/// Ticks after which the leader forgets a forwarded command that neither has a reply nor waits for
-/// a lock or a barrier.
+/// After this many ticks, the leader forgets which learners forwarded a still unanswered command,
+/// unless the command is waiting for a lock or a barrier.
 const FORWARD_TICKS: u64 = 50;
 
-/// The lazy learners of a leader. It is empty on other servers, and in a small cluster.
+/// The leader's bookkeeping for lazy learners, whose entries it holds back and sends once per tick.
+/// Empty on followers and in small clusters.
 #[derive(Debug, Default)]
 pub(super) struct LazyLearners {
-    /// The commit index that each one was sent last.
+    /// The commit index last sent to each lazy learner. The keys are exactly the lazy learners.
     sent_commit: BTreeMap<RaftPeer, u64>,
-    /// Server ids of those that are due.
+    /// IDs of the servers whose pending entries must be sent with the next batch.
     due: BTreeSet<u32>,
-    /// Whether a change of the members has made all of them due in this tick.
+    /// Whether a membership change has already flushed the entries to all learners during this
+    /// tick.
     has_member_change: bool,
-    /// Servers that wait for the reply to a command, and the tick of its last copy.
+    /// For each unanswered command that learners have forwarded: the IDs of those servers, and the
+    /// tick at which the command last arrived.
     forwarded: HashMap<CommandKey, (BTreeSet<u32>, u64)>,
 }
 
 impl Node {
-    /// Asks the leader for all committed entries, if this server is a lazy learner. Call this
-    /// before a wait for an entry.
+    /// Asks the leader to send pending entries now. Call this before waiting for an entry, because
+    /// in large clusters the leader delays entries for learners by up to a tick. Does nothing on
+    /// voters and in small clusters.
     pub fn hurry(&mut self) {
         let is_lazy = self.has_lazy_learners() && !self.voters().voters.contains(&self.peer());
         if is_lazy && let Some(leader) = self.leader() {
@@ -62,7 +66,8 @@ impl Node {
         self.state.members().shape.servers() > MAX_SMALL_CLUSTER
     }
 
-    /// Sends the collected entries, and the heartbeats of this tick.
+    /// Sends this tick's heartbeats to learners, and schedules the entries held back from them for
+    /// sending.
     pub(super) fn tick_learners(&mut self) {
         self.choose_lazy_learners();
         if self.raw.raft.state != StateRole::Leader {
@@ -78,7 +83,7 @@ impl Node {
             } else {
                 HEARTBEAT_TICKS as u64
             };
-            // The server id spreads the heartbeats over the interval.
+            // Offset by the server ID, to spread the heartbeats evenly over the interval.
             if (self.ticks + u64::from(peer.server)).is_multiple_of(interval) {
                 self.send_heartbeat(peer);
             }
@@ -90,7 +95,8 @@ impl Node {
         self.hurry_all();
     }
 
-    /// Closes the windows of the lazy learners, and opens those of members that are no longer lazy.
+    /// Updates the set of lazy learners, whose entries we hold back by setting their flow-control
+    /// window to zero. Members that are no longer lazy get their normal window back.
     pub(super) fn choose_lazy_learners(&mut self) {
         let leads = self.raw.raft.state == StateRole::Leader;
         let wanted = if leads && self.has_lazy_learners() {
@@ -120,8 +126,9 @@ impl Node {
         }
     }
 
-    /// Sends a heartbeat if this server leads and `peer` is a learner. The heartbeats of the engine
-    /// reach only the voters, because it sends them five times a second and for each read index.
+    /// Sends a heartbeat to `peer` if we are the leader and it is a learner. We filter out the
+    /// engine's own heartbeats to learners, because it sends them five times per second and for
+    /// every ReadIndex request.
     pub(super) fn send_heartbeat(&mut self, peer: RaftPeer) {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader || !self.voters().learners.contains(&peer) {
@@ -137,8 +144,9 @@ impl Node {
         message.term = raft.term;
         message.commit = progress.matched.min(raft.raft_log.committed);
         if progress.matched < raft.raft_log.last_index() {
-            // Entries may have been lost. The learner then rejects the next message, even an empty
-            // one.
+            // The entries that we sent might have been lost. Resetting the sent commit index forces
+            // another append, even if it is empty, and the learner's rejection then reveals the
+            // gap.
             if let Some(sent_commit) = self.lazy.sent_commit.get_mut(&peer) {
                 *sent_commit = 0;
             }
@@ -147,16 +155,16 @@ impl Node {
         self.outbox.extend(addressed);
     }
 
-    /// Whether the engine has made this message as a heartbeat for a learner.
+    /// Whether `message` is a heartbeat that the engine generated for a learner.
     pub(super) fn is_learner_heartbeat(&self, message: &eraftpb::Message) -> bool {
         let is_learner = |peer| self.voters().learners.contains(&peer);
         message.msg_type == MessageType::MsgHeartbeat
             && RaftPeer::of_raft_id(message.to).is_some_and(is_learner)
     }
 
-    /// Whether this is a snapshot for a learner before the leader has committed an entry. A learner
-    /// cannot become leader, so it must not have the only copy of a new log after the founder has
-    /// lost its disk.
+    /// Whether `message` would send a snapshot to a learner before we have committed an entry as
+    /// leader. We drop such messages: if this log was just bootstrapped and we then lost our disk,
+    /// its only copy would be on a learner, which can never be elected.
     pub(super) fn is_early_snapshot(&self, message: &eraftpb::Message) -> bool {
         let is_learner = |peer| self.voters().learners.contains(&peer);
         mutant!(LearnerFirst, return false);
@@ -165,7 +173,8 @@ impl Node {
             && RaftPeer::of_raft_id(message.to).is_some_and(is_learner)
     }
 
-    /// Lets the engine send the snapshots again that were dropped as too early.
+    /// Makes the engine resend the snapshots for learners that we dropped before committing our
+    /// first entry as leader.
     pub(super) fn resend_early_snapshots(&mut self) {
         for peer in self.voters().learners.clone() {
             if let Some(progress) = self.raw.raft.prs().get(peer.raft_id())
@@ -177,7 +186,8 @@ impl Node {
         }
     }
 
-    /// Makes the sender of a message due, if it is lazy and waits for entries.
+    /// Schedules the entries held back from a learner for sending, if its message shows that it is
+    /// waiting for them.
     pub(super) fn note_request(&mut self, from: RaftPeer, message: &PeerMessage) {
         if !self.lazy.sent_commit.contains_key(&from) {
             return;
@@ -193,8 +203,8 @@ impl Node {
                 *at = self.ticks;
             }
             PeerMessage::Raft(message) if message.is_read() => {
-                // The learner has applied the last entry late, so its estimate of the time would
-                // lengthen leases.
+                // The learner applied the last entry late, so its estimate of the cluster's clock
+                // lags. Correct it, or its answer would overstate how long leases remain valid.
                 let (index, ms) = self.clock.elapsed();
                 self.outbox.push((from, PeerMessage::Elapsed { index, ms }));
             }
@@ -204,8 +214,8 @@ impl Node {
         self.lazy.due.insert(from.server);
     }
 
-    /// Makes the learners due that must act on an applied entry, which has these effects and
-    /// replies to these commands.
+    /// Schedules an immediate send to the learners that must act on the entry just applied: those
+    /// whose memory its `effects` touch, and those that forwarded one of the `replied` commands.
     pub(super) fn note_applied(
         &mut self,
         effects: &[MemoryEffect],
@@ -252,8 +262,8 @@ impl Node {
         }
     }
 
-    /// Makes all lazy learners due after a change of the members. Further changes wait for the end
-    /// of the tick, because each server makes two when a cluster starts.
+    /// Schedules an immediate send to all learners after a membership change. We do so at most once
+    /// per tick, because every server causes two such changes while a cluster starts.
     pub(super) fn note_member_change(&mut self) {
         if !self.lazy.has_member_change {
             self.lazy.has_member_change = true;
@@ -261,15 +271,15 @@ impl Node {
         }
     }
 
-    /// Makes all lazy learners due.
+    /// Schedules all held-back entries to be sent to the learners with the next batch.
     pub(super) fn hurry_all(&mut self) {
         self.lazy
             .due
             .extend(self.lazy.sent_commit.keys().map(|peer| peer.server));
     }
 
-    /// Sends all entries to the learners that are due. One whose log is still being probed remains
-    /// due.
+    /// Sends the held-back entries to the learners scheduled in `lazy.due`. A learner stays
+    /// scheduled if the engine is still probing its log or sending it a snapshot.
     pub(super) fn send_due_entries(&mut self) {
         if self.raw.raft.state != StateRole::Leader {
             return;
@@ -293,8 +303,9 @@ impl Node {
         }
     }
 
-    /// Opens the window of a lazy learner for the entries and the commit index that it lacks.
-    /// Returns false while the engine probes that learner, or sends it a snapshot.
+    /// Briefly opens a learner's flow-control window to send the entries and commit index that it
+    /// is missing. Returns false, and sends nothing, while the engine is probing the learner's log
+    /// or sending it a snapshot.
     fn send_entries(&mut self, peer: RaftPeer) -> bool {
         let raft = &mut self.raw.raft;
         let id = peer.raft_id();

@@ -1,14 +1,15 @@
-//! The servers with which this one exchanges messages. Only the leader has a link to each of them.
+//! Decides which servers this node keeps a connection (a *link*) to. A full mesh would not scale,
+//! so only the leader links to every server.
 //!
-//! A server *calls* those that it needs:
-//! - The leader calls all servers, and a voter calls the voters.
-//! - Without a log, server 0 calls all, because it may have to found. The others call server 0, or
-//!   all in a small cluster.
-//! - A learner calls no server while it has a leader.
+//! A server *calls* the peers that it needs:
+//! - The leader calls all servers, and voters call each other.
+//! - Without a log, server 0 calls all servers, because it might have to bootstrap the cluster.
+//!   Other servers without a log call server 0, or everyone if the cluster is small.
+//! - A learner links only to the leader, as long as there is one.
 //!
-//! A server also links to each one that calls it. So it can vote for a candidate whose voters are
-//! newer than its own. A link outlives its reason for a while, so a change of roles loses no
-//! message.
+//! A server also links back to anyone who calls it. That lets it vote for a candidate that has a
+//! newer set of voters than its own. Links linger for a while after they were last needed, so that
+//! no message is lost when roles change.
 
 use std::collections::BTreeSet;
 
@@ -18,40 +19,42 @@ use super::{MAX_SMALL_CLUSTER, Node};
 use crate::message::{LogState, PeerMessage};
 use crate::voters::RaftPeer;
 
-/// Ticks for which a link outlives its reason. A candidate repeats its request in less.
+/// How long we keep a connection after it was last needed. This is longer than the election
+/// timeout, so a candidate's repeated vote requests keep the connection open.
 const LINGER_TICKS: u64 = 30;
-/// A server without a log repeats its call after so many ticks.
+/// The interval at which a server without a log announces that fact to its peers again.
 const CALL_TICKS: u64 = 10;
-/// After so many ticks without a leader, a learner connects to the voters, to see whether they have
-/// lost their disks.
+/// After this many ticks without a leader, a learner connects to the voters to find out whether
+/// they have lost their disks.
 const LEADERLESS_TICKS: u64 = 50;
-/// Further ticks for each server id. The leader may only be overloaded, so the learners must not
-/// all connect at once.
+/// Added to `LEADERLESS_TICKS` once per server ID. The leader might just be overloaded, so the
+/// learners must not all connect at the same time.
 const STAGGER_TICKS: u64 = 5;
 
-/// The links that a node wants. Each set has server ids, and means all other processes with such an
-/// id.
+/// The connections that a node wants. The sets contain server IDs. While a server moves, several
+/// processes share its ID, and the ID then stands for all of them except ourselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Links {
-    /// Servers to which there must be a connection. Messages to others are lost.
+    /// The servers to stay connected to. Messages to any other server are dropped.
     pub servers: BTreeSet<u32>,
-    /// Those of them that keep a connection to this one while they run.
+    /// The subset of `servers` that also keep a connection to us for as long as they run.
     pub watched: BTreeSet<u32>,
-    /// The voters, if this server is one.
+    /// All voters if this server is a voter, and otherwise empty.
     pub voters: BTreeSet<u32>,
-    /// The leader, as far as this server knows.
+    /// The current leader, if known.
     pub leader: Option<u32>,
     /// Whether this process is the leader.
     pub leads: bool,
 }
 
 impl Node {
-    /// The links that this server needs. They change with ticks, messages and batches.
+    /// Returns the connections that this node needs. Any tick, message or batch can change them.
     pub fn links(&self) -> &Links {
         &self.links
     }
 
-    /// Renews the links that have a reason, and drops those that have had none for a while.
+    /// Recomputes which connections we need, and drops those that have not been needed for
+    /// `LINGER_TICKS`.
     pub(super) fn review_links(&mut self) {
         let leader = self.leader().map(|peer| peer.server);
         let leads = self.raw.raft.state == StateRole::Leader;
@@ -81,7 +84,7 @@ impl Node {
         };
     }
 
-    /// Links to the sender of a message that expects a response.
+    /// Keeps a connection to the sender of `message` if the sender expects a response.
     pub(super) fn note_call(&mut self, from: RaftPeer, message: &PeerMessage) {
         let is_call = match message {
             PeerMessage::Raft(message) => message.is_request(),
@@ -95,7 +98,7 @@ impl Node {
         }
     }
 
-    /// Keeps the links of the servers that this one has asked for their logs.
+    /// While we have no log, periodically tells our peers so. This keeps them connected to us.
     pub(super) fn repeat_calls(&mut self) {
         if self.has_log() || !self.ticks.is_multiple_of(CALL_TICKS) {
             return;
@@ -111,7 +114,7 @@ impl Node {
             .extend(called.map(|peer| (peer, PeerMessage::Log(state))));
     }
 
-    /// The servers that this one calls while it has no log.
+    /// Returns the servers that we contact, while we have no log, to learn whether they have one.
     pub fn asked_for_logs(&self) -> BTreeSet<u32> {
         let listed = self.config.space.n();
         if self.config.id == 0 || listed <= MAX_SMALL_CLUSTER {
@@ -121,15 +124,16 @@ impl Node {
         }
     }
 
-    /// Servers to which a server with a log and without a leader connects. They need not link back.
+    /// Returns the extra servers to connect to when we have a log but no leader. They need not
+    /// connect back.
     fn visited(&self) -> BTreeSet<u32> {
         if !self.has_log() || self.leader().is_some() {
             return BTreeSet::new();
         }
         let record = self.state.members().process(self.config.id, self.disk.id);
         if record.is_some_and(|(_, record)| record.location.address != self.location().address) {
-            // The leader looks for this server at its old address, until a connection names the new
-            // one.
+            // Our address has changed. The leader keeps dialing the old one until we connect and
+            // tell it the new one, and any server could be the leader.
             return self.all_ids();
         }
         let timeout = LEADERLESS_TICKS + STAGGER_TICKS * u64::from(self.config.id);

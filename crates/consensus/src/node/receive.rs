@@ -1,4 +1,4 @@
-//! Messages from other servers, and the connections to them.
+//! Handles messages from peers, and notifications about the connections to them.
 
 use mcomp_meta::mutant;
 
@@ -6,15 +6,15 @@ use super::Node;
 use crate::message::{DecodeError, PeerMessage, RaftMessage, kind};
 use crate::voters::RaftPeer;
 
-/// Longest time since an entry that is believed. With deadlines, there is an entry twice as often
-/// while there is a leader.
+/// Caps the time that a peer can claim has passed since the last entry. While deadlines are
+/// pending, a leader logs entries at least twice this often.
 const MAX_ELAPSED_MS: u64 = 2 * super::MAX_LAG_MS;
 
 impl Node {
-    /// Processes a message from another server.
+    /// Handles a message from a peer.
     ///
     /// # Errors
-    /// No correct server sends the message. It had no effect.
+    /// Fails if no correct server would send this message. The Raft state is then unchanged.
     pub fn receive(&mut self, from: RaftPeer, message: PeerMessage) -> Result<(), DecodeError> {
         self.note_call(from, &message);
         self.note_request(from, &message);
@@ -26,7 +26,8 @@ impl Node {
             PeerMessage::Log(state) => {
                 self.peer_logs.insert(from.server, (from, state));
                 self.bootstrap_new_cluster();
-                // Its responses were lost until it had this connection.
+                // The peer sends this on a new connection. Any responses that it sent before were
+                // dropped, so prompt it for another.
                 self.send_heartbeat(from);
             }
             PeerMessage::Raft(_)
@@ -41,8 +42,9 @@ impl Node {
         Ok(())
     }
 
-    /// Reports a new connection to `address`, whose reply has named the disk of `peer`. That server
-    /// is told whether this one has a log, and what time it is.
+    /// Reports a new connection to `address`, where the process identified itself as `peer`. We
+    /// tell that peer whether we have a log, and how long ago we applied our last timestamped
+    /// entry.
     pub fn connected(&mut self, address: &str, peer: RaftPeer) {
         let (index, ms) = self.clock.elapsed();
         self.outbox.push((peer, PeerMessage::Elapsed { index, ms }));
@@ -54,20 +56,21 @@ impl Node {
         self.send_heartbeat(peer);
     }
 
-    /// Reports the end of that connection.
+    /// Reports that the connection to `peer` at `address` has closed.
     pub fn disconnected(&mut self, address: &str, peer: RaftPeer) {
         self.reached.remove(&(peer.server, address.to_owned()));
         self.unreachable(peer);
     }
 
-    /// Reports that messages to another server may be lost, including a snapshot.
+    /// Reports that messages to `peer` might have been lost, including any snapshot in transit.
     pub fn unreachable(&mut self, peer: RaftPeer) {
         self.raw.report_unreachable(peer.raft_id());
         self.raw
             .report_snapshot(peer.raft_id(), raft::SnapshotStatus::Failure);
     }
 
-    /// The disk at an address of a server, if there is a connection to it, or if it is this one.
+    /// Returns the disk ID of the process that runs `server` at `address`, if it is connected to us
+    /// or is this process.
     pub(super) fn disk_at(&self, server: u32, address: &str) -> Option<u64> {
         let is_own = server == self.config.id && address == self.location().address;
         if is_own {
@@ -77,9 +80,12 @@ impl Node {
         }
     }
 
-    /// Whether a message is for this disk, and from its log. A disk without a log hears only disks
-    /// that it reaches. So it cannot get the log of a founder's earlier disk after it has told the
-    /// present one that the cluster is new.
+    /// Whether to process a Raft message. It must be addressed to our current disk ID, and a
+    /// request must belong to our log.
+    ///
+    /// While we have no log, we accept messages only from disk IDs that we are connected to.
+    /// Suppose that server 0 bootstraps, loses its disk, and bootstraps again after we tell it that
+    /// we are new. A delayed message from its old disk must not give us the first log.
     fn hears(&self, from: RaftPeer, message: &RaftMessage) -> bool {
         if message.to != self.peer().raft_id() {
             return false;
@@ -104,22 +110,25 @@ impl Node {
         let is_heartbeat = message.kind == kind::HEARTBEAT;
         let last = self.raw.raft.raft_log.last_index();
         if is_heartbeat && message.commit > last {
-            // A copy with a later term than the leader's has all entries that this disk has
-            // confirmed to that leader.
+            // The leader never commits past what we have acknowledged. So either the message is
+            // bogus, or our log file is an old copy. We can rule out the copy if the file was
+            // already confirmed, or if its term is later than the leader's: it then contains all
+            // that we acknowledged to that leader.
             if self.is_confirmed || !self.has_log() || message.term < self.raw.raft.term {
                 return Err(DecodeError::new(format!(
                     "it commits entry {}, and the last one is {last}",
                     message.commit
                 )));
             }
-            // This disk has confirmed more entries before the start. So it is an old copy, which
-            // may lack votes too.
+            // Before this process started, our disk ID acknowledged entries that we don't have. So
+            // the log file was restored from an old copy, and might have forgotten votes too. We
+            // must rejoin as a new member.
             self.leave_log(self.log_number());
             return Ok(());
         }
         let is_from_leader = message.is_from_leader();
         let stored_change = message.stored_change;
-        // The engine has ignored the message if it returns an error.
+        // An error only means that the engine ignored the message.
         let _ = self.raw.step(message.into_raft());
         if is_from_leader && self.raw.raft.leader_id == from.raft_id() {
             self.clock.heard_leader();

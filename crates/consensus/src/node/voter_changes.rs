@@ -1,12 +1,13 @@
-//! Changes of the Raft members, so that they follow the records in the metadata.
+//! Keeps Raft's membership in line with the server records in the metadata.
 //!
-//! Example: server 2 of three restarts with the new disk D. The leader connects to it, and records
-//! D in the metadata. It then removes the old disk, adds D as a learner, and promotes it. With "add
-//! first", the loss of D would leave two dead voters of four. A living voter is replaced in the
-//! other order, because the two that remain could not afford a loss.
+//! For example, server 2 of three loses its log and restarts with the new disk ID D. The leader
+//! connects to it and records D in the metadata. It then removes the old disk ID from Raft, adds D
+//! as a learner, and promotes D to voter. If it added D first and D was lost too, two of four
+//! voters would be dead, leaving no majority. A live voter is replaced in the opposite order,
+//! because the two voters left after removing it could not tolerate any failure.
 //!
-//! The leader makes one change at a time, after it has committed an entry of its term.
-//! [`next_change`] has the rules.
+//! The leader makes one change at a time, and only after committing an entry in its own term.
+//! [`next_change`] chooses the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,46 +18,49 @@ use mcomp_wire::meta::{Command, CommandRequest, MembersReport};
 use super::{Node, QUIET_TICKS};
 use crate::voters::{RaftPeer, VoterChange, VoterRole};
 
-/// A member is unfit after so many ticks without a message.
+/// A member that has sent nothing for this many ticks counts as unhealthy, and a healthy learner
+/// can take over its vote.
 const UNRESPONSIVE_TICKS: u64 = 300;
-/// Ticks after which the leader proposes again to record a disk.
+/// The minimum number of ticks between proposals to record new disk IDs in the metadata.
 const ADMIT_TICKS: u64 = 3;
 
-/// The last messages of a member to the leader.
+/// What the leader has most recently heard from a member.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MemberReport {
-    /// Tick of the last one.
+    /// The tick at which the member's last message arrived.
     pub(super) heard_at: u64,
-    /// The latest change of the voters that the member has stored.
+    /// The index of the latest change of voters that the member has persisted.
     pub(super) stored_change: u64,
 }
 
-/// A member as the leader sees it.
+/// The facts about a Raft member on which the leader bases membership changes.
 #[derive(Clone, Copy, Debug)]
 struct MemberView<'a> {
     peer: RaftPeer,
     is_voter: bool,
     is_leader: bool,
-    /// `None` if no record has its disk.
+    /// The member's role in the metadata, or `None` if no server record has its disk ID.
     member_state: Option<MemberState>,
-    /// Whether it is a server that is not about to leave.
+    /// Whether the member is a current server, rather than the target of a move or a process that
+    /// was replaced or removed.
     stays: bool,
     zone: &'a str,
-    /// Ticks since its last message.
+    /// Ticks since the member's last message.
     idle_ticks: u64,
-    /// Last entry that it has confirmed in this term.
+    /// The highest log index that the member has acknowledged in this term.
     matched: u64,
     stored_change: u64,
 }
 
 impl MemberView<'_> {
-    /// Whether it can take a vote or the leadership now.
+    /// Whether the member is responsive enough to become a voter or the leader right now.
     fn is_available(&self) -> bool {
         self.stays && self.idle_ticks < QUIET_TICKS && self.matched > 0
     }
 
-    /// Whether its disk must be removed first. A leaving process that does not respond is as good
-    /// as lost.
+    /// Whether the member is gone for good, and should be removed before any other change. That
+    /// applies if the metadata no longer lists its disk ID, or if it was replaced or removed and
+    /// has stopped responding.
     fn is_lost(&self) -> bool {
         let timeout = if self.is_voter {
             QUIET_TICKS
@@ -85,14 +89,14 @@ impl MemberView<'_> {
 }
 
 impl Node {
-    /// Whether every server has stored a set of voters that is complete, and has no lost or leaving
-    /// disk.
+    /// Whether the set of voters is complete, contains only current servers, and has been persisted
+    /// by every server. Only then can the cluster safely lose another disk.
     pub fn is_ready(&self) -> bool {
         self.has_log() && self.leader().is_some() && self.ready_change == self.voters().changed_at
     }
 
-    /// Whether this process was replaced, and may end. `list` and `is_ready` are those of another
-    /// server.
+    /// Whether this process has been replaced and can exit, because Raft no longer needs its vote.
+    /// `list` and `is_ready` must come from another server.
     pub fn may_end(&self, list: &MembersReport, is_ready: bool) -> bool {
         mutant!(LeaveAtOwnRemoval, {
             if self.member_state() == Some(MemberState::Leaving) {
@@ -109,7 +113,8 @@ impl Node {
         self.has_log() && is_ready && !is_named && list.position >= self.state.members().position
     }
 
-    /// As the leader, decides whether the cluster is ready, and proposes the next change.
+    /// On the leader, re-evaluates [`Node::is_ready`] and proposes the next membership change, if
+    /// any.
     pub(super) fn review_members(&mut self) {
         self.needs_review = false;
         if !self.leads() || self.raw.raft.state != raft::StateRole::Leader {
@@ -124,7 +129,8 @@ impl Node {
         let is_settled =
             admissions.is_empty() && change.is_none_or(|change| change.role != VoterRole::Voter);
         let is_ready = self.has_stored_voters(&members, servers) && is_settled;
-        // A server with an older set of voters may need the vote of a leaving process until then.
+        // We remove a replaced process only once all servers have persisted the new voters. Until
+        // then, a server with the older set might need its vote.
         let leaving = members
             .iter()
             .find(|member| is_ready && member.member_state == Some(MemberState::Leaving));
@@ -160,8 +166,9 @@ impl Node {
         }
     }
 
-    /// Keeps one report for each member. A new leader knows what all have stored if the cluster was
-    /// ready.
+    /// Updates `reports` to have exactly one entry per member. A new leader starts from
+    /// `ready_change`, the change of voters that its predecessor announced as persisted by
+    /// everyone.
     fn renew_reports(&mut self) {
         let stored_change = if self.reports.is_empty() {
             self.ready_change
@@ -212,7 +219,8 @@ impl Node {
         self.voters().all().map(member).collect()
     }
 
-    /// Commands that record the disks which were found in place of the recorded ones.
+    /// Returns an `AdmitDisk` command for each connected process whose disk ID is not yet in the
+    /// metadata.
     fn admissions(&self) -> Vec<Command> {
         let members = self.state.members();
         let mut admissions = Vec::new();
@@ -241,7 +249,8 @@ impl Node {
         }
     }
 
-    /// A recorded disk that is not a member.
+    /// Returns a process whose disk ID is recorded in the metadata, but which is not a Raft member
+    /// yet.
     fn unknown_disk(&self) -> Option<RaftPeer> {
         let processes = self.state.members().processes();
         let mut peers = processes.filter_map(|(server, _, record)| {
@@ -253,7 +262,8 @@ impl Node {
         peers.find(|peer| !self.reports.contains_key(peer))
     }
 
-    /// Whether the voters are complete and stay, and all servers have stored them.
+    /// Whether we have the right number of voters, all of them are current servers, and every
+    /// server has persisted this set.
     fn has_stored_voters(&self, members: &[MemberView<'_>], servers: u32) -> bool {
         let voters = || members.iter().filter(|member| member.is_voter);
         let is_complete =
@@ -270,7 +280,8 @@ impl Node {
         is_complete && stored == servers as usize
     }
 
-    /// Tells the members at once when the cluster becomes ready, or is no longer.
+    /// Updates whether the cluster is ready ([`Node::is_ready`]). If that changed, sends heartbeats
+    /// so that the members learn of it immediately.
     fn announce_ready(&mut self, is_ready: bool) {
         let ready_change = if is_ready {
             self.voters().changed_at
@@ -287,12 +298,14 @@ impl Node {
     }
 }
 
-/// The first rule that applies:
-/// 1. A lost disk is removed. A silent leaving voter may return, so it stays until a learner can
-///    take its vote.
-/// 2. An unknown disk is added as a learner.
-/// 3. With too many voters, the least fit one becomes a learner.
-/// 4. With too few fit voters, a learner from the zone with the fewest ones is promoted.
+/// Chooses the next membership change, aiming for `wanted` healthy voters spread over the failure
+/// zones. The first applicable rule wins:
+/// 1. Remove a member that is gone for good. An unresponsive voter that was replaced or removed
+///    might still come back, so it stays until a learner is available to take over its vote.
+/// 2. Add `unknown`, a process that is not a member yet, as a learner.
+/// 3. If there are too many voters, demote the least suitable one to learner.
+/// 4. If there are too few suitable voters, promote a learner from the zone with the fewest healthy
+///    voters.
 fn next_change(
     members: &[MemberView<'_>],
     unknown: Option<RaftPeer>,
@@ -341,14 +354,16 @@ fn next_change(
         .into_iter()
         .filter(|member| member.is_available())
         .min_by_key(|member| in_zone(member))?;
+    // A healthy voter counts as unsuitable if its zone has at least two voters more than the
+    // candidate's zone, because swapping the two would improve the spread.
     let fit = healthy()
         .filter(|member| in_zone(member) < in_zone(best) + 2)
         .count();
     (fit < wanted).then(|| best.becomes(VoterRole::Voter))
 }
 
-/// The voters with which a log begins: the founder, and then servers from the zones with the fewest
-/// voters.
+/// Chooses the voters of a new log. We start with the bootstrapping server, and keep adding a
+/// server from the zone with the fewest voters so far.
 pub(super) fn first_voters(members: &MembersReport, bootstrapper: RaftPeer) -> BTreeSet<RaftPeer> {
     let present = (0..).zip(&members.servers);
     let zones: BTreeMap<RaftPeer, &str> = present

@@ -1,106 +1,118 @@
-//! The rules by which the memory of a server without replicas moves from its *source* process to a
-//! *target* process.
+//! The rules for moving an unreplicated server's memory from a *source* process to a *target*
+//! process, so that at most one of them serves it at any time.
 //!
-//! A move is a restart at another address: the new segment inherits the id, the epochs and the
-//! applied index of the old one.
+//! To the rest of the cluster, a move looks like a restart at a new address: the target's shared
+//! memory segment inherits the ID, the epochs and the applied log index of the source's segment.
+//! Each segment's header contains a [`Gate`], which says whether the segment may be served. The
+//! replicated metadata log decides whether a move succeeds.
 //!
 //! # Example
 //!
-//! 1. Entry 40 of the metadata log announces that server 1 moves. That is *attempt* 40. The target
-//!    sets its [`Gate`] to `Incoming`, and copies the blocks while the source serves. It repeats
-//!    that for the blocks that have changed.
-//! 2. The source sets its gate to `Closed` for attempt 40, and waits for the requests in progress.
+//! 1. Log entry 40 announces that server 1 will move. We call this *attempt* 40. The target sets
+//!    its gate to `Incoming`, and copies the blocks while the source keeps serving. It then copies
+//!    the blocks that changed meanwhile, as in live migration.
+//! 2. The source sets its gate to `Closed` for attempt 40, and drains the requests in progress.
 //! 3. The target copies the last changes, sets its gate to `Complete` for attempt 40, and proposes
-//!    the switch.
-//! 4. Entry 43 is that switch. The target opens, and the gate of the source is `Gone` for good.
+//!    the *switch*, the log entry that makes it the server.
+//! 4. The switch commits as entry 43. The target opens its gate, and the source's gate becomes
+//!    `Gone` for good.
 //!
-//! The source proposes to cancel attempt 40 if it has been closed for 2 s. Had that become entry
-//! 42, the source would have opened again, and the log would have rejected entry 43.
+//! If the source stays closed for 2 s, it proposes to cancel attempt 40. Had the cancellation
+//! committed first, as entry 42, the source would have reopened, and entry 43 would have had no
+//! effect.
 //!
 //! # Rules
 //!
-//! 1. The gate is in the segment, so it outlives its process.
-//! 2. Only the log opens a gate. No timeout and no restart does.
-//! 3. A gate closes only while it is open. So an attempt has one last copy, and at most one
+//! 1. The gate is stored in the segment, so it survives a crash of the process.
+//! 2. Only a committed log entry opens a gate, never a timeout or a restart.
+//! 3. Only an open gate can close. So each attempt has one final copy phase, and at most one
 //!    complete target.
-//! 4. Closed memory executes no request, takes part in no cut, and gets no entry applied.
+//! 4. While its gate is closed, a segment executes no requests, takes no part in snapshots, and has
+//!    no log entries applied to it. A closed source answers retries from its reply cache, and all
+//!    other requests with `MOVED`.
+//! 5. After the switch, the source's segment is never served again.
 //!
-//! Leaves out the copy, sockets and time (`server/src/moves.rs`), and replicated blocks, which
-//! their target rebuilds.
+//! This crate does no IO and has no clock; `server/src/moves.rs` does the copying. Replicated
+//! memory needs none of this, because the target rebuilds it from the other replicas.
 
-/// The part of a segment in a move.
+/// How far a shared memory segment has progressed in a move.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Stage {
-    /// The segment is new, and no majority has accepted it.
+    /// The segment is new, and the cluster has not yet accepted it as a server's memory.
     #[default]
     Empty,
-    /// No move keeps the memory closed.
+    /// The segment can be served, as far as moves are concerned.
     Open,
-    /// The source waits for the decision.
+    /// The source has stopped serving, and waits for the log to commit or cancel the move.
     Closed,
-    /// The memory has moved away, and is never served again.
+    /// The memory has moved away, so this segment must never be served again.
     Gone,
-    /// The target has a part of the memory.
+    /// The target is still copying the memory.
     Incoming,
-    /// The target has all of the memory, and waits for the decision.
+    /// The target has a complete copy, and waits for the log to commit or cancel the move.
     Complete,
 }
 
-/// The stage of a segment, with the attempt that has led to it.
+/// The state in a segment's header that determines whether it may be served during and after a
+/// move.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Gate {
-    /// The stage.
+    /// How far the segment has progressed in the move.
     pub stage: Stage,
-    /// Index of the entry that has announced the attempt; 0 before the first one.
+    /// The move attempt that led to this stage, identified by the index of the log entry that
+    /// announced it. 0 before the first attempt.
     pub attempt: u64,
 }
 
-/// The committed log, as far as one process has applied it. After a restart it may be older than
-/// before.
+/// What one process knows about its server's moves, from the log entries that it has applied. After
+/// a restart the process replays the log, so this view can temporarily be older than its [`Gate`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogView {
     /// Index of the last applied entry.
     pub index: u64,
-    /// The undecided attempt to move the server of this process.
+    /// The attempt to move this server that has been announced, but neither committed nor
+    /// cancelled.
     pub undecided: Option<u64>,
-    /// The last attempt that has moved this server, or 0.
+    /// The last attempt that succeeded in moving this server, or 0 if there is none.
     pub switched: u64,
-    /// Whether this process is the server.
+    /// Whether this process currently is the server.
     pub is_server: bool,
-    /// Whether it is the target of the undecided attempt.
+    /// Whether this process is the target of the undecided attempt.
     pub is_target: bool,
-    /// Whether another process has taken its place.
+    /// Whether this process used to be the server, and has been replaced.
     pub is_leaving: bool,
 }
 
-/// The next step of a process. Each number is an attempt.
+/// What a process must do next in a move. The numbers identify the move attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Copy the memory from the source.
     Receive(u64),
-    /// Propose the switch.
+    /// Propose the log entry that makes this process, the target, the server.
     ProposeSwitch(u64),
-    /// Propose to cancel the attempt, if the memory has been closed for long.
+    /// Propose to cancel the attempt, once the memory has been closed for too long.
     ProposeCancel(u64),
-    /// Set the gate.
+    /// Store this gate in the segment.
     Set(Gate),
-    /// Replace the contents by empty memory: this process is the server, and has no complete copy.
+    /// Start over with empty memory, because the log has made this process the server although it
+    /// has no valid copy.
     Discard,
 }
 
 impl Gate {
-    /// Whether a move keeps the memory from being served.
+    /// Whether a move prevents the segment from being served.
     pub fn is_closed(self) -> bool {
         !matches!(self.stage, Stage::Empty | Stage::Open)
     }
 
-    /// Whether the next decision of the log may open the memory.
+    /// Whether the segment is closed only until the log commits or cancels the move, and might open
+    /// then.
     pub fn awaits_decision(self) -> bool {
         matches!(self.stage, Stage::Closed | Stage::Complete)
     }
 
-    /// Whether the process may apply entries to the memory, and report them as applied by its
-    /// server.
+    /// Whether the process may apply log entries to its segment, and report them as applied on
+    /// behalf of its server.
     pub fn may_apply(self, log: &LogView) -> bool {
         match self.stage {
             Stage::Open => !log.is_target,
@@ -109,8 +121,8 @@ impl Gate {
         }
     }
 
-    /// The gate of a source that closes for `attempt`, or `None` if it must not close. Only such a
-    /// source begins a copy.
+    /// Returns the gate that the source must store to close its memory for `attempt`, or `None` if
+    /// it must not close. The source also checks this before it lets a target start copying.
     pub fn closed_for(self, attempt: u64, log: &LogView) -> Option<Gate> {
         let is_source = log.undecided == Some(attempt) && log.is_server;
         let may_close = is_source && self.stage == Stage::Open && self.attempt <= attempt;
@@ -120,8 +132,11 @@ impl Gate {
         })
     }
 
-    /// The next step, or `None` until the log or the gate changes.
+    /// Returns what the process must do next, or `None` if it must wait for the log or the gate to
+    /// change.
     pub fn next_step(self, log: &LogView) -> Option<Step> {
+        // We are still replaying the log after a restart. Our attempt has not been announced in
+        // this view yet, and we must not mistake that for a cancellation.
         if log.index < self.attempt {
             return None;
         }
@@ -135,7 +150,7 @@ impl Gate {
             Stage::Complete if log.switched == self.attempt => Some(self.step_to(Stage::Open)),
             Stage::Complete if !is_decided => Some(Step::ProposeSwitch(self.attempt)),
             _ if log.is_target => log.undecided.map(Step::Receive),
-            // An operator has given this memory up.
+            // We were replaced while still open, so an operator has chosen to abandon this memory.
             Stage::Open if log.is_leaving => Some(Step::Set(Gate {
                 stage: Stage::Gone,
                 attempt: log.index,

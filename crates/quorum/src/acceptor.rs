@@ -1,81 +1,88 @@
-//! Acceptor: the part of a replica that votes.
+//! The Paxos acceptor, which is the voting side of a replica.
 //!
-//! It promises to reject ballots below the highest one that it has seen, and stores the value with
-//! the highest ballot that it has accepted. A replica that has lost either of them must not vote
-//! ([`Replica::votes`]).
+//! An acceptor promises to reject ballots below the highest one that it has seen, and stores the
+//! value with the highest ballot that it has accepted. A replica that has lost this state could
+//! break its promises, so it must not vote ([`Replica::votes`]).
 
 use crate::history::{Proposal, Recalled, Search, Steps};
 use crate::register::Value;
 use crate::{Ballot, OpId, mutant};
 
-/// Result of an operation on the value of a replica.
+/// The result type of operations on the value that replica `R` stores.
 type OutputOf<R> = <<R as Replica>::Value as Value>::Output;
 
-/// One replica of a block. Changes must be stored before the reply is sent.
+/// The storage for one replica of a block. Every change must be stored before the reply to it is
+/// sent.
 pub trait Replica {
-    /// Value of the block.
+    /// The replicated value.
     type Value: Value;
 
-    /// Whether the replica may vote: its memory is complete. Otherwise it does not reply.
+    /// Whether this replica is allowed to vote. After losing its memory, it answers no requests
+    /// until it has been rebuilt.
     fn votes(&self) -> bool;
-    /// Lowest ballot that is not rejected.
+    /// Returns the promised ballot. All lower ballots are rejected.
     fn promised(&self) -> Ballot;
-    /// Ballot of the accepted value.
+    /// Returns the ballot of the accepted value.
     fn accepted(&self) -> Ballot;
-    /// The accepted value.
+    /// Returns the accepted value.
     fn value(&self) -> Self::Value;
-    /// The value for a write that replaces its contents. An implementation can omit the contents to
-    /// save work.
+    /// Returns the accepted value for a write that will overwrite the block's contents.
+    /// Implementations can leave the contents out to save a copy.
     fn value_without_contents(&self) -> Self::Value {
         self.value()
     }
-    /// Rejects lower ballots than `ballot` from now on.
+    /// Promises to reject all ballots below `ballot`.
     fn promise(&mut self, ballot: Ballot);
-    /// Stores the result of a [`crate::Rebuild`]. From now on the replica votes.
+    /// Stores the state that a [`crate::Rebuild`] has collected from the other replicas. The
+    /// replica can vote from then on.
     fn fill(&mut self, promised: Ballot, accepted: Ballot, value: Self::Value);
-    /// Stores a value, and rejects lower ballots than `promised` from now on.
+    /// Accepts `value` under `ballot`, and promises to reject all ballots below `promised`.
     fn accept(&mut self, ballot: Ballot, promised: Ballot, value: &Self::Value);
-    /// Records a proposal in the history, if the replica has one.
+    /// Records a proposed value in the replica's history, which is used to deduplicate late
+    /// retries. The default keeps no history.
     fn witness(
         &mut self,
         _proposal: Proposal<impl ExactSizeIterator<Item = (OpId, OutputOf<Self>)>>,
     ) {
     }
-    /// Runs a search through the history.
+    /// Searches the replica's history for the result of an earlier operation.
     fn search(&mut self, _search: Search<OutputOf<Self>>) -> Recalled<OutputOf<Self>> {
         Recalled::Unknown
     }
 }
 
-/// Request of a coordinator to a replica.
+/// A request from a coordinator to a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicaRequest<V> {
-    /// Returns the ballot of the accepted value.
+    /// Asks for the ballot of the accepted value.
     GetBallot,
-    /// Paxos prepare: promises the ballot, and returns the accepted value.
+    /// Paxos phase 1: asks the replica to promise this ballot and return its accepted value.
     Prepare(Ballot),
-    /// Paxos accept: stores the value, and promises the coordinator's next ballot.
+    /// Paxos phase 2: asks the replica to accept this value. The replica also promises the
+    /// coordinator's next ballot.
     Accept(Ballot, V),
-    /// Returns the complete state, for a replica that is rebuilt.
+    /// Asks for the replica's complete state, to rebuild another replica.
     GetState,
 }
 
-/// Reply of a replica.
+/// A replica's reply to a [`ReplicaRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicaReply<V> {
-    /// The ballot of its value.
+    /// The ballot of the accepted value.
     Ballot(Ballot),
-    /// The ballot is promised. Has the accepted ballot and value.
+    /// The replica has promised the requested ballot. Carries the ballot and value that it last
+    /// accepted.
     Promise(Ballot, V),
-    /// The value is stored.
+    /// The replica has accepted the value.
     Accepted,
-    /// The promised ballot, and the accepted ballot and value.
+    /// The replica's promised ballot, accepted ballot and accepted value.
     State(Ballot, Ballot, V),
-    /// The request is rejected, because this higher ballot is promised.
+    /// The request is rejected, because the replica has promised this higher ballot.
     Nack(Ballot),
 }
 
-/// Handles a request. A replica that may not vote does not reply.
+/// Handles a request at `replica`. Returns `None` if there is nothing to send back, as when the
+/// replica is not allowed to vote.
 pub fn handle<R: Replica>(
     replica: &mut R,
     ask: ReplicaRequest<R::Value>,
@@ -95,7 +102,8 @@ pub fn handle<R: Replica>(
             ReplicaReply::Promise(replica.accepted(), replica.value())
         }
         ReplicaRequest::Accept(ballot, value) => {
-            // A rejected value may become an ancestor of the chosen one.
+            // Record the proposal even if we reject it. Other replicas might accept it, and later
+            // values could then build on it.
             replica.witness(value.proposal(ballot));
             let store = |replica: &mut R, promised| {
                 replica.accept(ballot, promised, &value);
@@ -110,9 +118,11 @@ pub fn handle<R: Replica>(
     })
 }
 
-/// Handles a [`ReplicaRequest::Accept`]. `hold` stores the value under the ballot, and promises the
-/// ballot that it gets. There is no reply if it returns false, or if the ballot has no successor.
-/// The caller records the proposal in the history, whatever the reply is.
+/// Handles a [`ReplicaRequest::Accept`], letting the caller store the value.
+///
+/// `store` must accept the value under `ballot`, and promise the ballot passed to it. There is no
+/// reply if `store` returns false, or if ballot numbers are exhausted. Whatever the reply, the
+/// caller must also record the proposal with [`Replica::witness`].
 pub fn accept<R: Replica>(
     replica: &mut R,
     ballot: Ballot,
@@ -123,8 +133,8 @@ pub fn accept<R: Replica>(
     if !votes {
         return None;
     }
-    // This is a repetition, and the first reply may be lost. The replica has accepted the ballot,
-    // whatever it has promised since.
+    // This is a retransmission, so our first reply might have been lost. We did accept this ballot,
+    // and say so even if we have since promised a higher one.
     if ballot == replica.accepted() {
         return Some(ReplicaReply::Accepted);
     }
@@ -137,7 +147,7 @@ pub fn accept<R: Replica>(
     Some(ReplicaReply::Nack(replica.promised()))
 }
 
-/// A replica in normal memory, for simulations and tests.
+/// A replica on the heap, for simulations and tests.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct InMemoryReplica<V: Value> {
     votes: bool,
@@ -148,7 +158,7 @@ pub struct InMemoryReplica<V: Value> {
 }
 
 impl<V: Value> InMemoryReplica<V> {
-    /// A block of a new cluster. All replicas begin with the same value.
+    /// Creates a replica for a new cluster. All replicas must start with the same value.
     pub fn new(value: V) -> InMemoryReplica<V> {
         InMemoryReplica {
             votes: true,
@@ -159,7 +169,7 @@ impl<V: Value> InMemoryReplica<V> {
         }
     }
 
-    /// A replica that has lost its memory. It does not vote.
+    /// Creates a replica that has lost its memory, and so does not vote.
     pub fn lost(value: V) -> InMemoryReplica<V> {
         InMemoryReplica {
             votes: false,
@@ -167,7 +177,8 @@ impl<V: Value> InMemoryReplica<V> {
         }
     }
 
-    /// Begins an empty history without a bound, as a server does after a kill.
+    /// Starts recording proposals in a new, unbounded history. Any old history is lost, as it is
+    /// when a server is killed.
     pub fn begin_history(&mut self) {
         self.history = Some(Steps::default());
     }

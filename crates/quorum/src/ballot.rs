@@ -1,48 +1,50 @@
-//! Ballots of Paxos.
+//! Paxos ballots.
 //!
-//! A ballot has a number and the incarnation of its coordinator, so it is unique. It fits into the
-//! eight bytes that the block table has for it. The number has 48 bits: enough for nine years at a
-//! million writes per second to one block.
+//! A ballot combines a 48-bit round number with the 16-bit [`Incarnation`] of the proposing server,
+//! which makes it unique. It fits into the eight bytes that the block table reserves for it. At a
+//! million writes per second to one block, the round numbers last for nine years.
 
 use std::fmt;
 
-/// Number of a server's memory, from creation to loss. It is never reused in a cluster.
+/// Identifies one lifetime of a server's memory, from creation to loss. A server that loses its
+/// memory gets a new incarnation, and a cluster never reuses one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub u16);
 
-/// Ballot of a proposal. A higher one wins.
+/// A Paxos ballot, ordered by round number and then by the proposer's incarnation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ballot(u64);
 
 const INCARNATION_BITS: u32 = u16::BITS;
-/// Maximum difference between the numbers of two replicas: 17 trillion writes of one block, which
-/// take years.
+/// How far a ballot's round number can plausibly be ahead of ours. Falling this far behind would
+/// take 17 trillion writes to one block.
 const MAX_RISE: u64 = 1 << 44;
 
 impl Ballot {
-    /// Ballot of a block that was never written.
+    /// The ballot of a block that has never been written.
     pub const ZERO: Ballot = Ballot(0);
 
-    /// Lowest ballot of `by` that is higher than this one. `None` at the end of the numbers, which
-    /// only forged messages or a damaged segment reach.
+    /// Returns the lowest ballot above this one that belongs to `by`. Returns `None` on overflow,
+    /// which only forged messages or corrupt memory can cause.
     pub fn next(self, by: Incarnation) -> Option<Ballot> {
         let number = self.number() + u64::from(by.0 <= self.incarnation().0);
         let bits = number.checked_mul(1 << INCARNATION_BITS)?;
         Some(Ballot(bits | u64::from(by.0)))
     }
 
-    /// Whether a correct replica can send this ballot to one that has promised `promised`. A ballot
-    /// near the highest number would make the block read-only for ever.
+    /// Whether a correct peer could send this ballot to a replica that has promised `promised`. We
+    /// must reject huge ballots, because one near the maximum would leave the block read-only
+    /// forever.
     pub fn is_plausible(self, promised: impl FnOnce() -> Ballot) -> bool {
         self.number() <= MAX_RISE || self.number() <= promised().number().saturating_add(MAX_RISE)
     }
 
-    /// The number without the incarnation.
+    /// Returns the round number.
     pub fn number(self) -> u64 {
         self.0 >> INCARNATION_BITS
     }
 
-    /// Incarnation of the coordinator.
+    /// Returns the incarnation of the server that proposed this ballot.
     pub fn incarnation(self) -> Incarnation {
         Incarnation(self.0 as u16)
     }

@@ -1,18 +1,19 @@
-//! Coordinator: executes operations on one block.
+//! The coordinator (the Paxos proposer), which executes operations on one block.
 //!
-//! Each coordinator belongs to a replica, and this replica accepts each ballot first. So its memory
-//! shows which ballots were used, and a restart reuses none.
+//! Each coordinator runs alongside one replica, and that local replica accepts each ballot before
+//! any other does. The replica's state therefore shows which ballots were used, so a restarted
+//! coordinator never reuses one.
 //!
-//! One round runs at a time. Operations that arrive during a round are executed together in the
-//! next one. A replica that accepts a value also promises the coordinator's next ballot. So the
-//! next round needs no prepare phase, unless another coordinator has used a higher ballot.
+//! A coordinator runs one round at a time, and batches the operations that arrive meanwhile into
+//! the next round. By accepting a value, a replica also promises the coordinator's next ballot. So
+//! the next round can skip the prepare phase, unless another coordinator has used a higher ballot.
 //!
-//! Any replica can coordinate at any time. Several coordinators of a block delay each other, but do
-//! no harm.
+//! Any replica can coordinate at any time. Competing coordinators slow each other down, but cannot
+//! violate safety.
 //!
-//! Leaves out time and the network. The caller calls [`Coordinator::resend`] if replies are
-//! missing, and [`Coordinator::retry`] after a random delay when it gets
-//! [`CoordinatorAction::BackOff`].
+//! The caller provides the network and the timers. It calls [`Coordinator::resend`] when replies
+//! are overdue, and [`Coordinator::retry`] a random delay after [`CoordinatorAction::BackOff`]. The
+//! phases of a round are implemented in `round.rs`.
 
 use std::collections::VecDeque;
 use std::vec::Drain;
@@ -22,97 +23,100 @@ use crate::group::{ReplicaGroup, ReplicaSet, Votes};
 use crate::register::{Applied, Object, Register};
 use crate::{Ballot, OpId, mutant};
 
-/// Id of an operation between the coordinator and its caller.
+/// A number that the caller assigns to an operation, to match it with its outcome.
 pub type Ticket = u64;
 
-/// Request about a register.
+/// A request to a replica that stores a [`Register`].
 pub type RegisterRequest<O> = ReplicaRequest<Register<O>>;
-/// Reply about a register.
+/// A reply from a replica that stores a [`Register`].
 pub type RegisterReply<O> = ReplicaReply<Register<O>>;
 
-/// Action that the caller must take.
+/// Something that the coordinator needs its caller to do.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum CoordinatorAction<O: Object> {
-    /// Send a request to some replicas. Their replies must have the same `attempt`.
+    /// Send a request to other replicas. Pass their replies to [`Coordinator::on_reply`] with the
+    /// same `attempt`.
     Send {
-        /// The receivers.
+        /// The replicas to send to.
         to: ReplicaSet,
-        /// Number of the request.
+        /// The request's sequence number.
         attempt: u64,
         /// The request.
         ask: RegisterRequest<O>,
     },
-    /// An operation has ended.
+    /// Report the outcome of the operation with this ticket.
     Done(Ticket, OpOutcome<O>),
-    /// Another coordinator has interfered: call [`Coordinator::retry`] after a random delay.
+    /// The round was lost, usually to a competing coordinator. Call [`Coordinator::retry`] after a
+    /// random delay.
     BackOff,
 }
 
-/// Outcome of an operation.
+/// The outcome of a read or write.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum OpOutcome<O: Object> {
-    /// A write is complete: a majority has accepted it.
+    /// The write succeeded: a majority has accepted a value that includes it.
     Wrote {
-        /// Its result.
+        /// The write's result.
         reply: O::Output,
-        /// Clock of the block. The client continues its numbers from here.
+        /// The block's Lamport clock. The client must number its later operations above this.
         clock: u64,
     },
-    /// The operation was not executed, because it may have been executed before.
+    /// The write was not executed now, because it might have been executed before and its result is
+    /// no longer available.
     RetryExpired {
-        /// Whether this coordinator may have executed it. Otherwise only another one may have, if
-        /// it has received the operation.
+        /// Whether this coordinator might have executed the write in an earlier round. If false,
+        /// the write can only have taken effect if the client also sent it to another coordinator.
         was_tried: bool,
-        /// Clock of the block. The client continues its numbers from here.
+        /// The block's Lamport clock. The client must number its later operations above this.
         clock: u64,
     },
-    /// The operation was not executed, because the contents do not admit it. It may be repeated
-    /// with the same id.
+    /// The write was not executed, because [`Object::admits`] refused it. It can be retried with
+    /// the same ID.
     Rejected,
-    /// Value of the block at an instant since the read began.
+    /// The block's contents at some instant after the read began.
     Read(O),
-    /// It was not executed, and will not be.
+    /// The operation was not executed, and never will be.
     NotApplied,
 }
 
-/// Outcome of a cancelled operation, as far as it is known.
+/// What is known about the outcome of a cancelled operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CancelOutcome {
-    /// It was not executed, and will not be.
+    /// The operation was not executed, and never will be.
     NotDone,
-    /// It may have been executed, or may still be.
+    /// The operation might have been executed, or might still be.
     Unknown,
 }
 
 /// A write in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct PendingWrite<O: Object> {
-    /// `None` after it was cancelled.
+    /// `None` once the caller has cancelled the write.
     pub(crate) ticket: Option<Ticket>,
     pub(crate) id: OpId,
     pub(crate) op: O::Op,
-    /// Whether a replica may have accepted a value with this write.
+    /// Whether some replica might have accepted a value that includes this write.
     pub(crate) was_tried: bool,
 }
 
-/// The present round.
+/// The state of the current round.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Round<O: Object> {
     Idle,
-    /// Waits for [`Coordinator::retry`] after a lost round.
+    /// The last round was lost, and we are waiting for [`Coordinator::retry`].
     BackedOff,
-    /// Compares the ballots of a majority, to read.
+    /// A read is checking whether a majority has accepted the same ballot.
     Query(QueryRound<O>),
-    /// Prepare phase: waits for the promises of a majority.
+    /// Paxos phase 1: waiting for promises from a majority.
     Prepare(PrepareRound<O>),
-    /// Accept phase: waits until a majority has accepted the value.
+    /// Paxos phase 2: waiting for a majority to accept the value.
     Accept(AcceptRound<O>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct QueryRound<O: Object> {
     pub(crate) reads: Vec<Ticket>,
-    /// Ballot and value of the own replica at the start of the round.
+    /// The local replica's accepted ballot and contents when the round began.
     pub(crate) own: (Ballot, O),
     pub(crate) asked: ReplicaSet,
     pub(crate) agree: Votes,
@@ -131,52 +135,55 @@ pub(crate) struct PrepareRound<O: Object> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct AcceptRound<O: Object> {
     pub(crate) ballot: Ballot,
-    /// Clock of the value. The value itself is in the own replica.
+    /// The Lamport clock of the proposed value. We keep no copy of the value, since the local
+    /// replica stores it.
     pub(crate) clock: u64,
     pub(crate) writes: Vec<(PendingWrite<O>, Applied<O::Output>)>,
-    /// Reads in this round, and the value that they get.
+    /// The reads that complete with this round, and the contents that they will return.
     pub(crate) reads: Option<(Vec<Ticket>, O)>,
     pub(crate) accepted: Votes,
     pub(crate) rejected: Votes,
-    /// Value that the own replica has not accepted yet. Only a mutant uses it.
+    /// Always `None` in correct code. The `OthersFirst` test mutant keeps the value here, to let
+    /// the local replica accept it last.
     pub(crate) late: Option<Register<O>>,
 }
 
-/// Executes operations on one block.
+/// Executes reads and writes on one block, acting as its Paxos proposer.
 ///
-/// - `attempt` grows with each request. Replies to earlier requests are ignored.
-/// - `leads` means that the next round can skip the prepare phase: a majority has accepted the last
-///   value of this replica, and promised the next ballot of this coordinator.
-/// - `writes` has the writes that are not part of the present round. Those of a lost round return
-///   to it.
+/// Invariants, asserted at the end of each phase and in [`Coordinator::take_effects`]:
+/// - A phase ends only with votes from a majority that includes the local replica.
+/// - No operation is queued while the coordinator is idle, and no write is queued behind a
+///   read-only round.
+/// - The prepare and accept phases use a ballot of our own incarnation, and `leads` is false during
+///   both.
 ///
-/// Invariants, asserted when a phase ends and in [`Coordinator::take_effects`]:
-/// - A phase ends with the votes of a majority, and the own replica is among them.
-/// - No operation waits while there is no round, and no write waits during a query.
-/// - A round that changes the block has a ballot of this incarnation. It has used up `leads`.
-///
-/// No assertion depends on the contents of a message or of the replica, because those may be forged
-/// or damaged.
+/// No assertion depends on the contents of a message or of the replica, because those could be
+/// forged or corrupt.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Coordinator<O: Object> {
     pub(crate) group: ReplicaGroup,
+    /// The sequence number of our latest request. Replies to earlier requests are ignored.
     pub(crate) attempt: u64,
-    /// Highest ballot in a rejection.
+    /// The highest ballot that any replica has reported in a `Nack`.
     pub(crate) highest_nack: Ballot,
+    /// Whether the next round can skip the prepare phase, because a majority accepted our last
+    /// value and thereby promised our next ballot.
     pub(crate) leads: bool,
     pub(crate) round: Round<O>,
+    /// Writes waiting for an accept phase. If a round is lost, its writes return here.
     pub(crate) writes: VecDeque<PendingWrite<O>>,
-    /// Empty buffer that the next round reuses.
+    /// An empty vector, kept so that the next accept phase can reuse its allocation.
     pub(crate) spare_writes: Vec<(PendingWrite<O>, Applied<O::Output>)>,
     pub(crate) reads: Vec<Ticket>,
-    /// Replicas that get requests last.
+    /// Replicas that seem to be down. Reads avoid asking them if possible.
     pub(crate) suspected: ReplicaSet,
     pub(crate) actions: Vec<CoordinatorAction<O>>,
 }
 
 impl<O: Object> Coordinator<O> {
-    /// Creates an idle coordinator. `attempt` must be higher than any that an earlier coordinator
-    /// of this replica has used.
+    /// Creates an idle coordinator. Its requests are numbered upwards from `attempt`, which must
+    /// exceed the numbers used by this replica's earlier coordinators, so that late replies to
+    /// those are ignored.
     pub fn new(group: ReplicaGroup, attempt: u64) -> Coordinator<O> {
         group.assert_valid();
         Coordinator {
@@ -193,8 +200,9 @@ impl<O: Object> Coordinator<O> {
         }
     }
 
-    /// Reuses an idle coordinator for another block. `leads` is the last value of
-    /// [`Coordinator::can_skip_prepare`] for that block, if the membership epoch is still the same.
+    /// Reuses an idle coordinator for another block. For `leads`, pass the last result of
+    /// [`Coordinator::can_skip_prepare`] for that block, or false if the set of replicas has
+    /// changed since.
     pub fn begin(&mut self, group: ReplicaGroup, attempt: u64, leads: bool) {
         group.assert_valid();
         assert!(
@@ -214,7 +222,7 @@ impl<O: Object> Coordinator<O> {
         self.leads
     }
 
-    /// Starts a write.
+    /// Starts a write. Its outcome is reported as a [`CoordinatorAction::Done`] with `ticket`.
     pub fn write(
         &mut self,
         local: &mut impl Replica<Value = Register<O>>,
@@ -233,7 +241,8 @@ impl<O: Object> Coordinator<O> {
             op,
             was_tried: false,
         });
-        // The write also determines the value that the waiting reads get.
+        // Abandon a read-only round in progress. The write's round will also produce a chosen value
+        // for those reads.
         if let Round::Query(query) = &mut self.round {
             self.reads.append(&mut query.reads);
             self.round = Round::Idle;
@@ -241,7 +250,7 @@ impl<O: Object> Coordinator<O> {
         self.start_next_round(local);
     }
 
-    /// Starts a read.
+    /// Starts a read. Its outcome is reported as a [`CoordinatorAction::Done`] with `ticket`.
     pub fn read(&mut self, local: &mut impl Replica<Value = Register<O>>, ticket: Ticket) {
         if !local.votes() {
             self.actions
@@ -252,12 +261,13 @@ impl<O: Object> Coordinator<O> {
         self.start_next_round(local);
     }
 
-    /// Number of the last request. It changes when the round makes progress.
+    /// Returns the sequence number of the latest request. It changes with each new phase, so the
+    /// caller can use it to detect progress.
     pub fn attempt(&self) -> u64 {
         self.attempt
     }
 
-    /// Handles the reply of another replica to request number `attempt`.
+    /// Handles the reply from replica `from` to the request numbered `attempt`.
     pub fn on_reply(
         &mut self,
         local: &mut impl Replica<Value = Register<O>>,
@@ -288,15 +298,15 @@ impl<O: Object> Coordinator<O> {
                 accept.rejected.add(from);
                 self.on_nack();
             }
-            // The reply belongs to an earlier phase.
+            // The reply does not match the current phase.
             _ => {}
         }
     }
 
-    /// Repeats the request to all replicas that have not replied.
+    /// Resends the current request to all replicas that have not replied.
     ///
-    /// A round with a rejection is given up instead, because the missing replies may never arrive.
-    /// A round is also given up if all its operations were cancelled.
+    /// If any replica has rejected the round, we back off instead, because the missing replies
+    /// might never arrive. We also abandon a round whose operations have all been cancelled.
     pub fn resend(&mut self, local: &mut impl Replica<Value = Register<O>>) {
         let has_caller = match &self.round {
             Round::Idle | Round::BackedOff => return,
@@ -321,7 +331,8 @@ impl<O: Object> Coordinator<O> {
         let was_rejected = match &self.round {
             Round::Prepare(prepare) => !prepare.rejected.from().is_empty(),
             Round::Accept(accept) => {
-                // Another coordinator may have replaced the value since.
+                // We resend the value from the local replica, but another coordinator might have
+                // overwritten it there.
                 let is_current = local.accepted() == accept.ballot;
                 mutant!(
                     OthersFirst,
@@ -367,7 +378,7 @@ impl<O: Object> Coordinator<O> {
         }
     }
 
-    /// Continues after a lost round.
+    /// Starts a new round after a [`CoordinatorAction::BackOff`].
     pub fn retry(&mut self, local: &mut impl Replica<Value = Register<O>>) {
         if matches!(self.round, Round::BackedOff) {
             self.round = Round::Idle;
@@ -375,7 +386,8 @@ impl<O: Object> Coordinator<O> {
         }
     }
 
-    /// The membership epoch has changed, so earlier replies are no longer valid.
+    /// Reports that the set of replicas has changed, which invalidates all votes collected so far.
+    /// Any round in progress backs off.
     pub fn on_epoch_change(&mut self) {
         mutant!(OldVotes, return);
         self.attempt += 1;
@@ -385,7 +397,7 @@ impl<O: Object> Coordinator<O> {
         }
     }
 
-    /// Cancels an operation, and returns what is known of its outcome.
+    /// Cancels an operation, and returns what is known about its outcome.
     pub fn cancel(&mut self, ticket: Ticket) -> CancelOutcome {
         let is_cancelled = |write: &PendingWrite<O>| write.ticket == Some(ticket);
         if let Round::Accept(accept) = &mut self.round
@@ -419,24 +431,24 @@ impl<O: Object> Coordinator<O> {
         CancelOutcome::NotDone
     }
 
-    /// Sets the replicas that seem to be down. They get requests last, and the size of a majority
-    /// does not change.
+    /// Sets the replicas that seem to be down, so that reads ask the others first. This never
+    /// changes the quorum size.
     pub fn suspect(&mut self, suspected: ReplicaSet) {
         self.suspected = suspected;
     }
 
-    /// Returns the actions that the caller must take, in order.
+    /// Drains the actions that the caller must perform, in order.
     pub fn take_effects(&mut self) -> Drain<'_, CoordinatorAction<O>> {
         self.assert_invariants();
         self.actions.drain(..)
     }
 
-    /// Whether there is no operation. An idle coordinator can be dropped.
+    /// Whether no operation or action is pending, so that the coordinator can be dropped or reused.
     pub fn is_idle(&self) -> bool {
         matches!(self.round, Round::Idle) && self.actions.is_empty()
     }
 
-    /// Starts the next round if there is work and no round is running.
+    /// Starts a round if operations are queued and no round is running.
     pub(crate) fn start_next_round(&mut self, local: &mut impl Replica<Value = Register<O>>) {
         if !matches!(self.round, Round::Idle) {
             return;

@@ -1,35 +1,37 @@
-//! Replicas of a block, and sets of them.
+//! A block's replica group, sets of replicas, and vote counting.
 
 use crate::{Incarnation, mutant};
 
-/// Maximum number of replicas.
+/// The maximum number of replicas per block.
 pub const MAX_REPLICAS: u8 = 5;
 
-/// Position of one replica among those of a block.
+/// A block's group of replicas, from the point of view of one member.
 ///
-/// Invariant, asserted when a coordinator or a rebuild begins: `me < replicas <= MAX_REPLICAS`.
+/// Coordinators and rebuilds assert that `me < replicas <= MAX_REPLICAS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReplicaGroup {
-    /// Number of this replica, from 0. Replica 0 is on the home server.
+    /// This replica's index in the group. Replica 0 is on the block's home server, whose address
+    /// range contains the block.
     pub me: u8,
-    /// Number of replicas.
+    /// The number of replicas in the group.
     pub replicas: u8,
-    /// Incarnation in its ballots.
+    /// The incarnation that makes this replica's ballots unique.
     pub incarnation: Incarnation,
 }
 
 impl ReplicaGroup {
-    /// Size of a majority.
+    /// Returns the size of a majority.
     pub fn majority(self) -> u32 {
         u32::from(self.replicas) / 2 + 1
     }
 
-    /// All other replicas.
+    /// Returns all replicas except this one.
     pub fn others(self) -> ReplicaSet {
         ReplicaSet(((1 << self.replicas) - 1) & !(1 << self.me))
     }
 
-    /// Whether a number is that of another replica. Only their replies count.
+    /// Whether `replica` is a valid index other than our own. Replies from any other index are
+    /// ignored.
     pub(crate) fn is_other(self, replica: u8) -> bool {
         replica < self.replicas && replica != self.me
     }
@@ -41,7 +43,7 @@ impl ReplicaGroup {
         );
     }
 
-    /// Asserts that the votes with which a phase ends are those of a majority with this replica.
+    /// Asserts that `votes` come from a majority that includes this replica.
     pub(crate) fn assert_majority(self, votes: Votes) {
         let is_majority = votes.from.len() >= self.majority() && votes.from.has(self.me);
         assert!(
@@ -50,7 +52,8 @@ impl ReplicaGroup {
         );
     }
 
-    /// Number of required replies. Suspicion does not change it.
+    /// Returns the number of votes that a phase needs. This is always a majority of all replicas;
+    /// only a test mutant looks at `suspected`.
     pub(crate) fn quorum_size(self, suspected: ReplicaSet) -> u32 {
         mutant!(ShrunkQuorum, {
             return (u32::from(self.replicas) - suspected.len()) / 2 + 1;
@@ -59,12 +62,12 @@ impl ReplicaGroup {
     }
 }
 
-/// Set of replicas.
+/// A set of replica indices, stored as a bitmask.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ReplicaSet(u8);
 
 impl ReplicaSet {
-    /// The set of one replica.
+    /// Returns the set that contains only `replica`.
     pub fn of(replica: u8) -> ReplicaSet {
         ReplicaSet(1 << replica)
     }
@@ -84,7 +87,7 @@ impl ReplicaSet {
         self.0 &= !(1 << replica);
     }
 
-    /// Number of replicas.
+    /// Returns the number of replicas in the set.
     pub fn len(self) -> u32 {
         self.0.count_ones()
     }
@@ -94,17 +97,17 @@ impl ReplicaSet {
         self.0 == 0
     }
 
-    /// The replicas that are not in `other`.
+    /// Returns the replicas of this set that are not in `other`.
     pub fn without(self, other: ReplicaSet) -> ReplicaSet {
         ReplicaSet(self.0 & !other.0)
     }
 
-    /// Union of both sets.
+    /// Returns the union of both sets.
     pub fn union(self, other: ReplicaSet) -> ReplicaSet {
         ReplicaSet(self.0 | other.0)
     }
 
-    /// The `n` replicas with the lowest numbers.
+    /// Returns the `n` replicas with the lowest indices.
     pub fn first(self, n: u32) -> ReplicaSet {
         let mut left = self;
         while left.len() > n {
@@ -119,11 +122,11 @@ impl ReplicaSet {
     }
 }
 
-/// Replicas with the same reply. Each replica counts once.
+/// The replicas that have given the same reply. Duplicate replies count once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Votes {
     from: ReplicaSet,
-    /// Equal to the size of the set, except under a mutant.
+    /// Equals `from.len()`, except when the `CountTwice` test mutant counts duplicates.
     count: u32,
 }
 

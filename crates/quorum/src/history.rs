@@ -1,9 +1,11 @@
-//! History of a block: the results that its value has dropped.
+//! A replica's history of proposals, which deduplicates retries that arrive too late for the
+//! results stored in the block's value.
 //!
-//! A value stores only the last results, and a busy block drops them within a millisecond. So each
-//! replica also records a *step* for each proposal that it sees: the ballot, the ballot of the
-//! value from which it was made, and the new results. A ballot has only one value, so a step is
-//! true whether or not the proposal was accepted or chosen.
+//! A value holds only the results of its last few operations, and a busy block drops them within a
+//! millisecond. So each replica also records a *step* for every proposal that it sees: the ballot,
+//! the ballot of the *parent* value from which the proposal was computed, and the results that it
+//! added. A ballot only ever has one value, so a step is accurate whether or not its proposal was
+//! chosen.
 //!
 //! # Example
 //!
@@ -13,35 +15,38 @@
 //! | 2.1 | 1.1 | operation 8 | rejected by a majority |
 //! | 2.2 | 1.1 | operation 9 | |
 //!
-//! A [`Search`] from 2.2 follows the parents. It finds the result of operation 7. It finds that
-//! operation 8 is new, because 2.1 is no ancestor. Without the step of 1.1, the search ends at a
-//! [`Gap`]. Another replica may have that step. It searches from there as far as it can, and
-//! reports a [`Shortcut`], with which the next search passes the gap.
+//! A [`Search`] from ballot 2.2 follows the parent links, and so finds the result of operation 7.
+//! It also concludes that operation 8 was never executed, because 2.1 is not an ancestor of 2.2. If
+//! this replica missed the step for 1.1, the search stops at a [`Gap`]. Another replica that has
+//! the step can search on from there, and return a [`Shortcut`] with which our next search skips
+//! the gap.
 //!
-//! Steps may be missing, repeated and out of order. Leaves out how long they are kept.
+//! Steps can be missing, duplicated or out of order. The caller decides how long to keep them.
 
 use std::collections::BTreeMap;
 
 use crate::{Ballot, OpId, mutant};
 
-/// Maximum number of steps that a search holds while it looks for a later one. Beyond it, that step
-/// counts as missing.
+/// How many out-of-order steps a search buffers while looking for the next ancestor. Beyond that,
+/// it gives up and treats the ancestor as missing.
 const MAX_OUT_OF_ORDER: usize = 4096;
 
-/// Relation of a value to the value from which it was made.
+/// Links a value to its parent, the value from which a coordinator computed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Origin {
-    /// Ballot of the earlier value. [`Ballot::ZERO`] ends each search.
+    /// The parent's ballot. [`Ballot::ZERO`] means that there is no known parent, so searches stop
+    /// here.
     pub parent: Ballot,
-    /// Number of results that the earlier value does not have. They are the last ones.
+    /// How many of the value's results are new compared with the parent. These are the most recent
+    /// ones.
     pub added: u8,
-    /// Parts of the block on which a new operation expires the older ones; see
-    /// [`crate::Object::parts`].
+    /// A bitmask of the block's parts ([`crate::Object::parts`]) on which one of the new operations
+    /// forbids all lower-numbered operations.
     pub expired_parts: u64,
 }
 
 impl Origin {
-    /// Origin of a value without a known parent.
+    /// The origin of a value that has no known parent.
     pub const NONE: Origin = Origin {
         parent: Ballot::ZERO,
         added: 0,
@@ -49,21 +54,23 @@ impl Origin {
     };
 }
 
-/// The parts of a proposed value from which a step is made.
+/// The information about a proposed value that a replica records in its history. It excludes the
+/// block's contents.
 #[derive(Clone, Debug)]
 pub struct Proposal<I> {
-    /// Ballot of the value.
+    /// The ballot under which the value was proposed.
     pub ballot: Ballot,
-    /// Its parent, and the number of new results.
+    /// The value that this one was computed from, and how many results were added to it.
     pub origin: Origin,
-    /// Highest number of an executed operation that is not in `results`.
+    /// Every executed operation with a number above this is in `results`.
     pub expired_up_to: u64,
-    /// Ids and results, the oldest first.
+    /// Operation IDs and their results, oldest first.
     pub results: I,
 }
 
 impl<A, I: ExactSizeIterator<Item = (OpId, A)>> Proposal<I> {
-    /// The same without the results of the parent. It makes the same step.
+    /// Drops the results inherited from the parent value. The history records only new results, so
+    /// this does not change what it stores.
     #[inline]
     pub fn with_new_results(mut self) -> Proposal<I> {
         let older = self.results.len().saturating_sub(self.origin.added.into());
@@ -74,7 +81,8 @@ impl<A, I: ExactSizeIterator<Item = (OpId, A)>> Proposal<I> {
         }
     }
 
-    /// The same with all results as new ones, for a history that may lack the steps before it.
+    /// Marks all results as new, so that the history records all of them. We use this for values
+    /// whose ancestors this replica might not have seen.
     pub(crate) fn with_all_results(self) -> Proposal<I> {
         Proposal {
             origin: Origin {
@@ -86,26 +94,30 @@ impl<A, I: ExactSizeIterator<Item = (OpId, A)>> Proposal<I> {
     }
 }
 
-/// Knowledge of whether a value contains an operation.
+/// The answer to whether a value already includes an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Recalled<A> {
     /// The operation was executed, with this result.
     Done(A),
-    /// The operation was not executed.
+    /// The operation has not been executed, and can be executed now.
     New,
-    /// The operation may have been executed, or it must not be executed any more.
+    /// The operation must not be executed: either it might have been already, or a later operation
+    /// has forbidden it.
     Unknown,
 }
 
-/// Steps of any blocks, in the order in which a replica has seen them.
+/// A replica's record of the proposals that it has seen, for any number of blocks, in order of
+/// arrival.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Steps<A> {
     steps: Vec<HistoryStep>,
     results: Vec<(OpId, A)>,
 }
 
-/// Invariant: each operation in the value with a number above `floor` is among the results of this
-/// step.
+/// The record of one proposal: its ballot, its parent's ballot, and the results that it added.
+///
+/// Invariant: if the proposed value includes an operation numbered above `floor`, that operation is
+/// among this step's results.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct HistoryStep {
     block: u64,
@@ -113,9 +125,10 @@ struct HistoryStep {
     parent: Ballot,
     expired_parts: u64,
     floor: u64,
-    /// Lowest number among its results.
+    /// The lowest operation number among this step's results, which lets searches skip scanning
+    /// them.
     lowest: u64,
-    /// Range of its results in [`Steps::results`].
+    /// `start..end` is the range of this step's results in [`Steps::results`].
     start: u32,
     end: u32,
 }
@@ -130,7 +143,7 @@ impl<A> Default for Steps<A> {
 }
 
 impl<A: Clone> Steps<A> {
-    /// Records the step of a proposal.
+    /// Records a proposal for `block`.
     #[inline]
     pub fn push(
         &mut self,
@@ -168,7 +181,8 @@ impl<A: Clone> Steps<A> {
         });
     }
 
-    /// Blocks and proposals from which [`Steps::push`] makes the same steps.
+    /// Returns the recorded proposals with their blocks. Passing them to [`Steps::push`] recreates
+    /// this history.
     pub fn proposals(&self) -> impl Iterator<Item = (u64, Proposal<&[(OpId, A)]>)> {
         self.steps.iter().map(|step| {
             let results = self.results_of(step);
@@ -189,12 +203,12 @@ impl<A: Clone> Steps<A> {
         })
     }
 
-    /// Number of steps or of results, whichever is greater.
+    /// Returns the number of recorded proposals or the number of results, whichever is greater.
     pub fn size(&self) -> usize {
         self.steps.len().max(self.results.len())
     }
 
-    /// Removes all steps, and keeps the memory.
+    /// Removes all recorded proposals, but keeps the allocated capacity.
     pub fn clear(&mut self) {
         self.steps.clear();
         self.results.clear();
@@ -204,7 +218,8 @@ impl<A: Clone> Steps<A> {
         &self.results[step.start as usize..step.end as usize]
     }
 
-    /// The result of an operation in a step, or else the place where a search continues.
+    /// Looks for operation `id` in one recorded proposal. Returns either a final answer, or the
+    /// parent at which the search must continue.
     fn finding(&self, step: &HistoryStep, id: OpId) -> Finding<A> {
         let candidates = if id.number < step.lowest {
             &[]
@@ -223,39 +238,41 @@ impl<A: Clone> Steps<A> {
     }
 }
 
-/// Place at which a search has ended without an outcome.
+/// The point at which a search for an operation got stuck, because the replica's history lacks a
+/// proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Gap {
-    /// The operation.
+    /// The operation being searched for.
     pub id: OpId,
-    /// Ballot of the ancestor whose step is needed next.
+    /// The ballot of the missing proposal.
     pub ballot: Ballot,
 }
 
-/// Summary of the steps from a [`Gap`] on, for the operation of that gap. It is as true as the
-/// steps.
+/// What another replica found when it continued our search from a [`Gap`]. It applies only to that
+/// gap's operation, and is as reliable as the recorded proposals that it summarizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shortcut<A> {
-    /// Result of the operation, if one of the steps has it.
+    /// The operation's result, if the other replica found it.
     pub result: Option<A>,
-    /// Ballot of the ancestor before the steps. [`Ballot::ZERO`] if no ancestor can have the
-    /// operation.
+    /// The ballot at which our search must continue, or [`Ballot::ZERO`] if no earlier value can
+    /// include the operation.
     pub parent: Ballot,
-    /// Parts of the block on which the steps have expired the operation.
+    /// A bitmask of the block's parts on which the skipped proposals forbid older operations.
     pub expired_parts: u64,
 }
 
-/// Search for an operation in a value and its ancestors.
+/// A search for an operation's result that walks back through a value's ancestors.
 #[derive(Debug)]
 pub struct Search<A> {
     id: OpId,
-    /// Parts of the block that the operation changes, and those on which later operations have
-    /// expired it.
+    /// A bitmask of the block's parts that the operation changes. If it overlaps `expired_parts`,
+    /// which we collect from the ancestors, a later operation has forbidden this one.
     parts: u64,
     expired_parts: u64,
-    /// Ballot of the next ancestor.
+    /// The ballot of the next ancestor to visit.
     wanted: Ballot,
-    /// Steps with lower ballots that were recorded after the wanted one.
+    /// Findings for ballots below `wanted` that we came across too early, because proposals were
+    /// recorded out of order. They might turn out to be ancestors.
     early: BTreeMap<Ballot, Finding<A>>,
 }
 
@@ -266,7 +283,7 @@ enum Finding<A> {
 }
 
 impl<A: Clone> Search<A> {
-    /// Begins at the parent of a value.
+    /// Starts a search at the parent named by `from`.
     pub(crate) fn new(id: OpId, parts: u64, from: Origin) -> Search<A> {
         Search {
             id,
@@ -277,13 +294,14 @@ impl<A: Clone> Search<A> {
         }
     }
 
-    /// Makes the shortcut for the gap of another replica. Returns `None` if `history` does not get
-    /// any further.
+    /// Continues another replica's search from `gap`, using `history` to search our own records.
+    /// Returns `None` if we get no further than that replica did.
     pub fn shortcut(
         gap: Gap,
         history: impl FnOnce(&mut Search<A>) -> Recalled<A>,
     ) -> Option<Shortcut<A>> {
-        // Without parts, the operation does not expire here. The other replica decides that.
+        // Pass an empty mask of parts, so that we never conclude that a later operation forbids
+        // this one. Only the asking replica knows the real mask, so it decides.
         let mut search = Search::new(
             gap.id,
             0,
@@ -305,7 +323,7 @@ impl<A: Clone> Search<A> {
         })
     }
 
-    /// The place that the search has reached.
+    /// Returns the operation and the ancestor that the search needs next.
     pub fn gap(&self) -> Gap {
         Gap {
             id: self.id,
@@ -313,8 +331,8 @@ impl<A: Clone> Search<A> {
         }
     }
 
-    /// Passes the present gap. Returns `None` if the search must continue, again from the last
-    /// recorded step.
+    /// Skips the current gap using another replica's findings. Returns `None` if there is no answer
+    /// yet; the caller must then scan its history again, starting from the newest record.
     pub fn skip(&mut self, shortcut: &Shortcut<A>) -> Option<Recalled<A>> {
         let Shortcut {
             result,
@@ -333,8 +351,8 @@ impl<A: Clone> Search<A> {
         })
     }
 
-    /// Continues with steps that were recorded before all that it has seen. Returns `None` if it
-    /// needs earlier ones.
+    /// Continues the search through `steps`, which must be older than all records searched so far.
+    /// Returns `None` if the search needs still older ones.
     pub fn resume(&mut self, block: u64, steps: &Steps<A>) -> Option<Recalled<A>> {
         for step in steps.steps.iter().rev().filter(|step| step.block == block) {
             if let Some(recalled) = self.visit(step.ballot, steps.finding(step, self.id)) {
@@ -360,7 +378,8 @@ impl<A: Clone> Search<A> {
         (self.early.len() > MAX_OUT_OF_ORDER).then_some(Recalled::Unknown)
     }
 
-    /// Follows the parents as far as their steps were seen.
+    /// Follows parent links through the buffered findings. Returns `None` on reaching an ancestor
+    /// that we have not seen yet.
     fn follow(&mut self, mut finding: Finding<A>) -> Option<Recalled<A>> {
         loop {
             match finding {
@@ -376,6 +395,8 @@ impl<A: Clone> Search<A> {
                     self.expired_parts |= expired_parts;
                 }
             }
+            // Ballots decrease along the chain of ancestors, so anything above `wanted` is on an
+            // abandoned branch.
             while let Some(highest) = self.early.last_entry()
                 && *highest.key() > self.wanted
             {

@@ -1,23 +1,29 @@
-//! Replicated blocks: each block is a linearizable register on 3 or 5 replicas.
+//! Replicated memory: each 4 KiB block is a linearizable register on 3 or 5 replicas.
 //!
-//! The algorithm is CASPaxos. A coordinator keeps its ballot from round to round, so a write
-//! normally takes one round trip. A read takes one round trip if a majority has the same ballot.
+//! The algorithm is CASPaxos, run independently for each block. We don't use a shared Raft log,
+//! because blocks need no ordering among each other, and a log would order and store every write
+//! twice. A coordinator that wins a round can skip the prepare phase of its next round, so a write
+//! normally takes one round trip. So does a read, if a majority of the replicas has accepted the
+//! same ballot.
+//!
+//! This crate contains only the protocol, without sockets, threads or clocks, and is generic over
+//! the contents of a block ([`Object`]). `server/src/replica` drives it.
 //!
 //! # Example
 //!
-//! Servers 0, 1 and 2 have the replicas of a block that contains the number 0. Their incarnations
-//! are 1, 2 and 3. A ballot is written `number.incarnation`. Each replica stores the ballot that it
-//! has *promised*, and the ballot and value that it has *accepted*. It rejects all ballots below
-//! the promised one.
+//! Servers 0, 1 and 2 replicate a block that contains the number 0. Ballots are written
+//! `number.incarnation`, where the [`Incarnation`] identifies the proposing server; here these are
+//! 1, 2 and 3. Each replica stores the ballot that it has *promised*, and the ballot and value that
+//! it has *accepted*. It rejects all ballots below the promised one.
 //!
-//! 1. A client asks server 0 to add 5. Server 0 is now the *coordinator*. It promises ballot 0.1,
-//!    and sends `Prepare(0.1)`. Server 1 replies `Promise(0.0, value 0)`. Two of three are a
-//!    majority, so no lower ballot can change the block any more. Server 0 adds 5, accepts the
-//!    result, and sends `Accept(0.1, value 5)`. After the first `Accepted` the value is final, and
-//!    the client gets its reply.
-//! 2. The client asks server 0 to add 2. Each replica has promised 1.1 when it accepted 0.1, so
-//!    server 0 sends `Accept(1.1, value 7)` at once. The message reaches only server 1. Then server
-//!    0 dies, and the client gets no reply.
+//! 1. A client asks server 0 to add 5, which makes server 0 the *coordinator*. It promises ballot
+//!    0.1 locally and sends `Prepare(0.1)`. Server 1 replies `Promise(0.0, value 0)`. Two of three
+//!    are a majority, so no lower ballot can change the block any more. Server 0 adds 5, accepts
+//!    the result, and sends `Accept(0.1, value 5)`. With the first `Accepted` the value is chosen,
+//!    and the client gets its reply.
+//! 2. The client asks server 0 to add 2. By accepting 0.1, each replica also promised 1.1, so
+//!    server 0 sends `Accept(1.1, value 7)` right away. The message reaches only server 1. Then
+//!    server 0 crashes, and the client gets no reply.
 //!
 //! | replica | promised | accepted | value | results in the value |
 //! |---|---|---|---|---|
@@ -25,47 +31,51 @@
 //! | 1 | 2.1 | 1.1 | 7 | both adds |
 //! | 2 | 1.1 | 0.1 | 5 | the first add |
 //!
-//! 3. The client repeats the add at server 2, with the same [`OpId`]. Server 2 sends
-//!    `Prepare(1.3)`, and gets `Nack(2.1)`. After a delay it sends `Prepare(2.3)`, and gets
-//!    `Promise(1.1, value 7)`. Any two majorities share a replica, so the value with the highest
-//!    accepted ballot contains every final write. This value has a result for the id. So server 2
-//!    adds nothing, sends `Accept(2.3, value 7)`, and returns the stored result.
+//! 3. The client retries the add at server 2, with the same [`OpId`]. Server 2 sends `Prepare(1.3)`
+//!    and gets `Nack(2.1)`. After a delay it sends `Prepare(2.3)` and gets `Promise(1.1, value 7)`.
+//!    Any two majorities intersect, so the value with the highest accepted ballot includes every
+//!    chosen write. This value already contains a result for the operation's ID. So server 2 adds
+//!    nothing, sends `Accept(2.3, value 7)`, and returns the stored result.
 //! 4. A client reads at server 1, which sends `GetBallot` to server 2. The reply `Ballot(2.3)`
-//!    equals its own ballot, so 7 is final. With different ballots, server 1 would first run both
-//!    phases to write the newest value back.
+//!    equals server 1's own ballot, so 7 is chosen. Had the ballots differed, server 1 would first
+//!    have run both phases to write the newest value back.
 //!
 //! `tests/scripts/example.txt` runs these steps.
 //!
+//! # Guarantees
+//!
+//! Messages can be lost, delayed, duplicated or reordered. Operations complete as long as a
+//! majority of the replicas responds, and:
+//! - Operations on a block are linearizable.
+//! - Each operation is executed at most once, even if the client retries it at another replica.
+//! - A retry returns the original result, provided that the replica has seen all proposals since
+//!   the first execution ([`Steps`]).
+//!
 //! # Rules
 //!
-//! Promises, whatever messages are lost, late, repeated or reordered, while a majority of the
-//! replicas replies:
-//! - Operations on a block are linearizable.
-//! - Each operation is executed at most once, also if it is sent again to another replica.
-//! - A repeated operation gets its first result from each replica that has seen all proposals since
-//!   then ([`Steps`]).
-//!
-//! The rules, and the mutant that breaks each one:
+//! The guarantees rest on these rules. For each one, the tests inject a bug that breaks it
+//! ([`mutant::Mutant`]).
 //!
 //! | rule | mutant |
 //! |---|---|
-//! | A read needs a majority with equal ballots. Otherwise the newest value is written back first. | `OneRoundRead` |
-//! | Suspicion changes the order of requests, not the size of a majority. | `ShrunkQuorum` |
-//! | A replica that has lost its memory does not vote. | `AmnesiacVoter` |
-//! | A client that reads several replicas itself compares replies of one membership epoch only. | `ReadOverEpochs` |
+//! | A read needs a majority with equal ballots. Otherwise it first writes the newest value back. | `OneRoundRead` |
+//! | Suspecting that a replica is down changes whom we ask first, never the quorum size. | `ShrunkQuorum` |
+//! | A replica that has lost its memory does not vote until it is rebuilt. | `AmnesiacVoter` |
+//! | A client that reads the replicas directly only compares replies from the same membership epoch. | `ReadOverEpochs` |
 //! | A value is changed only after a majority has promised the ballot. | `PatchByAbd` |
-//! | The results of operations are part of the value. | `NoOpId` |
-//! | An operation is not executed if its result may have been dropped. | `ShortMemory` |
-//! | A dropped result counts only if an ancestor of the value has it. | `AnyBranch` |
-//! | An operation is new only if the history has every ancestor since its number. | `SkipGap` |
-//! | An operation stays expired on the parts of a block that have a new owner, even if it is new. | `PastExpiry` |
-//! | A rejected proposal may still become the value. | `NackIsFail` |
-//! | A replica counts once. | `CountTwice` |
-//! | Votes are valid in their membership epoch only. | `OldVotes` |
-//! | A replica is rebuilt from so many others that each majority has a member among them. | `FillFromOne` |
-//! | The coordinator's own replica accepts a ballot first, so that no restart reuses it. | `OthersFirst` |
+//! | The results of recent operations are part of the replicated value. | `NoOpId` |
+//! | An operation is not executed if its earlier result might have been dropped. | `ShortMemory` |
+//! | A result in the history counts only if it belongs to an ancestor of the current value. | `AnyBranch` |
+//! | The history proves an operation new only if no relevant ancestor is missing from it. | `SkipGap` |
+//! | Once part of a block has a new owner, older operations on that part are never executed. | `PastExpiry` |
+//! | A rejected proposal can still be chosen later, so its writes are not reported as failed. | `NackIsFail` |
+//! | Each replica's vote counts once. | `CountTwice` |
+//! | Votes are valid only within their membership epoch. | `OldVotes` |
+//! | A replica is rebuilt from enough peers to intersect every majority. | `FillFromOne` |
+//! | The coordinator's own replica accepts a ballot first, so that a restart never reuses it. | `OthersFirst` |
 //!
-//! Leaves out the membership. The caller must drop messages of other membership epochs.
+//! Membership is managed outside this crate. The *membership epoch* increases whenever a replica is
+//! replaced or loses its memory, and the caller must drop messages from other epochs.
 
 mod acceptor;
 mod ballot;

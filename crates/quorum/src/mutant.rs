@@ -1,51 +1,56 @@
-//! Known bugs, so that tests can prove that they detect them. Without the feature `mutants`,
-//! [`active`] is the constant [`Mutant::None`].
+//! Known bugs that tests inject to prove that they would detect them. Without the `mutants`
+//! feature, [`active`] is the constant [`Mutant::None`].
 
-/// A deliberate bug.
+/// A bug that tests can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
     /// No bug.
     None,
-    /// A read returns the newest value of a majority, even if their ballots differ.
+    /// A read returns the newest value among a majority without writing it back, even if the
+    /// ballots differ.
     OneRoundRead,
-    /// A majority of the replicas that are not suspected is enough.
+    /// The quorum shrinks to a majority of the replicas that seem to be up.
     ShrunkQuorum,
-    /// A replica that has lost its memory votes at once.
+    /// A replica that has lost its memory votes without being rebuilt.
     AmnesiacVoter,
-    /// A write changes the newest value of a majority without a prepare phase.
+    /// A write modifies the newest value among a majority without obtaining promises, as if this
+    /// were an ABD register.
     PatchByAbd,
-    /// Stored results are ignored, so repeated operations are executed again.
+    /// Stored results are ignored, so a retried operation is executed again.
     NoOpId,
-    /// Operations without a stored result are executed, even if the result may have been dropped.
+    /// An operation without a stored result is executed, even if its result might have been
+    /// dropped.
     ShortMemory,
-    /// A rejected proposal is reported as failed.
+    /// The writes of a rejected proposal are reported as failed.
     NackIsFail,
-    /// Repeated replies are counted several times.
+    /// Duplicate replies count as separate votes.
     CountTwice,
-    /// Promises remain valid after a replica has lost its memory.
+    /// A coordinator keeps counting promises from a replica that has since lost its memory.
     OldVotes,
-    /// A replica is rebuilt from one other replica.
+    /// A replica is rebuilt from just one other replica.
     FillFromOne,
-    /// A coordinator's own replica accepts a value last.
+    /// The coordinator's own replica accepts a value after the others, rather than first.
     OthersFirst,
-    /// A client accepts replies of different membership epochs.
+    /// A client's direct read combines replies from before and after a change of replicas.
     ReadOverEpochs,
-    /// The history returns the result of a proposal that is no ancestor of the value.
+    /// A history search returns a result from a proposal that is not an ancestor of the current
+    /// value.
     AnyBranch,
-    /// A search continues with an earlier step if the history lacks one.
+    /// A history search skips over a missing ancestor.
     SkipGap,
-    /// An operation that the history shows as new is executed, although a later one has expired it.
+    /// An operation that was never executed is executed late, although a later operation has
+    /// forbidden it.
     PastExpiry,
-    /// An operation is executed on contents that do not admit it.
+    /// An operation is executed although [`crate::Object::admits`] refuses it.
     AdmitAll,
-    /// Messages of other membership epochs are accepted.
+    /// A server accepts messages that were sent under a different set of replicas.
     AnyEpoch,
 }
 
 mcomp_mutant::per_thread_switch!();
 
-/// Whether a bug is active. The assertions that it breaks pass then, because the models must detect
-/// it by themselves.
+/// Whether any bug is injected. We disable the assertions that would catch it, because the tests
+/// must detect the bug by its effects.
 pub(crate) fn is_any_active() -> bool {
     active() != Mutant::None
 }

@@ -1,26 +1,26 @@
-//! Reads without a coordinator: the client asks a majority of the replicas itself, in one round
-//! trip.
+//! Reads without a coordinator, in which the client asks a majority of the replicas directly and
+//! needs only one round trip.
 //!
-//! If the replicas differ, the client must read through a coordinator, which writes the newest
+//! If the replicas disagree, the client must fall back to a coordinator, which writes the newest
 //! value back.
 
 use crate::{Ballot, mutant};
 
-/// Version of a block at a replica that may vote.
+/// The version of a block, as reported by a replica that is allowed to vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReplicaVersion {
-    /// Membership epoch of the replica.
+    /// The replica's membership epoch, which increases whenever the set of replicas changes.
     pub epoch: u64,
-    /// Ballot of the accepted value.
+    /// The ballot of the replica's accepted value.
     pub accepted: Ballot,
 }
 
-/// Whether these versions prove that the value is final. Each one comes from another replica, and
-/// was sent after the read began.
+/// Whether `versions` prove that the value which these replicas hold is the latest chosen one. Each
+/// version must come from a different replica, and must have been sent after the read began.
 ///
-/// They do if a majority has the same ballot. A majority that has accepted a newer value would have
-/// a member among these replicas. All replies must be of one membership epoch, because later
-/// another server may have replaced a replica.
+/// They do if all are equal and form a majority, because any majority that had accepted a newer
+/// value would overlap with this one. The epochs must match too: after a replica has been replaced,
+/// majorities of the old and the new set need not overlap.
 pub fn is_chosen(replicas: u8, versions: impl IntoIterator<Item = ReplicaVersion>) -> bool {
     let mut versions = versions.into_iter();
     let Some(first) = versions.next() else {

@@ -1,11 +1,10 @@
-//! Ids by which every coordinator recognizes a repeated operation.
+//! Operation IDs, which let any coordinator deduplicate a retried operation.
 
-/// Id of an operation: the client's random id, and a number above all that the client has used or
-/// seen.
+/// Uniquely identifies an operation across all its retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId {
-    /// Random id of the client.
+    /// The client's random ID.
     pub session: u64,
-    /// Number of the operation.
+    /// A Lamport timestamp: higher than any number that the client has used or seen in a reply.
     pub number: u64,
 }

@@ -1,18 +1,18 @@
-//! Rebuild of a replica that has lost its memory.
+//! Rebuilds a replica that has lost its memory, so that it can vote again.
 //!
-//! The replica votes again only afterwards, in a new membership epoch. It asks so many others that
-//! every majority with the old replica has another member among them. So it promises at least the
-//! ballots that the old replica had promised, and has at least the values that the old one helped
-//! to accept.
+//! The rebuild happens in a new membership epoch, which invalidates any votes still in flight from
+//! the lost memory. We collect the state of enough peers to overlap with every majority that the
+//! old replica was part of. The rebuilt replica therefore honors every promise, and knows every
+//! value, that the old replica helped to reach a majority.
 
 use crate::acceptor::{Replica, ReplicaReply};
 use crate::group::{ReplicaGroup, Votes};
 use crate::{Ballot, mutant};
 
-/// States that other replicas have sent for one block.
+/// Collects the other replicas' states for one block, to rebuild the local replica.
 ///
-/// Invariant, asserted before the replica votes: every majority has a member among the senders of
-/// the states.
+/// Before letting the replica vote, we assert that the peers that replied overlap with every
+/// majority.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Rebuild<V> {
     group: ReplicaGroup,
@@ -23,7 +23,7 @@ pub struct Rebuild<V> {
 }
 
 impl<V> Rebuild<V> {
-    /// Starts a rebuild. The caller sends [`crate::ReplicaRequest::GetState`] to all other
+    /// Starts a rebuild. The caller must send [`crate::ReplicaRequest::GetState`] to all other
     /// replicas.
     pub fn new(group: ReplicaGroup) -> Rebuild<V> {
         group.assert_valid();
@@ -36,13 +36,14 @@ impl<V> Rebuild<V> {
         }
     }
 
-    /// Sets whether all other replicas must reply. That is necessary while replicas without memory
-    /// reply too.
+    /// Sets whether to wait for all other replicas. This is necessary if replicas that have lost
+    /// their own memory reply as well, because their replies prove nothing.
     pub fn set_needs_all(&mut self, needs_all: bool) {
         self.needs_all = needs_all;
     }
 
-    /// Handles a reply of this membership epoch. Returns whether the replica is rebuilt.
+    /// Handles a peer's reply, which must be from the current membership epoch. Returns whether the
+    /// local replica is now rebuilt.
     pub fn on_reply(
         &mut self,
         local: &mut impl Replica<Value = V>,

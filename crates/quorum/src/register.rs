@@ -1,14 +1,14 @@
-//! Value of a block: its contents, and the results of the last operations.
+//! The replicated value of a block: its contents, plus the results of the most recent operations.
 //!
-//! The results are part of the replicated value. So each later coordinator knows which operations
-//! were executed, and a repeated operation gets its first result.
+//! Because the results are replicated along with the contents, any later coordinator can see which
+//! operations were executed, and can answer a retry with the original result.
 //!
-//! Only the last results are stored. An operation whose result may have been dropped must not be
-//! executed again, however late a copy of its request arrives. Therefore the numbers of operations
-//! are a Lamport clock: each client continues from the highest number that a reply has shown. All
-//! dropped results have numbers up to [`Register::expired_up_to`]. An operation with such a number
-//! is looked up in the replica's history ([`crate::Steps`]). If the history cannot tell, it is
-//! rejected ([`Applied::RetryExpired`]), and the client learns the clock from the reply.
+//! We can only keep a few results, yet an operation must never be executed twice, no matter how
+//! late a duplicate arrives. So operation numbers form a Lamport clock: each client continues from
+//! the highest number that it has seen in a reply. All dropped results have numbers up to
+//! [`Register::expired_up_to`], and operations with such numbers are looked up in the replica's
+//! history ([`crate::Steps`]). If the history is inconclusive, we refuse the operation
+//! ([`Applied::RetryExpired`]), and the reply tells the client the current clock.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -17,78 +17,83 @@ use std::hash::Hash;
 use crate::history::{Origin, Proposal, Recalled, Search};
 use crate::{Ballot, OpId, mutant};
 
-/// Number of stored results of a block.
+/// The number of recent results that a block's value keeps for deduplicating retries.
 pub const RESULTS: usize = 12;
 
-/// Contents of a block and its operations, each of which is a function of the old contents.
+/// The contents of a block, and the operations that can be applied to them.
 pub trait Object: Clone + Debug + Eq + Hash {
-    /// An operation.
+    /// An operation on the contents.
     type Op: Clone + Debug + Eq + Hash;
-    /// Result of an operation.
+    /// The result of an operation.
     type Output: Clone + Debug + Eq + Hash;
-    /// Storage of the last results: [`RecentResults`], or another form that saves work.
+    /// The container for recent results: [`RecentResults`], or an optimized equivalent.
     type ResultWindow: Results<Self::Output>;
 
-    /// Whether the operation may be executed on these contents. A rejected one leaves no trace, and
-    /// may be repeated with the same id.
+    /// Whether `op` can be executed on these contents. A refused operation leaves no trace, and can
+    /// be retried with the same ID.
     fn admits(&self, _op: &Self::Op) -> bool {
         true
     }
-    /// Executes an operation. It must be deterministic.
+    /// Executes an operation. This must be deterministic.
     fn apply(&mut self, op: &Self::Op) -> Self::Output;
-    /// Whether operations with lower numbers must not be executed after this one, if they share one
-    /// of its parts. Those executed before it keep their results.
+    /// Whether this operation fences off older ones: afterwards, lower-numbered operations on any
+    /// of the same [`parts`](Object::parts) must not be executed. Retries of operations that were
+    /// executed earlier still get their results.
     fn expires_older(_op: &Self::Op, _reply: &Self::Output) -> bool {
         false
     }
-    /// Parts of the block that an operation concerns, one bit for each.
+    /// Returns a bitmask of the parts of the block that `op` touches. The implementation defines
+    /// how a block is divided into parts.
     fn parts(_op: &Self::Op) -> u64 {
         u64::MAX
     }
-    /// Whether the operation replaces everything that [`crate::Replica::value_without_contents`]
-    /// omits.
+    /// Whether `op` overwrites everything that [`crate::Replica::value_without_contents`] leaves
+    /// out.
     fn replaces(_op: &Self::Op) -> bool {
         false
     }
 }
 
-/// Value that a replica stores: a [`Register`].
+/// The value that a replica stores. Implemented by [`Register`].
 pub trait Value: Clone + Debug + Eq + Hash {
-    /// Result of an operation.
+    /// The result of an operation.
     type Output: Clone + Debug + Eq + Hash;
 
-    /// The parts that a history records of this value, which has the ballot.
+    /// Returns what a replica's history records about this value when it is proposed under
+    /// `ballot`.
     fn proposal(
         &self,
         ballot: Ballot,
     ) -> Proposal<impl ExactSizeIterator<Item = (OpId, Self::Output)>>;
 }
 
-/// Result of [`Register::apply`].
+/// The outcome of [`Register::apply`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Applied<A> {
     /// The operation was executed, now or before, with this result.
     Done(A),
-    /// The operation was not executed now. Whether it was executed before is unknown.
+    /// The operation was not executed now, and we cannot tell whether it was executed before.
     RetryExpired,
-    /// The operation was not executed, now or before, because [`Object::admits`] is false.
+    /// The operation has never been executed, and [`Object::admits`] refuses it.
     Rejected,
 }
 
-/// Results of the last operations in order.
+/// A bounded queue of the most recent operations' results.
 pub trait Results<A>: Clone + Debug + Default + Eq + Hash {
-    /// Maximum number of results, at most [`RESULTS`].
+    /// The queue's capacity, which must not exceed [`RESULTS`].
     const MAX: usize = RESULTS;
 
-    /// All results, the oldest first.
+    /// Returns all results, oldest first.
     fn iter(&self) -> impl ExactSizeIterator<Item = (OpId, A)>;
     /// Returns the result of an operation, if it is stored.
     fn find(&self, id: OpId) -> Option<A>;
-    /// Stores a result. If there are too many, the first one is dropped, and its id is returned.
+    /// Appends a result. If the queue is full, drops the oldest result and returns its operation
+    /// ID.
     fn keep(&mut self, id: OpId, reply: A) -> Option<OpId>;
 }
 
-/// Results in a queue. Tests choose a small `MAX`, so that few operations fill it.
+/// A simple implementation of [`Results`]. Tests choose a small `MAX`, so that a few operations
+/// fill it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RecentResults<A, const MAX: usize = RESULTS>(VecDeque<(OpId, A)>);
 
@@ -124,13 +129,14 @@ impl<A: Clone + Debug + Eq + Hash, const MAX: usize> Results<A> for RecentResult
     }
 }
 
-/// Replicated value of a block.
+/// The replicated value of a block: its contents, and the state needed to deduplicate retries.
 ///
-/// - `results` has the results of the last operations in order, without repetitions.
-/// - No result with a number above `expired_up_to` was dropped.
-/// - No operation with a number above `clock` was executed.
-/// - Each executed operation is among the last `origin.added` results, or in the value of the
-///   ballot `origin.parent`.
+/// Invariants:
+/// - `results` holds the results of the most recent operations, in order and without duplicates.
+/// - No result of an operation numbered above `expired_up_to` has been dropped.
+/// - No operation numbered above `clock` has been executed.
+/// - Every executed operation is either among the last `origin.added` results, or included in the
+///   value with ballot `origin.parent`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Register<O: Object> {
     object: O,
@@ -157,32 +163,34 @@ impl<O: Object> Value for Register<O> {
 }
 
 impl<O: Object> Register<O> {
-    /// Value of a block that was never written.
+    /// Creates the value of a block that has never been written.
     pub fn new(object: O) -> Register<O> {
         Register::kept(object, 0, 0, O::ResultWindow::default())
     }
 
-    /// The contents.
+    /// Returns the block's contents.
     pub fn object(&self) -> &O {
         &self.object
     }
 
-    /// Highest number of an executed operation.
+    /// Returns the Lamport clock, which is the highest number of any executed operation.
     pub fn clock(&self) -> u64 {
         self.clock
     }
 
-    /// Highest number of an operation whose result was dropped, or that expires all before it.
+    /// Returns the highest number of any operation whose result was dropped, or that fenced off
+    /// older operations ([`Object::expires_older`]). Operations up to this number might not be safe
+    /// to execute.
     pub fn expired_up_to(&self) -> u64 {
         self.expired_up_to
     }
 
-    /// Results of the last operations.
+    /// Returns the results of the most recent operations.
     pub fn results(&self) -> &O::ResultWindow {
         &self.results
     }
 
-    /// Restores a value from its parts.
+    /// Reassembles a stored value from its fields, without a link to a parent value.
     pub fn kept(
         object: O,
         clock: u64,
@@ -198,23 +206,25 @@ impl<O: Object> Register<O> {
         }
     }
 
-    /// Relation to the value from which this one was made.
+    /// Returns the link to the value from which this one was computed.
     pub fn origin(&self) -> Origin {
         self.origin
     }
 
-    /// The same value with another origin.
+    /// Replaces the link to the value from which this one was computed.
     pub fn with_origin(self, origin: Origin) -> Register<O> {
         Register { origin, ..self }
     }
 
-    /// Whether [`Register::apply`] would execute the operation.
+    /// Whether we can tell, without consulting the history, that operation `id` has not been
+    /// executed.
     pub(crate) fn is_new(&self, id: OpId) -> bool {
         id.number > self.expired_up_to && self.results.find(id).is_none()
     }
 
-    /// Whether this value contains an operation on these [`Object::parts`]. `history` is asked only
-    /// if the operation may have expired.
+    /// Determines whether this value already includes operation `id`, which touches the given
+    /// [`Object::parts`]. We call `history` only if the operation is so old that its result might
+    /// have been dropped.
     pub fn recall(
         &self,
         id: OpId,
@@ -234,12 +244,13 @@ impl<O: Object> Register<O> {
         history(Search::new(id, parts, self.origin))
     }
 
-    /// Executes an operation, unless it was or may have been executed before.
+    /// Executes an operation, unless it has or might have been executed before.
     pub fn apply(&mut self, id: OpId, op: &O::Op) -> Applied<O::Output> {
         self.apply_knowing(id, op, |_| Recalled::Unknown)
     }
 
-    /// Like [`Register::apply`], with a history as in [`Register::recall`].
+    /// Like [`Register::apply`], but consults `history` for old operations, as [`Register::recall`]
+    /// does.
     pub(crate) fn apply_knowing(
         &mut self,
         id: OpId,

@@ -1,4 +1,5 @@
-//! Rounds of a coordinator: a query for reads, and the prepare and accept phases.
+//! The rounds that a coordinator runs: a read-only query of the replicas' ballots, or Paxos's
+//! prepare and accept phases.
 
 use crate::acceptor::{self, Replica, ReplicaReply, ReplicaRequest};
 use crate::coordinator::{
@@ -9,12 +10,14 @@ use crate::history::Origin;
 use crate::register::{Applied, Object, Register, Results, Value};
 use crate::{Ballot, Coordinator, mutant};
 
-/// Maximum number of writes in a round, including repeated ones. Each of those may search the whole
-/// history, and the caller can cancel overdue ones only between rounds.
+/// The maximum number of writes per round, including retries. This bounds a round's duration,
+/// because each retry might search the whole history, and the caller can only cancel overdue writes
+/// between rounds.
 const MAX_WRITES: usize = 256;
 
 impl<O: Object> Coordinator<O> {
-    /// Asks other replicas for their ballots: as few as a majority needs, and suspected ones last.
+    /// Starts a read-only round. We ask just enough replicas for their ballots to form a majority,
+    /// avoiding those that seem to be down. If too few seem to be up, we ask all.
     pub(crate) fn query(&mut self, local: &mut impl Replica<Value = Register<O>>) {
         let own = (local.accepted(), local.value().object().clone());
         let others = self.group.others();
@@ -57,9 +60,9 @@ impl<O: Object> Coordinator<O> {
         self.reply_to_reads(local);
     }
 
-    /// Completes the reads if a majority has the same ballot as this replica. Then the value is
-    /// final, and contains every write that ended before the query. If the replies differ, the
-    /// newest value is written back.
+    /// Completes the reads if a majority has the same ballot as the local replica. That value is
+    /// chosen, and includes every write that completed before the round began. If all asked
+    /// replicas have replied without such a majority, we write the newest value back instead.
     fn reply_to_reads(&mut self, local: &mut impl Replica<Value = Register<O>>) {
         let enough = self.group.quorum_size(self.suspected);
         let Round::Query(query) = &mut self.round else {
@@ -79,7 +82,8 @@ impl<O: Object> Coordinator<O> {
         }
     }
 
-    /// Ends a query, and makes a majority accept the newest value.
+    /// Turns an inconclusive read-only round into a full Paxos round, which makes a majority accept
+    /// the newest value.
     pub(crate) fn write_back(&mut self, local: &mut impl Replica<Value = Register<O>>) {
         let Round::Query(query) = std::mem::replace(&mut self.round, Round::Idle) else {
             return;
@@ -87,7 +91,8 @@ impl<O: Object> Coordinator<O> {
         self.propose(local, query.reads);
     }
 
-    /// Starts a round. It begins with the accept phase if the prepare phase can be skipped.
+    /// Starts a Paxos round for the queued writes and `reads`. We skip the prepare phase if we won
+    /// the previous round and the local replica has promised nothing higher since.
     pub(crate) fn propose(
         &mut self,
         local: &mut impl Replica<Value = Register<O>>,
@@ -138,8 +143,8 @@ impl<O: Object> Coordinator<O> {
         self.finish_prepare(local);
     }
 
-    /// The value on which the waiting writes operate. If the first one replaces the contents, they
-    /// are not read.
+    /// Returns the local value to which the queued writes will be applied. If the first write
+    /// overwrites the whole contents, we avoid reading them.
     fn value_for_writes(&self, local: &impl Replica<Value = Register<O>>) -> Register<O> {
         let first = self.writes.iter().min_by_key(|write| write.id.number);
         if let Some(first) = first
@@ -177,6 +182,8 @@ impl<O: Object> Coordinator<O> {
         {
             self.group.assert_majority(prepare.promised);
             let (accepted, value) = &prepare.newest;
+            // We might have missed the proposals that led to this value, so record all its results
+            // in our history.
             if *accepted > Ballot::ZERO {
                 local.witness(value.proposal(*accepted).with_all_results());
             }
@@ -184,7 +191,7 @@ impl<O: Object> Coordinator<O> {
         }
     }
 
-    /// Executes the waiting writes on the newest value, and starts the accept phase.
+    /// Applies the queued writes to the newest value, and starts the accept phase for the result.
     fn propose_value(
         &mut self,
         local: &mut impl Replica<Value = Register<O>>,
@@ -200,8 +207,8 @@ impl<O: Object> Coordinator<O> {
             ..Origin::NONE
         });
         let mut writes = std::mem::take(&mut self.spare_writes);
-        // The value must have the results of this round. Repeated writes add none, so they delay no
-        // new ones.
+        // All results of this round must fit into the value, which limits the number of new writes.
+        // Retries add no result, so they don't count against that limit.
         while usize::from(register.origin().added) < O::ResultWindow::MAX
             && writes.len() < MAX_WRITES
             && let Some(write) = self.writes.pop_front()
@@ -230,7 +237,8 @@ impl<O: Object> Coordinator<O> {
             true
         }) == Some(ReplicaReply::Accepted);
         if !is_accepted {
-            // Another coordinator has used a higher ballot. No replica has seen this value.
+            // The local replica has promised a higher ballot to another coordinator. No replica has
+            // accepted our value.
             self.round = Round::Accept(round);
             return self.back_off();
         }
@@ -302,9 +310,9 @@ impl<O: Object> Coordinator<O> {
         self.start_next_round(local);
     }
 
-    /// Gives up the round if a majority is no longer possible. If some replicas have accepted the
-    /// value, another coordinator may still complete it. So its writes are repeated and not
-    /// reported as failed.
+    /// Abandons the round if so many replicas have rejected it that a majority is impossible. Some
+    /// replicas might have accepted the value, though, and another coordinator could still get it
+    /// chosen. So we retry its writes rather than report them as failed.
     pub(crate) fn on_nack(&mut self) {
         let rejected = match &self.round {
             Round::Prepare(prepare) => prepare.rejected,
@@ -342,8 +350,8 @@ impl<O: Object> Coordinator<O> {
         self.actions.push(CoordinatorAction::BackOff);
     }
 
-    /// Ends all operations, because this replica may no longer vote, or the block has no further
-    /// ballot.
+    /// Fails all pending operations, because the local replica can no longer vote or the block's
+    /// ballot numbers are exhausted.
     fn abort_all(&mut self, reads: Vec<u64>) {
         for write in std::mem::take(&mut self.writes) {
             let Some(ticket) = write.ticket else {
@@ -374,7 +382,8 @@ impl<O: Object> Coordinator<O> {
         );
     }
 
-    /// Sends the next request.
+    /// Sends a request under a new sequence number, so that replies to earlier requests are
+    /// ignored.
     fn ask(&mut self, to: ReplicaSet, ask: ReplicaRequest<Register<O>>) {
         self.attempt += 1;
         if !to.is_empty() {

@@ -1,30 +1,30 @@
-//! Allocator of the address space: finds and tracks free memory.
+//! A deterministic allocator for the cluster's address space. It only tracks which addresses are
+//! free; owners, leases and requested sizes are the caller's business.
 //!
-//! A *run* is a contiguous range that is handed out. Small sizes use size classes: a *slab* is a
-//! page of 4 KiB that is cut into runs of one capacity (`class.rs`, `slabs.rs`). Sizes above half a
-//! page get whole pages (`pages/`), on one or more servers:
-//! - A power of two of pages is a block of a binary buddy system (Knowlton 1965): the lowest of the
-//!   smallest free blocks that fit. So larger blocks stay whole.
-//! - Any other number of pages is cut from the lowest free run that is long enough, regardless of
-//!   buddies. With buddies only, runs of 73 pages would fill 57 % of the space.
+//! The allocator hands out contiguous ranges, called *runs*. Sizes up to half a 4 KiB page are
+//! rounded up to a size class and served from *slabs*, pages that are divided into equal slots
+//! (`class.rs`, `slabs.rs`). Larger sizes get whole pages (`pages/`), and can span servers:
+//! - If the number of pages is a power of two, we allocate as a binary buddy system does (Knowlton
+//!   1965). We take the smallest free block that fits, so that larger blocks stay intact.
+//! - Otherwise we use first fit, ignoring buddy boundaries. With buddies alone, runs of 73 pages
+//!   could fill only 57 % of the space.
 //!
-//! # Promises
+//! # Guarantees
 //!
 //! - **No overlap.** Runs never share a byte.
-//! - **Bounded waste.** Up to 288 bytes, a run has at most 15 unused bytes; up to 1,024 bytes at
-//!   most 21 %, up to 2,048 bytes at most 34 %, and above that less than a page. From 9 bytes on it
-//!   is always less than half.
-//! - **Free memory is found.** `allocate` succeeds if there are enough contiguous free pages, even
-//!   across servers. A small run needs an open slab of its class with room, or one free page.
-//! - **No history.** Each result depends only on the live runs and the closed slabs. The buddies
-//!   are derived from the set of free pages, and the slabs from the capacities of the live runs; an
-//!   empty slab is freed at once. Among equal places the lowest address wins. So a new allocator in
-//!   which the same runs are reserved, in any order, and the same slabs are closed, returns the
-//!   same results.
-//! - **Logarithmic time.** An operation costs the logarithm of the address space. The memory use
-//!   follows the live runs.
-//!
-//! Leaves out: owners, leases, requested sizes, and the contents of the memory.
+//! - **Bounded waste.** A run of up to 288 bytes wastes at most 15 bytes. The waste is at most 21 %
+//!   up to 1,024 bytes, at most 34 % up to 2,048 bytes, and less than a page above that. From 9
+//!   bytes on, it is always less than half.
+//! - **Free memory is found.** `allocate` succeeds whenever enough contiguous pages are free, even
+//!   across servers. A small run needs either a free page, or a free slot in an open slab of its
+//!   class.
+//! - **History independence.** Every result depends only on the live runs and on which slabs are
+//!   closed ([`Allocator::close_slab`]). Buddies are derived from the set of free pages, empty
+//!   slabs are freed immediately, and ties go to the lowest address. So the allocator need not be
+//!   serialized: a new one behaves identically after reserving the same runs, in any order, and
+//!   closing the same slabs.
+//! - **Logarithmic time.** Operations take time logarithmic in the size of the address space.
+//!   Memory use is proportional to the number of live runs.
 
 mod arena;
 mod class;
@@ -51,13 +51,13 @@ pub use self::stats::{ServerStats, Stats};
 /// Maximum size of the address space, in bytes.
 pub const MAX_SPACE_BYTES: u64 = 1 << 60;
 
-/// The free and allocated memory of the address space.
+/// Tracks which parts of the address space are free.
 ///
 /// Invariants:
-/// - `taken_bytes` is the sum of the capacities of the live runs, and `servers` has the same sum
-///   for each server.
-/// - `free_pages` pages are in no live run and no slab. They form `free_runs` contiguous ranges.
-/// - A page is a slab exactly while a small run is in it.
+/// - `taken_bytes` is the total capacity of the live runs, and `servers` breaks it down by server.
+/// - `free_pages` counts the pages that belong to no run and no slab. They form `free_runs`
+///   contiguous ranges.
+/// - A page is a slab if and only if it contains a live small run.
 #[derive(Clone)]
 pub struct Allocator {
     pages: PageTree,
@@ -85,7 +85,7 @@ impl fmt::Debug for Allocator {
 }
 
 impl Allocator {
-    /// An allocator for `n` servers with `k_bytes` each, without live runs.
+    /// Creates an empty allocator for `n` servers with `k_bytes` each.
     ///
     /// # Panics
     /// If `k_bytes` is not a positive multiple of 4,096, `n` is 0, or the space exceeds
@@ -111,12 +111,12 @@ impl Allocator {
         }
     }
 
-    /// The capacity of a run for `size` bytes.
+    /// Returns the number of bytes that a request for `size` bytes is rounded up to.
     pub fn capacity_for(size: u64) -> u64 {
         class::capacity_for(size)
     }
 
-    /// Allocates a run for `size` bytes.
+    /// Allocates at least `size` contiguous bytes.
     pub fn allocate(&mut self, size: u64, policy: FitPolicy) -> Result<Run, AllocError> {
         if size == 0 {
             return Err(AllocError::Zero);
@@ -143,7 +143,7 @@ impl Allocator {
     /// Frees a run that was allocated or reserved.
     ///
     /// # Panics
-    /// If the run is not live, which is a bug of the caller.
+    /// If the run is not currently allocated.
     pub fn free(&mut self, run: Run) {
         let was_allocated = match run.kind(self.space_bytes) {
             Ok(RunKind::Pages { from, to }) => self.free_run(from..to),
@@ -153,14 +153,13 @@ impl Allocator {
         assert!(was_allocated, "{run} are not allocated in {self:?}");
     }
 
-    /// Changes the size of a live run at its present address. Returns `None` without a change if
-    /// that is impossible.
+    /// Resizes a run in place. Returns `None`, and changes nothing, if that is impossible.
     ///
-    /// The new capacity is the same as for a new run of `size` bytes. A small run can only stay
-    /// within its class.
+    /// The new capacity is the same as for a fresh allocation of `size` bytes. A run in a slab
+    /// cannot change its size class, and a run of whole pages cannot shrink below one page.
     ///
     /// # Panics
-    /// If the run is not live.
+    /// If the run is not currently allocated.
     pub fn resize(&mut self, run: Run, size: u64) -> Option<Run> {
         assert!(self.holds(run), "{run} are not allocated in {self:?}");
         if size == 0 || size > self.space_bytes {
@@ -182,7 +181,7 @@ impl Allocator {
         )
     }
 
-    /// Allocates exactly this run, to rebuild an allocator from its live runs.
+    /// Allocates exactly `run`. This is how an allocator is rebuilt from a list of allocations.
     pub fn reserve(&mut self, run: Run) -> Result<(), ReserveError> {
         match run.kind(self.space_bytes)? {
             RunKind::Pages { from, to } if self.pages.end_of_free(from) >= to => {
@@ -196,18 +195,19 @@ impl Allocator {
         Ok(())
     }
 
-    /// Places no more runs into the slab at this address, until all its runs are freed. Does
-    /// nothing for other pages.
+    /// Closes the slab that contains `addr`: nothing more is allocated in that page until all its
+    /// slots are free. Does nothing if the page is not a slab.
     pub fn close_slab(&mut self, addr: u64) {
         self.slabs.close(addr / PAGE_BYTES);
     }
 
-    /// Whether this address is in a closed slab.
+    /// Whether `addr` is in a slab that was closed with [`Allocator::close_slab`].
     pub fn is_slab_closed(&self, addr: u64) -> bool {
         self.slabs.is_closed(addr / PAGE_BYTES)
     }
 
-    /// Addresses of the closed slabs, in their order.
+    /// Returns the addresses of the slabs closed with [`Allocator::close_slab`], in ascending
+    /// order.
     pub fn closed_slabs(&self) -> Vec<u64> {
         self.slabs
             .closed()
@@ -216,13 +216,13 @@ impl Allocator {
             .collect()
     }
 
-    /// Whether no live run has a byte of the page of this address.
+    /// Whether the page that contains `addr` is entirely free.
     pub fn is_page_free(&self, addr: u64) -> bool {
         let page = addr / PAGE_BYTES;
         self.pages.end_of_free(page) > page
     }
 
-    /// Whether exactly this run is live.
+    /// Whether exactly this run is currently allocated.
     pub fn holds(&self, run: Run) -> bool {
         match run.kind(self.space_bytes) {
             Ok(RunKind::Pages { from, to }) => self.pages.end_of_run(from) == Some(to),
@@ -234,7 +234,7 @@ impl Allocator {
     }
 }
 
-/// Runs of whole pages.
+/// Allocation of whole pages.
 impl Allocator {
     fn allocate_pages(&mut self, count: u64, policy: FitPolicy) -> Option<Run> {
         let from = self.find_pages(count, policy)?;
@@ -242,7 +242,8 @@ impl Allocator {
         Some(Run::of_pages(from, from + count))
     }
 
-    /// The first of `count` contiguous free pages.
+    /// Finds `count` contiguous free pages according to `policy`, and returns the first page
+    /// number.
     fn find_pages(&self, count: u64, policy: FitPolicy) -> Option<u64> {
         let on_server = self
             .preferred(policy)
@@ -258,7 +259,8 @@ impl Allocator {
         self.pages.first_run(count)
     }
 
-    /// The pages to search first, or exclusively with [`FitPolicy::On`].
+    /// Returns the range of pages that `policy` searches first. [`FitPolicy::On`] searches nowhere
+    /// else.
     fn preferred(&self, policy: FitPolicy) -> Option<Range<u64>> {
         match policy {
             FitPolicy::Spread if self.servers.count() > 1 => {
@@ -278,7 +280,7 @@ impl Allocator {
         self.hand_out(pages, PAGE_BYTES);
     }
 
-    /// Frees a run, and returns whether it was live.
+    /// Frees a run of pages. Returns false if no such run was allocated.
     fn free_run(&mut self, run: Range<u64>) -> bool {
         let Some(free_neighbours) = self.pages.free_run(run.clone()) else {
             return false;
@@ -304,15 +306,17 @@ impl Allocator {
     }
 }
 
-/// Counters.
+/// Bookkeeping for the statistics.
 impl Allocator {
-    /// Counts contiguous pages that were allocated, next to `free_neighbours` free pages.
+    /// Updates the counters after allocating contiguous pages. `free_neighbours` says how many of
+    /// the two adjacent pages are free, and so whether a free range vanished, shrank or was split.
     fn count_taken(&mut self, pages: u64, free_neighbours: u64) {
         self.free_pages -= pages;
         self.free_runs = self.free_runs + free_neighbours - 1;
     }
 
-    /// Counts contiguous pages that were freed, next to `free_neighbours` free pages.
+    /// Updates the counters after freeing contiguous pages. `free_neighbours` says how many of the
+    /// two adjacent pages are free, and so how many free ranges were merged.
     fn count_freed(&mut self, pages: u64, free_neighbours: u64) {
         self.free_pages += pages;
         self.free_runs = self.free_runs + 1 - free_neighbours;

@@ -1,5 +1,5 @@
-//! Execution of one log entry: the time advances, deadlines pass, and the command runs unless it
-//! has run before.
+//! Applies one log entry: advances the clock, expires whatever is due, and executes the entry's
+//! command unless it is a duplicate.
 
 use std::collections::BTreeSet;
 
@@ -13,11 +13,12 @@ use crate::sessions::CommandStatus;
 use crate::state::{ApplyContext, CommandOutcome, Expiry, invalid};
 use crate::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, MetadataState};
 
-/// Serial numbers of a new log for each millisecond of its initial time, which is the time of day.
-/// No cluster uses more of them, so the fencing tokens of an earlier log are lower.
+/// A new log starts its serial numbers (generations and fencing tokens) at the Unix time in
+/// milliseconds times this factor. No cluster consumes them that fast, so the tokens of any earlier
+/// log are lower.
 const SERIALS_PER_MS: u64 = 16;
 
-/// The serial number with which a log begins at this time of day.
+/// Returns the initial serial number for a log that is created at Unix time `unix_ms`.
 pub(crate) fn first_serial(unix_ms: u64) -> u64 {
     unix_ms
         .saturating_mul(SERIALS_PER_MS)
@@ -25,7 +26,7 @@ pub(crate) fn first_serial(unix_ms: u64) -> u64 {
 }
 
 impl MetadataState {
-    /// Applies the entry at `index`, which must be higher than all earlier ones.
+    /// Applies the entry at `index`, which must be higher than any index applied before.
     pub fn apply(&mut self, index: u64, entry: Entry) -> ApplyResult {
         self.skip(index);
         self.now_ms = self.now_ms.max(entry.stamp.now_ms);
@@ -47,7 +48,7 @@ impl MetadataState {
         context.result
     }
 
-    /// Ends everything whose deadline has passed.
+    /// Expires all sessions, leases and waits whose deadline has passed.
     fn expire(&mut self, context: &mut ApplyContext) {
         while let Some((due_ms, _)) = self.expiries.first()
             && *due_ms <= self.now_ms
@@ -62,14 +63,14 @@ impl MetadataState {
         }
     }
 
-    /// Executes a command, or returns the stored reply if it was executed before. `None` means that
-    /// the reply follows later.
+    /// Executes a command, or returns its cached reply if it is a retry. Returns `None` if the
+    /// command is waiting for a lock or barrier, in which case a later entry produces the reply.
     fn execute(
         &mut self,
         request: CommandRequest,
         context: &mut ApplyContext,
     ) -> Option<Result<CommandReply, CommandError>> {
-        // The effects so far are those of deadlines that have passed with this entry.
+        // Effects recorded so far come from expirations, and don't belong in this command's reply.
         let earlier = context.result.effects.len();
         let opened = match request.command {
             Command::OpenSession { ttl_ms, .. } => Some(self.open_session(ttl_ms, None, context)),
@@ -124,8 +125,8 @@ impl MetadataState {
         reply
     }
 
-    /// Executes a command that a server sends about itself or its peers, without a session. `None`
-    /// for other commands.
+    /// Executes a command that a server sends about itself or its peers. Such commands have no
+    /// session. Returns `None` if `command` is of any other kind.
     fn run_command_of_server(
         &mut self,
         command: &Command,
@@ -184,7 +185,8 @@ impl MetadataState {
         Ok(self.reply_with(CommandResult::Done))
     }
 
-    /// The reply to a command with these effects.
+    /// Builds the reply to a command that caused `effects`. The reply lists the servers on which
+    /// the command revoked access to memory.
     fn reply_after(&self, result: CommandResult, effects: &[MemoryEffect]) -> CommandReply {
         let ended = effects.iter().filter_map(|effect| match *effect {
             MemoryEffect::End { addr, len, .. } => Some(servers_of(addr, len, self.space.k())),

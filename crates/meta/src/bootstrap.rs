@@ -1,5 +1,5 @@
-//! The state with which a log begins: an empty one at the first start, or that of the best old log
-//! after a recovery.
+//! Builds the initial state of a new Raft log. At the cluster's first start this state is empty.
+//! After `mcomp member recover`, it continues from the most up-to-date surviving log.
 
 use mcomp_wire::members::{ListPosition, ServerLocation, ServerRecord, VersionRange};
 use mcomp_wire::meta::{MembersReport, Owner};
@@ -10,16 +10,19 @@ use crate::apply::first_serial;
 use crate::history::AllocationMap;
 use crate::{Entry, MetadataState, Stamp};
 
-/// Entries that a recovery skips. A server that did not take part may have applied some of them.
+/// How far a recovery advances the log index. Entries might be missing from the surviving logs, and
+/// an absent server might have applied them, so we must not reuse their indices.
 pub const RECOVERY_GAP: u64 = 1 << 30;
 
 impl MetadataState {
-    /// Makes this the first state of the log at `position`. Each of `processes` gets its record and
-    /// its disk id, and all other disks are forgotten. A server with neither a record nor a process
-    /// gets its location from `listed`.
+    /// Turns this state into the initial state of a new log, which starts at `position`.
+    ///
+    /// Each of the participating `processes` is recorded with its disk ID, and all other disk IDs
+    /// are forgotten. A server that has neither an old record nor a participating process gets its
+    /// address from `listed`.
     ///
     /// # Errors
-    /// The id of a server without any location.
+    /// Returns the ID of a server whose address is unknown.
     pub fn bootstrap(
         &mut self,
         position: ListPosition,
@@ -46,8 +49,9 @@ impl MetadataState {
         members.servers = (0..members.shape.servers())
             .map(record_of)
             .collect::<Result<_, _>>()?;
-        // A missing entry may have cancelled the move, so that its target has a stale copy.
         members.position = position;
+        // Abandon any move in progress. A lost entry might have cancelled it, which would leave the
+        // target with a stale copy.
         members.moving = None;
         members.leaving = Vec::new();
         for process in processes {
@@ -67,16 +71,18 @@ impl MetadataState {
         Ok(())
     }
 
-    /// The state that continues this one after a recovery at the time of day `unix_ms`.
+    /// Derives the state with which a recovery continues from this one. `unix_ms` is the current
+    /// Unix time.
     ///
-    /// Entries may be missing, so programs must not rely on anything that they hold. All sessions,
-    /// leases, locks and references end, and each allocation gets a new generation. Names and the
-    /// contents of the memory remain.
+    /// Log entries might have been lost, so clients cannot rely on anything that they hold. We
+    /// therefore drop all sessions, leases, locks and mapping references, and give each allocation
+    /// a new generation, which invalidates old handles. Names and the contents of the memory
+    /// survive.
     #[must_use]
     pub fn recovered(mut self, unix_ms: u64, reports: &[LogReport]) -> MetadataState {
         self.follow_segments(reports);
-        // The missing entries have used lower numbers than a new log would, unless the clock is
-        // wrong.
+        // We must continue above any serial number that the lost entries used. A number derived
+        // from the clock does that. If the clock is evidently behind, we skip far ahead instead.
         let by_clock = first_serial(unix_ms);
         let mut serial = if by_clock > self.serial {
             by_clock
@@ -94,7 +100,8 @@ impl MetadataState {
             allocation.owner = owner;
             allocation.lease = None;
         }
-        // A missing entry has freed the memory of a server that was removed since.
+        // Drop allocations on servers that have since been removed. A lost entry must have freed
+        // them.
         entries.retain(|addr, allocation| {
             allocation
                 .runs(*addr)
@@ -114,7 +121,8 @@ impl MetadataState {
         next
     }
 
-    /// Takes the id and the size of the cluster from the segments, if the log lacks them.
+    /// Adopts the cluster's ID and size from the servers' shared memory segments, if those reflect
+    /// entries that this log has lost.
     fn follow_segments(&mut self, reports: &[LogReport]) {
         if self.log_id == 0 {
             self.log_id = reports
@@ -148,7 +156,7 @@ impl MetadataState {
         self.space = space;
     }
 
-    /// Raises the epochs above those of the segments.
+    /// Raises the restore and membership epochs above any that the servers' segments have seen.
     fn continue_above(&mut self, reports: &[LogReport]) {
         let known = self.members.clone();
         for LogReport { memory, .. } in reports {
@@ -158,7 +166,8 @@ impl MetadataState {
             self.raise_epoch(memory.membership_epoch.min(limits::MAX_SERIAL_GIVEN));
             self.log_was_lost |= memory.membership_epoch > 0;
         }
-        // A missing entry has accepted memory that has voted since. That memory must not count as
+        // If a server's memory differs from our record but has voted on replicated blocks, a lost
+        // entry must have admitted it. Drop our outdated record, or we would reject that memory as
         // stale.
         self.members.members.retain(|server, member| {
             let memory = process_of(*server, &known, reports).map(|process| process.memory);
@@ -168,13 +177,14 @@ impl MetadataState {
         self.members.epoch += 1;
     }
 
-    /// Restore epoch that the last recovery has given to all segments; 0 without one.
+    /// Returns the restore epoch that the last `mcomp member recover` assigned to all servers, or 0
+    /// if there was none. Servers reject requests from earlier epochs.
     pub fn restore_epoch(&self) -> u64 {
         self.restore_epoch
     }
 }
 
-/// The first record of `server` in a new log.
+/// Builds the record for `server` in a new log. Returns `None` if its address is unknown.
 fn bootstrap_record(
     server: u32,
     members: &MembersReport,
@@ -197,8 +207,9 @@ fn bootstrap_record(
     let record = match old {
         Some(old) if old.location.address == process.location.address => old,
         _ => {
-            // Open memory beside a copy of the same attempt is that of the source: the attempt was
-            // cancelled.
+            // The server has moved, and we infer the move attempt from its segment. If this segment
+            // is open while another process holds a copy from the same attempt, this is the source
+            // and the attempt was cancelled.
             let is_copied = |attempt| {
                 processes
                     .iter()

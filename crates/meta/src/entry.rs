@@ -1,4 +1,4 @@
-//! Input and output of the state machine.
+//! The state machine's input (log entries) and output (replies, and effects on the shared memory).
 
 use mcomp_wire::Status;
 use mcomp_wire::control::CLUSTER_ID_RANDOM_BITS;
@@ -9,34 +9,34 @@ use uuid::Uuid;
 /// A log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Time and randomness, added by the leader.
+    /// The time and randomness that the leader added.
     pub stamp: Stamp,
-    /// The command; `None` if the entry only advances the time.
+    /// The command, or `None` if the entry only advances the clock.
     pub request: Option<CommandRequest>,
 }
 
-/// Values that the leader adds to each entry, because a state machine has no clock and no
-/// randomness.
+/// The nondeterministic inputs of a log entry. The leader chooses them, so that all servers apply
+/// the entry identically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
-    /// The cluster's time in milliseconds. It advances only while there is a leader, never goes
-    /// back, and is unrelated to the time of day.
+    /// The cluster time in milliseconds, by which leases and sessions expire. It never goes
+    /// backwards. It can fall behind the wall clock, for example while the cluster has no leader.
     pub now_ms: u64,
-    /// 128 random bits, used as the id of a new session or lease.
+    /// 128 random bits, which become the ID of a new session or lease.
     pub random: Uuid,
-    /// Whether allocations are spread over the servers instead of packed.
+    /// Whether to spread allocations over the servers, rather than pack them at low addresses.
     pub spread: bool,
 }
 
 impl Stamp {
-    /// Id of the log that begins with this stamp. It is never 0.
+    /// Derives the ID of a log whose first entry has this stamp. The ID is never 0.
     pub fn log_id(&self) -> u64 {
         let random = self.random.as_u128() as u64 % (1 << CLUSTER_ID_RANDOM_BITS);
         ((self.now_ms << CLUSTER_ID_RANDOM_BITS) | random).max(1)
     }
 }
 
-/// Identifies a command in the state, where a session uses each number once.
+/// Identifies a command within the state. A session never uses a command number twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct CommandId {
     pub(crate) session: Uuid,
@@ -53,20 +53,21 @@ impl CommandId {
     }
 }
 
-/// Identifies a request, so that the reply reaches its client and no other.
+/// Identifies a request, so that the server can route the reply to the client that is waiting for
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct CommandKey {
-    /// The session. For a command without one: the token of the new session, or the memory of the
-    /// server.
+    /// The session ID. Commands without a session put another identifying value here, such as the
+    /// token of the session being opened, or the ID of a server's memory.
     pub session: Uuid,
-    /// Number of the command in the session.
+    /// The command's sequence number within the session.
     pub number: u64,
-    /// See [`CommandRequest::nonce`].
+    /// Tells apart two copies of a client that use the same session. See [`CommandRequest::nonce`].
     pub nonce: u64,
 }
 
 impl CommandKey {
-    /// The key of a request.
+    /// Returns the key that the reply to `request` will carry.
     pub fn of(request: &CommandRequest) -> CommandKey {
         let (session, number) = match request.command {
             Command::OpenSession { token, .. } | Command::OpenSessionFrom { token, .. } => {
@@ -109,13 +110,13 @@ impl CommandKey {
     }
 }
 
-/// A rejected command. It had no effect.
+/// The reason why a command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct CommandError {
-    /// The reason, for programs.
+    /// The machine-readable error code.
     pub status: Status,
-    /// The reason, for people.
+    /// The human-readable explanation.
     pub message: String,
 }
 
@@ -128,80 +129,80 @@ impl CommandError {
     }
 }
 
-/// Results of an entry.
+/// The output of applying one log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ApplyResult {
-    /// Replies to the command of this entry and to earlier commands that waited.
+    /// Replies to this entry's command, and to earlier commands that have now finished waiting.
     pub replies: Vec<(CommandKey, Result<CommandReply, CommandError>)>,
-    /// Effects on the memory, in order.
+    /// Effects to apply to the shared memory, in order.
     pub effects: Vec<MemoryEffect>,
 }
 
-/// A change that each server applies to its own part of the memory.
+/// A change that each server must apply to its own part of the shared memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemoryEffect {
-    /// Requests with this generation are accepted from now on.
+    /// Start accepting requests that carry this allocation generation.
     Begin(u64),
-    /// Requests with this generation are rejected from now on, and its memory may get another
-    /// owner.
+    /// Start rejecting requests that carry this allocation generation, so that the memory can be
+    /// reused safely.
     End {
-        /// The generation.
+        /// The generation to revoke.
         generation: u64,
-        /// First address of its memory.
+        /// The start address of the allocation's memory.
         addr: u64,
         /// Length in bytes.
         len: u64,
     },
-    /// This range has lost its owner and its last reference. It includes the rest of a block whose
-    /// last allocation it was.
+    /// This range is now free, and no program maps it any more. If it was the last allocation in
+    /// its block, the range covers the whole block.
     Free {
-        /// First address.
+        /// The start address.
         addr: u64,
         /// Length in bytes.
         len: u64,
     },
-    /// This range has a new owner, and is zeroed.
+    /// Zero this range, typically because it has a new owner.
     Zero {
-        /// First address.
+        /// The start address.
         addr: u64,
         /// Length in bytes.
         len: u64,
     },
-    /// This range has a new owner, and keeps its contents.
+    /// This range has a new owner, but keeps its contents.
     Seal {
-        /// First address.
+        /// The start address.
         addr: u64,
         /// Length in bytes.
         len: u64,
     },
-    /// Writes to this range need a fencing token, until the next `Guard` or `Unguard` for its
-    /// address.
+    /// Require a lease's fencing token for writes to this range, until the next `Guard` or
+    /// `Unguard` for the same address.
     Guard {
-        /// First address.
+        /// The start address.
         addr: u64,
         /// Length in bytes.
         len: u64,
-        /// The token that writes need.
+        /// The token that writes must carry.
         fence: Fence,
-        /// End of the lease, in the cluster's time.
+        /// When the lease expires, in cluster time.
         deadline_ms: u64,
         /// Whether writes without a token are accepted too.
         shared: bool,
     },
-    /// Removes the `Guard` of the range at this address.
+    /// Stop requiring a fencing token for the range that starts at this address.
     Unguard {
-        /// First address.
+        /// The start address.
         addr: u64,
     },
-    /// The fencing token of a lock is valid from now on.
+    /// A lock was granted, so start accepting this fencing token.
     Hold(Fence),
-    /// The fencing token of a lock is no longer valid.
+    /// A lock was released, so start rejecting this fencing token.
     LetGo(Fence),
-    /// Ends all generations, and removes all guards and the tokens of all locks.
+    /// Revoke all allocation generations, and forget all lease guards and lock tokens.
     Clear,
 }
 
-/// A [`CommandError`] as it is stored. The status is a number.
+/// The serialized form of a [`CommandError`], with the status as a number.
 #[derive(Serialize, Deserialize)]
 struct StoredError {
     status: u16,

@@ -1,9 +1,10 @@
-//! Adding a server at the end of the address space.
+//! Adds a server at the end of the address space.
 //!
-//! Without replicas, the address space grows at once. With replicas, copies of blocks move first,
-//! one server at a time ([`mcomp_wire::ReplicaPlacement`]). A step ends when the receiving server
-//! reports that it has its copies. Each step begins a new membership epoch, so messages from
-//! servers that have not applied it are dropped.
+//! Without replication, the address space grows immediately. With replication, some replicas must
+//! first move to their new servers ([`mcomp_wire::ReplicaPlacement`]). This happens in *steps* with
+//! one receiving server each, and a step completes when that server reports that it has all its
+//! copies. Every step starts a new membership epoch, so that replication messages from servers
+//! still using the old placement are dropped.
 
 use mcomp_wire::members::{ServerLocation, VersionRange};
 use mcomp_wire::meta::CommandResult;
@@ -16,7 +17,7 @@ use crate::state::invalid;
 use crate::{CommandError, MetadataState};
 
 impl MetadataState {
-    /// Starts to add a server; without replicas, adds it at once.
+    /// Starts adding a server. Without replication, this completes immediately.
     pub(crate) fn add_server(
         &mut self,
         server: u32,
@@ -48,7 +49,8 @@ impl MetadataState {
         self.check_epoch(epoch)?;
         self.check_no_move()?;
         if step > 0 {
-            // The new server has not joined, so it may still get another address.
+            // The server is already being added but has not joined yet, so we can still change its
+            // address.
             self.members.servers[server as usize] = record;
             self.note_list_change();
             return Ok(CommandResult::Done);
@@ -67,7 +69,8 @@ impl MetadataState {
         }
     }
 
-    /// Ends a step: the receiving server has all copies that move to it.
+    /// Handles a server's report that it has received all replicas that move to it in the current
+    /// step of adding a server. This advances to the next step.
     pub(crate) fn copies_received(
         &mut self,
         server: u32,
@@ -78,7 +81,7 @@ impl MetadataState {
     ) -> Result<CommandResult, CommandError> {
         let present = self.members.shape;
         if shape != present {
-            // A report about an earlier step was repeated or delayed.
+            // A report from an earlier epoch is a harmless duplicate or latecomer.
             return if epoch < self.members.epoch {
                 Ok(CommandResult::Done)
             } else {
@@ -116,7 +119,8 @@ impl MetadataState {
         Ok(CommandResult::Done)
     }
 
-    /// Makes the allocator for the present address space, which holds all allocations.
+    /// Rebuilds the allocator from the allocation table, after the usable address space has
+    /// changed.
     pub(crate) fn renew_allocator(&mut self) {
         let closed_slabs = self.allocator.closed_slabs();
         self.allocator = Allocator::new(self.space.k(), self.space.n());
@@ -130,7 +134,8 @@ impl MetadataState {
         }
     }
 
-    /// The address space with one more server.
+    /// Returns the address space extended by one server, or an error if that would exceed the
+    /// limits.
     fn extended_space(&self) -> Result<Space, CommandError> {
         let n = self.space.n() + 1;
         match Space::new(self.space.k(), n) {
@@ -142,8 +147,9 @@ impl MetadataState {
         }
     }
 
-    /// Rejects a command that is based on an older membership epoch. Its sender saw that all
-    /// servers had their memory, and one may have lost it since: each loss begins a new epoch.
+    /// Rejects a command that was prepared in a different membership epoch. The sender checked that
+    /// no server had lost its memory. Every such loss starts a new epoch, so the check might no
+    /// longer hold.
     pub(crate) fn check_epoch(&self, epoch: u64) -> Result<(), CommandError> {
         if epoch != self.members.epoch {
             let message = "the members have changed: check all servers and try again";
@@ -152,8 +158,9 @@ impl MetadataState {
         Ok(())
     }
 
-    /// Rejects a step while a server is moved: it arrives without its memory, and the receiver of
-    /// copies lacks some too.
+    /// Rejects a change to the cluster's size while a server is moving. The moved server arrives
+    /// without its memory, and resizing would leave a second server short of replicas at the same
+    /// time.
     pub(crate) fn check_no_move(&self) -> Result<(), CommandError> {
         match &self.members.moving {
             Some(moving) => Err(being_replaced(moving.server)),
@@ -161,8 +168,8 @@ impl MetadataState {
         }
     }
 
-    /// Rejects a change of the address space while an allocation table for the present one is
-    /// received.
+    /// Rejects a change to the servers while a restore is uploading its allocation table, which was
+    /// made for the current address space.
     pub(crate) fn check_no_incoming(&self) -> Result<(), CommandError> {
         match self.incoming {
             None => Ok(()),

@@ -1,11 +1,11 @@
-//! The allocations by address, with their recent changes.
+//! The allocation table, together with an undo log of its recent changes.
 //!
-//! A snapshot needs the table of an earlier entry, because commands continue after its cut. So each
-//! change saves the allocation as it was before. The map can be changed only through
-//! [`AllocationMap`], so no command can skip that.
+//! A memory snapshot needs the table as it was at the snapshot's cut, but commands keep running
+//! after that instant. So before each change we save the allocation's previous state. All mutations
+//! go through [`AllocationMap`], so no command can bypass this.
 //!
-//! The changes are local to a server: they are neither in a Raft snapshot nor in the size of the
-//! state. The oldest ones are dropped beyond [`MAX_BYTES`].
+//! The undo log is local to each server: it is not part of Raft snapshots, and does not count
+//! towards the metadata's size limit. We drop its oldest records when it exceeds [`MAX_BYTES`].
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -14,29 +14,29 @@ use mcomp_wire::meta::{Allocation, AllocationChange, Owner};
 
 use crate::records::AllocationEntry;
 
-/// Maximum size of the saved changes. That is enough for several thousand commands.
+/// The size limit of the undo log, which is enough for several thousand commands.
 const MAX_BYTES: usize = 4 << 20;
-/// Bytes of a change in the maps, and of a label, without their texts.
+/// Estimated memory overhead of an undo record, a saved allocation and a label, excluding strings.
 const CHANGE_BYTES: usize = 100;
 const ENTRY_BYTES: usize = 200;
 const LABEL_BYTES: usize = 64;
 
-/// Allocations by address. They are boxed, because a search through the keys then touches few cache
-/// lines.
+/// Allocations by address. Boxing the values keeps the tree's nodes small, so lookups touch fewer
+/// cache lines.
 pub(crate) type Entries = BTreeMap<u64, Box<AllocationEntry>>;
 
-/// The allocations and their recent changes.
+/// The allocation table, with an undo log of its recent changes.
 ///
-/// Invariant: `changes` has each address that an entry after `complete_after` has changed.
+/// Invariant: `changes` covers every change made by a log entry after `complete_after`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AllocationMap {
     entries: Entries,
-    /// The log entry that is being applied.
+    /// The index of the log entry being applied.
     index: u64,
     complete_after: u64,
-    /// Changes by log entry and address.
+    /// The undo log, keyed by log index and address.
     changes: BTreeMap<(u64, u64), Change>,
-    /// The last entry in `changes` for each address.
+    /// For each address in `changes`, the log index of its latest change.
     latest: BTreeMap<u64, u64>,
     bytes: usize,
 }
@@ -44,7 +44,7 @@ pub(crate) struct AllocationMap {
 #[derive(Clone, Debug)]
 struct Change {
     before: Option<Box<AllocationEntry>>,
-    /// The previous entry that changed this address; 0 if it is unknown.
+    /// The log index of the previous change to this address, or 0 if we have no record of one.
     previous: u64,
 }
 
@@ -57,7 +57,7 @@ impl Deref for AllocationMap {
 }
 
 impl AllocationMap {
-    /// The allocations after the log entry at `index`. Earlier changes are unknown.
+    /// Creates the table as of log entry `index`, with an empty undo log.
     pub(crate) fn new(entries: Entries, index: u64) -> AllocationMap {
         AllocationMap {
             entries,
@@ -71,7 +71,7 @@ impl AllocationMap {
         self.entries
     }
 
-    /// Assigns further changes to the log entry at `index`.
+    /// Attributes subsequent changes to the log entry at `index`.
     pub(crate) fn begin_entry(&mut self, index: u64) {
         self.index = index;
     }
@@ -91,13 +91,14 @@ impl AllocationMap {
         self.entries.remove(addr)
     }
 
-    /// The last log entry whose changes may be unknown.
+    /// Returns the log index after which we have a record of every change.
     pub(crate) fn complete_after(&self) -> u64 {
         self.complete_after
     }
 
-    /// The changes from a log entry and an address on. After the entry `all_until`, the first
-    /// change of an address is enough to undo all of them, so later ones are skipped.
+    /// Returns the undo records starting at `from`, a pair of log index and address. After log
+    /// entry `all_until`, we return only the first change to each address, since that is enough to
+    /// undo the later ones too.
     pub(crate) fn changes(
         &self,
         from: (u64, u64),
@@ -120,7 +121,8 @@ impl AllocationMap {
         })
     }
 
-    /// Saves the allocation at `addr` before its first change by the present entry.
+    /// Saves the allocation at `addr` in the undo log, unless the current log entry has already
+    /// changed it.
     fn save(&mut self, addr: u64) {
         if self.index <= self.complete_after || self.changes.contains_key(&(self.index, addr)) {
             return;
@@ -165,8 +167,8 @@ impl Change {
     }
 }
 
-/// An earlier state of an allocation. Its lease is no longer known, so a leased one is an orphan,
-/// as after a restore.
+/// Converts a saved allocation to its wire form. We don't save leases, so a leased allocation is
+/// reported as an orphan, which is also what a restore would make of it.
 fn without_lease(addr: u64, entry: &AllocationEntry) -> Allocation {
     let AllocationEntry {
         size,

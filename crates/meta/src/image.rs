@@ -1,7 +1,7 @@
-//! The whole state as bytes: the content of a Raft snapshot.
+//! Serializes the whole state for Raft snapshots.
 //!
-//! Derived fields are left out and computed on decoding. The bytes come from a peer or a disk, so
-//! [`MetadataState::decode`] rejects every state that breaks an invariant.
+//! Derived fields are omitted, and recomputed when decoding. The bytes come from a peer or a disk,
+//! so [`MetadataState::decode`] rejects any state that violates an invariant.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,31 +20,31 @@ use crate::reset::StoredTable;
 use crate::state::{Expiry, IncomingTable, InvariantResult};
 use crate::{MemoryEffect, MetadataState, size};
 
-/// The reason why bytes are not a valid state.
+/// Why a serialized state was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CorruptState {
-    /// The bytes do not have the format of a state.
+    /// The bytes cannot be decoded.
     #[error("the metadata is damaged: {0}")]
     Shape(#[from] Malformed),
-    /// The state belongs to another address space.
+    /// The state belongs to a cluster with a different amount of memory per server.
     #[error(
         "the metadata belongs to a cluster with k = {their_k} bytes, but mcomp.cfg has k = \
          {our_k}: use an mcomp.cfg with the value of the cluster; or delete the memory with \
          `mcomp purge`, and restore a snapshot"
     )]
     Space {
-        /// Bytes of each server in the state.
+        /// Bytes per server according to the state.
         their_k: u64,
-        /// Bytes of each server in mcomp.cfg.
+        /// Bytes per server according to mcomp.cfg.
         our_k: u64,
     },
-    /// The state breaks an invariant.
+    /// The state violates an invariant.
     #[error("the metadata is inconsistent: {0}")]
     Contradiction(String),
 }
 
-/// The encoded form of a state: borrowed for encoding, owned after decoding.
+/// The serialized fields of a state. They are borrowed when encoding, and owned after decoding.
 #[derive(Serialize, Deserialize)]
 struct StateSnapshot<'a> {
     k_bytes: u64,
@@ -98,7 +98,8 @@ impl MetadataState {
         })
     }
 
-    /// Decodes and checks a state. `space` is that of mcomp.cfg, of which only k must be right.
+    /// Decodes and validates a state. `space` comes from mcomp.cfg. Only its bytes per server must
+    /// match, since servers can be added and removed.
     pub fn decode(bytes: &[u8], space: Space) -> Result<MetadataState, CorruptState> {
         let stored: StateSnapshot<'_> = control::decode(bytes)?;
         let shape = stored.members.shape;
@@ -162,8 +163,8 @@ impl MetadataState {
         Ok(state)
     }
 
-    /// The effects that restore the generations and the fencing tokens of this state when a server
-    /// starts.
+    /// Returns the effects that rebuild a server's access checks from scratch: the valid allocation
+    /// generations, and the fencing tokens of all leases and locks.
     pub fn guards(&self) -> Vec<MemoryEffect> {
         let mut effects = vec![MemoryEffect::Clear];
         effects.extend(
@@ -186,9 +187,9 @@ impl MetadataState {
         effects
     }
 
-    /// Memory that entries after `index` have given to new owners, with the index of each entry and
-    /// in that order. A server that has applied the log up to `index` prepares it when it starts
-    /// from this state.
+    /// Returns the `Zero` and `Seal` effects of entries after `index` that still matter, each with
+    /// its log index, in log order. A server that has applied the log up to `index` and then jumps
+    /// to this state uses them to catch up on changes of ownership.
     pub fn new_owners_since(&self, index: u64) -> Vec<(u64, MemoryEffect)> {
         let mut effects = Vec::new();
         for (&addr, allocation) in self.allocations.iter() {
@@ -221,7 +222,8 @@ impl MetadataState {
         effects
     }
 
-    /// Computes the derived fields.
+    /// Computes the fields that are not serialized. Fails if the serialized fields contradict each
+    /// other.
     pub(crate) fn derive(&mut self) -> InvariantResult {
         for (&addr, allocation) in self.allocations.iter() {
             if !are_extents(

@@ -1,4 +1,5 @@
-//! Checks of the invariants of [`MetadataState`].
+//! Checks the invariants of [`MetadataState`], both in tests and whenever a Raft snapshot is
+//! decoded.
 
 use std::collections::BTreeMap;
 

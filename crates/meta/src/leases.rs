@@ -1,4 +1,5 @@
-//! Leases: allocations that are freed at a deadline unless they are renewed.
+//! Leases, which free an allocation at a deadline unless they are renewed. Each new holder of a
+//! lease gets a higher fencing token.
 
 use mcomp_wire::meta::{CommandResult, Lease, Owner};
 use mcomp_wire::{Status, limits};
@@ -30,7 +31,7 @@ impl MetadataState {
         Ok(())
     }
 
-    /// Creates the lease of the new allocation at `addr`.
+    /// Creates a lease for the new allocation at `addr`, and returns the lease's ID.
     pub(crate) fn grant_lease(
         &mut self,
         addr: u64,
@@ -105,7 +106,8 @@ impl MetadataState {
         Ok(CommandResult::Lease(self.lease(id)))
     }
 
-    /// Puts the memory at `addr` under a lease that another holder or other memory had before.
+    /// Attaches an existing lease to the allocation at `addr`, after the lease has changed its
+    /// holder or its memory.
     pub(crate) fn move_lease(&mut self, id: Uuid, addr: u64, context: &mut ApplyContext) {
         let lease = self.leases.get_mut(&id).expect("it was found");
         lease.addr = addr;
@@ -129,7 +131,7 @@ impl MetadataState {
             .ok_or_else(|| CommandError::new(Status::NoLease, message()))
     }
 
-    /// The lease as clients see it. It must exist.
+    /// Returns the lease as reported to clients. Panics if it does not exist.
     pub(crate) fn lease(&self, id: Uuid) -> Lease {
         let LeaseState {
             fence,

@@ -1,19 +1,44 @@
-//! The metadata as a state machine: allocations, names, sessions, leases, locks, and the servers of
-//! the cluster.
+//! The cluster's metadata as a deterministic state machine: allocations and their names, sessions,
+//! leases, locks, and the list of servers.
 //!
-//! Log entries go into [`MetadataState`] in order; replies and effects on the memory come out as
-//! values. The leader adds the time and random bits to each entry ([`Stamp`]), so states with the
-//! same entries are equal.
+//! Raft (`mcomp-consensus`) feeds the same log entries to every server's [`MetadataState`]. The
+//! state machine has no clock and no random numbers of its own. The leader adds both to each entry
+//! ([`Stamp`]), so all servers compute the same state. Applying an entry returns the replies for
+//! clients, and a list of [`MemoryEffect`]s, which each server applies to its own part of the
+//! shared memory. This crate never touches that memory itself.
 //!
-//! Promises:
+//! # Concepts
+//!
+//! - A *command* changes the metadata and is a log entry. A *query* only reads the metadata.
+//! - A *session* is a client's registration, which expires without heartbeats. It owns allocations,
+//!   holds locks, and caches replies so that retries can be deduplicated.
+//! - An *allocation* is an address range with an owner and an optional name. It becomes an *orphan*
+//!   if its owner's session expires. A *split* allocation consists of several *extents* on chosen
+//!   servers.
+//! - A *generation* is a number that identifies one allocation and is never reused. Clients send it
+//!   with their requests, so that servers can reject access to memory that has been freed. An
+//!   allocation gets a new generation when it moves or shrinks.
+//! - A *lease* makes an allocation expire at a deadline unless it is renewed.
+//! - A *fencing token* increases with each new holder of a lease or lock. Servers reject writes
+//!   that carry a stale token before they let the next holder write.
+//! - A *reference* records that a session has mapped an allocation. Freed memory is not reused
+//!   until its last reference is dropped.
+//!
+//! # Guarantees
+//!
 //! - Allocations never overlap.
-//! - Sessions, leases and waits end by themselves at their deadlines.
-//! - A repeated command is executed once.
-//! - Fencing tokens only grow.
+//! - Sessions, leases and lock waits expire at their deadlines without any help from clients.
+//! - A retried command is executed only once. Only a request with the same nonce gets the cached
+//!   reply, and a session expires if two copies of a process use it.
+//! - Fencing tokens and generations only increase.
+//! - Every command acts on all extents of a split allocation. Such an allocation has one
+//!   generation, a fixed size, and no lease.
 //!
-//! Leaves out:
-//! - Replication and storage of the log (crate `consensus`).
-//! - The memory itself: each server applies the [`MemoryEffect`]s to its own part.
+//! The metadata is also the authority on the servers' addresses; those in mcomp.cfg only serve to
+//! find the cluster. Servers are added and removed only at the end of the address space.
+//!
+//! Stored formats and the state machine's decisions follow the active *cluster version*
+//! (`mcomp_wire::versions`), so that servers of different releases agree during a rolling upgrade.
 
 pub mod allocator;
 mod apply;

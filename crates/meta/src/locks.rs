@@ -1,9 +1,9 @@
-//! Locks, counting semaphores and barriers, by name.
+//! Named locks, counting semaphores and barriers.
 //!
-//! A lock is a semaphore with one permit. Waiting commands are served in the order of their
-//! arrival. The holder is a command, not its session, so threads that share a session wait for each
-//! other. Each holder gets a new fencing token. The end of a session releases its permits and ends
-//! the waits of its commands.
+//! A lock is a semaphore with one permit. Waiters are served first come, first served. A permit is
+//! held by the command that acquired it rather than by its session, so threads that share a session
+//! still exclude each other. Each holder gets a new fencing token. When a session ends, its permits
+//! are released and its waits are cancelled.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,8 +18,9 @@ use crate::table::check_name;
 use crate::{CommandError, MemoryEffect, MetadataState};
 
 impl LockEntry {
-    /// Fencing token of the holder with this number. Each permit of a semaphore has an id of its
-    /// own, because a server rejects the lower of two tokens with the same id.
+    /// Builds the fencing token with serial `number` for this lock. Each holder of a semaphore gets
+    /// a token with a distinct ID, because servers reject the lower of two tokens with the same ID,
+    /// and concurrent holders must not fence each other off.
     pub(crate) fn fence(&self, name: &str, number: u64) -> Fence {
         let id = lock_id(name);
         let of_permit = Uuid::from_u128(id.as_u128() ^ u128::from(number));
@@ -111,7 +112,8 @@ impl MetadataState {
         }
     }
 
-    /// Releases what the command `id` has taken, or ends its wait.
+    /// Releases the permit that command `id` acquired, or cancels that command if it is still
+    /// waiting.
     pub(crate) fn unlock(
         &mut self,
         id: CommandId,
@@ -139,7 +141,8 @@ impl MetadataState {
         Ok(CommandResult::Done)
     }
 
-    /// Ends the wait of a command for a lock or at a barrier. Returns whether it waited.
+    /// Removes command `id` from the waiters of the lock or barrier `name`. Returns whether it was
+    /// waiting.
     pub(crate) fn stop_waiting(&mut self, name: &str, id: CommandId) -> bool {
         let arrived = self
             .barriers
@@ -170,7 +173,7 @@ impl MetadataState {
             .is_some_and(|lock| lock.holders.contains_key(&id))
     }
 
-    /// Releases the permit of a holder, and grants it to the next waiting command.
+    /// Releases the permit held by command `id`, and grants it to the next waiter.
     fn release_permit(&mut self, name: &str, id: CommandId, context: &mut ApplyContext) {
         let lock = self
             .locks
@@ -293,7 +296,7 @@ impl MetadataState {
         self.link_lock(id, name, false);
     }
 
-    /// Releases the locks of an ended session, and removes its waiting commands.
+    /// Releases all locks of a session that has ended, and cancels its waits.
     pub(crate) fn leave_all(
         &mut self,
         session: Uuid,
@@ -316,7 +319,8 @@ impl MetadataState {
         }
     }
 
-    /// Adds a lock of a command to its session, or removes it.
+    /// Adds `name` to, or removes it from, the session's set of locks and barriers, and updates the
+    /// usage counters.
     fn link_lock(&mut self, id: CommandId, name: &str, is_linked: bool) {
         if let Some(session) = self.sessions.get_mut(&id.session) {
             let lock = (name.to_owned(), id.number);

@@ -1,8 +1,9 @@
-//! The servers that store replicated blocks, and the incarnations of their memory.
+//! Tracks the identity of each server's memory, so that the cluster notices when a server has lost
+//! it.
 //!
-//! A server reports the id of its memory when it starts. New memory becomes a new incarnation and
-//! begins a new membership epoch. The votes of the lost memory then no longer count, and messages
-//! of the old epoch are dropped.
+//! A server reports its memory's random ID when it starts. With replication, new memory gets a new
+//! *incarnation* number, which makes its Paxos ballots unique, and starts a new *membership epoch*.
+//! Replicas drop messages from other epochs, so votes cast by the lost memory no longer count.
 
 use mcomp_wire::Status;
 use mcomp_wire::members::MemberState;
@@ -14,14 +15,14 @@ use crate::state::{InvariantResult, invalid};
 use crate::{CommandError, MetadataState, mutant};
 
 impl MetadataState {
-    /// The servers, with their records and their memory.
+    /// Returns the list of servers, with their addresses and the identity of their memory.
     pub fn members(&self) -> &MembersReport {
         &self.members
     }
 
-    /// Adds a server that has started with this memory. `epoch` is the newest membership epoch in
-    /// which the memory has voted, or 0 for new memory. If `disk` is that of a move's target, the
-    /// same entry decides the move.
+    /// Registers a replicating server that has started with the given `memory`. `epoch` is the
+    /// latest membership epoch in which that memory has voted, or 0 for new memory. If `disk`
+    /// identifies the target of a move, this also completes the move.
     pub(crate) fn join(
         &mut self,
         server: u32,
@@ -49,21 +50,22 @@ impl MetadataState {
         Ok(joined)
     }
 
-    /// Raises the membership epoch to one that a server's memory has seen. If this log is behind
-    /// it, the memory is from an earlier log that was lost, and the epochs and incarnations of that
-    /// log must not be repeated.
+    /// Raises the membership epoch to one that a server's memory has seen. If this log is behind,
+    /// the memory dates from an earlier log that was lost, and we must not reuse that log's epochs
+    /// or incarnation numbers.
     pub(crate) fn raise_epoch(&mut self, epoch: u64) {
         if epoch > self.members.epoch {
             self.members.epoch = epoch;
-            // Each incarnation began an epoch, so there were at most as many.
+            // Every new incarnation started a new epoch, so the epoch is an upper bound for the
+            // incarnation numbers used.
             self.last_incarnation = self
                 .last_incarnation
                 .max(u16::try_from(epoch).unwrap_or(u16::MAX));
         }
     }
 
-    /// Records the memory of a server. `has_voted` says whether the memory has voted in an earlier
-    /// epoch.
+    /// Records a server's memory, and assigns an incarnation number if it is new. `has_voted` says
+    /// whether this memory has taken part in replication before.
     fn join_memory(
         &mut self,
         server: u32,
@@ -72,18 +74,19 @@ impl MetadataState {
     ) -> Result<CommandResult, CommandError> {
         self.log_was_lost |= has_voted && self.members.members.is_empty();
         let previous = self.members.members.get(&server);
-        // The blocks of an added server were stored by other servers before.
+        // A server that was added later takes over existing blocks from other servers, so it must
+        // rebuild them as if it had lost its memory.
         let is_added = server >= self.members.first_servers;
         mutant!(EmptyVoter, is_added = false);
-        // If only the log was lost, the other servers have older memory, and this one has lost its
-        // own.
+        // If the log was lost while other servers kept their memory, the cluster is not new. A
+        // server that shows up with fresh memory must then have lost its blocks.
         let is_lost_with_log = self.log_was_lost && !has_voted;
         let lost_memory = previous.is_some() || is_added || is_lost_with_log;
         if let Some(member) = previous.filter(|member| member.memory == memory) {
             return Ok(CommandResult::Joined(member.clone()));
         }
-        // Older memory lacks what was chosen since. It is left over on some machine, or the command
-        // was delayed.
+        // Reject memory that has been superseded, because it lacks later writes. Either it was left
+        // behind on some machine, or this command was delayed.
         if previous.is_some_and(|member| member.previous_memory == Some(memory) || has_voted) {
             let message = format!(
                 "the memory of server {server} is stale, because the server has new memory since: \
@@ -109,8 +112,9 @@ impl MetadataState {
         Ok(CommandResult::Joined(member))
     }
 
-    /// Records the memory of a server without replicas. If the server had other memory before, that
-    /// one stays recorded until new memory `replaces` it, because it may be found again.
+    /// Records the memory ID of an unreplicated server, and reports whether the server's earlier
+    /// memory is lost. We keep the earlier ID unless `replaces` is set, because that memory might
+    /// still turn up.
     pub(crate) fn report_memory(
         &mut self,
         server: u32,
@@ -130,7 +134,7 @@ impl MetadataState {
         })
     }
 
-    /// Checks the members of a decoded state.
+    /// Validates the server list and incarnation numbers of a decoded state.
     pub(crate) fn check_members(&self) -> InvariantResult {
         let mut used: Vec<u16> = self
             .members

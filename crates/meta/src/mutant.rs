@@ -1,64 +1,63 @@
-//! Wrong versions of rules of this crate and of `consensus`. Tests run them to prove that they
-//! detect such mistakes. Without the feature `mutants`, [`active`] is always [`Mutant::None`].
+//! Known bugs for this crate and `mcomp-consensus`, which tests inject to prove that they would
+//! detect them. Without the `mutants` feature, [`active`] is the constant [`Mutant::None`].
 
-/// A rule that is broken on purpose.
+/// A bug that tests can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
-    /// No rule is broken.
+    /// No bug.
     None,
-    /// Breaks "each log has a disk id of its own": a server that lost its log returns under its old
-    /// Raft id.
+    /// A server that has lost its log rejoins under its old Raft ID.
     SameId,
-    /// Breaks "a lost voter is removed before its successor is added".
+    /// The replacement for a lost voter is added before the lost voter is removed.
     AddBeforeRemove,
-    /// Breaks "a living voter is removed after its successor is added".
+    /// A live voter is removed before its replacement is added.
     RemoveHealthyFirst,
-    /// Breaks "a disk without a log votes when it is asked".
+    /// A server without a log ignores vote requests.
     EmptyDiskDoesNotVote,
-    /// Breaks "ready needs the final voters": it is enough that every server has the log.
+    /// The cluster reports ready as soon as every server has the log, before the set of voters is
+    /// final.
     ReadyWithLog,
-    /// Breaks "ready needs every server": it is enough that the leader has applied the final
-    /// voters.
+    /// The cluster reports ready as soon as the leader has applied the final set of voters, before
+    /// the other servers have persisted it.
     ReadyAtLeader,
-    /// Breaks "a server stores each change of the voters at once": it stores the commit index with
-    /// a later batch.
+    /// A follower reports a change of voters as persisted, although the commit index only reaches
+    /// its disk with a later write.
     CommitNotStored,
-    /// Breaks "a leaving process ends when the cluster is ready": it ends when it knows that it has
-    /// no vote.
+    /// A replaced process exits as soon as it has lost its vote, before all servers know the new
+    /// voters.
     LeaveAtOwnRemoval,
-    /// Breaks "one of two voters needs a recovery": it continues alone when the other one has lost
-    /// its disk.
+    /// One of two voters continues alone after the other has lost its log, instead of waiting for
+    /// an operator's recovery.
     OneOfTwoGoesOn,
-    /// Breaks "a cluster is new if all servers say so": a majority is enough.
+    /// Server 0 bootstraps a new log once a majority of the servers, rather than all, report that
+    /// they never had one.
     MajorityIsNew,
-    /// Breaks "a server that replies to the founder no longer hears its earlier disk".
+    /// A server without a log accepts delayed messages that server 0 sent before losing its disk.
     OldBootstrapperHeard,
-    /// A learner may get a new log before a majority of the voters has it.
+    /// A learner can receive a newly bootstrapped log before a majority of the voters has it.
     LearnerFirst,
-    /// Breaks "a recovery continues the best log": any log will do.
+    /// A recovery continues from any server's log, rather than the most up-to-date one.
     RecoverFromAnyLog,
-    /// Breaks "a server keeps its old log until it has stored the new one".
+    /// In a recovery, servers delete their old logs before the new log is persisted.
     RecoverDeletesLogsFirst,
-    /// Breaks "a session stores the replies to its commands": a repeated command is executed again.
+    /// Sessions don't cache replies, so a retried command is executed again.
     NoMemory,
-    /// Breaks "only a request with the same nonce gets a stored reply": a copy of the client gets
-    /// it too.
+    /// A cached reply is returned even if the nonce differs, so a clone of the client gets the
+    /// reply to the original's command.
     AnyNonce,
-    /// Breaks ReadIndex (Raft dissertation, section 6.4): a query reads the local state without
-    /// asking the leader.
+    /// Queries read the local state without ReadIndex (Raft dissertation, section 6.4).
     StaleRead,
-    /// Breaks "only the leader's clock advances the cluster's time": the clock keeps running after
-    /// the leader has lost its role, and counts when it leads again.
+    /// A deposed leader keeps advancing the cluster time by its own clock, and uses that time when
+    /// it leads again.
     EndlessClock,
-    /// Breaks "a leader that is being moved transfers its leadership": it stays leader.
+    /// A leader that is being replaced stays leader, instead of transferring its leadership.
     LeadsOn,
-    /// Breaks "a replaced server cannot join again".
+    /// A replaced process can join again.
     AnyMember,
-    /// Breaks "an added server is rebuilt before it votes": it votes with the memory that it
-    /// brings.
+    /// A newly added server votes on replicated blocks before it has rebuilt them.
     EmptyVoter,
-    /// Breaks "the memory of a generation never shrinks": an allocation keeps its generation when
-    /// it shrinks.
+    /// An allocation keeps its generation when it shrinks, so old handles can still reach the freed
+    /// part.
     ShrinkingKeepsGeneration,
 }
 

@@ -1,7 +1,7 @@
-//! Commands that give, move and end the names of allocations.
+//! Commands that publish, rename and free allocations by name.
 //!
-//! Each one looks up its names and changes them in one log entry. So two clients that race for a
-//! name never lose an allocation that neither of them meant.
+//! Each command looks up and changes its names within one log entry, so it is atomic. Two clients
+//! that race for a name can therefore never free an allocation that neither of them meant.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +14,8 @@ use crate::table::{check_labels, check_name, name_in_use};
 use crate::{CommandError, MetadataState, size};
 
 impl MetadataState {
-    /// Gives names and labels to allocations of this session, and the allocations to the cluster.
-    /// All checks come before the first change.
+    /// Atomically names and labels some of the session's allocations, and transfers their ownership
+    /// to the cluster. We validate all publications before changing anything.
     pub(crate) fn publish(
         &mut self,
         session: Uuid,
@@ -69,8 +69,8 @@ impl MetadataState {
         self.check_replaceable(name, *replaces)
     }
 
-    /// Changes only the name of an allocation, so its handles, mappings, lease and lifetime
-    /// continue.
+    /// Renames an allocation, freeing any other allocation named `to`. Its handles, mappings, lease
+    /// and owner are unaffected.
     pub(crate) fn rename(
         &mut self,
         from: &str,
@@ -94,7 +94,7 @@ impl MetadataState {
         self.free(self.addr_named(name)?, None, context)
     }
 
-    /// Frees the allocations of a session that have the label, and neither a name nor a lease.
+    /// Frees the session's allocations that carry `label` and have neither a name nor a lease.
     pub(crate) fn discard(
         &mut self,
         session: Uuid,
@@ -116,7 +116,8 @@ impl MetadataState {
         self.free_all(&addrs, context)
     }
 
-    /// Fails unless `replaces` allows the end of the allocation that has the name.
+    /// Checks that `replaces` matches the allocation currently named `name`, if any, and that this
+    /// allocation can be freed.
     fn check_replaceable(&self, name: &str, replaces: Replaces) -> Result<(), CommandError> {
         let Some(addr) = self.names.get(name).copied() else {
             return match replaces {
@@ -131,8 +132,7 @@ impl MetadataState {
         self.check_unleased(addr, None)
     }
 
-    /// Gives a name to an allocation, in place of its present one. Frees the other allocation that
-    /// has the name.
+    /// Sets the name of the allocation at `addr`. If another allocation has that name, it is freed.
     fn take_name(&mut self, addr: u64, name: String, context: &mut ApplyContext) {
         if let Some(replaced) = self.names.get(&name).copied() {
             self.remove(replaced, context);
@@ -168,7 +168,8 @@ impl MetadataState {
     }
 }
 
-/// Rejects a list in which one publication would change the conditions of another.
+/// Rejects a list that contains an address or a name twice. One publication could otherwise
+/// invalidate the checks made for another.
 fn check_distinct(publications: &[Publication]) -> Result<(), CommandError> {
     let addrs: BTreeSet<u64> = publications
         .iter()

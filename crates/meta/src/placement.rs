@@ -1,8 +1,9 @@
-//! Choice of the memory for a new allocation: anywhere, on one server, or in extents on several.
+//! Chooses the memory for a new allocation: anywhere, on one given server, or split into extents on
+//! several servers.
 //!
-//! The parts of a request are a demand. Either each part gets memory on its server, or nothing is
-//! allocated. The results of the allocator depend only on its live runs, so the parts that were
-//! taken and freed again leave no trace.
+//! If a request lists servers, that is binding. Either every part fits on its server, or nothing is
+//! allocated. Rolling back the earlier parts leaves no trace, because the allocator's behavior
+//! depends only on what is currently allocated.
 
 use mcomp_wire::meta::{AllocationSpec, Extent};
 use mcomp_wire::{BLOCK_SIZE, Status, limits};
@@ -11,17 +12,17 @@ use crate::allocator::{AllocError, FitPolicy, Run};
 use crate::state::invalid;
 use crate::{CommandError, MetadataState};
 
-/// Memory that the allocator has handed out for one allocation.
+/// The memory reserved for one allocation.
 pub(crate) struct Placement {
     pub(crate) addr: u64,
-    /// Reserved bytes of all extents together.
+    /// The total bytes reserved, over all extents.
     pub(crate) capacity: u64,
-    /// Empty unless the allocation is split.
+    /// The parts of an allocation that is split over several ranges. Otherwise empty.
     pub(crate) extents: Vec<Extent>,
 }
 
 impl MetadataState {
-    /// Takes the memory for an allocation. `policy` applies to one without parts.
+    /// Reserves the memory for an allocation. `policy` applies only if `spec` names no servers.
     pub(crate) fn place(
         &mut self,
         spec: &AllocationSpec,
@@ -85,7 +86,7 @@ impl MetadataState {
         Ok(())
     }
 
-    /// Takes memory on any server that is not avoided.
+    /// Allocates on any server that is not in `spec.avoid`.
     fn take_anywhere(
         &mut self,
         spec: &AllocationSpec,
@@ -112,8 +113,8 @@ impl MetadataState {
             .map_err(|_| self.server_full(server, size))
     }
 
-    /// Takes whole blocks for each part. So a small last part is not in a slab, and a mapping can
-    /// join the extents.
+    /// Allocates whole blocks for each part, given as (server, size). Even a small last part gets
+    /// its own block rather than a slab slot, so that the extents can be mapped contiguously.
     fn take_extents(&mut self, parts: &[(u32, u64)]) -> Result<Placement, CommandError> {
         let mut extents: Vec<Extent> = Vec::with_capacity(parts.len());
         for &(server, size) in parts {
@@ -166,7 +167,8 @@ impl MetadataState {
         }
     }
 
-    /// The error for a lack of memory. It also mentions the freed memory that is still mapped.
+    /// Builds an out-of-memory error. If freed memory is still mapped and so cannot be reused yet,
+    /// the message says how much.
     fn full(&self, mut message: String) -> CommandError {
         let withheld: u64 = self.withheld().map(|run| run.capacity).sum();
         if withheld > 0 {

@@ -1,4 +1,5 @@
-//! Queries. They change nothing.
+//! Read-only queries of the metadata. Long lists are returned in pages, each of which fits into one
+//! reply.
 
 use std::ops::Bound::{Included, Unbounded};
 
@@ -11,41 +12,41 @@ use uuid::Uuid;
 
 use crate::MetadataState;
 
-/// Bytes after which a list ends. With one more item of the largest size, it still fits into a
-/// control body.
+/// We end a page of results once it exceeds this many bytes. That leaves room in the reply for one
+/// more item of the largest size.
 const LIST_BYTES: usize =
     limits::MAX_CONTROL - limits::MAX_LABEL_BYTES - limits::MAX_EXTENTS * EXTENT_BYTES - 1024;
-/// Maximum size of an allocation in a list, without its name, labels and extents.
+/// The maximum encoded size of an allocation, excluding its name, labels and extents.
 const ALLOCATION_BYTES: usize = 172;
-/// Maximum size of an extent in a list.
+/// The maximum encoded size of an extent.
 const EXTENT_BYTES: usize = 18;
-/// Maximum size of a change in a list, without its allocation.
+/// The maximum encoded size of an allocation change, excluding the allocation itself.
 const CHANGE_BYTES: usize = 21;
-/// Maximum size of a session in a list.
+/// The maximum encoded size of a session report.
 const SESSION_BYTES: usize = 80;
-/// Maximum size of a lock holder in a list.
+/// The maximum encoded size of a lock holder.
 const HOLDER_BYTES: usize = 28;
 
-/// Numbers of things in the metadata.
+/// Summary counts of the metadata's contents.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MetadataCounts {
-    /// Live sessions.
+    /// The number of live sessions.
     pub sessions: usize,
-    /// Allocations.
+    /// The number of allocations.
     pub allocations: usize,
-    /// Bytes that they have requested.
+    /// The total requested size of all allocations.
     pub requested_bytes: u64,
-    /// Bytes that new allocations cannot get: those of all allocations, as the allocator has
-    /// rounded them.
+    /// The bytes unavailable to new allocations. This includes the allocator's rounding, and freed
+    /// memory that is still mapped.
     pub taken_bytes: u64,
-    /// Leases.
+    /// The number of leases.
     pub leases: usize,
-    /// Locks and semaphores.
+    /// The number of locks and semaphores that are currently held.
     pub locks: usize,
 }
 
 impl MetadataState {
-    /// Numbers of things, in constant time.
+    /// Returns summary counts, in constant time.
     pub fn counts(&self) -> MetadataCounts {
         MetadataCounts {
             sessions: self.sessions.len(),
@@ -58,8 +59,8 @@ impl MetadataState {
         }
     }
 
-    /// Executes a query. The consensus report contains only what this state knows; the caller adds
-    /// the rest.
+    /// Executes a query. For `Query::Consensus` we only know the applied index and the time, and
+    /// the caller fills in the Raft state.
     pub fn query(&self, query: &Query) -> QueryResult {
         let one = |addr: Option<u64>| {
             QueryResult::Allocation(addr.map(|addr| Box::new(self.allocation(addr))))
@@ -89,7 +90,7 @@ impl MetadataState {
         }
     }
 
-    /// All allocations, in address order. A snapshot stores them.
+    /// Returns all allocations in address order.
     pub fn all_allocations(&self) -> impl Iterator<Item = Allocation> + '_ {
         self.allocations.keys().map(|addr| self.allocation(*addr))
     }
@@ -116,7 +117,7 @@ impl MetadataState {
         QueryResult::Names { allocations, next }
     }
 
-    /// As many allocations as fit into a reply.
+    /// Takes as many allocations from `addrs` as fit into one reply.
     fn first_allocations(&self, addrs: &mut impl Iterator<Item = u64>) -> Vec<Allocation> {
         let mut allocations = Vec::new();
         let mut bytes = 0;
@@ -130,7 +131,7 @@ impl MetadataState {
         allocations
     }
 
-    /// As many changes as fit into a reply.
+    /// Returns as many of the allocation table's recent changes as fit into one reply.
     fn changes(&self, from: (u64, u64), all_until: u64) -> ChangesReport {
         let mut rest = self.allocations.changes(from, all_until);
         let mut changes = Vec::new();
@@ -255,13 +256,13 @@ fn bytes_in_list(allocation: &Allocation) -> usize {
         + EXTENT_BYTES * allocation.extents.len()
 }
 
-/// Drops the holders that do not fit into a reply.
+/// Truncates the list of holders so that the report fits into one reply.
 fn limit_holders(mut report: LockReport) -> LockReport {
     report.holders.truncate(LIST_BYTES / HOLDER_BYTES);
     report
 }
 
-/// Merges two lists that are sorted by name. No name is in both.
+/// Merges two lists that are sorted by name and have no name in common.
 fn merged(
     left: impl Iterator<Item = LockReport>,
     right: impl Iterator<Item = LockReport>,

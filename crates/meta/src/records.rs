@@ -1,7 +1,8 @@
-//! The records that the state stores. The modules of allocations, leases, references, locks and
-//! sessions have their rules.
+//! The record types that make up the state. The logic for each is in `table.rs`, `leases.rs`,
+//! `references.rs`, `locks.rs` and `sessions.rs`.
 //!
-//! A Raft snapshot has the serialized fields in this order, so a change here changes its format.
+//! Raft snapshots serialize the fields in declaration order, so changing them changes the on-disk
+//! format.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,7 +13,7 @@ use uuid::Uuid;
 use crate::allocator::Run;
 use crate::entry::{CommandError, CommandId};
 
-/// An allocation.
+/// An allocation. Its address is its key in the allocation table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AllocationEntry {
     pub(crate) size: u64,
@@ -23,17 +24,18 @@ pub(crate) struct AllocationEntry {
     pub(crate) lease: Option<Uuid>,
     pub(crate) labels: Vec<(String, String)>,
     pub(crate) created_ms: u64,
-    /// Addresses from which the memory was last zeroed, with the index of the entry that did it.
-    /// The first one is the start of the allocation. Each later growth or cut adds one, until a
-    /// further cut makes it obsolete. A split allocation has only one, which applies to all
+    /// When each part of the memory was last zeroed, as (start address, log index) in address
+    /// order. Each part extends to the start of the next. The first starts at the allocation's
+    /// address, and resizing adds more. A split allocation has a single item, which covers all its
     /// extents.
     pub(crate) zeroed: Vec<(u64, u64)>,
-    /// The memory of a split allocation. Empty for all others.
+    /// The parts of an allocation that is split over several ranges. Otherwise empty.
     pub(crate) extents: Vec<Extent>,
 }
 
 impl AllocationEntry {
-    /// The memory of the allocation at `addr`, in the order of its contents.
+    /// Returns the address ranges of this allocation, which starts at `addr`, in the order of its
+    /// contents.
     pub(crate) fn runs(&self, addr: u64) -> impl Iterator<Item = Run> {
         reserved_ranges(addr, self.capacity, &self.extents)
             .map(|(addr, capacity)| Run { addr, capacity })
@@ -47,32 +49,32 @@ pub(crate) struct LeaseState {
     pub(crate) fence: u64,
     pub(crate) deadline_ms: u64,
     pub(crate) shared: bool,
-    /// Index of the last entry that gave the lease to another holder, or to other memory; 0 if none
-    /// did.
+    /// The index of the last log entry that transferred the lease to another holder or allocation,
+    /// or 0 if none has.
     pub(crate) moved_at: u64,
 }
 
-/// Memory with references. Its allocation may be freed.
+/// The reference count of an allocation that programs have mapped. It can outlive the allocation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Retained {
     pub(crate) generation: u64,
-    /// Number of references; at least 1.
+    /// The number of references, which is at least 1.
     pub(crate) count: u64,
-    /// Memory of the allocation, once it is freed.
+    /// If the allocation has been freed, the memory to release when the last reference is dropped.
     pub(crate) freed: Option<Vec<Run>>,
 }
 
-/// A lock or a semaphore. It exists only while a session holds it.
+/// A lock or semaphore. The entry exists only while at least one permit is held.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LockEntry {
     pub(crate) permits: u32,
-    /// The holders, with the numbers of their fencing tokens.
+    /// The commands that hold a permit, each with the number of its fencing token.
     pub(crate) holders: BTreeMap<CommandId, u64>,
-    /// In the order of their arrival.
+    /// The commands waiting for a permit, in order of arrival.
     pub(crate) waiting: VecDeque<WaitingCommand>,
 }
 
-/// A barrier. It exists only while a session waits at it.
+/// A barrier. The entry exists only while at least one command is waiting at it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BarrierEntry {
     pub(crate) parties: u32,
@@ -87,63 +89,67 @@ pub(crate) struct WaitingCommand {
     pub(crate) deadline_ms: u64,
 }
 
-/// A session.
+/// A client session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SessionEntry {
     pub(crate) origin: Option<SessionOrigin>,
     pub(crate) ttl_ms: u64,
     pub(crate) deadline_ms: u64,
-    /// Whether two copies of the client have used the session.
+    /// Whether we have caught two copies of the client, such as clones of a virtual machine, using
+    /// this session.
     pub(crate) is_copied: bool,
-    /// The client has acknowledged the replies up to this number.
+    /// The client has acknowledged the replies to all commands up to this number.
     pub(crate) acked_up_to: u64,
-    /// Replies to later commands.
+    /// Cached replies that the client has not acknowledged yet, by command number.
     pub(crate) replies: BTreeMap<u64, StoredCommand>,
-    /// Commands that may wait, by number.
+    /// The commands that can block on a lock or barrier. They have their own range of numbers.
     pub(crate) waits: WaitingCommands,
-    /// Addresses of its references, by the number of the command that took each.
+    /// The addresses of the allocations that the session has mapped, keyed by the number of the
+    /// command that took the reference.
     pub(crate) references: BTreeMap<u64, u64>,
-    /// Allocations owned by the session. Derived from the allocation table.
+    /// The addresses of the allocations that the session owns. Derived from the allocation table.
     #[serde(skip)]
     pub(crate) owned: BTreeSet<u64>,
-    /// Names of the locks that the session holds or waits for, and of the barriers at which it
-    /// waits, each with the number of the command. Derived from them.
+    /// The locks and barriers that the session holds or waits for, as (name, command number).
+    /// Derived from the lock and barrier tables.
     #[serde(skip)]
     pub(crate) locks: BTreeSet<(String, u64)>,
 }
 
 pub(crate) type StoredReply = Result<CommandReply, CommandError>;
 
-/// An executed command, as its session stores it.
+/// What a session remembers about an executed command, to deduplicate retries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredCommand {
     pub(crate) nonce: u64,
-    /// `None` while the command waits.
+    /// The cached reply, or `None` while the command is still waiting.
     pub(crate) reply: Option<StoredReply>,
 }
 
-/// Commands of a session that may wait.
+/// Deduplication state for a session's commands that can block on a lock or barrier.
 ///
-/// They end in any order, so the client cannot acknowledge all up to a number. Instead, the session
-/// knows which numbers were used. Invariant: `unused` and the keys of `replies` are at most `last`,
-/// and disjoint.
+/// These complete in any order, so the client cannot acknowledge them cumulatively. Instead we
+/// track which command numbers have been used.
+///
+/// Invariant: `unused` and the keys of `replies` are disjoint, and none exceeds `last`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WaitingCommands {
-    /// The highest number that was used.
+    /// The highest command number used so far.
     pub(crate) last: u64,
-    /// Lower numbers that were not used yet, at most [`mcomp_wire::limits::MAX_WAITING`]. Older
-    /// ones count as used.
+    /// Numbers below `last` whose commands have not arrived yet. We keep at most
+    /// [`mcomp_wire::limits::MAX_WAITING`] of them, and treat older ones as used.
     pub(crate) unused: BTreeSet<u64>,
-    /// Commands that wait or have a reply, at most [`mcomp_wire::limits::MAX_WAITING`].
+    /// Commands that are still waiting or have a cached reply, at most
+    /// [`mcomp_wire::limits::MAX_WAITING`].
     pub(crate) replies: BTreeMap<u64, StoredCommand>,
 }
 
-/// Part of the state that belongs to the sessions of one origin. Allocations outlive sessions, so
-/// they do not count.
+/// The resources used by all sessions from one origin (a client address or local user), for
+/// enforcing quotas. Allocations don't count, because they can outlive their session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OriginUsage {
     pub(crate) sessions: usize,
-    /// Commands that hold a lock or wait.
+    /// The number of commands that hold a lock, or wait for a lock or barrier.
     pub(crate) lock_links: usize,
     pub(crate) reply_bytes: usize,
 }

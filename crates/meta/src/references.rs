@@ -1,12 +1,12 @@
-//! References: allocations that programs map.
+//! Reference counts for allocations that programs have mapped.
 //!
-//! A mapped allocation is like an open file. A free removes its name at once, and its memory stays
-//! until the last reference has ended. References belong to sessions, so those of a dead program
-//! end too.
+//! A mapped allocation behaves like an open file. Freeing it removes its name immediately, but its
+//! memory is not reused until the last reference is dropped. References belong to sessions, so a
+//! dead program's references expire with its session.
 //!
-//! A small allocation shares its block with others. A pager may keep that block long after the last
-//! reference, if its machine is silent. A new allocation in the block would wait for that machine,
-//! so the first reference closes the slab.
+//! Small allocations share a block (a slab) with others. If a machine becomes unresponsive, its
+//! pager can hold that block long after the last reference is gone, and a new allocation in the
+//! block would have to wait for it. So taking a reference closes the slab to new allocations.
 
 use mcomp_wire::Status;
 use mcomp_wire::meta::CommandResult;
@@ -84,7 +84,7 @@ impl MetadataState {
         }
     }
 
-    /// Rejects a change that would take memory from under a mapping.
+    /// Fails if the allocation at `addr` is mapped. Call this before moving or shrinking it.
     pub(crate) fn check_unmapped(&self, addr: u64) -> Result<(), CommandError> {
         if !self.retained.contains_key(&addr) {
             return Ok(());
@@ -96,7 +96,8 @@ impl MetadataState {
         Err(CommandError::new(Status::Locked, message))
     }
 
-    /// Memory that is neither allocated nor free, because it still has references.
+    /// Returns the memory that has been freed but cannot be reused yet, because programs still map
+    /// it.
     pub(crate) fn withheld(&self) -> impl Iterator<Item = Run> {
         self.retained
             .values()

@@ -1,19 +1,22 @@
-//! Removing the last server, and with it the end of the address space.
+//! Removes the last server, which shrinks the address space.
 //!
-//! No allocation may have a byte on that server. Programs may also have written there by plain
-//! addresses, and only the memory knows that. So a removal begins with a *check*, unless the
-//! operator discards those bytes:
+//! No allocation may overlap that server. Programs can also write to raw addresses without
+//! allocating, which only the memory itself reveals. So unless the operator chooses to discard such
+//! data, a removal starts with a *check*:
 //!
-//! 1. The first entry ends allocations in the range, and begins a membership epoch.
-//! 2. Each server with a replica of the range closes it, looks for a written block, and reports the
-//!    result.
-//! 3. One report of a written block rejects the removal, and the range opens again. Reports without
-//!    one from a majority of the replicas remove the server. Each acknowledged write is on a
-//!    majority, so one of them would have found it.
+//! 1. The first log entry closes the server's address range to new allocations, and starts a new
+//!    membership epoch.
+//! 2. Each server that holds a replica of the range stops serving it, scans it for written blocks,
+//!    and reports the result.
+//! 3. If any server finds a written block, the removal fails and the range reopens. If a majority
+//!    of the replicas finds none, the server is removed. Every acknowledged write is stored on a
+//!    majority, so at least one of them would have found it.
 //!
-//! With replicas, each block that had a copy on the removed server gets one on the next server of
-//! the shorter ring. That copy is rebuilt from the other replicas. So the removal is one step, and
-//! it needs nothing from the removed server.
+//! Only a log entry reopens the range. A removed server's memory and log never become valid again.
+//!
+//! With replication, each block that had a replica on the removed server gets a new one on the next
+//! server in the shortened ring, rebuilt from the remaining replicas. So the removal takes a single
+//! step, and needs nothing from the removed server.
 
 use mcomp_wire::members::{RemovalCheck, RemovedServer};
 use mcomp_wire::meta::CommandResult;
@@ -24,14 +27,15 @@ use crate::allocator::Run;
 use crate::state::{InvariantResult, invalid};
 use crate::{CommandError, MetadataState};
 
-/// Number of allocations that an error names.
+/// The maximum number of allocations that an error message lists.
 const NAMED: usize = 5;
-/// Bytes of a name in that error.
+/// Allocation names in error messages are truncated to this many bytes.
 const NAME_BYTES: usize = 48;
 
 impl MetadataState {
-    /// Begins the check of the last server, or removes it at once with `discard`. A server that is
-    /// still being added has no addresses, and needs no check.
+    /// Starts removing the last server by asking its replicas to check for written blocks. We skip
+    /// the check and remove it immediately if `discard` is set, or if the server is still being
+    /// added and so has no addresses yet.
     pub(crate) fn remove_server(
         &mut self,
         server: u32,
@@ -60,7 +64,8 @@ impl MetadataState {
         Ok(CommandResult::Done)
     }
 
-    /// Takes the result of the check on one replica. `written` is the address of a written block.
+    /// Handles one replica's report on whether the server being removed holds data. `written` is
+    /// the address of a written block, if the replica found one.
     pub(crate) fn removal_checked(
         &mut self,
         reporter: u32,
@@ -73,7 +78,7 @@ impl MetadataState {
             .filter(|check| check.epoch == epoch)
             .cloned()
         else {
-            // The check has ended without this report.
+            // The check has already finished, so this report is no longer needed.
             return Ok(CommandResult::Done);
         };
         let placement = ReplicaPlacement::new(self.members.shape, check.replicas);
@@ -91,7 +96,8 @@ impl MetadataState {
             check.unwritten_on.push(reporter);
         }
         if epoch != self.members.epoch {
-            // A server has lost its memory meanwhile, so its blocks cannot spare another replica.
+            // Some server has lost its memory since the check began. Abort, because its blocks
+            // cannot afford to lose another replica.
             self.set_removal(None);
         } else if check.unwritten_on.len() as u32 > check.replicas / 2 {
             self.drop_last_server();
@@ -134,8 +140,8 @@ impl MetadataState {
         Ok(())
     }
 
-    /// Rejects a removal while an allocation has a byte on the last server, or freed memory there
-    /// is still mapped.
+    /// Rejects the removal of the last server if any allocation overlaps it, or if freed memory on
+    /// it is still mapped.
     fn check_no_allocations(&self, server: u32) -> Result<(), CommandError> {
         let first = u64::from(server) * self.space.k();
         let is_there = |run: Run| run.addr + run.capacity > first;
@@ -202,7 +208,8 @@ impl MetadataState {
         self.note_list_change();
     }
 
-    /// The memory that is closed to allocations during a check.
+    /// Returns the address range of the server being removed, if any. We reserve it in the
+    /// allocator so that nothing new is placed there.
     pub(crate) fn closed_run(&self) -> Option<Run> {
         let k = self.space.k();
         self.members.open_removal().map(|check| Run {
@@ -211,7 +218,8 @@ impl MetadataState {
         })
     }
 
-    /// Rejects a command that must not run beside a check.
+    /// Fails if a server is being removed. Call this for commands that must not run concurrently
+    /// with a removal.
     pub(crate) fn check_no_removal(&self) -> Result<(), CommandError> {
         let Some(RemovalCheck { server, .. }) = self.members.open_removal() else {
             return Ok(());
@@ -222,8 +230,7 @@ impl MetadataState {
         Err(CommandError::new(Status::Locked, message))
     }
 
-    /// Rejects the memory of a server that was removed. It would return with the bytes of that
-    /// time.
+    /// Rejects memory that belonged to a removed server, because its contents are stale.
     pub(crate) fn check_not_removed(&self, memory: Uuid) -> Result<(), CommandError> {
         match self
             .members
@@ -238,7 +245,7 @@ impl MetadataState {
         }
     }
 
-    /// Checks the removals of a decoded state.
+    /// Validates the pending removal and the list of removed servers in a decoded state.
     pub(crate) fn check_removals(&self) -> InvariantResult {
         let ClusterSize { n, step } = self.members.shape;
         if let Some(check) = self.members.open_removal() {
@@ -259,7 +266,8 @@ impl MetadataState {
     }
 }
 
-/// The first items, and the number of the others. `None` without items.
+/// Joins the first few items with commas, followed by "and N more". Returns `None` if there are no
+/// items.
 fn list(mut items: impl Iterator<Item = String>) -> Option<String> {
     let named = items
         .by_ref()

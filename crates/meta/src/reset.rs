@@ -1,12 +1,13 @@
-//! Replacement of the allocation table during a restore.
+//! Replaces the whole allocation table when a snapshot is restored.
 //!
-//! The table of a snapshot arrives in parts, and takes effect as a whole with the last one. From
-//! the first part on, nothing is allocated, because a server would zero the new memory while the
-//! restore writes to it. Each part is checked on arrival, so the last one, which arrives after the
-//! memory is written, cannot fail for an earlier part.
+//! The snapshot's table is uploaded in parts, and takes effect atomically with the last part. From
+//! the first part on we refuse new allocations, because a server would zero their memory while the
+//! restore is writing to it. We validate each part on arrival. The last part arrives after the
+//! memory has been overwritten, and by then it is too late to fail over an earlier one.
 //!
-//! The parts belong to a session and are dropped with it. The last part ends all sessions,
-//! including that one, so commands from before the restore have no effect after it.
+//! The upload belongs to a session, and is dropped if that session ends. Installing the table ends
+//! all sessions, including the uploader's, so that delayed commands from before the restore have no
+//! effect.
 
 use mcomp_wire::meta::{
     Allocation, Command, CommandRequest, CommandResult, are_extents, reserved_ranges,
@@ -22,7 +23,7 @@ use crate::state::{ApplyContext, IncomingTable, InvariantResult};
 use crate::table::{check_labels, check_name};
 use crate::{CommandError, MetadataState};
 
-/// An [`IncomingTable`] as it is stored.
+/// The serialized form of an [`IncomingTable`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct StoredTable {
     session: Uuid,
@@ -31,8 +32,8 @@ pub(crate) struct StoredTable {
 }
 
 impl MetadataState {
-    /// Adds a part. The last part carries `last`, the number above which serials continue, and
-    /// installs the table.
+    /// Adds one part of a restored allocation table. For the final part, `last` is `Some(above)`:
+    /// we then install the table, and continue generations and fencing tokens above that number.
     pub(crate) fn replace_allocations(
         &mut self,
         session: Uuid,
@@ -78,14 +79,15 @@ impl MetadataState {
         Ok(CommandResult::Done)
     }
 
-    /// Installs a table. Its memory is not zeroed, because the restore has written it.
+    /// Replaces this state's allocations with `table`, dropping all sessions, leases and locks. The
+    /// memory is not zeroed, because the restore has already filled it.
     fn install_table(&mut self, mut table: MetadataState, session: Uuid, above: u64) {
         table.serial = self.serial.max(above);
         let mut entries = std::mem::take(&mut table.allocations).into_entries();
         for allocation in entries.values_mut() {
             table.serial += 1;
             allocation.generation = table.serial;
-            // The snapshot may come from a cluster whose time is later.
+            // The snapshot might come from a cluster whose clock is ahead of ours.
             allocation.created_ms = allocation.created_ms.min(self.now_ms);
         }
         table.allocations = AllocationMap::new(entries, self.index);
@@ -94,8 +96,8 @@ impl MetadataState {
         self.inherit(before);
     }
 
-    /// Whether this is the repeated last part of a table that is already installed. Its session has
-    /// ended.
+    /// Whether `request` retries the last part of an allocation table that is already installed.
+    /// Installing the table ended the sender's session, so its reply cache cannot tell us.
     pub(crate) fn is_repeated_replacement(&self, request: &CommandRequest) -> bool {
         matches!(
             request.command,
@@ -103,7 +105,8 @@ impl MetadataState {
         ) && self.replaced_by == Some(request.session)
     }
 
-    /// Rejects commands that allocate memory while a table is received.
+    /// Rejects commands that allocate or publish memory while a restore is uploading its allocation
+    /// table.
     pub(crate) fn check_no_restore(&self, command: &Command) -> Result<(), CommandError> {
         let zeroes = matches!(
             command,
@@ -119,7 +122,7 @@ impl MetadataState {
         Ok(())
     }
 
-    /// Drops the table that an ended session was sending.
+    /// Discards the partial allocation table that `session` was uploading, if any.
     pub(crate) fn drop_incoming(&mut self, session: Uuid) {
         self.incoming
             .take_if(|incoming| incoming.session == session);
@@ -208,7 +211,8 @@ impl IncomingTable {
         }
     }
 
-    /// Decodes a stored table. The caller checks its invariants with those of the whole state.
+    /// Rebuilds a partial table from its serialized form. The caller checks its invariants together
+    /// with the rest of the state.
     pub(crate) fn from_stored(stored: StoredTable, space: Space) -> InvariantResult<IncomingTable> {
         let allocations = AllocationMap::new(stored.allocations, 0);
         let mut table = MetadataState {

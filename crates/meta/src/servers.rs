@@ -1,15 +1,15 @@
-//! The record of each server: its location, its disk and its versions. The Raft leader makes its
-//! members follow them.
+//! The record of each server: its addresses, the ID of its Raft log file (*disk ID*), and the
+//! cluster versions that it supports. The Raft leader changes Raft's membership to match these
+//! records.
 //!
-//! A server is moved in three steps:
-//! 1. The log announces the move. The old process continues to serve, and the target becomes a
+//! Moving a server to a new process takes three steps:
+//! 1. A log entry announces the move. The old process keeps serving, and the target becomes a Raft
 //!    learner.
-//! 2. An entry decides the move ([`MetadataState::switch_move`]). The target is the server from
-//!    then on.
-//! 3. The old process is *leaving* until Raft has removed its disk.
+//! 2. A later entry completes the move ([`MetadataState::switch_move`]), making the target the
+//!    server.
+//! 3. The old process stays listed as *leaving* until it has been removed from Raft.
 //!
-//! Only one server can be moved at a time, because a moved server usually arrives without its
-//! memory.
+//! Only one server can move at a time, because a moved server usually arrives without its memory.
 
 use mcomp_wire::members::{MemberState, ServerLocation, ServerMove, ServerRecord, VersionRange};
 use mcomp_wire::meta::{CommandResult, MembersReport};
@@ -19,12 +19,12 @@ use uuid::Uuid;
 use crate::state::invalid;
 use crate::{CommandError, MetadataState};
 
-/// Highest disk id. A Raft id has room for this and a server id.
+/// The highest disk ID, which identifies a server's Raft log file. A 64-bit Raft ID packs a 48-bit
+/// disk ID and a 16-bit server ID.
 pub const MAX_DISK: u64 = (1 << 48) - 1;
 
 impl MetadataState {
-    /// Drops the record of a leaving process, because the last entry has removed its disk from
-    /// Raft.
+    /// Drops the record of a replaced or removed process, now that it is no longer a Raft member.
     pub fn forget_disk(&mut self, server: u32, disk: u64) {
         let is_removed =
             |(id, record): &(u32, ServerRecord)| *id == server && record.disk == Some(disk);
@@ -34,7 +34,8 @@ impl MetadataState {
         }
     }
 
-    /// Announces a move. Without a location, or with the present address, cancels it.
+    /// Announces that `server` will move to `location`. If `location` is `None` or the server's
+    /// current address, this cancels the pending move instead.
     pub(crate) fn move_server(
         &mut self,
         server: u32,
@@ -67,7 +68,8 @@ impl MetadataState {
         Ok(CommandResult::Done)
     }
 
-    /// The last attempt that has moved a server, or 0.
+    /// Returns the log index that announced the last successful move of `server`, or 0 if it has
+    /// never moved.
     pub fn last_switch(&self, server: u32) -> u64 {
         self.members
             .servers
@@ -75,7 +77,8 @@ impl MetadataState {
             .map_or(0, |record| record.switched)
     }
 
-    /// Decides an attempt. Only its first decision has an effect.
+    /// Completes the move that was announced at log index `attempt` if `switches` is true, and
+    /// cancels it otherwise. Only the first decision for an attempt has any effect.
     pub(crate) fn decide_move(
         &mut self,
         server: u32,
@@ -100,7 +103,7 @@ impl MetadataState {
         Ok(CommandResult::Done)
     }
 
-    /// Decides the move in progress: its target becomes the server.
+    /// Completes the pending move, making its target the server.
     pub(crate) fn switch_move(&mut self) {
         let Some(ServerMove {
             server,
@@ -118,7 +121,8 @@ impl MetadataState {
         self.begin_leaving(server, source);
     }
 
-    /// Keeps the record of a process that is no server any more, until Raft has removed its disk.
+    /// Lists a replaced or removed process as leaving. We keep its record until it is removed from
+    /// Raft, which might still need its vote.
     pub(crate) fn begin_leaving(&mut self, server: u32, record: ServerRecord) {
         if record.disk.is_some() {
             self.members.leaving.push((server, record));
@@ -126,7 +130,8 @@ impl MetadataState {
         self.note_list_change();
     }
 
-    /// The record of a process that is not a member yet, if its location is valid and free.
+    /// Creates the record for a process that has not joined yet. Fails if its address is invalid or
+    /// already in use.
     pub(crate) fn new_record(
         &self,
         location: ServerLocation,
@@ -154,7 +159,8 @@ impl MetadataState {
         }
     }
 
-    /// Corrects the record of the process with this disk.
+    /// Updates a process's record with the location and supported versions that the process reports
+    /// about itself.
     pub(crate) fn describe(
         &mut self,
         server: u32,
@@ -176,7 +182,8 @@ impl MetadataState {
         if member_state == MemberState::Present
             && self.members.target_address(server) == Some(&location.address)
         {
-            // The server has come to the new address with its own disk.
+            // The server itself has restarted at the target address with its old log file, so the
+            // pending move is unnecessary.
             self.members.moving = None;
         }
         let record = self
@@ -188,8 +195,9 @@ impl MetadataState {
         Ok(CommandResult::Done)
     }
 
-    /// Records the disk at an address. A leaving process with another disk has nothing that Raft
-    /// needs.
+    /// Records that the process at `address` has the Raft log file `disk`. If that address belongs
+    /// to a leaving process, we drop its record instead: its old log is gone, so Raft has no
+    /// further use for it.
     pub(crate) fn admit_disk(
         &mut self,
         server: u32,
@@ -216,8 +224,9 @@ impl MetadataState {
         Ok(CommandResult::Done)
     }
 
-    /// The first record of a server that satisfies `is_wanted`, in the order of
-    /// [`MembersReport::processes`].
+    /// Returns the first record of `server` that satisfies `is_wanted`. Like
+    /// [`MembersReport::processes`], we try the current process, then a move's target, then leaving
+    /// processes.
     pub(crate) fn record_mut(
         &mut self,
         server: u32,
@@ -245,16 +254,17 @@ impl MetadataState {
             .find(|record| is_wanted(record))
     }
 
-    /// Makes the list newer than all copies from before this entry.
+    /// Stamps the server list with the current log index, so that clients and peers can tell that
+    /// it is newer than their copy.
     pub(crate) fn note_list_change(&mut self) {
         self.members.position.index = self.index;
     }
 }
 
-/// Checks the records in a list from a disk or a peer.
+/// Validates a server list that was read from disk or received from a peer.
 ///
 /// # Errors
-/// The rule that the list breaks.
+/// Returns a description of the violated invariant.
 // This is an invariant check, and no caller distinguishes between the violations.
 // ast-grep-ignore: string-error
 pub fn check_records(members: &MembersReport) -> Result<(), String> {
@@ -296,14 +306,14 @@ pub fn check_records(members: &MembersReport) -> Result<(), String> {
     Ok(())
 }
 
-/// The error while another server is moved.
+/// Builds the error for a command that must wait until `server` has finished moving.
 pub(crate) fn being_replaced(server: u32) -> CommandError {
     let message =
         format!("server {server} is being replaced: wait until that is done, or cancel it");
     CommandError::new(Status::Locked, message)
 }
 
-/// The error for a command of a process without a record.
+/// Builds the error for a command from a process that is not, or is no longer, `server`.
 pub(crate) fn not_a_member(server: u32) -> CommandError {
     invalid(format!(
         "this process is not server {server}: it was replaced, or has not been added"
@@ -335,7 +345,7 @@ fn check_location(location: &ServerLocation) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Whether `address` consists of a host and a port.
+/// Whether `address` has the form `host:port`.
 fn is_address(address: &str) -> bool {
     let is_port = |port: &str| {
         port.bytes().all(|byte| byte.is_ascii_digit())

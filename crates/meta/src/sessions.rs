@@ -1,12 +1,12 @@
-//! Sessions and the stored replies to their commands.
+//! Client sessions, and the reply cache that deduplicates their commands.
 //!
-//! A session expires without heartbeats. It stores each reply until the client acknowledges it. So
-//! a command that is sent again, even to another server or after a change of leader, gets its first
-//! reply (Raft dissertation, section 6.3).
+//! A session expires unless it receives commands or heartbeats. It caches each reply until the
+//! client acknowledges it. A retried command therefore gets its original reply, even from another
+//! server or after a change of leader (Raft dissertation, section 6.3).
 //!
-//! A copy of the client's virtual machine sends other commands with the same numbers. The nonce of
-//! a command reveals that. The session then rejects all commands until it expires, so both copies
-//! learn of the loss before its locks pass on.
+//! If a client's virtual machine is cloned, both copies send different commands under the same
+//! numbers. We detect this by the nonce in each request. The session then rejects all commands
+//! until it expires, which gives both copies time to notice before its locks pass to someone else.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,12 +21,13 @@ use crate::records::{OriginUsage, SessionEntry, StoredCommand, StoredReply, Wait
 use crate::state::{ApplyContext, Expiry, invalid};
 use crate::{CommandError, CommandKey, MetadataState, mutant, size};
 
-/// Commands without an acknowledged reply that a session may have while the metadata or its share
-/// is full.
+/// The number of unacknowledged commands that a session may have when the metadata is full, or the
+/// client has exhausted its quota.
 const FULL_WINDOW: usize = 4;
 
 impl StoredCommand {
-    /// Compares this command with a request that has its number.
+    /// Classifies a request that has the same number as this earlier command: it is either a retry,
+    /// or comes from a clone of the client.
     fn compare(&self, request: &CommandRequest) -> CommandStatus {
         let is_same_request = self.nonce == request.nonce;
         mutant!(AnyNonce, is_same_request = true);
@@ -39,15 +40,15 @@ impl StoredCommand {
     }
 }
 
-/// Whether a command was executed before.
+/// What a session knows about an incoming command.
 pub(crate) enum CommandStatus {
     New,
-    /// It still waits.
+    /// The command was received before, and is still waiting for a lock or barrier.
     Waits,
     Done(StoredReply),
-    /// It is a heartbeat without a number, which may be executed any number of times.
+    /// The command is an unnumbered heartbeat, which is idempotent and needs no deduplication.
     Heartbeat,
-    /// Two copies of the client use the session.
+    /// Two copies of the client are using the session.
     Copied,
 }
 
@@ -100,8 +101,9 @@ impl MetadataState {
         Ok(CommandResult::Session { id, ttl_ms })
     }
 
-    /// Rejects a further session of an origin that has too many of them compared with those that
-    /// are free. So some are left for others, however many origins take as many as they can.
+    /// Rejects a new session if its origin (a client address or local user) already has its quota.
+    /// The quota is a fraction of the slots that are still free, so some always remain for others,
+    /// however many origins are greedy.
     fn check_share(&self, origin: Option<SessionOrigin>) -> Result<(), CommandError> {
         let share = (limits::MAX_SESSIONS - self.sessions.len()) / limits::SESSION_SHARES;
         let count = self.origins.get(&origin).map_or(0, |usage| usage.sessions);
@@ -115,7 +117,7 @@ impl MetadataState {
         Err(CommandError::new(Status::Busy, message))
     }
 
-    /// Renews the session of a request, and looks up the stored reply.
+    /// Renews the request's session, and determines whether the command is new or a retry.
     pub(crate) fn session_for(
         &mut self,
         request: &CommandRequest,
@@ -158,9 +160,10 @@ impl MetadataState {
         status.expect("the session was found")
     }
 
-    /// Drops old replies of commands that have waited, once the origin has half of its share.
-    /// Clients do not acknowledge these replies. At the whole share, skipped numbers count as used
-    /// too.
+    /// Limits the state that session `id` keeps for lock and barrier commands, whose replies
+    /// clients never acknowledge. Once the client has used half of its memory quota, we drop all
+    /// but the newest few replies. At the full quota we also forget skipped command numbers, which
+    /// then count as used.
     pub(crate) fn trim_waits(&mut self, id: Uuid) {
         let bytes = self.bytes_of(self.sessions[&id].origin);
         let share = self.share();
@@ -182,7 +185,7 @@ impl MetadataState {
         });
     }
 
-    /// Computes the usage of each origin from its sessions.
+    /// Recomputes each origin's resource usage from the sessions.
     pub(crate) fn count_origins(&self) -> BTreeMap<Option<SessionOrigin>, OriginUsage> {
         let mut origins = BTreeMap::<_, OriginUsage>::new();
         for session in self.sessions.values() {
@@ -194,7 +197,8 @@ impl MetadataState {
         origins
     }
 
-    /// Changes the stored replies of a session, if it exists.
+    /// Runs `change` on a session, and updates the counters for the memory used by cached replies.
+    /// Returns `None` if the session does not exist.
     pub(crate) fn change_session<T>(
         &mut self,
         id: Uuid,
@@ -210,7 +214,7 @@ impl MetadataState {
         Some(result)
     }
 
-    /// Whether a command waits for a lock or at a barrier.
+    /// Whether this command is currently waiting for a lock or at a barrier.
     pub fn is_waiting(&self, key: CommandKey) -> bool {
         let stored = self
             .sessions
@@ -223,7 +227,7 @@ impl MetadataState {
             })
     }
 
-    /// Key of the request of a command that waits.
+    /// Returns the key under which to reply to a waiting command.
     pub(crate) fn key_of_wait(&self, id: CommandId) -> CommandKey {
         let stored = self
             .sessions
@@ -232,7 +236,8 @@ impl MetadataState {
         id.key(stored.map_or(0, |command| command.nonce))
     }
 
-    /// Stores the reply to a command in case the client sends it again.
+    /// Caches a command's reply in case the client retries. `None` records that the command is
+    /// waiting.
     pub(crate) fn store_reply(&mut self, key: CommandKey, reply: Option<StoredReply>) {
         mutant!(NoMemory, return);
         let command = StoredCommand {
@@ -249,7 +254,7 @@ impl MetadataState {
         });
     }
 
-    /// Stores and returns the reply to a command that has waited.
+    /// Completes a command that was waiting: caches its reply, and adds it to this entry's results.
     pub(crate) fn reply_late(
         &mut self,
         id: CommandId,
@@ -262,8 +267,9 @@ impl MetadataState {
         context.result.replies.push((key, reply));
     }
 
-    /// Lets a session expire that two copies of a client use, and ends its waits. Returns the error
-    /// for their commands.
+    /// Marks a session as used by two copies of a client, and fails its waiting commands. The
+    /// session can no longer be renewed, so it will expire. Returns the error to send to both
+    /// copies.
     pub(crate) fn reject_copies(
         &mut self,
         session: Uuid,
@@ -289,8 +295,8 @@ impl MetadataState {
         error
     }
 
-    /// Ends a session. `owner` gets its allocations: they are orphans unless the client has closed
-    /// the session.
+    /// Ends a session, releasing its locks and references. Its allocations pass to `owner`: the
+    /// cluster if the client closed the session itself, and otherwise `Owner::Orphaned`.
     pub(crate) fn end_session(&mut self, id: Uuid, owner: Owner, context: &mut ApplyContext) {
         let session = self.sessions.remove(&id).expect("the session was found");
         self.reply_bytes -= session.reply_bytes();
@@ -315,7 +321,7 @@ impl MetadataState {
         self.leave_all(id, &session.locks, context);
     }
 
-    /// Gives the allocations of an ended session to `owner`, and frees the ephemeral ones.
+    /// Transfers an ended session's allocations to `owner`, and frees those labelled as ephemeral.
     fn leave_allocations(
         &mut self,
         session: &SessionEntry,
@@ -361,7 +367,8 @@ impl SessionEntry {
         Ok(CommandStatus::New)
     }
 
-    /// Estimated bytes of the stored replies, the skipped numbers and the references.
+    /// Estimates the memory used by the session's cached replies, skipped command numbers and
+    /// references.
     pub(crate) fn reply_bytes(&self) -> usize {
         let commands = self.replies.values().chain(self.waits.replies.values());
         commands
@@ -374,7 +381,8 @@ impl SessionEntry {
 }
 
 impl WaitingCommands {
-    /// Looks up a command. A new one uses its number.
+    /// Determines whether a lock or barrier command is new or a retry. If it is new, marks its
+    /// number as used.
     fn begin(&mut self, request: &CommandRequest) -> Result<CommandStatus, CommandError> {
         let number = request.number;
         if let Some(stored) = self.replies.get(&number) {
@@ -407,7 +415,7 @@ impl WaitingCommands {
         true
     }
 
-    /// Uses a number. Returns whether it was unused.
+    /// Marks a command number as used. Returns false if it already was.
     fn use_up(&mut self, number: u64) -> bool {
         if number <= self.last {
             return self.unused.remove(&number);
@@ -423,8 +431,8 @@ impl WaitingCommands {
         true
     }
 
-    /// Forgets a command whose client no longer wants its reply. If it has not arrived yet, it will
-    /// have no effect.
+    /// Forgets a command whose client no longer wants the reply. If the command has not arrived
+    /// yet, it will be rejected when it does.
     pub(crate) fn close(&mut self, number: u64) {
         self.use_up(number);
         self.replies.remove(&number);

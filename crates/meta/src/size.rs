@@ -1,32 +1,36 @@
-//! Estimated size of the state in memory, and its limit. Each server stores the state, its Raft
-//! snapshot and the entries since then, so the process needs several times as much.
+//! Estimates how much memory the metadata uses, and enforces the overall limit and a quota per
+//! client origin (address or local user).
+//!
+//! A server also holds a Raft snapshot of the state and the log entries since then, so its real
+//! memory use is several times the estimate.
 
 use mcomp_wire::meta::{CommandReply, CommandResult, SessionOrigin};
 use mcomp_wire::{Status, limits};
 
 use crate::{CommandError, MetadataState};
 
-/// Bytes of one item with its places in the indexes, without texts.
+/// Estimated bytes per item, including its index entries but excluding strings.
 const ALLOCATION: usize = 300;
 const EXTENT: usize = 60;
 const LEASE: usize = 100;
 const SESSION: usize = 500;
 const LOCK: usize = 300;
-/// A deadline, or the place of a command at a lock or a barrier. Includes the name, of up to 512
-/// bytes.
+/// Estimated bytes per pending deadline, and per command that holds or waits for a lock or barrier.
+/// This includes a name of up to 512 bytes.
 const DEADLINE: usize = 600;
 const REPLY: usize = 160;
-/// A label, besides its key and its value.
+/// Estimated bytes per label, excluding its key and value.
 const LABEL: usize = 64;
-/// A number that a session has skipped.
+/// Estimated bytes per command number that a session has skipped.
 pub(crate) const NUMBER: usize = 24;
-/// A reference to an allocation.
+/// Estimated bytes per reference to a mapped allocation.
 pub(crate) const REFERENCE: usize = 100;
-/// Share of an origin in a state that is almost full.
+/// The minimum quota per client origin, which applies when the metadata is almost full.
 const MIN_SHARE: usize = 64 << 10;
 
 impl MetadataState {
-    /// Estimated bytes of the sessions of an origin, with their locks and stored replies.
+    /// Estimates the bytes used by all sessions from `origin`, including their locks and cached
+    /// replies.
     pub(crate) fn bytes_of(&self, origin: Option<SessionOrigin>) -> usize {
         let usage = self.origins.get(&origin).copied().unwrap_or_default();
         (SESSION + DEADLINE) * usage.sessions
@@ -34,12 +38,14 @@ impl MetadataState {
             + usage.reply_bytes
     }
 
-    /// Bytes that one origin may have: half as many as are free.
+    /// Returns the current quota per client origin, which is half of the metadata's remaining
+    /// capacity.
     pub(crate) fn share(&self) -> usize {
         (limits::MAX_METADATA_BYTES.saturating_sub(self.bytes()) / 2).max(MIN_SHARE)
     }
 
-    /// Rejects a command that adds something to a full state, or to an origin that has its share.
+    /// Fails if the metadata is full or `origin` has exhausted its quota. Call this before adding
+    /// anything to the state.
     pub(crate) fn check_memory(&self, origin: Option<SessionOrigin>) -> Result<(), CommandError> {
         self.check_memory_below(limits::MAX_METADATA_BYTES)?;
         let bytes = self.bytes_of(origin);
@@ -54,7 +60,7 @@ impl MetadataState {
         Err(CommandError::new(Status::Busy, message))
     }
 
-    /// Estimated bytes of the state.
+    /// Estimates the state's memory use in bytes.
     pub fn bytes(&self) -> usize {
         ALLOCATION * self.allocations.len()
             + EXTENT * self.extents.len()
@@ -66,7 +72,8 @@ impl MetadataState {
             + self.reply_bytes
     }
 
-    /// Like `check_memory` for allocations, which leave an eighth to sessions and locks.
+    /// Like `check_memory`, but for allocations. They can fill only seven eighths of the limit, so
+    /// that sessions and locks keep working.
     pub(crate) fn check_memory_for_allocation(
         &self,
         origin: Option<SessionOrigin>,
@@ -88,7 +95,8 @@ impl MetadataState {
     }
 }
 
-/// Bytes of the name and the labels of an allocation.
+/// Estimates the bytes used by an allocation's name and labels. The name counts twice, because the
+/// name index holds a copy.
 pub(crate) fn of_texts(name: Option<&String>, labels: &[(String, String)]) -> usize {
     name.map_or(0, |name| 2 * name.len())
         + labels

@@ -1,4 +1,4 @@
-//! The state of the metadata, and the context in which a log entry changes it.
+//! Defines the metadata state, and the context in which a log entry is applied to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,90 +13,92 @@ use crate::history::AllocationMap;
 use crate::records::{BarrierEntry, LeaseState, LockEntry, OriginUsage, Retained, SessionEntry};
 use crate::{ApplyResult, CommandError, MemoryEffect, Stamp};
 
-/// State of the metadata after some entries of the log.
+/// The cluster's metadata as of some log entry.
 ///
-/// Invariants, checked by [`MetadataState::assert_invariants`]:
-/// - `index` and `now_ms` never decrease. `serial` is at least as high as every generation and
-///   fence.
-/// - Allocations and freed ranges with references do not overlap. Together they are exactly what
-///   the allocator has handed out.
-/// - A split allocation is one entry of `allocations`, at its first extent. It has no lease.
-/// - `retained` counts the references of all sessions.
+/// Invariants, most of which [`MetadataState::assert_invariants`] checks:
+/// - `index` and `now_ms` never decrease. No generation or fencing token exceeds `serial`.
+/// - Allocations and freed ranges that are still mapped never overlap. Together with the range of a
+///   server being removed, they are exactly what the allocator has handed out.
+/// - A split allocation is a single entry in `allocations`, keyed by its first extent. It has no
+///   lease.
+/// - `retained` counts the references held by all sessions.
 /// - Each name and each lease belongs to one allocation, which refers back to it.
-/// - Each session, lease and waiting command has one entry in `expiries`, at its deadline, which is
-///   later than `now_ms`.
-/// - A lock has between one holder and as many as it has permits. Commands wait only while all
+/// - Each session, lease and waiting command has one entry in `expiries`, at a deadline later than
+///   `now_ms`.
+/// - A lock has at least one holder, and at most one per permit. Commands wait only while all
 ///   permits are taken.
-/// - The address space has as many servers as `members.shape`.
-/// - A partly received allocation table belongs to a live session and satisfies the same rules.
+/// - `space` and `members.shape` agree on the number of servers.
+/// - A partially uploaded allocation table belongs to a live session, and satisfies the same
+///   invariants.
 #[derive(Clone, Debug)]
 pub struct MetadataState {
     pub(crate) space: Space,
-    /// Id of the log: random bits of its first entry, or 0 before that.
+    /// The log's ID, derived from the time and random bits of its first entry. 0 before that entry.
     pub(crate) log_id: u64,
     /// Index of the last applied entry.
     pub(crate) index: u64,
     pub(crate) now_ms: u64,
-    /// The last number that was used for a generation, a fence or a barrier's round.
+    /// The last serial number handed out. Generations, fencing tokens and barrier rounds all share
+    /// this counter.
     pub(crate) serial: u64,
     pub(crate) sessions: BTreeMap<Uuid, SessionEntry>,
     pub(crate) allocations: AllocationMap,
     pub(crate) names: BTreeMap<String, u64>,
     pub(crate) leases: BTreeMap<Uuid, LeaseState>,
-    /// Memory with references, by address.
+    /// Reference counts of mapped allocations, by address.
     pub(crate) retained: BTreeMap<u64, Retained>,
     pub(crate) locks: BTreeMap<String, LockEntry>,
     pub(crate) barriers: BTreeMap<String, BarrierEntry>,
-    /// An allocation table of a snapshot that is partly received.
+    /// The allocation table that a restore is uploading, if any.
     pub(crate) incoming: Option<Box<IncomingTable>>,
-    /// The session that last replaced the allocation table. The replacement ended this session, but
-    /// its client may send the request again.
+    /// The session whose restore last replaced the allocation table. The restore ended that
+    /// session, so we need this to recognize a retry of its final request.
     pub(crate) replaced_by: Option<Uuid>,
-    /// The servers, with their records and their memory.
+    /// The list of servers, with their addresses and the identity of their memory.
     pub(crate) members: MembersReport,
-    /// The last used incarnation.
+    /// The last incarnation number assigned to a server's memory.
     pub(crate) last_incarnation: u16,
-    /// Whether the memory of the first server that joined is older than this log. Then the previous
-    /// log was lost, and the memory survived.
+    /// Whether the servers' memory predates this log, which means that an earlier log was lost
+    /// while the memory survived.
     pub(crate) log_was_lost: bool,
-    /// The memory of each server without replicas, as a segment id.
+    /// The ID of each server's shared memory segment, by server ID. Used only without replication.
     pub(crate) memories: BTreeMap<u32, Uuid>,
     /// See [`MetadataState::restore_epoch`].
     pub(crate) restore_epoch: u64,
-    /// Facts about snapshots and restores.
+    /// The record of past memory snapshots and restores.
     pub(crate) snapshots: SnapshotRecords,
-    /// Deadlines. Derived from the other fields.
+    /// All pending deadlines, earliest first. This and the following fields are derived from the
+    /// ones above, and are not serialized.
     pub(crate) expiries: BTreeSet<(u64, Expiry)>,
-    /// Free space. Derived from the other fields.
+    /// Tracks the free address ranges.
     pub(crate) allocator: Allocator,
-    /// First address of the allocation of each extent, by the address of the extent. Derived from
-    /// the other fields.
+    /// Maps the address of each extent of a split allocation to the allocation's own address.
     pub(crate) extents: BTreeMap<u64, u64>,
-    /// Sum of the sizes of all allocations. Derived from the other fields.
+    /// The total requested size of all allocations.
     pub(crate) requested_bytes: u64,
-    /// Usage by origin. Derived from the other fields.
+    /// Resource usage per client origin (address or local user), for enforcing quotas.
     pub(crate) origins: BTreeMap<Option<SessionOrigin>, OriginUsage>,
-    /// Commands that hold a lock or wait. Derived from the other fields, as are the following ones.
+    /// The number of commands that hold a lock, or wait for a lock or barrier.
     pub(crate) lock_links: usize,
-    /// Bytes of all names and labels of allocations.
+    /// Estimated bytes used by all allocation names and labels.
     pub(crate) text_bytes: usize,
-    /// Bytes of all stored replies.
+    /// Estimated bytes used by all cached replies.
     pub(crate) reply_bytes: usize,
 }
 
-/// An allocation table that is partly received.
+/// An allocation table that a restore has partially uploaded.
 #[derive(Clone, Debug)]
 pub(crate) struct IncomingTable {
-    /// The session that sends it.
+    /// The session that is uploading the table.
     pub(crate) session: Uuid,
-    /// Number of received parts.
+    /// The number of parts received so far.
     pub(crate) parts: u32,
-    /// The received allocations, as a state that contains nothing else. They get their generations
-    /// at the end.
+    /// The allocations received so far, held in an otherwise empty state. They get their
+    /// generations when the table is installed.
     pub(crate) table: MetadataState,
 }
 
-/// Something that ends at a deadline.
+/// Something that expires at a deadline.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Expiry {
     Session(Uuid),
@@ -105,7 +107,7 @@ pub(crate) enum Expiry {
     BarrierWaiter(String, CommandId),
 }
 
-/// Result of a command; `None` while it waits.
+/// The result of a command. `Ok(None)` means that it is waiting for a lock or barrier.
 pub(crate) type CommandOutcome = Result<Option<CommandResult>, CommandError>;
 
 /// The result of checking the state's invariants. The error describes the violated invariant.
@@ -113,14 +115,15 @@ pub(crate) type CommandOutcome = Result<Option<CommandResult>, CommandError>;
 // ast-grep-ignore: string-error
 pub(crate) type InvariantResult<T = ()> = Result<T, String>;
 
-/// The entry that is being applied, and its results so far.
+/// The stamp of the log entry being applied, and the replies and effects that it has produced so
+/// far.
 pub(crate) struct ApplyContext {
     pub(crate) stamp: Stamp,
     pub(crate) result: ApplyResult,
 }
 
 impl MetadataState {
-    /// The state before the first entry, without allocations.
+    /// Creates the empty state that precedes the first log entry.
     pub fn new(space: Space) -> MetadataState {
         MetadataState {
             space,
@@ -161,7 +164,7 @@ impl MetadataState {
         }
     }
 
-    /// The address space. It grows when a server is added.
+    /// Returns the address space, which changes when servers are added or removed.
     pub fn space(&self) -> Space {
         self.space
     }
@@ -171,27 +174,30 @@ impl MetadataState {
         self.index
     }
 
-    /// Id of the log, so that data from another log is recognised.
+    /// Returns the log's ID, by which servers recognize data that belongs to a different cluster.
     pub fn log_id(&self) -> u64 {
         self.log_id
     }
 
-    /// The cluster's time at the last entry, in milliseconds.
+    /// Returns the timestamp of the last applied entry, in milliseconds of cluster time.
     pub fn now_ms(&self) -> u64 {
         self.now_ms
     }
 
-    /// The highest fence so far.
+    /// Returns the last serial number handed out, which is an upper bound for all generations and
+    /// fencing tokens.
     pub fn serial(&self) -> u64 {
         self.serial
     }
 
-    /// The next deadline. The leader proposes an entry with this time.
+    /// Returns the earliest pending deadline. Nothing expires by itself: the leader must propose an
+    /// entry once this time has come.
     pub fn next_expiry_ms(&self) -> Option<u64> {
         self.expiries.first().map(|(due_ms, _)| *due_ms)
     }
 
-    /// Skips an entry that does not concern this state machine.
+    /// Advances the applied index past an entry that is only meaningful to Raft, such as a
+    /// membership change.
     pub fn skip(&mut self, index: u64) {
         assert!(
             index > self.index,
@@ -202,8 +208,8 @@ impl MetadataState {
         self.allocations.begin_entry(index);
     }
 
-    /// Takes the log's position, the servers and the records of snapshots from the state that this
-    /// one replaces.
+    /// Carries over what survives a replacement of the allocation table: the log position and time,
+    /// the servers, and the snapshot history.
     pub(crate) fn inherit(&mut self, before: MetadataState) {
         self.log_id = before.log_id;
         self.index = before.index;
@@ -224,13 +230,13 @@ impl MetadataState {
         }
     }
 
-    /// The next serial number. Numbers are never repeated.
+    /// Returns a new serial number, higher than all earlier ones.
     pub(crate) fn next_serial(&mut self) -> u64 {
         self.serial += 1;
         self.serial
     }
 
-    /// The time `ms` milliseconds from now.
+    /// Returns the cluster time `ms` milliseconds from now.
     pub(crate) fn deadline_in(&self, ms: u64) -> u64 {
         self.now_ms.saturating_add(ms)
     }
@@ -250,7 +256,7 @@ impl ApplyContext {
     }
 }
 
-/// The error for an invalid value.
+/// Builds an error with the status `Invalid`.
 pub(crate) fn invalid(message: impl Into<String>) -> CommandError {
     CommandError::new(Status::Invalid, message)
 }

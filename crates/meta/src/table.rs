@@ -1,10 +1,12 @@
-//! The allocation table.
+//! The allocation table, and the commands that allocate, resize, replace and free memory.
 //!
-//! The memory of a generation never shrinks. So a server can check a request by its generation
-//! alone, without ranges.
+//! Each allocation has a *generation*, a unique number that clients send with their requests. An
+//! allocation gets a new generation when it shrinks, so a generation's memory never gets smaller. A
+//! server can therefore validate a request by its generation alone, without tracking address
+//! ranges.
 //!
-//! A split allocation is one entry, at the address of its first extent. So each command acts on all
-//! extents or on none.
+//! An allocation that is split into several extents is a single entry, keyed by the address of its
+//! first extent. So every command acts on all its extents or on none.
 
 use std::ops::Range;
 
@@ -19,7 +21,7 @@ use crate::state::{ApplyContext, Expiry, invalid};
 use crate::{CommandError, MemoryEffect, MetadataState, mutant, size};
 
 impl AllocationEntry {
-    /// The effects that end the present generation.
+    /// Returns the effects that revoke this allocation's current generation.
     fn end(&self, addr: u64) -> impl Iterator<Item = MemoryEffect> {
         self.runs(addr).map(|run| MemoryEffect::End {
             generation: self.generation,
@@ -28,7 +30,7 @@ impl AllocationEntry {
         })
     }
 
-    /// The effects that zero all of its memory.
+    /// Returns the effects that zero this allocation's entire memory.
     pub(crate) fn zero_all(&self, addr: u64) -> impl Iterator<Item = MemoryEffect> {
         self.runs(addr).map(|run| MemoryEffect::Zero {
             addr: run.addr,
@@ -36,8 +38,10 @@ impl AllocationEntry {
         })
     }
 
-    /// Changes the size, and returns what the entry at `index` zeroes: new memory, or memory that
-    /// was cut off but remains allocated. So memory is zero when the allocation grows again.
+    /// Updates the size and capacity, and returns the effect that zeroes memory, if any is needed.
+    /// When growing, we zero the added capacity. When shrinking, we zero the bytes that are cut off
+    /// but remain within the capacity, so that they read as zero if the allocation grows again.
+    /// `index` is the current log index.
     fn resize(&mut self, addr: u64, size: u64, capacity: u64, index: u64) -> Option<MemoryEffect> {
         let old_size = self.size;
         let old_capacity = self.capacity;
@@ -181,8 +185,8 @@ impl MetadataState {
         if shrinks {
             self.check_unmapped(addr)?;
         }
-        // The end that is cut off must be zeroed, which would wait for an expired pager like a new
-        // allocation.
+        // A closed slab's block might still be held by an unresponsive machine's pager, and zeroing
+        // the cut-off bytes would have to wait for it. So we refuse to shrink in place.
         let must_move = shrinks && self.allocator.is_slab_closed(addr);
         let resized = if must_move {
             None
@@ -218,7 +222,8 @@ impl MetadataState {
         Ok(CommandResult::Allocation(Box::new(self.allocation(addr))))
     }
 
-    /// Ends the generation of an allocation, and gives it the next one.
+    /// Revokes an allocation's generation and assigns it a new one, which invalidates existing
+    /// handles.
     fn renew_generation(&mut self, addr: u64, context: &mut ApplyContext) {
         let generation = self.next_serial();
         let allocation = self
@@ -230,7 +235,8 @@ impl MetadataState {
         allocation.generation = generation;
     }
 
-    /// The memory of a new size at the same address. An allocation that shrinks always has room.
+    /// Resizes `old` in place to hold `size` bytes, or returns `None` if there is no room.
+    /// Shrinking always succeeds, if necessary by keeping the old capacity.
     fn resize_run(&mut self, old: Run, size: u64) -> Option<Run> {
         if let Some(run) = self.allocator.resize(old, size) {
             return Some(run);
@@ -245,8 +251,9 @@ impl MetadataState {
         (size <= old.capacity).then_some(old)
     }
 
-    /// Moves the name, lease, owner and labels of the allocation at `from` to the one at `to`, and
-    /// frees the old one.
+    /// Transfers the name, lease, owner and labels of the allocation at `from` to the one at `to`,
+    /// and frees the former. This is the last step when a client resizes an allocation by copying
+    /// it.
     pub(crate) fn replace(
         &mut self,
         session: Uuid,
@@ -295,7 +302,7 @@ impl MetadataState {
             .allocations
             .get_mut(&to)
             .expect("the allocation was found");
-        // Its own labels are dropped.
+        // The new allocation's own labels are overwritten below.
         self.text_bytes -= size::of_texts(None, &new.labels);
         new.name = name;
         new.lease = lease;
@@ -308,7 +315,7 @@ impl MetadataState {
         Ok(CommandResult::Allocation(Box::new(self.allocation(to))))
     }
 
-    /// Frees the orphans that have no lease.
+    /// Frees all allocations whose session has expired, except those that still have a lease.
     pub(crate) fn free_orphans(&mut self, context: &mut ApplyContext) -> CommandResult {
         let is_orphan = |allocation: &AllocationEntry| {
             allocation.owner == Owner::Orphaned && allocation.lease.is_none()
@@ -334,7 +341,8 @@ impl MetadataState {
         }
     }
 
-    /// Removes an allocation with its name and lease. Its memory is free after its references.
+    /// Removes an allocation along with its name and lease, and returns its size. If it is still
+    /// mapped, its memory is released only when the last reference is dropped.
     pub(crate) fn remove(&mut self, addr: u64, context: &mut ApplyContext) -> u64 {
         let allocation = self
             .allocations
@@ -376,7 +384,7 @@ impl MetadataState {
         allocation.size
     }
 
-    /// Returns memory without an owner and without references to the allocator.
+    /// Returns memory to the allocator once it is neither allocated nor mapped.
     pub(crate) fn free_memory(&mut self, run: Run, context: &mut ApplyContext) {
         self.allocator.free(run);
         let Run { addr, capacity } = run;
@@ -413,7 +421,7 @@ impl MetadataState {
         }
     }
 
-    /// The allocation that starts at this address. Its generation is checked if one is given.
+    /// Looks up the allocation that starts at `addr`. If `generation` is given, it must match.
     pub(crate) fn find(
         &self,
         addr: u64,
@@ -435,7 +443,8 @@ impl MetadataState {
         }
     }
 
-    /// Like [`MetadataState::find`], but rejects leased allocations.
+    /// Checks that the allocation exists, as [`MetadataState::find`] does, and that it has no
+    /// lease.
     pub(crate) fn check_unleased(
         &self,
         addr: u64,
@@ -451,8 +460,9 @@ impl MetadataState {
         }
     }
 
-    /// Like [`MetadataState::find`], but rejects a split allocation, and one under an exclusive
-    /// lease of another session. The holder would lose writes while the memory is resized or moved.
+    /// Checks that `session` is allowed to resize or replace the allocation at `addr`. It must not
+    /// be split, or exclusively leased to another session, which would lose writes while the memory
+    /// is being copied.
     fn check_changeable(
         &self,
         session: Uuid,
@@ -495,7 +505,7 @@ impl MetadataState {
         }
     }
 
-    /// The start of the allocation that contains `addr`.
+    /// Returns the start address of the allocation that contains `addr`.
     pub(crate) fn base_of(&self, addr: u64) -> Option<u64> {
         let nearest = self
             .allocations
@@ -514,7 +524,7 @@ impl MetadataState {
             .find(|base| self.allocations[base].runs(*base).any(contains))
     }
 
-    /// The memory of all allocations, and freed memory that has references.
+    /// Returns all memory that is in use: the allocations, plus freed memory that is still mapped.
     pub(crate) fn taken_runs(&self) -> Vec<Run> {
         let allocated = self
             .allocations
@@ -523,7 +533,7 @@ impl MetadataState {
         allocated.chain(self.withheld()).collect()
     }
 
-    /// Addresses of all allocations, and of freed memory that has references.
+    /// Returns the address ranges of all allocations, and of freed memory that is still mapped.
     pub fn allocated_ranges(&self) -> Vec<Range<u64>> {
         self.taken_runs()
             .into_iter()
@@ -531,7 +541,7 @@ impl MetadataState {
             .collect()
     }
 
-    /// The allocation as clients see it.
+    /// Returns the allocation at `addr` as reported to clients. Panics if it does not exist.
     pub(crate) fn allocation(&self, addr: u64) -> Allocation {
         let allocation = &self.allocations[&addr];
         let lease = allocation.lease.map(|id| self.lease(id));
@@ -560,7 +570,8 @@ impl MetadataState {
         }
     }
 
-    /// Index of the last entry that gave memory of an allocation to a new owner.
+    /// Returns the index of the last log entry that zeroed part of this allocation or transferred
+    /// its lease.
     fn owned_since(&self, addr: u64) -> u64 {
         let allocation = &self.allocations[&addr];
         let moved_at = allocation.lease.map(|id| self.leases[&id].moved_at);
@@ -573,7 +584,8 @@ impl MetadataState {
             .unwrap_or_default()
     }
 
-    /// Emits the `Guard` effect of an allocation, if it has a lease.
+    /// If the allocation at `addr` has a lease, emits the effect that makes servers check its
+    /// fencing token.
     pub(crate) fn emit_guard(&self, addr: u64, context: &mut ApplyContext) {
         context.result.effects.extend(self.guard_of(addr));
     }
@@ -614,7 +626,7 @@ pub(crate) fn name_in_use(name: &str, addr: u64) -> CommandError {
     CommandError::new(Status::Exists, message)
 }
 
-/// Rejects labels that are too many or too long.
+/// Checks the limits on the number and size of labels.
 pub(crate) fn check_labels(labels: &[(String, String)]) -> Result<(), CommandError> {
     if limits::are_labels(labels) {
         return Ok(());
@@ -628,7 +640,7 @@ pub(crate) fn check_labels(labels: &[(String, String)]) -> Result<(), CommandErr
     )))
 }
 
-/// Rejects an invalid name.
+/// Checks that `name` is valid for an allocation, lock or barrier.
 pub(crate) fn check_name(name: &str) -> Result<(), CommandError> {
     if is_name(name) {
         return Ok(());

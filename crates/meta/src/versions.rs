@@ -1,8 +1,9 @@
-//! The active cluster version. It rises by one at a time, when all processes have reported that
-//! they can run the next one.
+//! The active cluster version, which selects the formats and behavior that all servers use. It
+//! increases by one at a time, and only after every process has reported that it supports the next
+//! version.
 //!
-//! Invariant: the versions in each record contain the active one. So a process without it never
-//! gets a record that counts.
+//! Invariant: every version range in a server record includes the active version. We never record
+//! the range of a process that does not support it.
 
 use mcomp_wire::Status;
 use mcomp_wire::meta::CommandResult;
@@ -12,7 +13,7 @@ use crate::state::invalid;
 use crate::{CommandError, MetadataState};
 
 impl MetadataState {
-    /// Makes `version` the active one. A repeated command has no effect.
+    /// Activates `version`, which must be the next one. This is idempotent.
     pub(crate) fn upgrade(&mut self, version: u16) -> Result<CommandResult, CommandError> {
         let active = self.members.version;
         if version == active {
@@ -42,7 +43,7 @@ impl MetadataState {
         Ok(CommandResult::Done)
     }
 
-    /// Rejects a process of `server` that cannot run the active version.
+    /// Rejects a process for `server` that does not support the active cluster version.
     pub(crate) fn check_versions(
         &self,
         server: u32,

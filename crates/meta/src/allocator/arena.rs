@@ -1,11 +1,11 @@
-//! Numbered values whose numbers are reused.
+//! A vector of values addressed by 32-bit indices, which reuses the indices of removed values.
 //!
-//! Numbers depend on the history, so no result of the allocator may depend on them. The memory use
-//! follows the highest number of values that existed at the same time.
+//! Indices depend on the order of past operations, so they must never influence the allocator's
+//! results. The vector never shrinks.
 
 use std::ops::{Index, IndexMut};
 
-/// Numbered values.
+/// A vector of values, with a free list of unused indices.
 #[derive(Clone, Debug)]
 pub(super) struct Arena<T> {
     values: Vec<T>,
@@ -22,10 +22,10 @@ impl<T> Default for Arena<T> {
 }
 
 impl<T> Arena<T> {
-    /// Numbers from here on are never used for values.
+    /// Indices from here up are never handed out, so callers can use them as sentinels.
     pub(super) const RESERVED: u32 = u32::MAX - 8;
 
-    /// Stores a value and returns its number.
+    /// Stores a value and returns its index.
     pub(super) fn insert(&mut self, value: T) -> u32 {
         if let Some(number) = self.unused.pop() {
             self.values[number as usize] = value;
@@ -40,7 +40,7 @@ impl<T> Arena<T> {
         number
     }
 
-    /// Makes a number available again. Its value stays until the number is reused.
+    /// Marks an index as unused. The value is not dropped until the index is reused.
     pub(super) fn release(&mut self, number: u32) {
         self.unused.push(number);
     }

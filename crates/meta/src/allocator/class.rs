@@ -1,21 +1,23 @@
-//! Size classes of small runs.
+//! Size classes for small allocations.
 //!
-//! A page has 256 grains of 16 bytes. If a page holds `slots` runs, their capacity is the largest
-//! possible one: `256 / slots` grains, rounded down. So little space is wasted at the end of a
-//! page, and a capacity of `16 * g` bytes is a class exactly if `256 / (256 / g) == g`. There are
-//! 30 classes: every multiple of 16 up to 288, four to eight steps in each doubling up to 1,024,
-//! then 1,360 and 2,048. Larger sizes use whole pages.
+//! A page consists of 256 *grains* of 16 bytes. A class with `slots` slots per page makes them as
+//! large as possible: `256 / slots` grains, rounded down. This wastes little at the end of the
+//! page, and means that `g` grains are a class if and only if `256 / (256 / g) == g`.
+//!
+//! There are 30 classes: every multiple of 16 bytes up to 288, four to eight steps per doubling up
+//! to 1,024, and then 1,360 and 2,048. Larger sizes use whole pages.
 
-/// Bytes of a page, the smallest block of the buddy system.
+/// The page size, which is also the smallest block of the buddy system.
 pub(super) const PAGE_BYTES: u64 = 4096;
 
-/// Bytes of a grain: the smallest capacity, and the alignment of all runs.
+/// The size of a grain, which is the smallest capacity and the alignment of every allocation.
 const GRAIN_BYTES: u64 = 16;
 
-/// Grains of a page.
+/// The number of grains in a page.
 const GRAINS: u32 = 256;
 
-/// The smallest class with at least `g` grains, by `g`. Entry 0 is unused.
+/// Maps a size in 16-byte grains to the index of the smallest class that fits it. Entry 0 is
+/// unused.
 static OF_GRAINS: [u8; GRAINS as usize / 2 + 1] = {
     let mut table = [0; GRAINS as usize / 2 + 1];
     let mut grains = 1;
@@ -31,7 +33,7 @@ static OF_GRAINS: [u8; GRAINS as usize / 2 + 1] = {
     table
 };
 
-/// A size class. Classes are numbered from the smallest.
+/// A size class, identified by its index. Index 0 is the smallest class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Class(u8);
 
@@ -44,7 +46,8 @@ impl Class {
         (0..Class::COUNT).map(Class)
     }
 
-    /// The class for runs of `size` bytes; `None` if they need whole pages.
+    /// Returns the smallest class that fits `size` bytes, or `None` if `size` is 0 or needs whole
+    /// pages.
     pub(super) fn of_size(size: u64) -> Option<Class> {
         let grains = size.div_ceil(GRAIN_BYTES);
         (1..=u64::from(GRAINS / 2))
@@ -52,7 +55,7 @@ impl Class {
             .then(|| Class(OF_GRAINS[grains as usize]))
     }
 
-    /// The class with exactly this capacity.
+    /// Returns the class with exactly this capacity, if there is one.
     pub(super) fn of_capacity(capacity: u64) -> Option<Class> {
         Class::of_size(capacity).filter(|class| class.capacity() == capacity)
     }
@@ -62,7 +65,7 @@ impl Class {
         usize::from(self.0)
     }
 
-    /// Bytes of a run.
+    /// Returns the size of this class's slots in bytes.
     pub(super) fn capacity(self) -> u64 {
         let index = u32::from(self.0);
         let grains = if index < 16 {
@@ -73,7 +76,7 @@ impl Class {
         u64::from(grains) * GRAIN_BYTES
     }
 
-    /// Number of runs in a page.
+    /// Returns the number of slots per page.
     pub(super) fn slots(self) -> u32 {
         let index = u32::from(self.0);
         if index < 16 {
@@ -84,7 +87,7 @@ impl Class {
     }
 }
 
-/// The capacity of a run for `size` bytes.
+/// Rounds `size` up to its size class, or to whole pages.
 pub(super) fn capacity_for(size: u64) -> u64 {
     match Class::of_size(size) {
         Some(class) => class.capacity(),

@@ -1,17 +1,18 @@
-//! Free pages as a binary buddy system whose blocks are not stored, but derived from a tree over
-//! the address space.
+//! Tracks free pages in a radix tree over the address space, from which the blocks of a binary
+//! buddy system are derived on demand.
 //!
-//! A leaf has eight words of 64 pages, and a node has eight children. A subtree has no node if all
-//! its pages are free, or all are taken by a run that began before it. For each child, a node
-//! stores the number of free pages at both ends, the longest free run, and the set of orders of its
-//! buddies: the aligned free blocks of `2^order` pages that are part of no larger one.
+//! A leaf holds eight bitmap *words* of 64 pages each, and an inner node has eight children. A
+//! subtree needs no node if all its pages are free, or if all belong to a run that starts before
+//! it. For each child, a node stores a summary: the number of free pages at either end, the longest
+//! free range, and the orders of its *buddies*. A buddy of order `k` is an aligned free block of
+//! `2^k` pages that is not part of a larger one.
 //!
-//! So buddies need not be merged: two free buddies are one block because the set of free pages says
-//! so. Each result depends only on the live runs, regardless of the history.
+//! We never have to merge buddies explicitly, because they follow from the set of free pages. That
+//! also makes every result independent of the order of past operations.
 //!
-//! A change walks down the tree once, and up again as far as something changes. There are six
-//! levels above the leaves for 64 GiB, ten for 64 TiB, and fourteen for 2^60 bytes. The memory use
-//! follows the live runs, because nodes exist only where free and taken pages are mixed.
+//! An update walks down the tree once, and back up as far as the summaries change. There are six
+//! levels above the leaves for 64 GiB, ten for 64 TiB, and fourteen for 2^60 bytes. Memory use is
+//! proportional to the number of live runs, because uniform subtrees have no nodes.
 
 mod bits;
 mod leaf;
@@ -25,15 +26,16 @@ use self::leaf::PageWord;
 use self::node::{CHILDREN, ChildSummary, FREE, TAKEN, order_of, pages_of};
 use self::nodes::Nodes;
 
-/// Maximum number of levels above the words, for 2^48 pages.
+/// The maximum number of tree levels above the bitmap words, which is enough for 2^48 pages.
 const MAX_LEVELS: usize = 14;
 
-/// The free pages, and the first pages of runs.
+/// Records which pages are free, and at which pages allocated runs start.
 ///
 /// Invariants:
-/// - A subtree that is all free or all taken has no node.
-/// - Each link describes its subtree.
-/// - Pages after the end of the space are taken, and no run begins there.
+/// - A subtree has no node if it is entirely free, or entirely covered by a run that starts before
+///   it.
+/// - Every child summary is up to date.
+/// - Pages beyond the end of the address space count as taken, and no run starts there.
 #[derive(Clone, Debug)]
 pub(super) struct PageTree {
     nodes: Nodes,
@@ -42,8 +44,8 @@ pub(super) struct PageTree {
     count: u64,
 }
 
-/// A change of contiguous pages: they become free, a run, the continuation of a run, or a slab (one
-/// page).
+/// The new state for a range of pages: free, a new run, the continuation of the preceding run, or
+/// (for a single page) a slab.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PageChange {
     Free,
@@ -52,14 +54,15 @@ enum PageChange {
     Slab,
 }
 
-/// The numbers of the nodes above a word, the lowest first, and of the word.
+/// The path from the root to one bitmap word: the arena indices of the nodes, leaf first, and the
+/// index of the word.
 struct NodePath {
     nodes: [u32; MAX_LEVELS],
     word: u32,
 }
 
 impl PageTree {
-    /// A tree for `count` free pages.
+    /// Creates a tree of `count` pages, all free.
     pub(super) fn new(count: u64) -> PageTree {
         let levels = (1..)
             .find(|&level| count <= pages_of(level))
@@ -77,28 +80,28 @@ impl PageTree {
         pages
     }
 
-    /// Allocates free pages as one run. Like the following functions, returns how many of the two
-    /// adjacent pages are free.
+    /// Allocates a range of free pages as one run. Like the other updates below, returns how many
+    /// of the range's two adjacent pages are free.
     pub(super) fn take(&mut self, run: Range<u64>) -> u64 {
         self.apply(run, PageChange::Run)
     }
 
-    /// Turns a free page into a slab. A slab is not a run of pages.
+    /// Turns a free page into a slab. The page is then neither free nor part of a run.
     pub(super) fn take_slab(&mut self, page: u64) -> u64 {
         self.apply(page..page + 1, PageChange::Slab)
     }
 
-    /// Adds free pages to the end of the run before them.
+    /// Appends free pages to the run that ends just before them.
     pub(super) fn extend(&mut self, pages: Range<u64>) -> u64 {
         self.apply(pages, PageChange::Tail)
     }
 
-    /// Frees the end of a run.
+    /// Frees the tail of a run, or a slab's page.
     pub(super) fn free(&mut self, pages: Range<u64>) -> u64 {
         self.apply(pages, PageChange::Free)
     }
 
-    /// Frees a run; `None` if these pages are not a live run.
+    /// Frees a whole run. Returns `None` if `run` is not exactly an allocated run.
     pub(super) fn free_run(&mut self, run: Range<u64>) -> Option<u64> {
         let path = self.path(run.start)?;
         if self.end_of_run_in(self.nodes.word(path.word), run.start) != Some(run.end) {
@@ -147,8 +150,8 @@ impl PageTree {
         free_neighbours
     }
 
-    /// Number of free pages among the two adjacent ones. The given pages are in one word, which
-    /// usually contains the adjacent ones too.
+    /// Counts how many of the two pages adjacent to `pages` are free. The range must lie within
+    /// `word`, which usually contains both neighbours too and so saves a tree lookup.
     fn free_beside(&self, word: u32, pages: &Range<u64>) -> u64 {
         let word = self.nodes.word(word);
         let before = match pages.start % 64 {
@@ -163,8 +166,8 @@ impl PageTree {
         u64::from(before) + u64::from(behind)
     }
 
-    /// Applies a change inside the subtree of `link`, which begins at page `base`. Returns the new
-    /// link.
+    /// Applies a change to the part of `pages` that lies in one subtree. The subtree starts at page
+    /// `base` and has the summary `link`. Returns its new summary.
     fn apply_in_subtree(
         &mut self,
         link: ChildSummary,
@@ -207,7 +210,8 @@ impl PageTree {
         self.summarize_node(number, level)
     }
 
-    /// The path to the word of a page, if it has one.
+    /// Returns the path to the bitmap word that contains `page`, or `None` if the page is in a
+    /// subtree without nodes.
     fn path(&self, page: u64) -> Option<NodePath> {
         let mut nodes = [0; MAX_LEVELS];
         let mut number = self.root.number;
@@ -224,8 +228,9 @@ impl PageTree {
         })
     }
 
-    /// The path to the word of a page. Creates missing nodes, so the caller must change the word
-    /// and then update its ancestors.
+    /// Returns the path to the bitmap word that contains `page`, creating any missing nodes. The
+    /// caller must then change the word and call `update_ancestors`, which links the new nodes into
+    /// the tree.
     fn create_path(&mut self, page: u64) -> NodePath {
         let mut nodes = [0; MAX_LEVELS];
         let mut number = self.root.number;
@@ -240,7 +245,8 @@ impl PageTree {
         }
     }
 
-    /// Updates the nodes above a changed word, as far up as their contents change.
+    /// Updates the summaries above a changed bitmap word, stopping at the first one that stays the
+    /// same.
     fn update_ancestors(&mut self, page: u64, path: NodePath) {
         let mut link = self.nodes.word(path.word).link(path.word);
         for level in 1..=self.levels {
@@ -256,7 +262,8 @@ impl PageTree {
         self.root = link;
     }
 
-    /// The node with this number, or a new one for a subtree without a node.
+    /// Returns `number` if it refers to a node. If it is `FREE` or `TAKEN`, creates a node with
+    /// that uniform state.
     fn create_node(&mut self, number: u32, level: u32) -> u32 {
         if number < TAKEN {
             number
@@ -265,7 +272,8 @@ impl PageTree {
         }
     }
 
-    /// The link to a changed node. Removes the node if its pages are now all free or all taken.
+    /// Computes the summary of a changed node, and removes the node if its pages are now uniformly
+    /// free or taken.
     fn summarize_node(&mut self, number: u32, level: u32) -> ChildSummary {
         let link = self.nodes.summary(number, level);
         if link.number != number {
@@ -274,7 +282,7 @@ impl PageTree {
         link
     }
 
-    /// Removes the nodes of a subtree that becomes all free or all taken.
+    /// Removes all nodes of a subtree that is about to become uniformly free or taken.
     fn release(&mut self, number: u32, level: u32) {
         if number >= TAKEN {
             return;
@@ -298,7 +306,7 @@ fn apply_to_word(word: &mut PageWord, from: u64, count: u64, change: PageChange)
     }
 }
 
-/// Position of the child that contains a page, in a node at this level.
+/// Returns which child of a node at `level` contains `page`.
 fn child_of(page: u64, level: u32) -> usize {
     (page >> order_of(level - 1)) as usize % CHILDREN as usize
 }

@@ -1,4 +1,4 @@
-//! Runs, placement policies, and errors of the allocator.
+//! The allocator's public types: allocated ranges, placement policies and errors.
 
 use std::fmt;
 
@@ -6,16 +6,16 @@ use serde::{Deserialize, Serialize};
 
 use super::class::{Class, PAGE_BYTES};
 
-/// A contiguous range of the address space.
+/// A contiguous range of the address space, as handed out by the allocator.
 ///
-/// An allocated run starts at a multiple of 16. If its capacity is at most half a page, it is that
-/// of a size class, and the run lies at a multiple of it inside one page. Any other capacity is a
-/// number of whole pages.
+/// A run either consists of whole pages, or is one slot in a page of a size class. A slot has at
+/// most half a page, and its offset in the page is a multiple of its capacity. Every run is aligned
+/// to 16 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Run {
-    /// First address.
+    /// The start address.
     pub addr: u64,
-    /// Allocated bytes, at least as many as requested.
+    /// The length in bytes, which can exceed the requested size.
     pub capacity: u64,
 }
 
@@ -25,20 +25,19 @@ impl fmt::Display for Run {
     }
 }
 
-/// Choice of the place for a new run.
+/// Where to place a new allocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FitPolicy {
-    /// The lowest address that fits well. Low addresses fill up first, and large free runs stay
-    /// whole.
+    /// Prefer low addresses, which keeps large free ranges intact.
     Pack,
-    /// The lowest address on the server with the most free bytes. If the run does not fit there,
-    /// like [`FitPolicy::Pack`].
+    /// Use the lowest address on the server with the most free memory. If the allocation does not
+    /// fit there, fall back to [`FitPolicy::Pack`].
     Spread,
-    /// The lowest address on this server only.
+    /// Use the lowest address on this server, and fail if the allocation does not fit there.
     On(u32),
 }
 
-/// Reason why an allocation failed.
+/// Why an allocation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AllocError {
     /// The requested size is 0.
@@ -47,9 +46,9 @@ pub enum AllocError {
     /// The requested size exceeds the address space.
     #[error("{size} bytes exceed the address space of {space} bytes: request less, or add servers")]
     TooLarge {
-        /// Requested bytes.
+        /// The requested size in bytes.
         size: u64,
-        /// Bytes of the address space.
+        /// The size of the address space in bytes.
         space: u64,
     },
     /// There is not enough contiguous free memory.
@@ -58,45 +57,46 @@ pub enum AllocError {
          free memory or request less"
     )]
     Full {
-        /// Requested bytes.
+        /// The requested size in bytes.
         size: u64,
-        /// Free bytes. Some may be in slabs, which only hold runs of their own class.
+        /// Total free bytes. This includes free slots in slabs, which only fit their own size
+        /// class.
         free: u64,
-        /// Bytes of the longest run of free pages.
+        /// The size of the largest range of free pages, in bytes.
         largest: u64,
     },
 }
 
-/// Reason why a run cannot be reserved.
+/// Why a specific run could not be reserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReserveError {
-    /// A part of the run is not free, or its page is a slab of another class.
+    /// Part of the run is already allocated, or its page is a slab of a different size class.
     #[error("{0} are not free: reserve each live run once")]
     Taken(Run),
-    /// The run ends after the address space.
+    /// The run extends beyond the address space.
     #[error("{run} are outside the address space of {space} bytes")]
     Outside {
-        /// The run.
+        /// The requested run.
         run: Run,
-        /// Bytes of the address space.
+        /// The size of the address space in bytes.
         space: u64,
     },
-    /// The run does not have the form of an allocated run.
+    /// The run's capacity or alignment is not one that the allocator would produce.
     #[error("{0} are not a valid run: the capacity or the alignment is wrong")]
     Malformed(Run),
 }
 
-/// The slot or the pages of a run.
+/// A run's location, in terms of slab slots or pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RunKind {
-    /// A slot of a slab.
+    /// One slot in a slab.
     Slot { page: u64, class: Class, slot: u32 },
-    /// Pages from the first up to, but not including, `to`.
+    /// The whole pages `from..to`.
     Pages { from: u64, to: u64 },
 }
 
 impl Run {
-    /// The run of these pages.
+    /// Returns the run that covers the pages `from..to`.
     pub(super) fn of_pages(from: u64, to: u64) -> Run {
         Run {
             addr: from * PAGE_BYTES,
@@ -104,7 +104,7 @@ impl Run {
         }
     }
 
-    /// The run of one slot.
+    /// Returns the run that covers one slot of a slab.
     pub(super) fn of_slot(page: u64, class: Class, slot: u32) -> Run {
         Run {
             addr: page * PAGE_BYTES + u64::from(slot) * class.capacity(),
@@ -112,7 +112,8 @@ impl Run {
         }
     }
 
-    /// The slot or the pages of the run, if it is valid in an address space of `space` bytes.
+    /// Classifies the run as a slab slot or a range of pages. Fails if it is neither, or does not
+    /// fit into an address space of `space` bytes.
     pub(super) fn kind(self, space: u64) -> Result<RunKind, ReserveError> {
         if self
             .addr

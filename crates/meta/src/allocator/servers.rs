@@ -1,25 +1,25 @@
-//! Allocated bytes of each server, and the server with the most free ones.
+//! Counts the allocated bytes on each server, and tracks which server has the most free memory.
 //!
-//! The servers form a tournament tree: each inner node holds the winner of its two children. So the
-//! server with the most free bytes is known at once, and a change costs the logarithm of the number
-//! of servers.
+//! We use a tournament tree, in which each inner node holds the winner of its two children. Finding
+//! the emptiest server takes constant time, and an update is logarithmic in the number of servers.
 
 use std::ops::Range;
 
-/// Allocated bytes by server.
+/// The number of allocated bytes on each server.
 #[derive(Clone, Debug)]
 pub(super) struct Servers {
     pages_each: u64,
     taken_bytes: Vec<u64>,
-    /// Inner nodes from index 1, the root first. Leaves are not stored. Empty for one server.
+    /// The tournament tree's inner nodes in binary-heap order, with the root at index 1. The leaves
+    /// are implicit. Empty if there is only one server.
     winners: Vec<u32>,
 }
 
 impl Servers {
-    /// `n` servers with `pages_each` free pages each.
+    /// Creates counters for `n` empty servers with `pages_each` pages each.
     pub(super) fn new(pages_each: u64, n: u32) -> Servers {
-        // The first server below each node wins, because all are equal and the lower address is
-        // preferred.
+        // All servers are empty and ties go to the lower ID, so each node's winner is the leftmost
+        // leaf below it.
         let leaves = n.next_power_of_two();
         let first = |node: u32| (node << (leaves.ilog2() - node.ilog2())) & (leaves - 1);
         let winners = if n > 1 {
@@ -38,7 +38,7 @@ impl Servers {
         self.taken_bytes.len()
     }
 
-    /// The pages of a server.
+    /// Returns the range of pages that belongs to `server`.
     pub(super) fn pages_of(&self, server: usize) -> Range<u64> {
         let first = server as u64 * self.pages_each;
         first..first + self.pages_each
@@ -48,12 +48,12 @@ impl Servers {
         self.taken_bytes[server]
     }
 
-    /// The server with the most free bytes, the lowest one of equals.
+    /// Returns the server with the most free bytes. Ties go to the lowest ID.
     pub(super) fn freest(&self) -> usize {
         self.winners.get(1).map_or(0, |&server| server as usize)
     }
 
-    /// Counts `page_bytes` in each of these pages as allocated.
+    /// Counts `page_bytes` bytes in each of `pages` as allocated.
     pub(super) fn hand_out(&mut self, pages: Range<u64>, page_bytes: u64) {
         if let [taken_bytes] = &mut self.taken_bytes[..] {
             *taken_bytes += (pages.end - pages.start) * page_bytes;
@@ -65,7 +65,7 @@ impl Servers {
         }
     }
 
-    /// Counts `page_bytes` in each of these pages as free.
+    /// Counts `page_bytes` bytes in each of `pages` as free again.
     pub(super) fn take_back(&mut self, pages: Range<u64>, page_bytes: u64) {
         if let [taken_bytes] = &mut self.taken_bytes[..] {
             *taken_bytes -= (pages.end - pages.start) * page_bytes;
@@ -77,7 +77,7 @@ impl Servers {
         }
     }
 
-    /// Updates the winners from a server up to the root.
+    /// Recomputes the winners on the path from `server` to the root.
     fn update(&mut self, server: usize) {
         let leaves = self.winners.len();
         let mut node = (leaves + server) / 2;
@@ -102,8 +102,8 @@ impl Servers {
         }
     }
 
-    /// Whether the server `right` has more free bytes than `left`. Leaves beyond the last server
-    /// never win.
+    /// Whether server `right` has more free bytes than server `left`. Padding leaves beyond the
+    /// last server never win.
     fn has_more_free(&self, right: u32, left: u32) -> bool {
         self.taken_bytes
             .get(right as usize)
@@ -111,7 +111,7 @@ impl Servers {
     }
 }
 
-/// The number of `pages` on each server.
+/// Splits `pages` at server boundaries, yielding each server with its number of pages.
 fn split(pages_each: u64, pages: Range<u64>) -> impl Iterator<Item = (usize, u64)> {
     let mut next = (pages.start / pages_each, pages.start);
     std::iter::from_fn(move || {

@@ -1,8 +1,9 @@
-//! Slabs: pages that are cut into slots of one size class.
+//! Slabs, which are pages divided into equal slots of one size class.
 //!
-//! The allocator finds a slab by class and page, without the tree of pages. It updates that tree
-//! when a page becomes a slab or stops being one. An empty slab is removed at once, so the slabs
-//! depend only on the live runs. A *closed* slab hands out no more slots.
+//! Slabs are indexed by class and page, so most small allocations never touch the page tree. The
+//! tree changes only when a page becomes a slab or stops being one. An empty slab is removed
+//! immediately, so the set of slabs depends only on the live allocations. A *closed* slab hands out
+//! no more slots.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -10,18 +11,18 @@ use std::ops::Range;
 
 use super::class::Class;
 
-/// Words of the bitmap for classes with more than 64 slots in a page.
+/// The number of 64-bit words in the slot bitmap, for classes with more than 64 slots per page.
 const MANY: usize = 4;
 
-/// All slabs, by class.
+/// All slabs, grouped by size class.
 #[derive(Clone, Debug)]
 pub(super) struct Slabs {
-    /// The classes with more than 64 slots in a page, which are the first ones.
+    /// The smallest classes, which have more than 64 slots per page and need a larger bitmap.
     many: Vec<ClassSlabs<MANY>>,
     few: Vec<ClassSlabs<1>>,
 }
 
-/// Applies an expression to the slabs of a class, whichever bitmap they have.
+/// Evaluates an expression on the slabs of one class, whichever bitmap size the class uses.
 macro_rules! of {
     ($self:ident, $class:ident, $slabs:ident => $what:expr) => {
         if let Some($slabs) = $self.many.get($class.index()) {
@@ -52,34 +53,34 @@ impl Slabs {
         }
     }
 
-    /// Whether a slot is in use; `None` if the page is not a slab of the class.
+    /// Returns whether a slot is in use, or `None` if `page` is not a slab of this class.
     pub(super) fn holds(&self, page: u64, class: Class, slot: u32) -> Option<bool> {
         of!(self, class, slabs => slabs.holds(page, slot))
     }
 
-    /// The lowest slab of the class with a free slot, among these pages.
+    /// Returns the lowest page in `within` that is an open slab of `class` with a free slot.
     pub(super) fn first_with_room(&self, class: Class, within: &Range<u64>) -> Option<u64> {
         of!(self, class, slabs => slabs.with_room.range(within.clone()).next().copied())
     }
 
-    /// The lowest slab of the class with a free slot.
+    /// Returns the lowest page that is an open slab of `class` with a free slot.
     pub(super) fn first(&self, class: Class) -> Option<u64> {
         of!(self, class, slabs => slabs.with_room.first().copied())
     }
 
-    /// Allocates a slot of a page, the lowest free one if none is given. Returns the slot, and
-    /// whether the page has become a slab.
+    /// Allocates `slot` in `page`, or the lowest free slot if `slot` is `None`. Returns the slot,
+    /// and whether the page has just become a slab.
     pub(super) fn take(&mut self, page: u64, class: Class, slot: Option<u32>) -> (u32, bool) {
         of!(mut self, class, slabs => slabs.take(page, slot))
     }
 
-    /// Frees a slot, and returns whether the page stops being a slab. `None` if the slot was not in
-    /// use.
+    /// Frees a slot, and returns whether that emptied and removed the slab. Returns `None` if the
+    /// slot was not in use.
     pub(super) fn release(&mut self, page: u64, class: Class, slot: u32) -> Option<bool> {
         of!(mut self, class, slabs => slabs.release(page, slot))
     }
 
-    /// Closes the slab in a page, if there is one.
+    /// Stops allocating from the slab in `page`, if there is one.
     pub(super) fn close(&mut self, page: u64) {
         for slabs in &mut self.many {
             slabs.close(page);
@@ -89,13 +90,13 @@ impl Slabs {
         }
     }
 
-    /// Whether a page is a closed slab.
+    /// Whether `page` is a slab that is closed to new allocations.
     pub(super) fn is_closed(&self, page: u64) -> bool {
         self.many.iter().any(|slabs| slabs.closed.contains(&page))
             || self.few.iter().any(|slabs| slabs.closed.contains(&page))
     }
 
-    /// Pages of the closed slabs.
+    /// Returns the pages of all slabs that are closed to new allocations.
     pub(super) fn closed(&self) -> BTreeSet<u64> {
         let many = self.many.iter().flat_map(|slabs| &slabs.closed);
         many.chain(self.few.iter().flat_map(|slabs| &slabs.closed))
@@ -104,10 +105,11 @@ impl Slabs {
     }
 }
 
-/// The slabs of one class.
+/// The slabs of one size class, identified by page number.
 ///
-/// Invariants: `used` contains the bitmap of the used slots of each slab, with at least one bit
-/// set. `with_room` contains the slabs with a free slot that are not `closed`.
+/// `used` maps each slab to a bitmap of its occupied slots, which is never all zeros. `with_room`
+/// contains the slabs that have a free slot and are not in `closed`. `full` is the bitmap of a full
+/// slab.
 #[derive(Clone, Debug)]
 struct ClassSlabs<const WORDS: usize> {
     used: HashMap<u64, [u64; WORDS], BuildHasherDefault<PageHasher>>,
@@ -189,10 +191,10 @@ fn first_clear<const WORDS: usize>(set: &[u64; WORDS]) -> u32 {
     word as u32 * 64 + set[word].trailing_ones()
 }
 
-/// Hasher for page numbers.
+/// A fast hasher for page numbers.
 ///
-/// A secret is not needed, because an attacker cannot choose pages freely: finding many collisions
-/// needs a much larger address space.
+/// It needs no secret key against hash flooding, because an attacker cannot choose page numbers
+/// freely: finding many collisions would take a much larger address space.
 #[derive(Clone, Debug, Default)]
 struct PageHasher(u64);
 
@@ -202,8 +204,8 @@ impl Hasher for PageHasher {
     }
 
     fn write_u64(&mut self, page: u64) {
-        // The hash table uses the lowest and the highest bits. The upper half of the product is
-        // mixed best.
+        // The hash table uses the hash's lowest and highest bits. The upper half of the product is
+        // the best mixed, so we rotate it to cover both.
         self.0 = page.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(26);
     }
 

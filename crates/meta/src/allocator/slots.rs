@@ -1,4 +1,4 @@
-//! Allocation of small runs, and the change of pages into slabs and back.
+//! Allocates and frees slab slots, turning pages into slabs and back as needed.
 
 use super::class::Class;
 use super::{Allocator, FitPolicy, Run};
@@ -10,7 +10,7 @@ impl Allocator {
         Some(Run::of_slot(page, class, slot))
     }
 
-    /// A slab with a free slot, or a free page that can become one.
+    /// Finds a slab with a free slot, or else a free page that can become a slab.
     fn find_slab(&self, class: Class, policy: FitPolicy) -> Option<u64> {
         let on_server = self.preferred(policy).and_then(|within| {
             self.slabs
@@ -25,7 +25,8 @@ impl Allocator {
             .or_else(|| self.pages.best_buddy(1))
     }
 
-    /// Allocates a slot, the lowest free one if none is given. A free page becomes a slab.
+    /// Allocates `slot` in `page`, or the lowest free slot if `slot` is `None`. If the page is
+    /// free, it becomes a slab.
     pub(super) fn take_slot(&mut self, page: u64, class: Class, slot: Option<u32>) -> u32 {
         let (slot, is_new) = self.slabs.take(page, class, slot);
         if is_new {
@@ -36,7 +37,8 @@ impl Allocator {
         slot
     }
 
-    /// Whether a slot is free: in a slab of its class, or in a free page.
+    /// Whether a slot can be allocated, either because it is unused in a slab of this class, or
+    /// because its whole page is free.
     pub(super) fn is_vacant(&self, page: u64, class: Class, slot: u32) -> bool {
         match self.slabs.holds(page, class, slot) {
             Some(is_used) => !is_used,

@@ -1,43 +1,44 @@
-//! Statistics of the allocator: use and fragmentation.
+//! Usage and fragmentation statistics for the allocator.
 
 use super::Allocator;
 use super::class::PAGE_BYTES;
 
-/// Use and fragmentation of the address space.
+/// Usage and fragmentation of the address space.
 ///
-/// The difference between capacities and requested sizes is left out, because the allocator does
-/// not store the sizes.
+/// Allocations count with their rounded-up capacity, because the allocator does not know the
+/// requested sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stats {
-    /// Bytes of the address space.
+    /// The size of the address space in bytes.
     pub space_bytes: u64,
     /// Allocated bytes.
     pub taken_bytes: u64,
     /// Free bytes.
     pub free_bytes: u64,
-    /// Free bytes in slabs, which only hold runs of their own class.
+    /// Free bytes inside slabs, which can only be used for the slab's size class.
     pub slab_spare_bytes: u64,
-    /// Bytes of the longest run of free pages.
+    /// The size of the largest range of free pages, in bytes.
     pub largest_free_run: u64,
-    /// Number of runs of free pages; 1 if they are contiguous.
+    /// The number of separate ranges of free pages.
     pub free_runs: u64,
-    /// The same for each server.
+    /// Statistics for each server, indexed by server ID.
     pub servers: Vec<ServerStats>,
 }
 
-/// Use and fragmentation of one server.
+/// Usage and fragmentation of one server's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServerStats {
-    /// Allocated bytes, including its part of runs that span servers.
+    /// Allocated bytes, including this server's share of allocations that span several servers.
     pub taken_bytes: u64,
     /// Free bytes.
     pub free_bytes: u64,
-    /// Bytes of the longest run of free pages on this server.
+    /// The size of the largest range of free pages on this server, in bytes.
     pub largest_free_run: u64,
 }
 
 impl Allocator {
-    /// Computes the statistics. This costs the logarithm of the address space for each server.
+    /// Computes the statistics. For each server, this takes time logarithmic in the size of the
+    /// address space.
     pub fn stats(&self) -> Stats {
         let servers: Vec<ServerStats> = (0..self.servers.count())
             .map(|server| self.server_stats(server))
@@ -54,12 +55,12 @@ impl Allocator {
         }
     }
 
-    /// Bytes of all runs that are taken, in constant time.
+    /// Returns the total number of allocated bytes, in constant time.
     pub fn taken_bytes(&self) -> u64 {
         self.taken_bytes
     }
 
-    /// Bytes of the longest run of free pages.
+    /// Returns the size of the largest range of free pages, in bytes.
     pub fn largest_free_run(&self) -> u64 {
         self.pages.longest() * PAGE_BYTES
     }

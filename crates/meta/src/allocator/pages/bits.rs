@@ -1,8 +1,10 @@
-//! Runs of ones in a word of 64 pages, and the buddies among them. Bit 0 is the lowest page.
+//! Bit tricks for finding runs of set bits and aligned power-of-two groups (buddies) in a 64-bit
+//! word. A set bit is a free page, and bit 0 is the lowest page.
 //!
-//! Nodes use the same functions for their eight children, as words of eight bits.
+//! Inner nodes use the same functions on an 8-bit mask of their entirely free children.
 
-/// For each order, the bits where an aligned pair of groups can start.
+/// `PAIRS[k]` has a bit at every multiple of `2^(k+1)`, which is where two buddies of order `k` can
+/// merge.
 const PAIRS: [u64; 6] = [
     0x5555_5555_5555_5555,
     0x1111_1111_1111_1111,
@@ -12,13 +14,13 @@ const PAIRS: [u64; 6] = [
     0x0000_0000_0000_0001,
 ];
 
-/// The bits from `from` up to, but not including, `to`, for `from < to <= 64`.
+/// Returns a mask of the bits `from..to`. Requires `from < to <= 64`.
 pub(super) fn between(from: u64, to: u64) -> u64 {
     (u64::MAX >> (64 - (to - from))) << from
 }
 
-/// Calls `visit` for each order, with the first bits of the largest aligned groups of ones, until
-/// it returns true.
+/// Splits the set bits into maximal aligned groups of `2^order` bits. For each order from 0
+/// upwards, calls `visit` with a mask of the groups' first bits, and stops once it returns true.
 fn groups(ones: u64, mut visit: impl FnMut(u32, u64) -> bool) {
     let mut whole = ones;
     for (order, pairs) in (0..).zip(PAIRS) {
@@ -36,7 +38,8 @@ fn groups(ones: u64, mut visit: impl FnMut(u32, u64) -> bool) {
     visit(6, whole);
 }
 
-/// The set of orders of the largest aligned groups of ones.
+/// Returns a mask in which bit `k` is set if `ones` contains a maximal aligned group of `2^k` set
+/// bits.
 pub(super) fn orders(ones: u64) -> u64 {
     let mut found = 0;
     groups(ones, |order, starts| {
@@ -46,7 +49,7 @@ pub(super) fn orders(ones: u64) -> u64 {
     found
 }
 
-/// The start of the lowest group of `2^order` ones among the largest aligned groups.
+/// Returns the position of the lowest maximal aligned group of exactly `2^order` set bits.
 pub(super) fn first_group(ones: u64, order: u32) -> Option<u64> {
     let mut first = None;
     groups(ones, |at, starts| {
@@ -58,13 +61,13 @@ pub(super) fn first_group(ones: u64, order: u32) -> Option<u64> {
     first
 }
 
-/// The length of the longest run of ones.
+/// Returns the length of the longest run of set bits.
 pub(super) fn longest(ones: u64) -> u64 {
     if ones == u64::MAX {
         return 64;
     }
-    // `at[i]` has the starts of runs of 2^i ones. The last non-empty one is extended in smaller and
-    // smaller steps.
+    // `at[i]` marks the positions at which 2^i consecutive set bits start. We double until no run
+    // is that long, and then extend the longest runs by ever smaller steps, as in a binary search.
     let mut at = [ones; 6];
     let mut top = 0;
     while top < 5 && at[top] & (at[top] >> (1 << top)) != 0 {
@@ -83,7 +86,7 @@ pub(super) fn longest(ones: u64) -> u64 {
     length
 }
 
-/// The start of the lowest run of at least `length` ones.
+/// Returns the position of the lowest run of at least `length` set bits.
 pub(super) fn first_run(ones: u64, length: u64) -> Option<u64> {
     if length > 64 {
         return None;

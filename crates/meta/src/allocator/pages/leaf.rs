@@ -1,11 +1,12 @@
-//! A leaf: eight words of 64 pages, and a summary of each word.
+//! The leaves of the page tree. Each holds eight bitmap words of 64 pages, and a summary of each
+//! word.
 //!
-//! A leaf has three cache lines. A change inside a word touches at most two of them.
+//! A leaf occupies three cache lines, and an update within one word touches at most two of them.
 
 use super::bits;
 use super::node::{CHILDREN, ChildSummaries, ChildSummary};
 
-/// 64 pages, with two bits each.
+/// The state of 64 pages, as two bitmaps with one bit per page.
 ///
 /// | open | start | state of the page |
 /// |---|---|---|
@@ -20,17 +21,18 @@ pub(super) struct PageWord {
 }
 
 impl PageWord {
-    /// The free pages.
+    /// Returns a mask of the free pages.
     pub(super) fn free(self) -> u64 {
         self.open & !self.start
     }
 
-    /// The pages that are free, a slab, or the first of a run.
+    /// Returns a mask of the pages that don't continue a run: free pages, slabs, and the first page
+    /// of each run.
     pub(super) fn boundaries(self) -> u64 {
         self.open | self.start
     }
 
-    /// The link to this word, which has this number.
+    /// Computes this word's summary for its parent. `number` is the word's index.
     pub(super) fn link(self, number: u32) -> ChildSummary {
         let free = self.free();
         ChildSummary {
@@ -48,13 +50,13 @@ impl PageWord {
         self.start &= !mask;
     }
 
-    /// Marks the pages of `mask` as taken. A run begins at those of `start`.
+    /// Marks the pages in `mask` as taken, and those in `start` as the first page of a run.
     pub(super) fn mark_taken(&mut self, mask: u64, start: u64) {
         self.open &= !mask;
         self.start |= start;
     }
 
-    /// Marks the free page of `mask` as a slab.
+    /// Turns the free page in `mask` into a slab.
     pub(super) fn mark_slab(&mut self, mask: u64) {
         self.start |= mask;
     }
@@ -71,7 +73,7 @@ impl PageWord {
     }
 }
 
-/// 512 pages, the lowest word first.
+/// The state of 512 pages, in ascending order.
 #[derive(Clone, Debug)]
 #[repr(C, align(64))]
 pub(super) struct Leaf {
@@ -80,7 +82,8 @@ pub(super) struct Leaf {
 }
 
 impl Leaf {
-    /// A leaf whose pages are all free, or all taken by a run that begins before it.
+    /// Creates a leaf whose pages are either all free, or all part of a run that starts before the
+    /// leaf.
     pub(super) fn uniform(free: bool) -> Leaf {
         let word = PageWord {
             open: if free { u64::MAX } else { 0 },
@@ -92,19 +95,20 @@ impl Leaf {
         }
     }
 
-    /// Stores the summary of a word, and returns whether it has changed.
+    /// Stores the summary of word `child`, and returns whether it changed.
     pub(super) fn update(&mut self, child: usize, link: ChildSummary) -> bool {
         self.parts.update(child, link)
     }
 
-    /// One bit for each word that is completely free.
+    /// Returns a mask of the words that are entirely free.
     pub(super) fn whole(&self) -> u64 {
-        // Bit 6 of a length is set only for 64. The product collects these bits from all bytes.
+        // Each byte holds a length from 0 to 64, so bit 6 is set only for 64. The multiplication
+        // gathers that bit from all eight bytes into the top byte.
         let whole = (u64::from_le_bytes(self.parts.longest) >> 6) & 0x0101_0101_0101_0101;
         whole.wrapping_mul(0x0102_0408_1020_4080) >> 56
     }
 
-    /// Whether all pages are taken by a run that begins before the leaf.
+    /// Whether all pages are part of a run that starts before this leaf.
     pub(super) fn is_taken(&self) -> bool {
         self.parts.longest == [0; CHILDREN as usize]
             && self.words.iter().all(|word| word.boundaries() == 0)

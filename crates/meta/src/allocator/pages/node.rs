@@ -1,49 +1,52 @@
-//! A node: eight children of equal size, and a summary of each.
+//! The inner nodes of the page tree. Each has eight equally sized children, and a summary of each
+//! child's free pages.
 //!
-//! The numbers of pages use as many bits as the children need: 16 in a node with small children, 8
-//! in a leaf.
+//! To keep nodes small, page counts use the narrowest integer that fits a child: 8 bits in a leaf,
+//! 16 bits in the lower inner nodes, and 64 bits above.
 
 use std::ops::{Add, BitOr, Range};
 
 use super::bits;
 
-/// Children of a node.
+/// The number of children per node.
 pub(super) const CHILDREN: u64 = 8;
 
-/// The node number of a subtree whose pages are all free.
+/// The sentinel node index for a subtree that is entirely free.
 pub(super) const FREE: u32 = u32::MAX;
 
-/// The node number of a subtree whose pages are all taken by a run that begins before it.
+/// The sentinel node index for a subtree that is entirely part of a run that starts before it.
 pub(super) const TAKEN: u32 = u32::MAX - 1;
 
-/// The order of a subtree at this level, which has `2^order` pages. Words are level 0, leaves
-/// level 1.
+/// Returns log2 of the number of pages in a subtree at `level`. Bitmap words are level 0, and
+/// leaves are level 1.
 pub(super) fn order_of(level: u32) -> u32 {
     6 + 3 * level
 }
 
-/// Pages of a subtree at this level.
+/// Returns the number of pages in a subtree at `level`.
 pub(super) fn pages_of(level: u32) -> u64 {
     1 << order_of(level)
 }
 
-/// The link from a node to a child: a summary of its pages, and its number.
+/// What a node stores about one child: a summary of the child's free pages, and where to find the
+/// child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ChildSummary {
-    /// Free pages at the low end.
+    /// The number of consecutive free pages at the start.
     pub(super) prefix: u64,
-    /// Free pages at the high end.
+    /// The number of consecutive free pages at the end.
     pub(super) suffix: u64,
-    /// Pages of the longest free run.
+    /// The length of the longest free range, in pages.
     pub(super) longest: u64,
-    /// Set of the orders of its buddies: aligned free blocks that are part of no larger one.
+    /// Bit `k` is set if the child contains an aligned free block of `2^k` pages that is not part
+    /// of a larger one.
     pub(super) orders: u64,
-    /// Number of the node, leaf or word, or [`FREE`] or [`TAKEN`].
+    /// The index of the child's node, leaf or bitmap word, or else [`FREE`] or [`TAKEN`].
     pub(super) number: u32,
 }
 
 impl ChildSummary {
-    /// The link to a subtree without a node: [`FREE`] or [`TAKEN`].
+    /// Returns the summary of a subtree without nodes. `number` must be [`FREE`] or [`TAKEN`].
     pub(super) fn uniform(number: u32, level: u32) -> ChildSummary {
         let pages = if number == FREE { pages_of(level) } else { 0 };
         let orders = u64::from(number == FREE) << order_of(level);
@@ -57,7 +60,7 @@ impl ChildSummary {
     }
 }
 
-/// An integer for numbers of pages in a child.
+/// An integer type in which a node stores its children's page counts.
 pub(super) trait Width:
     Copy + Into<u64> + Ord + Add<Output = Self> + BitOr<Output = Self>
 {
@@ -87,7 +90,7 @@ impl Width for u64 {
     }
 }
 
-/// Summaries of eight children, the lowest first.
+/// The summaries of eight children, stored as one array per field.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ChildSummaries<W> {
     prefix: [W; CHILDREN as usize],
@@ -97,7 +100,7 @@ pub(super) struct ChildSummaries<W> {
 }
 
 impl<W: Width> ChildSummaries<W> {
-    /// Eight equal summaries.
+    /// Creates eight copies of one summary.
     pub(super) fn of(link: ChildSummary) -> ChildSummaries<W> {
         ChildSummaries {
             prefix: [W::of(link.prefix); CHILDREN as usize],
@@ -107,7 +110,7 @@ impl<W: Width> ChildSummaries<W> {
         }
     }
 
-    /// The link to a child, which has this number.
+    /// Returns the summary of `child`, combined with its node index `number`.
     pub(super) fn link(&self, child: usize, number: u32) -> ChildSummary {
         ChildSummary {
             prefix: self.prefix[child].into(),
@@ -118,7 +121,7 @@ impl<W: Width> ChildSummaries<W> {
         }
     }
 
-    /// Stores the summary of a child, and returns whether it has changed.
+    /// Stores the summary of `child`, and returns whether it changed.
     pub(super) fn update(&mut self, child: usize, link: ChildSummary) -> bool {
         let new = [
             W::of(link.prefix),
@@ -139,9 +142,9 @@ impl<W: Width> ChildSummaries<W> {
         has_changed
     }
 
-    /// Combines the summaries into that of the node at this level with this number. If all pages
-    /// are free or all taken, the result has no node. `whole` has one bit for each child that is
-    /// completely free.
+    /// Combines the children's summaries into the summary of their parent, node `number` at
+    /// `level`. `whole` is a mask of the children that are entirely free. If all pages are
+    /// uniformly free or taken, the result has [`FREE`] or [`TAKEN`] in place of `number`.
     pub(super) fn summary(
         &self,
         whole: u64,
@@ -186,8 +189,8 @@ impl<W: Width> ChildSummaries<W> {
         }
     }
 
-    /// Like [`ChildSummaries::summary`], if no child is completely free. A free run then spans at
-    /// most two children, so its length still fits into `W`.
+    /// The fast path of [`ChildSummaries::summary`] for when no child is entirely free. A free
+    /// range then spans at most two children, so its length still fits into `W`.
     fn summary_without_whole(&self, number: u32) -> ChildSummary {
         let mut longest = self.longest[0];
         let mut orders = self.orders[0];
@@ -206,8 +209,12 @@ impl<W: Width> ChildSummaries<W> {
         }
     }
 
-    /// Finds the lowest run of at least `count` free pages among some children of `size` pages
-    /// each. `carry` is the number of free pages directly before them, and on return, at their end.
+    /// Finds the lowest range of at least `count` free pages among the children `parts`, which have
+    /// `size` pages each. `whole` is a mask of the entirely free children.
+    ///
+    /// On entry, `carry` is the number of free pages just before the first child. On return, it is
+    /// the number just before the child that was found, or at the end of the last child if none
+    /// was.
     pub(super) fn first_run(
         &self,
         count: u64,
@@ -232,7 +239,7 @@ impl<W: Width> ChildSummaries<W> {
         None
     }
 
-    /// The lowest child with a buddy of this order.
+    /// Returns the first child that contains a maximal aligned free block of `2^order` pages.
     pub(super) fn first_with_order(&self, order: u32) -> Option<usize> {
         self.orders
             .iter()
@@ -240,7 +247,7 @@ impl<W: Width> ChildSummaries<W> {
     }
 }
 
-/// A node whose children are nodes or leaves, or have no node.
+/// An inner node of the page tree.
 #[derive(Clone, Debug)]
 pub(super) struct Node<W> {
     pub(super) numbers: [u32; CHILDREN as usize],
@@ -248,7 +255,7 @@ pub(super) struct Node<W> {
 }
 
 impl<W: Width> Node<W> {
-    /// A node with eight equal children.
+    /// Creates a node whose eight children all have the summary `link`.
     pub(super) fn of(link: ChildSummary) -> Node<W> {
         Node {
             numbers: [link.number; CHILDREN as usize],
@@ -256,13 +263,13 @@ impl<W: Width> Node<W> {
         }
     }
 
-    /// Stores the link to a child, and returns whether it has changed.
+    /// Stores the summary and node index of `child`, and returns whether either changed.
     pub(super) fn update(&mut self, child: usize, link: ChildSummary) -> bool {
         let old = std::mem::replace(&mut self.numbers[child], link.number);
         self.parts.update(child, link) | (old != link.number)
     }
 
-    /// One bit for each child that is completely free.
+    /// Returns a mask of the children that are entirely free.
     pub(super) fn whole(&self) -> u64 {
         let mut set = 0;
         for child in 0..CHILDREN as usize {
@@ -271,16 +278,17 @@ impl<W: Width> Node<W> {
         set
     }
 
-    /// Whether all pages are taken by a run that begins before the node.
+    /// Whether all pages are part of a run that starts before this node.
     pub(super) fn is_taken(&self) -> bool {
         self.numbers == [TAKEN; CHILDREN as usize]
     }
 }
 
-/// The start of a free run in a node.
+/// Where in a node a range of free pages starts.
 pub(super) enum Start {
-    /// In the free pages directly before this child.
+    /// The range starts with the free pages just before this child, or at the child's first page if
+    /// there are none.
     Before(usize),
-    /// Inside this child.
+    /// The range lies inside this child.
     Inside(usize),
 }

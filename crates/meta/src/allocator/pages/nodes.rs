@@ -1,4 +1,5 @@
-//! The nodes of the tree, by level and number. Nearly all of them are leaves or narrow nodes.
+//! Storage for the page tree's nodes. Leaves, 16-bit nodes and 64-bit nodes live in separate
+//! arenas, and a node's level determines which. Nearly all nodes are of the first two kinds.
 
 use std::ops::Range;
 
@@ -9,11 +10,11 @@ use super::node::{CHILDREN, ChildSummary, FREE, Node, Start, TAKEN, pages_of};
 /// The level of the leaves.
 const LEAF: u32 = 1;
 
-/// The lowest level whose nodes have children of more than 2^15 pages.
+/// The lowest level that needs 64-bit page counts, because its children have more than 2^15 pages.
 const WIDE: u32 = 5;
 
-/// The nodes by level and number. The number of a word consists of that of its leaf and its
-/// position there.
+/// All nodes of the page tree, addressed by level and arena index. A bitmap word's index is its
+/// leaf's index times eight, plus its position in the leaf.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Nodes {
     leaves: Arena<Leaf>,
@@ -21,7 +22,8 @@ pub(super) struct Nodes {
     wide: Arena<Node<u64>>,
 }
 
-/// Applies an expression to a leaf or to a node of either width.
+/// Evaluates an expression on the node `$number` at `$level`, whichever of the three node types it
+/// has.
 macro_rules! at {
     ($self:ident, $number:ident, $level:ident, $node:ident => $what:expr) => {
         if $level == LEAF {
@@ -38,7 +40,8 @@ macro_rules! at {
 }
 
 impl Nodes {
-    /// Creates a node at this level whose pages are all free, or all taken.
+    /// Creates a node at `level` whose pages are all `FREE` or all `TAKEN`, as given by `uniform`.
+    /// Returns its index.
     pub(super) fn insert(&mut self, uniform: u32, level: u32) -> u32 {
         let link = ChildSummary::uniform(uniform, level - 1);
         match level {
@@ -64,7 +67,7 @@ impl Nodes {
         }
     }
 
-    /// A word of 64 pages.
+    /// Returns the bitmap word with this index.
     pub(super) fn word(&self, number: u32) -> PageWord {
         self.leaves[number / CHILDREN as u32].words[number as usize % CHILDREN as usize]
     }
@@ -74,7 +77,7 @@ impl Nodes {
         &mut self.leaves[number / CHILDREN as u32].words[number as usize % CHILDREN as usize]
     }
 
-    /// The number of a child.
+    /// Returns the index of a node's child.
     pub(super) fn child(&self, number: u32, level: u32, child: usize) -> u32 {
         match level {
             LEAF => number * CHILDREN as u32 + child as u32,
@@ -83,13 +86,13 @@ impl Nodes {
         }
     }
 
-    /// The link to a child.
+    /// Returns the summary of a node's child.
     pub(super) fn link(&self, number: u32, level: u32, child: usize) -> ChildSummary {
         let part = self.child(number, level, child);
         at!(self, number, level, node => node.parts.link(child, part))
     }
 
-    /// Stores the link to a child.
+    /// Stores the summary of a node's child.
     pub(super) fn set_link(&mut self, number: u32, level: u32, child: usize, link: ChildSummary) {
         match level {
             LEAF => drop(self.leaves[number].update(child, link)),
@@ -98,8 +101,8 @@ impl Nodes {
         }
     }
 
-    /// Stores the link to a child. Returns the new link to the node itself, or `None` if nothing
-    /// has changed.
+    /// Stores the summary of a node's child. Returns the node's own recomputed summary, or `None`
+    /// if the child's summary did not change.
     pub(super) fn update(
         &mut self,
         number: u32,
@@ -115,20 +118,21 @@ impl Nodes {
         has_changed.then(|| self.summary(number, level))
     }
 
-    /// The link to a node, or [`FREE`] or [`TAKEN`] if its pages are all alike.
+    /// Computes a node's summary. If its pages are uniformly free or taken, the summary has
+    /// [`FREE`] or [`TAKEN`] in place of the node's index.
     pub(super) fn summary(&self, number: u32, level: u32) -> ChildSummary {
         at!(self, number, level, node => {
             node.parts.summary(node.whole(), || node.is_taken(), level, number)
         })
     }
 
-    /// One bit for each child that is completely free.
+    /// Returns a mask of the node's children that are entirely free.
     pub(super) fn whole(&self, number: u32, level: u32) -> u64 {
         at!(self, number, level, node => node.whole())
     }
 
-    /// Like [`ChildSummaries::first_run`](super::node::ChildSummaries::first_run), for some
-    /// children of a node.
+    /// Calls [`ChildSummaries::first_run`](super::node::ChildSummaries::first_run) on node
+    /// `number`, to find `count` contiguous free pages among the children `parts`.
     pub(super) fn first_run(
         &self,
         number: u32,
@@ -143,7 +147,8 @@ impl Nodes {
         })
     }
 
-    /// The lowest child with a buddy of this order, which must be lower than that of the child.
+    /// Returns the first child that contains a maximal aligned free block of `2^order` pages. Such
+    /// a block must be smaller than a child.
     pub(super) fn first_with_order(&self, number: u32, level: u32, order: u32) -> Option<usize> {
         at!(self, number, level, node => node.parts.first_with_order(order))
     }

@@ -1,4 +1,4 @@
-//! Searches in the tree.
+//! Read-only searches in the page tree.
 
 use std::ops::Range;
 
@@ -6,7 +6,7 @@ use super::leaf::PageWord;
 use super::node::{CHILDREN, ChildSummary, FREE, Start, TAKEN, order_of, pages_of};
 use super::{PageTree, bits, child_of};
 
-/// A subtree: its link, its level, and its first page.
+/// A subtree, described by its summary, its level and its first page.
 #[derive(Clone, Copy)]
 struct Subtree {
     link: ChildSummary,
@@ -20,22 +20,23 @@ impl Subtree {
     }
 }
 
-/// The goal of [`PageTree::next`].
+/// The kind of page that [`PageTree::next`] looks for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SearchGoal {
-    /// A taken page.
+    /// Any page that is not free.
     Taken,
-    /// A free page, or the first page of a run.
+    /// A page that does not continue a run: a free page, a slab, or the first page of a run.
     Boundary,
 }
 
 impl PageTree {
-    /// Pages of the longest free run.
+    /// Returns the length of the longest free range, in pages.
     pub(in super::super) fn longest(&self) -> u64 {
         self.root.longest
     }
 
-    /// The word of a page; `None` if the page is in a subtree without a node.
+    /// Returns the bitmap word that contains `page`, or `None` if the page is in a subtree without
+    /// nodes.
     fn word(&self, page: u64) -> Option<PageWord> {
         let mut number = self.root.number;
         for level in (1..=self.levels).rev() {
@@ -62,12 +63,13 @@ impl PageTree {
         self.nodes.word(number).is_free(page)
     }
 
-    /// The end of the run that begins at this page, if one does.
+    /// Returns the exclusive end of the allocated run that starts at `page`, or `None` if no run
+    /// starts there.
     pub(in super::super) fn end_of_run(&self, page: u64) -> Option<u64> {
         self.end_of_run_in(self.word(page)?, page)
     }
 
-    /// Like [`PageTree::end_of_run`], with the word of the page.
+    /// Like [`PageTree::end_of_run`], for a caller that already has the page's bitmap word.
     pub(super) fn end_of_run_in(&self, word: PageWord, page: u64) -> Option<u64> {
         if !word.starts_run(page) {
             return None;
@@ -82,13 +84,13 @@ impl PageTree {
         )
     }
 
-    /// The end of the free pages that begin at this page; the page itself if it is taken.
+    /// Returns the first page at or after `page` that is not free, or the end of the address space.
     pub(in super::super) fn end_of_free(&self, page: u64) -> u64 {
         self.next(self.root_part(), page, SearchGoal::Taken)
             .unwrap_or(self.count)
     }
 
-    /// The first page from `from` on that matches the goal.
+    /// Returns the first page in the subtree `part`, at or after `from`, that matches `goal`.
     fn next(&self, part: Subtree, from: u64, goal: SearchGoal) -> Option<u64> {
         if from >= part.end() {
             return None;
@@ -113,14 +115,16 @@ impl PageTree {
         }
     }
 
-    /// The start of the lowest of the smallest buddies with at least `count` pages.
+    /// Finds the smallest free buddy block with at least `count` pages, and returns its first page.
+    /// Ties go to the lowest address.
     pub(in super::super) fn best_buddy(&self, count: u64) -> Option<u64> {
         let min = count.next_power_of_two().ilog2();
         let fitting = self.root.orders >> min << min;
         (fitting != 0).then(|| self.first_buddy(fitting.trailing_zeros()))
     }
 
-    /// The start of the lowest buddy of this order, which must exist.
+    /// Returns the first page of the lowest free buddy block of exactly `2^order` pages. Such a
+    /// block must exist.
     fn first_buddy(&self, order: u32) -> u64 {
         let mut number = self.root.number;
         let mut base = 0;
@@ -146,18 +150,19 @@ impl PageTree {
             .expect("the word has this order")
     }
 
-    /// The start of the lowest run of at least `count` free pages.
+    /// Returns the first page of the lowest range of at least `count` free pages.
     pub(in super::super) fn first_run(&self, count: u64) -> Option<u64> {
         (self.root.longest >= count).then(|| self.run_inside(self.root_part(), count))
     }
 
-    /// The start of the lowest run of at least `count` free pages among these pages.
+    /// Like [`PageTree::first_run`], but considers only the pages `within`.
     pub(in super::super) fn first_run_in(&self, count: u64, within: &Range<u64>) -> Option<u64> {
         self.run_in(self.root_part(), count, within, &mut 0)
     }
 
-    /// Like [`PageTree::first_run_in`], in one subtree. `carry` is the number of free pages
-    /// directly before the subtree, and on return, at its end.
+    /// Searches one subtree for [`PageTree::first_run_in`]. On entry, `carry` is the number of free
+    /// pages just before the subtree. If nothing is found, it becomes the number at the subtree's
+    /// end.
     fn run_in(
         &self,
         part: Subtree,
@@ -185,8 +190,9 @@ impl PageTree {
         if part.level == 0 {
             return self.run_in_word(number, count, from..to, carry);
         }
-        // Children from `first` to `last` are completely inside these pages. The ones before and
-        // after them may be partly inside.
+        // The children `first..last` lie entirely within the search range, so their summaries
+        // suffice. The child on either side might overlap the range partly, and needs a recursive
+        // search.
         let size = pages_of(part.level - 1);
         let low = (from - part.base) / size;
         let first = (from - part.base).div_ceil(size);
@@ -221,7 +227,7 @@ impl PageTree {
         self.run_in(self.part_of(part, last as usize), count, within, carry)
     }
 
-    /// Like [`PageTree::run_in`], in one word.
+    /// The base case of [`PageTree::run_in`], which searches `pages` within a single bitmap word.
     fn run_in_word(
         &self,
         number: u32,
@@ -229,7 +235,7 @@ impl PageTree {
         pages: Range<u64>,
         carry: &mut u64,
     ) -> Option<u64> {
-        // The free pages of the range, shifted to the low end of a word.
+        // Extract the free bits of `pages`, shifted so that the first page is bit 0.
         let from = pages.start % 64;
         let width = pages.end - pages.start;
         let low = (self.nodes.word(number).free() & bits::between(from, from + width)) >> from;
@@ -245,12 +251,14 @@ impl PageTree {
         bits::first_run(low, count).map(|at| pages.start + at)
     }
 
-    /// Like [`PageTree::first_run`], in a subtree that contains such a run.
+    /// Returns the first page of the lowest range of `count` free pages in a subtree that is known
+    /// to contain one.
     fn run_inside(&self, part: Subtree, count: u64) -> u64 {
         let mut number = part.link.number;
         let mut base = part.base;
         for level in (1..=part.level).rev() {
-            // A free subtree is itself the lowest run, and has no node.
+            // An entirely free subtree has no node to descend into, and the range starts at its
+            // first page.
             if number == FREE {
                 return base;
             }
@@ -272,7 +280,7 @@ impl PageTree {
             .expect("the word has such a run")
     }
 
-    /// Pages of the longest free run inside these pages.
+    /// Returns the length of the longest free range among the pages `within`.
     pub(in super::super) fn longest_in(&self, within: &Range<u64>) -> u64 {
         let mut longest = 0;
         let mut carry = 0;
@@ -332,7 +340,7 @@ impl PageTree {
         }
     }
 
-    /// The children of a node that contain some of these pages, which must be inside it.
+    /// Returns the children of `part` that overlap `pages`. The range must lie inside `part`.
     fn parts(&self, part: Subtree, pages: Range<u64>) -> impl Iterator<Item = Subtree> + '_ {
         let size = pages_of(part.level - 1);
         let children = (pages.start - part.base) / size

@@ -8,8 +8,8 @@
 //! Clients cannot renew anything while there is no leader, though. Leaderless time therefore counts
 //! only up to [`GRACE_MS`] before the next deadline, which gives clients a chance to renew.
 
-/// After a period without a leader, the new leader sets the cluster time at least this far before
-/// the next deadline, so that clients can catch up on the renewals that they could not make.
+/// Time without a leader stops counting this long before the next lease or session deadline, so
+/// that clients can catch up on their renewals once there is a leader again.
 const GRACE_MS: u64 = 2000;
 
 /// This server's view of the cluster time: exact on the leader, an estimate elsewhere.

@@ -198,7 +198,8 @@ pub enum MemoryEffect {
     Hold(Fence),
     /// A lock was released, so start rejecting this fencing token.
     LetGo(Fence),
-    /// Revoke all allocation generations, and forget all lease guards and lock tokens.
+    /// Reset all access checks: no allocation, lease or lock is valid until later effects announce
+    /// it again.
     Clear,
 }
 

@@ -211,8 +211,8 @@ impl IncomingTable {
         }
     }
 
-    /// Rebuilds a partial table from its serialized form. The caller checks its invariants together
-    /// with the rest of the state.
+    /// Deserializes an allocation table that a restore has partially uploaded. The caller checks
+    /// its invariants together with the rest of the state.
     pub(crate) fn from_stored(stored: StoredTable, space: Space) -> InvariantResult<IncomingTable> {
         let allocations = AllocationMap::new(stored.allocations, 0);
         let mut table = MetadataState {

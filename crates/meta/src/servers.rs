@@ -195,9 +195,9 @@ impl MetadataState {
         Ok(CommandResult::Done)
     }
 
-    /// Records that the process at `address` has the Raft log file `disk`. If that address belongs
-    /// to a leaving process, we drop its record instead: its old log is gone, so Raft has no
-    /// further use for it.
+    /// Records `disk` as the ID of the Raft log file of the process at `address`. If that process
+    /// was replaced or removed, we drop its record instead: we only kept it for its Raft vote,
+    /// which was lost with its old log file.
     pub(crate) fn admit_disk(
         &mut self,
         server: u32,

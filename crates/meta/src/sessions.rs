@@ -48,7 +48,7 @@ pub(crate) enum CommandStatus {
     Done(StoredReply),
     /// The command is an unnumbered heartbeat, which is idempotent and needs no deduplication.
     Heartbeat,
-    /// Two copies of the client are using the session.
+    /// Two copies of the client, such as clones of a virtual machine, are using the same session.
     Copied,
 }
 
@@ -185,7 +185,8 @@ impl MetadataState {
         });
     }
 
-    /// Recomputes each origin's resource usage from the sessions.
+    /// Recomputes the resource usage of each origin (a client address or local user) from the
+    /// sessions.
     pub(crate) fn count_origins(&self) -> BTreeMap<Option<SessionOrigin>, OriginUsage> {
         let mut origins = BTreeMap::<_, OriginUsage>::new();
         for session in self.sessions.values() {

@@ -185,8 +185,9 @@ impl MetadataState {
         if shrinks {
             self.check_unmapped(addr)?;
         }
-        // A closed slab's block might still be held by an unresponsive machine's pager, and zeroing
-        // the cut-off bytes would have to wait for it. So we refuse to shrink in place.
+        // A slab is closed once a program has mapped part of it. That program's machine might be
+        // unresponsive and still cache the block, and zeroing the cut-off bytes would have to wait
+        // for it. So we refuse to shrink in place.
         let must_move = shrinks && self.allocator.is_slab_closed(addr);
         let resized = if must_move {
             None

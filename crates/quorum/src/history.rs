@@ -40,8 +40,9 @@ pub struct Origin {
     /// How many of the value's results are new compared with the parent. These are the most recent
     /// ones.
     pub added: u8,
-    /// A bitmask of the block's parts ([`crate::Object::parts`]) on which one of the new operations
-    /// forbids all lower-numbered operations.
+    /// A bitmask of the block's parts ([`crate::Object::parts`]) that one of the new operations has
+    /// fenced off, as happens when memory gets a new owner. Delayed operations with lower numbers
+    /// must not be executed on these parts.
     pub expired_parts: u64,
 }
 
@@ -125,10 +126,10 @@ struct HistoryStep {
     parent: Ballot,
     expired_parts: u64,
     floor: u64,
-    /// The lowest operation number among this step's results, which lets searches skip scanning
-    /// them.
+    /// The lowest operation number among the results that this proposal added. A search for a lower
+    /// number need not scan them.
     lowest: u64,
-    /// `start..end` is the range of this step's results in [`Steps::results`].
+    /// `start..end` locates the results that this proposal added in [`Steps::results`].
     start: u32,
     end: u32,
 }
@@ -257,7 +258,8 @@ pub struct Shortcut<A> {
     /// The ballot at which our search must continue, or [`Ballot::ZERO`] if no earlier value can
     /// include the operation.
     pub parent: Ballot,
-    /// A bitmask of the block's parts on which the skipped proposals forbid older operations.
+    /// A bitmask of the block's parts that the skipped proposals have fenced off against older
+    /// operations.
     pub expired_parts: u64,
 }
 

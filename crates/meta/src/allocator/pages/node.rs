@@ -14,7 +14,8 @@ pub(super) const CHILDREN: u64 = 8;
 /// The sentinel node index for a subtree that is entirely free.
 pub(super) const FREE: u32 = u32::MAX;
 
-/// The sentinel node index for a subtree that is entirely part of a run that starts before it.
+/// The sentinel node index for a subtree whose pages all belong to one allocation that starts
+/// before the subtree.
 pub(super) const TAKEN: u32 = u32::MAX - 1;
 
 /// Returns log2 of the number of pages in a subtree at `level`. Bitmap words are level 0, and
@@ -289,6 +290,6 @@ pub(super) enum Start {
     /// The range starts with the free pages just before this child, or at the child's first page if
     /// there are none.
     Before(usize),
-    /// The range lies inside this child.
+    /// The range of free pages lies entirely inside this child.
     Inside(usize),
 }
